@@ -1,21 +1,25 @@
-//! Measures a cluster in this process against its targets: `cargo bench -p coracle-benches [-- PART..]`.
+//! Measures a cluster in this process against its targets:
+//! `cargo bench -p coracle-benches [-- PART..]`.
 //!
-//! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, jobs, calls, members (or members-writes, members-idle, members-catch-up,
-//! members-failover), network (or network-proxy, network-dns, network-services), containers (or containers-start, containers-many,
-//! containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-ingress, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero); all of them without an argument.
-//! The part languages (or one example, as in languages-python) measures a given binary, and runs only when it is named.
-//! The parts compare and compare-guests measure two given binaries against each other, and run only when they are named.
-//! The part envtest measures a given binary against etcd with kube-apiserver, and runs only when it is named.
-//! The part scale runs only as the first argument, and has options of its own.
-//! Times are real, on this machine as it is now: the figures of a busy one are worse, the CPU times less so.
+//! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, jobs,
+//! calls, members (or members-writes, members-idle, members-catch-up, members-failover), network
+//! (or network-proxy, network-dns, network-services), containers (or containers-start,
+//! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-ingress,
+//! wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero); all of them without an
+//! argument. The part languages (or one example, as in languages-python) measures a given binary,
+//! and runs only when it is named. The parts compare and compare-guests measure two given binaries
+//! against each other, and run only when they are named. The part envtest measures a given binary
+//! against etcd with kube-apiserver, and runs only when it is named. The part scale runs only as
+//! the first argument, and has options of its own. Times are real, on this machine as it is now:
+//! the figures of a busy one are worse, the CPU times less so.
 
 use std::process::ExitCode;
 
 use coracle_benches::compare::envtest;
 use coracle_benches::network::tunnel;
 use coracle_benches::{
-    Report, access, calls, client, compare, containers, cpu, definitions, deletions, deployment, jobs, languages,
-    lists, members, network, scale, scheduling, start, wasm, writes,
+    Report, access, calls, client, compare, containers, cpu, definitions, deletions, deployment,
+    jobs, languages, lists, members, network, scale, scheduling, start, wasm, writes,
 };
 
 /// The one of the binary `coracle`.
@@ -23,7 +27,10 @@ use coracle_benches::{
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
+    let arguments: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|argument| argument != "--bench")
+        .collect();
     let result = match arguments.first().map(String::as_str) {
         Some(client::ARGUMENT) => client::main(),
         Some(members::ARGUMENT) => members::main(),
@@ -43,7 +50,9 @@ fn main() -> ExitCode {
 }
 
 fn run(parts: &[String]) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
     let wanted = |part: &str| parts.is_empty() || parts.iter().any(|name| name == part);
     let mut report = Report::default();
     runtime.block_on(async {
@@ -96,7 +105,8 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         if wasm::PARTS.into_iter().any(of_wasm) {
             wasm::measure(&mut report, of_wasm, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         }
-        let of_languages = |example: &str| wanted("languages") || wanted(&format!("languages-{example}"));
+        let of_languages =
+            |example: &str| wanted("languages") || wanted(&format!("languages-{example}"));
         if !parts.is_empty() {
             languages::measure(&mut report, of_languages).await?;
         }
@@ -115,7 +125,10 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[expect(clippy::print_stderr, reason = "the one place where the program's error is told")]
+#[expect(
+    clippy::print_stderr,
+    reason = "the one place where the program's error is told"
+)]
 fn eprintln_line(line: &str) {
     eprintln!("{line}");
 }

@@ -1,7 +1,9 @@
-//! A kube-rs controller tested against real Deployments, ReplicaSets, a scheduler and nodes under virtual time. Twenty
-//! minutes of a cluster take milliseconds here, without Docker, etcd or a network.
+//! A kube-rs controller tested against real Deployments, ReplicaSets, a scheduler and nodes under
+//! virtual time. Twenty minutes of a cluster take milliseconds here, without Docker, etcd or a
+//! network.
 //!
-//! `cargo test -p coracle-examples` tests it, `cargo run -p coracle-examples --example controller_test` shows it.
+//! `cargo test -p coracle-examples` tests it, `cargo run -p coracle-examples --example
+//! controller_test` shows it.
 #![expect(clippy::print_stdout, reason = "an example prints what it does")]
 
 use std::time::{Duration, Instant};
@@ -28,7 +30,8 @@ mod sleeper {
     /// How long after it became Available a Deployment is scaled to nothing, in seconds.
     pub(crate) const SLEEP_AFTER: &str = "example.com/sleep-after-seconds";
 
-    /// The controller's context. Its clock is an argument: in production `SystemTime::now`, in a test the cluster's.
+    /// The controller's context. Its clock is an argument: in production `SystemTime::now`, in a
+    /// test the cluster's.
     pub(crate) struct Context {
         pub(crate) client: Client,
         pub(crate) clock: Box<dyn Fn() -> SystemTime + Send + Sync>,
@@ -38,14 +41,26 @@ mod sleeper {
     pub(crate) async fn run(context: Context) {
         let deployments = Api::<Deployment>::all(context.client.clone());
         Controller::new(deployments, watcher::Config::default())
-            .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(5)), Arc::new(context))
+            .run(
+                reconcile,
+                |_, _, _| Action::requeue(Duration::from_secs(5)),
+                Arc::new(context),
+            )
             .for_each(|_| std::future::ready(()))
             .await;
     }
 
-    async fn reconcile(deployment: Arc<Deployment>, context: Arc<Context>) -> Result<Action, kube::Error> {
-        let wanted = deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
-        let (Some(after), Some(since)) = (sleep_after(&deployment), available_since(&deployment)) else {
+    async fn reconcile(
+        deployment: Arc<Deployment>,
+        context: Arc<Context>,
+    ) -> Result<Action, kube::Error> {
+        let wanted = deployment
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.replicas)
+            .unwrap_or(1);
+        let (Some(after), Some(since)) = (sleep_after(&deployment), available_since(&deployment))
+        else {
             return Ok(Action::await_change());
         };
         if wanted == 0 {
@@ -55,38 +70,59 @@ mod sleeper {
             Ok(rest) if !rest.is_zero() => Ok(Action::requeue(rest)),
             _ => {
                 let namespace = deployment.namespace().unwrap_or_default();
-                let deployments: Api<Deployment> = Api::namespaced(context.client.clone(), &namespace);
+                let deployments: Api<Deployment> =
+                    Api::namespaced(context.client.clone(), &namespace);
                 let asleep = Patch::Merge(json!({"spec": {"replicas": 0}}));
-                deployments.patch(&deployment.name_any(), &PatchParams::default(), &asleep).await?;
+                deployments
+                    .patch(&deployment.name_any(), &PatchParams::default(), &asleep)
+                    .await?;
                 Ok(Action::await_change())
             }
         }
     }
 
     fn sleep_after(deployment: &Deployment) -> Option<Duration> {
-        deployment.annotations().get(SLEEP_AFTER)?.parse().ok().map(Duration::from_secs)
+        deployment
+            .annotations()
+            .get(SLEEP_AFTER)?
+            .parse()
+            .ok()
+            .map(Duration::from_secs)
     }
 
-    /// Since when it is Available; nothing while its status is about an older spec: just woken, it must not sleep again at once.
+    /// Since when it is Available; nothing while its status is about an older spec: just woken, it
+    /// must not sleep again at once.
     fn available_since(deployment: &Deployment) -> Option<SystemTime> {
         let status = deployment.status.as_ref()?;
         if status.observed_generation < deployment.metadata.generation {
             return None;
         }
         let conditions = status.conditions.as_ref()?;
-        let available =
-            conditions.iter().find(|condition| condition.type_ == "Available" && condition.status == "True")?;
-        available.last_transition_time.as_ref().map(|time| time.0.into())
+        let available = conditions
+            .iter()
+            .find(|condition| condition.type_ == "Available" && condition.status == "True")?;
+        available
+            .last_transition_time
+            .as_ref()
+            .map(|time| time.0.into())
     }
 }
 
 /// A cluster under virtual time, with the controller running against it.
 async fn cluster_with_sleeper() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::builder().clock(ClusterClock::Virtual).fake_nodes(2).seed(1).start().await?;
+    let cluster = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .fake_nodes(2)
+        .seed(1)
+        .start()
+        .await?;
     let start = cluster.now();
     let origin = tokio::time::Instant::now();
     let clock = Box::new(move || start + origin.elapsed());
-    tokio::spawn(sleeper::run(sleeper::Context { client: cluster.client(), clock }));
+    tokio::spawn(sleeper::run(sleeper::Context {
+        client: cluster.client(),
+        clock,
+    }));
     Ok(cluster)
 }
 
@@ -108,18 +144,33 @@ fn web(sleep_after: Duration) -> String {
 
 async fn pods(cluster: &Cluster) -> anyhow::Result<usize> {
     let pods: Api<Pod> = Api::default_namespaced(cluster.client());
-    Ok(pods.list(&ListParams::default().labels("app=web")).await?.items.len())
+    Ok(pods
+        .list(&ListParams::default().labels("app=web"))
+        .await?
+        .items
+        .len())
 }
 
 /// Ten minutes after it became Available the Deployment sleeps; woken, it gets another ten.
 async fn a_deployment_sleeps_and_is_woken() -> anyhow::Result<()> {
     let cluster = cluster_with_sleeper().await?;
     let started = cluster.now();
-    let at = |cluster: &Cluster| cluster.now().duration_since(started).map_or(0, |since| since.as_secs());
+    let at = |cluster: &Cluster| {
+        cluster
+            .now()
+            .duration_since(started)
+            .map_or(0, |since| since.as_secs())
+    };
 
     cluster.apply(&web(Duration::from_mins(10))).await?;
-    cluster.wait_for("deployment/web", "Available", Duration::from_secs(10)).await?;
-    println!("{:>5} s  Available, with {} pods", at(&cluster), pods(&cluster).await?);
+    cluster
+        .wait_for("deployment/web", "Available", Duration::from_secs(10))
+        .await?;
+    println!(
+        "{:>5} s  Available, with {} pods",
+        at(&cluster),
+        pods(&cluster).await?
+    );
 
     tokio::time::sleep(Duration::from_mins(9)).await;
     println!("{:>5} s  {} pods", at(&cluster), pods(&cluster).await?);
@@ -131,9 +182,15 @@ async fn a_deployment_sleeps_and_is_woken() -> anyhow::Result<()> {
 
     let deployments: Api<Deployment> = Api::default_namespaced(cluster.client());
     let awake = Patch::Merge(json!({"spec": {"replicas": 5}}));
-    deployments.patch("web", &PatchParams::default(), &awake).await?;
+    deployments
+        .patch("web", &PatchParams::default(), &awake)
+        .await?;
     tokio::time::sleep(Duration::from_mins(9)).await;
-    println!("{:>5} s  woken nine minutes ago: {} pods", at(&cluster), pods(&cluster).await?);
+    println!(
+        "{:>5} s  woken nine minutes ago: {} pods",
+        at(&cluster),
+        pods(&cluster).await?
+    );
     assert_eq!(pods(&cluster).await?, 5, "it does not wake");
 
     tokio::time::sleep(Duration::from_mins(2)).await;
@@ -163,8 +220,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_deployment_that_is_never_available_is_left_alone() {
         let cluster = cluster_with_sleeper().await.unwrap();
-        let stuck =
-            web(Duration::from_mins(10)).replace(r#""image""#, r#""resources":{"requests":{"cpu":"900"}},"image""#);
+        let stuck = web(Duration::from_mins(10)).replace(
+            r#""image""#,
+            r#""resources":{"requests":{"cpu":"900"}},"image""#,
+        );
         cluster.apply(&stuck).await.unwrap();
         tokio::time::sleep(Duration::from_hours(1)).await;
         assert_eq!(pods(&cluster).await.unwrap(), 3);

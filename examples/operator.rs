@@ -1,5 +1,5 @@
-//! A kube-rs operator for websites, which knows nothing of Coracle. `operator_test.rs` tests it, and `search_test.rs` finds the bugs
-//! that [`run_with`] plants in it.
+//! A kube-rs operator for websites, which knows nothing of Coracle. `operator_test.rs` tests it,
+//! and `search_test.rs` finds the bugs that [`run_with`] plants in it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,13 @@ const RETRY: Duration = Duration::from_secs(5);
 
 /// A web server under a host name.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize)]
-#[kube(group = "example.com", version = "v1", kind = "Website", namespaced, status = "WebsiteStatus")]
+#[kube(
+    group = "example.com",
+    version = "v1",
+    kind = "Website",
+    namespaced,
+    status = "WebsiteStatus"
+)]
 pub(crate) struct WebsiteSpec {
     #[x_kube(validation = Rule::new("self == oldSelf").message("the host is immutable"))]
     pub(crate) host: String,
@@ -44,7 +50,8 @@ pub(crate) struct WebsiteStatus {
     pub(crate) ready: i32,
 }
 
-/// Mistakes that no test without faults shows: two from a stale view, two from a crash between two writes, and two from a missed event.
+/// Mistakes that no test without faults shows: two from a stale view, two from a crash between two
+/// writes, and two from a missed event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
     /// Creates a key with a generated name whenever its cache of Secrets has none.
@@ -75,21 +82,40 @@ pub(crate) async fn run(client: Client) {
 /// The same with a planted bug.
 pub(crate) async fn run_with(client: Client, bug: Option<Bug>) {
     let (secrets, writer) = reflector::store();
-    let operator = Arc::new(Operator { client: client.clone(), bug, secrets });
+    let operator = Arc::new(Operator {
+        client: client.clone(),
+        bug,
+        secrets,
+    });
     let controller = Controller::new(
         Api::<Website>::all(client.clone()),
-        Config { page_size: None, ..Config::default().any_semantic() },
+        Config {
+            page_size: None,
+            ..Config::default().any_semantic()
+        },
     )
     .owns(Api::<Deployment>::all(client.clone()), Config::default())
-    .run(reconcile, |_, _, _| Action::requeue(RETRY), Arc::clone(&operator))
+    .run(
+        reconcile,
+        |_, _, _| Action::requeue(RETRY),
+        Arc::clone(&operator),
+    )
     .for_each(async |_| ());
     let planted = async {
         if bug == Some(Bug::TrustsCachedSecrets) {
-            watcher(Api::all(client), Config::default()).default_backoff().reflect(writer).for_each(async |_| ()).await;
+            watcher(Api::all(client), Config::default())
+                .default_backoff()
+                .reflect(writer)
+                .for_each(async |_| ())
+                .await;
         } else if bug == Some(Bug::WaitsForDeleteEvent) {
-            let mut events = watcher(Api::<Website>::all(client), Config::default()).default_backoff().boxed();
+            let mut events = watcher(Api::<Website>::all(client), Config::default())
+                .default_backoff()
+                .boxed();
             while let Some(event) = events.next().await {
-                let Ok(watcher::Event::Delete(website)) = event else { continue };
+                let Ok(watcher::Event::Delete(website)) = event else {
+                    continue;
+                };
                 while operator.clean_up(&website).await.is_err() {
                     tokio::time::sleep(RETRY).await;
                 }
@@ -104,9 +130,14 @@ async fn reconcile(
     operator: Arc<Operator>,
 ) -> Result<Action, finalizer::Error<kube::Error>> {
     let websites = operator.api::<Website>(&website);
-    // A cache that lists with any resourceVersion may go back in time, and not every write can be undone.
+    // A cache that lists with any resourceVersion may go back in time, and not every write can be
+    // undone.
     if !operator.has(Bug::TrustsCachedWebsite) {
-        match websites.get_opt(&website.name_any()).await.map_err(finalizer::Error::ApplyFailed)? {
+        match websites
+            .get_opt(&website.name_any())
+            .await
+            .map_err(finalizer::Error::ApplyFailed)?
+        {
             Some(current) => website = Arc::new(current),
             None => return Ok(Action::await_change()),
         }
@@ -119,7 +150,9 @@ async fn reconcile(
         done.map(|()| Action::await_change())
     };
     if operator.has(Bug::WaitsForDeleteEvent) {
-        return handle(Event::Apply(website)).await.map_err(finalizer::Error::ApplyFailed);
+        return handle(Event::Apply(website))
+            .await
+            .map_err(finalizer::Error::ApplyFailed);
     }
     Box::pin(finalizer(&websites, "example.com/hosts", website, handle)).await
 }
@@ -129,21 +162,30 @@ impl Operator {
         self.bug == Some(bug)
     }
 
-    fn api<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(&self, website: &Website) -> Api<K> {
-        Api::namespaced(self.client.clone(), &website.namespace().unwrap_or_default())
+    fn api<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(
+        &self,
+        website: &Website,
+    ) -> Api<K> {
+        Api::namespaced(
+            self.client.clone(),
+            &website.namespace().unwrap_or_default(),
+        )
     }
 
     async fn apply(&self, website: &Website) -> kube::Result<()> {
         let name = website.name_any();
         let owners = [website.controller_owner_ref(&())];
-        self.publish(website, json!({&website.spec.host: name})).await?;
+        self.publish(website, json!({&website.spec.host: name}))
+            .await?;
         if self.create_key(website).await? || !self.has(Bug::TakesKeyForService) {
             let spec = json!({"selector": {"website": name}, "ports": [{"port": 80}]});
-            self.write::<Service>(website, json!({"ownerReferences": owners}), spec).await?;
+            self.write::<Service>(website, json!({"ownerReferences": owners}), spec)
+                .await?;
         }
         if website.spec.cache {
             let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
-            self.write::<PersistentVolumeClaim>(website, json!({}), spec).await?;
+            self.write::<PersistentVolumeClaim>(website, json!({}), spec)
+                .await?;
         } else {
             self.delete_claim(website).await?;
         }
@@ -155,17 +197,28 @@ impl Operator {
                 "spec": {"containers": [{"name": "web", "image": "example.com/web:1"}]},
             },
         });
-        let deployment = self.write::<Deployment>(website, json!({"ownerReferences": owners}), spec).await?;
-        let ready = deployment.status.and_then(|status| status.ready_replicas).unwrap_or(0);
+        let deployment = self
+            .write::<Deployment>(website, json!({"ownerReferences": owners}), spec)
+            .await?;
+        let ready = deployment
+            .status
+            .and_then(|status| status.ready_replicas)
+            .unwrap_or(0);
         let status = Patch::Merge(json!({"status": WebsiteStatus { ready }}));
-        self.api::<Website>(website).patch_status(&name, &PatchParams::default(), &status).await.map(drop)
+        self.api::<Website>(website)
+            .patch_status(&name, &PatchParams::default(), &status)
+            .await
+            .map(drop)
     }
 
-    /// Removes what no garbage collector removes: the claim, which has no owner, and the entry in the shared ConfigMap.
+    /// Removes what no garbage collector removes: the claim, which has no owner, and the entry in
+    /// the shared ConfigMap.
     async fn clean_up(&self, website: &Website) -> kube::Result<()> {
         if self.has(Bug::RemovesFinalizerFirst) {
             let none = Patch::Merge(json!({"metadata": {"finalizers": null}}));
-            self.api::<Website>(website).patch(&website.name_any(), &PatchParams::default(), &none).await?;
+            self.api::<Website>(website)
+                .patch(&website.name_any(), &PatchParams::default(), &none)
+                .await?;
         }
         if website.spec.cache || !self.has(Bug::ExpectsEverySpec) {
             self.delete_claim(website).await?;
@@ -194,7 +247,10 @@ impl Operator {
         let exists = if self.has(Bug::TrustsCachedSecrets) {
             metadata.generate_name = Some(format!("{name}-"));
             self.secrets.wait_until_ready().await.is_ok()
-                && self.secrets.find(|key| key.name_any().starts_with(&name)).is_some()
+                && self
+                    .secrets
+                    .find(|key| key.name_any().starts_with(&name))
+                    .is_some()
         } else {
             metadata.name = Some(name.clone());
             secrets.get_opt(&name).await?.is_some()
@@ -202,7 +258,16 @@ impl Operator {
         if !exists {
             // The uid stands for a random key.
             let string_data = Some([("key".to_owned(), website.uid().unwrap_or_default())].into());
-            secrets.create(&PostParams::default(), &Secret { metadata, string_data, ..Secret::default() }).await?;
+            secrets
+                .create(
+                    &PostParams::default(),
+                    &Secret {
+                        metadata,
+                        string_data,
+                        ..Secret::default()
+                    },
+                )
+                .await?;
         }
         Ok(!exists)
     }
@@ -219,13 +284,19 @@ impl Operator {
     /// Applies the object of a kind that has the website's name.
     async fn write<K>(&self, website: &Website, mut metadata: Value, spec: Value) -> kube::Result<K>
     where
-        K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
+        K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+            + Clone
+            + DeserializeOwned
+            + std::fmt::Debug,
     {
         metadata["name"] = website.name_any().into();
-        let object =
-            json!({"apiVersion": K::api_version(&()), "kind": K::kind(&()), "metadata": metadata, "spec": spec});
+        let object = json!({"apiVersion": K::api_version(&()), "kind": K::kind(&()), "metadata": metadata, "spec": spec});
         self.api(website)
-            .patch(&website.name_any(), &PatchParams::apply("website-operator"), &Patch::Apply(object))
+            .patch(
+                &website.name_any(),
+                &PatchParams::apply("website-operator"),
+                &Patch::Apply(object),
+            )
             .await
     }
 }

@@ -12,18 +12,31 @@ fn virtual_cluster() -> ClusterBuilder {
 }
 
 async fn pods(cluster: &Cluster) -> Vec<Pod> {
-    kube::Api::<Pod>::default_namespaced(cluster.client()).list(&Default::default()).await.unwrap().items
+    kube::Api::<Pod>::default_namespaced(cluster.client())
+        .list(&Default::default())
+        .await
+        .unwrap()
+        .items
 }
 
 /// Runs one pod of the README's server on each member.
 async fn hello(builder: ClusterBuilder, members: u64) {
-    let cluster = builder.members(members).nodes(1).image("hello", HELLO).start().await.unwrap();
+    let cluster = builder
+        .members(members)
+        .nodes(1)
+        .image("hello", HELLO)
+        .start()
+        .await
+        .unwrap();
     let set =
         "{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: hello}, spec: {selector: {matchLabels: {app: hello}},
         template: {metadata: {labels: {app: hello}}, spec: {containers: [{name: hello, image: hello}]}}}}";
     cluster.apply(set).await.unwrap();
     let ready = format!("numberReady={members}");
-    cluster.wait_for("daemonset/hello", ready.as_str(), Duration::from_mins(5)).await.unwrap();
+    cluster
+        .wait_for("daemonset/hello", ready.as_str(), Duration::from_mins(5))
+        .await
+        .unwrap();
     cluster.shutdown().await;
 }
 
@@ -31,15 +44,26 @@ async fn hello(builder: ClusterBuilder, members: u64) {
 async fn idle_hour() {
     let cluster = virtual_cluster().members(3).start().await.unwrap();
     tokio::time::sleep(Duration::from_hours(1)).await;
-    cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: late}}").await.unwrap();
+    cluster
+        .apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: late}}")
+        .await
+        .unwrap();
     cluster.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_hour_with_nodes() {
-    let cluster = virtual_cluster().members(3).fake_nodes(2).start().await.unwrap();
+    let cluster = virtual_cluster()
+        .members(3)
+        .fake_nodes(2)
+        .start()
+        .await
+        .unwrap();
     tokio::time::sleep(Duration::from_hours(1)).await;
-    cluster.wait_for("node/fake-1", "Ready", Duration::ZERO).await.unwrap();
+    cluster
+        .wait_for("node/fake-1", "Ready", Duration::ZERO)
+        .await
+        .unwrap();
     cluster.shutdown().await;
 }
 
@@ -61,7 +85,12 @@ async fn hello_in_real_time() {
 #[tokio::test(start_paused = true)]
 async fn crash_loop() {
     let script = Script::exits(Duration::from_secs(1), 1);
-    let cluster = virtual_cluster().fake_nodes(1).script("broken", script).start().await.unwrap();
+    let cluster = virtual_cluster()
+        .fake_nodes(1)
+        .script("broken", script)
+        .start()
+        .await
+        .unwrap();
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: broken}, spec: {containers: [{name: c, image: broken}]}}";
     cluster.apply(pod).await.unwrap();
     tokio::time::sleep(Duration::from_hours(1)).await;

@@ -15,7 +15,8 @@ const OBJECT: &str = "/api/v1/namespaces/default/configmaps/kube-root-ca.crt";
 const COUNT: usize = 1_000;
 const RUNS: u32 = 20_000;
 
-/// The same GET by the administrator, which skips RBAC, and by one of 1,000 users with a role binding.
+/// The same GET by the administrator, which skips RBAC, and by one of 1,000 users with a role
+/// binding.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let cluster = Cluster::builder().nodes(0).start().await?;
     for number in 0..COUNT {
@@ -29,13 +30,32 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     }
     let mut as_user = get(OBJECT);
     let groups = vec!["system:authenticated".into()];
-    as_user.user = UserInfo { name: "user-500".into(), groups, ..UserInfo::default() };
+    as_user.user = UserInfo {
+        name: "user-500".into(),
+        groups,
+        ..UserInfo::default()
+    };
     let admin = time(&cluster, &get(OBJECT)).await?;
     let user = time(&cluster, &as_user).await?;
     let micros = |time: Duration| time.as_secs_f64() * 1e6;
-    report.figure("GET by the administrator", micros(admin), "us", Target::None);
-    report.figure("GET by one of 1,000 bound users", micros(user), "us", Target::None);
-    report.figure("  what the roles cost", micros(user.saturating_sub(admin)), "us", Target::AtMost(10.0));
+    report.figure(
+        "GET by the administrator",
+        micros(admin),
+        "us",
+        Target::None,
+    );
+    report.figure(
+        "GET by one of 1,000 bound users",
+        micros(user),
+        "us",
+        Target::None,
+    );
+    report.figure(
+        "  what the roles cost",
+        micros(user.saturating_sub(admin)),
+        "us",
+        Target::AtMost(10.0),
+    );
     cluster.shutdown().await;
     Ok(())
 }

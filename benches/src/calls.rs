@@ -1,4 +1,5 @@
-//! Calls between a host and its guests, beside a bare wasmtime host with the same bindings and beside HTTP through the API's proxy.
+//! Calls between a host and its guests, beside a bare wasmtime host with the same bindings and
+//! beside HTTP through the API's proxy.
 
 use std::path::Path;
 use std::time::Duration;
@@ -37,7 +38,10 @@ struct Bare(WasiCtx, ResourceTable);
 
 impl WasiView for Bare {
     fn ctx(&mut self) -> WasiCtxView<'_> {
-        WasiCtxView { ctx: &mut self.0, table: &mut self.1 }
+        WasiCtxView {
+            ctx: &mut self.0,
+            table: &mut self.1,
+        }
     }
 }
 
@@ -54,7 +58,11 @@ impl host::Host for Caller<'_, u32> {
 }
 
 fn link_bare(library: &[u8]) -> coracle::wasmtime::Result<bindings::LibraryPre<Bare>> {
-    let engine = Engine::new(Config::new().wasm_component_model_async(false).concurrency_support(false))?;
+    let engine = Engine::new(
+        Config::new()
+            .wasm_component_model_async(false)
+            .concurrency_support(false),
+    )?;
     let mut linker = Linker::<Bare>::new(&engine);
     wasmtime_wasi::p2::add_to_linker_async(&mut linker)?;
     host::add_to_linker::<_, HasSelf<Bare>>(&mut linker, |bare| bare)?;
@@ -71,7 +79,10 @@ where
     F: Future<Output = Result<()>> + Send + 'static,
 {
     let time = CpuTime::of_all()?;
-    try_join_all((0..tasks).map(|_| tokio::spawn(task(calls)))).await?.into_iter().collect::<Result<()>>()?;
+    try_join_all((0..tasks).map(|_| tokio::spawn(task(calls))))
+        .await?
+        .into_iter()
+        .collect::<Result<()>>()?;
     // In thousands, because a `Duration` has no fractions of a nanosecond.
     Ok(time.used()? * 1_000 / (tasks * calls))
 }
@@ -79,7 +90,9 @@ where
 async fn echo(client: ComponentClient, calls: u32) -> Result<()> {
     for _ in 0..calls {
         let call = client.call(async |mut store, instance| {
-            Library::new(&mut store, &instance)?.call_echo(&mut store, &KIBIBYTE).await
+            Library::new(&mut store, &instance)?
+                .call_echo(&mut store, &KIBIBYTE)
+                .await
         });
         ensure!(call.await? == KIBIBYTE);
     }
@@ -87,14 +100,26 @@ async fn echo(client: ComponentClient, calls: u32) -> Result<()> {
 }
 
 /// Runs a pod with a Service of the same name.
-async fn serve(cluster: &Cluster, name: &str, image: &str, instances: &str) -> Result<ComponentClient> {
-    let metadata =
-        json!({"name": name, "labels": {"app": name}, "annotations": {"coracle.dev/call-instances": instances}});
+async fn serve(
+    cluster: &Cluster,
+    name: &str,
+    image: &str,
+    instances: &str,
+) -> Result<ComponentClient> {
+    let metadata = json!({"name": name, "labels": {"app": name}, "annotations": {"coracle.dev/call-instances": instances}});
     let spec = json!({"containers": [{"name": "main", "image": image}]});
-    cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})).await?;
+    cluster
+        .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))
+        .await?;
     let spec = json!({"selector": {"app": name}, "ports": [{"port": 8080}]});
     cluster.apply(&json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})).await?;
-    cluster.wait_for(&format!("service/{name}"), Condition::Ready, Duration::from_mins(2)).await?;
+    cluster
+        .wait_for(
+            &format!("service/{name}"),
+            Condition::Ready,
+            Duration::from_mins(2),
+        )
+        .await?;
     Ok(cluster.component(&format!("service/{name}"))?)
 }
 
@@ -102,11 +127,20 @@ async fn serve(cluster: &Cluster, name: &str, image: &str, instances: &str) -> R
 pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
     let guests = crate::wasm::built(scratch, "benches/guests", "--examples")?.join("examples");
     let library = std::fs::read(guests.join("library.wasm"))?;
-    let interface = Interface::new(["bench:calls/host@1.0.0"], host::add_to_linker::<_, HasCaller<u32>>, |_| 1);
-    let builder =
-        |interface: Interface| Cluster::builder().interface(interface.unrestricted()).image("library", library.clone());
-    // The service behind the proxy imports nothing that may block its thread, and neither does this library.
-    let cluster = builder(interface.clone().non_blocking()).image("echo", std::fs::read(guests.join("echo3.wasm"))?);
+    let interface = Interface::new(
+        ["bench:calls/host@1.0.0"],
+        host::add_to_linker::<_, HasCaller<u32>>,
+        |_| 1,
+    );
+    let builder = |interface: Interface| {
+        Cluster::builder()
+            .interface(interface.unrestricted())
+            .image("library", library.clone())
+    };
+    // The service behind the proxy imports nothing that may block its thread, and neither does this
+    // library.
+    let cluster = builder(interface.clone().non_blocking())
+        .image("echo", std::fs::read(guests.join("echo3.wasm"))?);
     let cluster = cluster.start().await?;
     let other = builder(interface).start().await?;
     let blocking = serve(&other, "pooled", "library", "pooled").await?;
@@ -118,7 +152,12 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
     let bare = || {
         let mut store = Store::new(pre.engine(), Bare::default());
         let pre = pre.clone();
-        async move { anyhow::Ok((pre.instantiate_async(&mut store).await.map_err(plain)?, store)) }
+        async move {
+            anyhow::Ok((
+                pre.instantiate_async(&mut store).await.map_err(plain)?,
+                store,
+            ))
+        }
     };
 
     let mut times = [const { Vec::new() }; 7];
@@ -127,7 +166,13 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
             let bare = bare();
             async move {
                 let (library, mut store) = bare.await?;
-                ensure!(library.call_repeat(&mut store, calls).await.map_err(plain)? == calls);
+                ensure!(
+                    library
+                        .call_repeat(&mut store, calls)
+                        .await
+                        .map_err(plain)?
+                        == calls
+                );
                 Ok(())
             }
         });
@@ -135,7 +180,9 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
             let client = blocking.clone();
             async move {
                 let call = client.call(async move |mut store, instance| {
-                    Library::new(&mut store, &instance)?.call_repeat(&mut store, calls).await
+                    Library::new(&mut store, &instance)?
+                        .call_repeat(&mut store, calls)
+                        .await
                 });
                 ensure!(call.await? == calls);
                 Ok(())
@@ -146,7 +193,13 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
             async move {
                 let (library, mut store) = bare.await?;
                 for _ in 0..calls {
-                    ensure!(library.call_echo(&mut store, &KIBIBYTE).await.map_err(plain)? == KIBIBYTE);
+                    ensure!(
+                        library
+                            .call_echo(&mut store, &KIBIBYTE)
+                            .await
+                            .map_err(plain)?
+                            == KIBIBYTE
+                    );
                 }
                 Ok(())
             }
@@ -155,8 +208,15 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
             let client = cluster.client();
             async move {
                 for _ in 0..calls {
-                    let request = http::Request::post("/api/v1/namespaces/default/services/http:8080/proxy/");
-                    ensure!(client.request_text(request.body(KIBIBYTE.to_vec())?).await?.as_bytes() == KIBIBYTE);
+                    let request =
+                        http::Request::post("/api/v1/namespaces/default/services/http:8080/proxy/");
+                    ensure!(
+                        client
+                            .request_text(request.body(KIBIBYTE.to_vec())?)
+                            .await?
+                            .as_bytes()
+                            == KIBIBYTE
+                    );
                 }
                 Ok(())
             }
@@ -173,18 +233,58 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
             new.await?,
             proxied.await?,
         ];
-        times.iter_mut().zip(round).for_each(|(times, time)| times.push(time));
+        times
+            .iter_mut()
+            .zip(round)
+            .for_each(|(times, time)| times.push(time));
     }
     cluster.shutdown().await;
     other.shutdown().await;
-    let [bare_host, own_host, bare_export, own, may_block, new, proxied] =
-        times.map(|times| median(times).as_secs_f64() * 1e3);
-    report.figure("a guest calls its host: bare wasmtime", bare_host * 1e3, "ns", Target::None);
-    report.figure("the same in Coracle, beside that", own_host / bare_host, "times", Target::AtMost(1.3));
-    report.figure("the host calls an export with 1 KiB: bare wasmtime", bare_export, "µs", Target::None);
-    report.figure("the same through a Service, pooled instances", own, "µs", Target::None);
-    report.figure("the same if an imported interface may block", may_block, "µs", Target::None);
-    report.figure("the same with a new instance for each call", new, "µs", Target::None);
+    let [
+        bare_host,
+        own_host,
+        bare_export,
+        own,
+        may_block,
+        new,
+        proxied,
+    ] = times.map(|times| median(times).as_secs_f64() * 1e3);
+    report.figure(
+        "a guest calls its host: bare wasmtime",
+        bare_host * 1e3,
+        "ns",
+        Target::None,
+    );
+    report.figure(
+        "the same in Coracle, beside that",
+        own_host / bare_host,
+        "times",
+        Target::AtMost(1.3),
+    );
+    report.figure(
+        "the host calls an export with 1 KiB: bare wasmtime",
+        bare_export,
+        "µs",
+        Target::None,
+    );
+    report.figure(
+        "the same through a Service, pooled instances",
+        own,
+        "µs",
+        Target::None,
+    );
+    report.figure(
+        "the same if an imported interface may block",
+        may_block,
+        "µs",
+        Target::None,
+    );
+    report.figure(
+        "the same with a new instance for each call",
+        new,
+        "µs",
+        Target::None,
+    );
     report.figure("HTTP through the API's proxy", proxied, "µs", Target::None);
     report.figure(
         "pooled calls for each processor second, beside the proxy",
@@ -192,6 +292,11 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
         "times",
         Target::AtLeast(10.0),
     );
-    report.figure("their processor time beside bare wasmtime", own / bare_export, "times", Target::AtMost(3.0));
+    report.figure(
+        "their processor time beside bare wasmtime",
+        own / bare_export,
+        "times",
+        Target::AtMost(3.0),
+    );
     Ok(())
 }

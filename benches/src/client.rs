@@ -1,5 +1,5 @@
-//! The client of the benches that come from outside: a process of its own, so that the server's processor time is the
-//! server's alone.
+//! The client of the benches that come from outside: a process of its own, so that the server's
+//! processor time is the server's alone.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -38,7 +38,8 @@ pub(crate) struct Order {
 pub(crate) enum Work {
     /// Creates objects over many connections; answers with the seconds that they took together.
     Creates(Creates),
-    /// Reads a path again and again over one connection; answers with the seconds of each time and the bytes of the last.
+    /// Reads a path again and again over one connection; answers with the seconds of each time and
+    /// the bytes of the last.
     Reads(Reads),
 }
 
@@ -83,19 +84,29 @@ pub(crate) fn run<T: DeserializeOwned>(cluster: &Cluster, work: Work) -> anyhow:
         .stdout(Stdio::piped())
         .spawn()
         .context("cannot start the client")?;
-    child.stdin.take().context("the client has an input")?.write_all(&serde_json::to_vec(&order)?)?;
+    child
+        .stdin
+        .take()
+        .context("the client has an input")?
+        .write_all(&serde_json::to_vec(&order)?)?;
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "the client failed");
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
 /// The client's program: its order on standard input, its answer on standard output.
-#[expect(clippy::print_stdout, reason = "its answer to the process that started it")]
+#[expect(
+    clippy::print_stdout,
+    reason = "its answer to the process that started it"
+)]
 pub fn main() -> anyhow::Result<()> {
     let mut text = Vec::new();
     std::io::stdin().read_to_end(&mut text)?;
     let order: Order = serde_json::from_slice(&text)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
     let answer = runtime.block_on(async {
         anyhow::Ok(match order.work.clone() {
             Work::Creates(creates) => serde_json::to_string(&create(&order, creates).await?)?,
@@ -107,10 +118,18 @@ pub fn main() -> anyhow::Result<()> {
 }
 
 /// A connection that offers one version of HTTP, and speaks it.
-#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
-pub(crate) async fn connect(order: &Order, version: Version) -> anyhow::Result<TokioIo<TlsStream<TcpStream>>> {
+#[expect(
+    deprecated,
+    reason = "ring stays the provider: see docs/design/dependencies.md"
+)]
+pub(crate) async fn connect(
+    order: &Order,
+    version: Version,
+) -> anyhow::Result<TokioIo<TlsStream<TcpStream>>> {
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(order.ca_certificate.as_bytes())?)?;
+    roots.add(CertificateDer::from_pem_slice(
+        order.ca_certificate.as_bytes(),
+    )?)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -123,15 +142,27 @@ pub(crate) async fn connect(order: &Order, version: Version) -> anyhow::Result<T
     let stream = TcpStream::connect(order.address).await?;
     stream.set_nodelay(true)?;
     let tls = tokio_rustls::TlsConnector::from(Arc::new(tls));
-    Ok(TokioIo::new(tls.connect(ServerName::from(order.address.ip()), stream).await?))
+    Ok(TokioIo::new(
+        tls.connect(ServerName::from(order.address.ip()), stream)
+            .await?,
+    ))
 }
 
 /// The head of a request, in the form that the version wants.
-pub(crate) fn request(order: &Order, version: Version, method: &str, path: &str) -> http::request::Builder {
-    let builder = http::Request::builder().method(method).header("authorization", format!("Bearer {}", order.token));
+pub(crate) fn request(
+    order: &Order,
+    version: Version,
+    method: &str,
+    path: &str,
+) -> http::request::Builder {
+    let builder = http::Request::builder()
+        .method(method)
+        .header("authorization", format!("Bearer {}", order.token));
     match version {
         Version::Http1 => builder.uri(path).header("host", "localhost"),
-        Version::Http2 => builder.version(http::Version::HTTP_2).uri(format!("https://{}{path}", order.address)),
+        Version::Http2 => builder
+            .version(http::Version::HTTP_2)
+            .uri(format!("https://{}{path}", order.address)),
     }
 }
 
@@ -143,7 +174,10 @@ enum Sender {
 
 impl Sender {
     /// Sends a request once the connection is done with the one before.
-    async fn send(&mut self, request: http::Request<Full<Bytes>>) -> hyper::Result<http::Response<Incoming>> {
+    async fn send(
+        &mut self,
+        request: http::Request<Full<Bytes>>,
+    ) -> hyper::Result<http::Response<Incoming>> {
         match self {
             Self::Http1(sender) => {
                 sender.ready().await?;
@@ -169,7 +203,9 @@ async fn read(order: &Order, reads: &Reads) -> anyhow::Result<(Vec<Duration>, us
         }
         Version::Http2 => {
             let mut builder = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
-            builder.initial_stream_window_size(WINDOW).initial_connection_window_size(1 << 30);
+            builder
+                .initial_stream_window_size(WINDOW)
+                .initial_connection_window_size(1 << 30);
             let (sender, connection) = builder.handshake(io).await?;
             tokio::spawn(connection);
             Sender::Http2(sender)
@@ -178,11 +214,16 @@ async fn read(order: &Order, reads: &Reads) -> anyhow::Result<(Vec<Duration>, us
     let mut times = Vec::new();
     let mut size = 0;
     for _ in 0..reads.times {
-        let request =
-            request(order, reads.version, "GET", &reads.path).header("accept", &reads.accept).body(Full::default())?;
+        let request = request(order, reads.version, "GET", &reads.path)
+            .header("accept", &reads.accept)
+            .body(Full::default())?;
         let started = Instant::now();
         let response = sender.send(request).await?;
-        ensure!(response.status() == http::StatusCode::OK, "{}", response.status());
+        ensure!(
+            response.status() == http::StatusCode::OK,
+            "{}",
+            response.status()
+        );
         let mut body = response.into_body();
         size = 0;
         while let Some(frame) = body.frame().await {
@@ -205,7 +246,14 @@ async fn create(order: &Order, creates: Creates) -> anyhow::Result<f64> {
     }
     let order = Arc::new(order.clone());
     let started = Instant::now();
-    let start = |sender| tokio::spawn(work(sender, Arc::clone(&order), Arc::clone(&creates), Arc::clone(&next)));
+    let start = |sender| {
+        tokio::spawn(work(
+            sender,
+            Arc::clone(&order),
+            Arc::clone(&creates),
+            Arc::clone(&next),
+        ))
+    };
     let workers: Vec<_> = senders.into_iter().map(start).collect();
     for worker in workers {
         worker.await??;
@@ -224,7 +272,9 @@ async fn work(
         if number >= creates.requests {
             return Ok(());
         }
-        let body = creates.object.replace("NAME", &format!("bench-{number:06}"));
+        let body = creates
+            .object
+            .replace("NAME", &format!("bench-{number:06}"));
         let request = request(&order, Version::Http1, "POST", &creates.path)
             .header("content-type", "application/json")
             .header("accept", "application/json")
@@ -233,6 +283,10 @@ async fn work(
         let response = sender.send_request(request).await?;
         let status = response.status();
         let body = response.into_body().collect().await?.to_bytes();
-        ensure!(status == http::StatusCode::CREATED, "{status}: {}", String::from_utf8_lossy(&body));
+        ensure!(
+            status == http::StatusCode::CREATED,
+            "{status}: {}",
+            String::from_utf8_lossy(&body)
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! The processor time of one binary against that of another: `CORACLE_BENCH_PROGRAM` against `CORACLE_BENCH_BASELINE`.
+//! The processor time of one binary against that of another: `CORACLE_BENCH_PROGRAM` against
+//! `CORACLE_BENCH_BASELINE`.
 //!
-//! The machine's speed changes within seconds. So the two do the same work at the same time, each round in new processes.
-//! A ratio is the median of the rounds' ratios.
+//! The machine's speed changes within seconds. So the two do the same work at the same time, each
+//! round in new processes. A ratio is the median of the rounds' ratios.
 
 use std::path::Path;
 use std::time::Duration;
@@ -37,8 +38,14 @@ const START_REST: Duration = Duration::from_secs(1);
 /// The rows, each with the target of its ratio.
 const ROWS: [(&str, Target); 4] = [
     ("a fake pod until Ready", Target::AtMost(1.0)),
-    ("the same beside an unrelated policy and webhook", Target::AtMost(0.7)),
-    ("a create of a 1 KiB ConfigMap, TLS, 32 clients, fsync", Target::AtMost(1.0)),
+    (
+        "the same beside an unrelated policy and webhook",
+        Target::AtMost(0.7),
+    ),
+    (
+        "a create of a 1 KiB ConfigMap, TLS, 32 clients, fsync",
+        Target::AtMost(1.0),
+    ),
     ("a get of it", Target::AtMost(1.0)),
 ];
 
@@ -66,29 +73,48 @@ async fn side_by_side<const N: usize>(
     rows: [(&str, Target); N],
     times: impl AsyncFn(&Path, Side, &Barrier) -> anyhow::Result<[f64; N]>,
 ) -> anyhow::Result<()> {
-    let programs = [program::named(program::MEASURED)?, program::named("CORACLE_BENCH_BASELINE")?];
+    let programs = [
+        program::named(program::MEASURED)?,
+        program::named("CORACLE_BENCH_BASELINE")?,
+    ];
     let mut rounds = Vec::new();
     for number in 0..ROUNDS {
         let both = Barrier::new(2);
         let of = |side: Side| Box::pin(times(&programs[side as usize], side, &both));
         let round: [[f64; N]; 2] = tokio::try_join!(of(Side::Measured), of(Side::Baseline))?.into();
-        progress(&format!("round {number}, microseconds of the program and of the baseline: {round:.0?}"));
+        progress(&format!(
+            "round {number}, microseconds of the program and of the baseline: {round:.0?}"
+        ));
         rounds.push(round);
     }
     for (row, (what, target)) in rows.into_iter().enumerate() {
         let median = |figure: fn(f64, f64) -> f64| {
-            let mut figures: Vec<f64> = rounds.iter().map(|[own, baseline]| figure(own[row], baseline[row])).collect();
+            let mut figures: Vec<f64> = rounds
+                .iter()
+                .map(|[own, baseline]| figure(own[row], baseline[row]))
+                .collect();
             figures.sort_by(f64::total_cmp);
             figures[ROUNDS / 2]
         };
         report.figure(what, median(|own, _| own), "us", Target::None);
-        report.figure("  the baseline", median(|_, baseline| baseline), "us", Target::None);
-        report.figure("  ratio", median(|own, baseline| own / baseline), "", target);
+        report.figure(
+            "  the baseline",
+            median(|_, baseline| baseline),
+            "us",
+            Target::None,
+        );
+        report.figure(
+            "  ratio",
+            median(|own, baseline| own / baseline),
+            "",
+            target,
+        );
     }
     Ok(())
 }
 
-/// The node's processor time for each of `count` parts of some work, in microseconds. Both sides begin and leave together.
+/// The node's processor time for each of `count` parts of some work, in microseconds. Both sides
+/// begin and leave together.
 async fn each<T>(
     node: &Node,
     both: &Barrier,
@@ -105,7 +131,18 @@ async fn each<T>(
 
 async fn pod(program: &Path, both: &Barrier, has_operator: bool) -> anyhow::Result<f64> {
     let dir = tempfile::tempdir()?;
-    let node = Node::up(program, dir.path(), &["--memory", "--nodes", "0", "--fake-nodes", &NODES.to_string()]).await?;
+    let node = Node::up(
+        program,
+        dir.path(),
+        &[
+            "--memory",
+            "--nodes",
+            "0",
+            "--fake-nodes",
+            &NODES.to_string(),
+        ],
+    )
+    .await?;
     if has_operator {
         install_operator(&node.api).await?;
     }
@@ -125,17 +162,35 @@ async fn install_operator(api: &Api) -> anyhow::Result<()> {
     });
     for (resource, mut object) in [
         ("validatingadmissionpolicies", json!({"spec": policy})),
-        ("validatingadmissionpolicybindings", json!({"spec": binding})),
-        ("validatingwebhookconfigurations", json!({"webhooks": [webhook]})),
+        (
+            "validatingadmissionpolicybindings",
+            json!({"spec": binding}),
+        ),
+        (
+            "validatingwebhookconfigurations",
+            json!({"webhooks": [webhook]}),
+        ),
     ] {
         object["metadata"] = json!({"name": "operator"});
-        api.bytes("POST", &format!("/apis/admissionregistration.k8s.io/v1/{resource}"), &object).await?;
+        api.bytes(
+            "POST",
+            &format!("/apis/admissionregistration.k8s.io/v1/{resource}"),
+            &object,
+        )
+        .await?;
     }
     for resource in ["configmaps", "secrets"] {
         let path = format!("/api/v1/namespaces/default/{resource}");
         let object = json!({"metadata": {"name": "refused"}});
-        let refusal = api.bytes("POST", &path, &object).await.err().map(|error| error.to_string());
-        ensure!(refusal.as_ref().is_some_and(|why| why.contains("operator")), "a write of {resource}: {refusal:?}");
+        let refusal = api
+            .bytes("POST", &path, &object)
+            .await
+            .err()
+            .map(|error| error.to_string());
+        ensure!(
+            refusal.as_ref().is_some_and(|why| why.contains("operator")),
+            "a write of {resource}: {refusal:?}"
+        );
     }
     Ok(())
 }
@@ -144,8 +199,23 @@ async fn install_operator(api: &Api) -> anyhow::Result<()> {
 async fn requests(program: &Path, both: &Barrier) -> anyhow::Result<[f64; 2]> {
     let dir = tempfile::tempdir()?;
     let node = Node::up(program, dir.path(), &["--nodes", "0", "--fake-nodes", "1"]).await?;
-    let create = each(&node, both, CREATES, load::run(&node.api, "map", CLIENTS, CREATES)).await?;
-    Ok([create, each(&node, both, READS, load::run(&Reader(node.api.clone()), "", CLIENTS, READS)).await?])
+    let create = each(
+        &node,
+        both,
+        CREATES,
+        load::run(&node.api, "map", CLIENTS, CREATES),
+    )
+    .await?;
+    Ok([
+        create,
+        each(
+            &node,
+            both,
+            READS,
+            load::run(&Reader(node.api.clone()), "", CLIENTS, READS),
+        )
+        .await?,
+    ])
 }
 
 /// A load that reads the first ConfigMap in place of each write.
@@ -162,6 +232,13 @@ impl Load for Reader<Api> {
 
 impl Writes for Reader<ApiConnection> {
     async fn write(&mut self, _: &str) -> anyhow::Result<()> {
-        self.0.bytes("GET", "/api/v1/namespaces/default/configmaps/map-000000", &Value::Null).await.map(drop)
+        self.0
+            .bytes(
+                "GET",
+                "/api/v1/namespaces/default/configmaps/map-000000",
+                &Value::Null,
+            )
+            .await
+            .map(drop)
     }
 }

@@ -1,5 +1,5 @@
-//! A node's overhead over Docker Engine. It compares a pod's start with the same Engine calls, and many pods with as many
-//! `docker run`. It needs Docker Engine, root, and Debian's busybox-static.
+//! A node's overhead over Docker Engine. It compares a pod's start with the same Engine calls, and
+//! many pods with as many `docker run`. It needs Docker Engine, root, and Debian's busybox-static.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -37,7 +37,12 @@ const PATIENCE: Duration = Duration::from_mins(5);
 /// Runs the selected parts.
 pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     if let Err(error) = image() {
-        report.figure(&format!("no containers to measure with: {error:#}"), 0.0, "", Target::None);
+        report.figure(
+            &format!("no containers to measure with: {error:#}"),
+            0.0,
+            "",
+            Target::None,
+        );
         return Ok(());
     }
     let directory = tempfile::tempdir()?;
@@ -64,7 +69,10 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
 /// A member whose node asks the Engine at this socket, and the filter that finds what it has there.
 pub(crate) fn one_node(directory: &Path, socket: &Path) -> anyhow::Result<(Member, String)> {
     network()?;
-    let extras = Extras { docker: Some(socket.to_owned()), ..Extras::default() };
+    let extras = Extras {
+        docker: Some(socket.to_owned()),
+        ..Extras::default()
+    };
     let member = Member::start(directory, free_address()?, None, &extras)?;
     let node = format!("label=coracle.dev/node={}", member.name);
     Ok((member, node))
@@ -75,7 +83,8 @@ pub(crate) fn image() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let bin = folder.path().join("bin");
     std::fs::create_dir(&bin)?;
-    std::fs::copy(BUSYBOX, bin.join("busybox")).context("there is no /bin/busybox; Debian has it in busybox-static")?;
+    std::fs::copy(BUSYBOX, bin.join("busybox"))
+        .context("there is no /bin/busybox; Debian has it in busybox-static")?;
     for applet in ["sh", "sleep"] {
         std::os::unix::fs::symlink("busybox", bin.join(applet))?;
     }
@@ -84,31 +93,60 @@ pub(crate) fn image() -> anyhow::Result<()> {
 
 /// Gives the Engine an image of a folder.
 pub(crate) fn import(folder: &Path, name: &str) -> anyhow::Result<()> {
-    let mut tar = Command::new("tar").arg("-C").arg(folder).args(["-c", "."]).stdout(Stdio::piped()).spawn()?;
+    let mut tar = Command::new("tar")
+        .arg("-C")
+        .arg(folder)
+        .args(["-c", "."])
+        .stdout(Stdio::piped())
+        .spawn()?;
     let archive = tar.stdout.take().context("it is piped")?;
-    let imported = Command::new("docker").args(["import", "-", name]).stdin(archive).output().context("no docker")?;
+    let imported = Command::new("docker")
+        .args(["import", "-", name])
+        .stdin(archive)
+        .output()
+        .context("no docker")?;
     tar.wait()?;
-    ensure!(imported.status.success(), "{}", String::from_utf8_lossy(&imported.stderr).trim());
+    ensure!(
+        imported.status.success(),
+        "{}",
+        String::from_utf8_lossy(&imported.stderr).trim()
+    );
     Ok(())
 }
 
-/// The network's name. The Engine may keep one of an earlier run for ever that lost track of its containers.
+/// The network's name. The Engine may keep one of an earlier run for ever that lost track of its
+/// containers.
 fn network_name() -> String {
     format!("coracle-bench-{}", std::process::id())
 }
 
-/// A network for the baseline. A node's pods also have their own network, which costs the Engine more than its default one.
+/// A network for the baseline. A node's pods also have their own network, which costs the Engine
+/// more than its default one.
 fn network() -> anyhow::Result<()> {
-    let arguments = ["network", "create", "--label", "coracle.bench=yes", &network_name()];
+    let arguments = [
+        "network",
+        "create",
+        "--label",
+        "coracle.bench=yes",
+        &network_name(),
+    ];
     let made = Command::new("docker").args(arguments).output()?;
-    ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr).trim());
+    ensure!(
+        made.status.success(),
+        "{}",
+        String::from_utf8_lossy(&made.stderr).trim()
+    );
     Ok(())
 }
 
 /// Removes containers, and their leftovers, by these filters.
 pub(crate) fn remove(filters: &[&str]) -> anyhow::Result<()> {
     for filter in filters {
-        for (list, remove) in [("ps", ["rm", "-fv"]), ("network", ["network", "rm"]), ("volume", ["volume", "rm"])] {
+        for (list, remove) in [
+            ("ps", ["rm", "-fv"]),
+            ("network", ["network", "rm"]),
+            ("volume", ["volume", "rm"]),
+        ] {
             let mut listing = Command::new("docker");
             if list == "ps" {
                 listing.args(["ps", "-aq"])
@@ -135,19 +173,33 @@ async fn engine(method: &str, path: &str, body: &Value) -> anyhow::Result<Value>
         .uri(path)
         .header("host", "docker")
         .header("content-type", "application/json")
-        .body(Full::new(Bytes::from(if body.is_null() { String::new() } else { body.to_string() })))?;
+        .body(Full::new(Bytes::from(if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        })))?;
     let response = sender.send_request(request).await?;
     let status = response.status();
     let bytes = response.into_body().collect().await?.to_bytes();
-    ensure!(status.is_success(), "{path}: {status}: {}", String::from_utf8_lossy(&bytes));
-    Ok(if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes)? })
+    ensure!(
+        status.is_success(),
+        "{path}: {status}: {}",
+        String::from_utf8_lossy(&bytes)
+    );
+    Ok(if bytes.is_empty() {
+        Value::Null
+    } else {
+        serde_json::from_slice(&bytes)?
+    })
 }
 
 /// A sandbox and a container in its network, made and started by the Engine's own calls.
 async fn pair() -> anyhow::Result<()> {
     let mut sandbox = None;
     for _ in 0..2 {
-        let network = sandbox.as_ref().map_or_else(network_name, |id| format!("container:{id}"));
+        let network = sandbox
+            .as_ref()
+            .map_or_else(network_name, |id| format!("container:{id}"));
         let body = json!({
             "Image": IMAGE, "Cmd": ["/bin/sleep", "1000000"], "Labels": {"coracle.bench": "yes"},
             "HostConfig": {"NetworkMode": network},
@@ -161,7 +213,8 @@ async fn pair() -> anyhow::Result<()> {
 }
 
 pub(crate) fn pod(name: &str, image: &str, command: &[&str]) -> Value {
-    let container = json!({"name": "main", "image": image, "command": command, "imagePullPolicy": "Never"});
+    let container =
+        json!({"name": "main", "image": image, "command": command, "imagePullPolicy": "Never"});
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
         "spec": {"containers": [container], "terminationGracePeriodSeconds": 0},
@@ -170,10 +223,14 @@ pub(crate) fn pod(name: &str, image: &str, command: &[&str]) -> Value {
 
 fn is_ready(pod: &Value) -> bool {
     let conditions = pod["status"]["conditions"].as_array();
-    conditions.into_iter().flatten().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    conditions
+        .into_iter()
+        .flatten()
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// Waits until `count` pods with this name prefix are Ready; gives the last of them. A watch costs the machine nothing while it waits.
+/// Waits until `count` pods with this name prefix are Ready; gives the last of them. A watch costs
+/// the machine nothing while it waits.
 pub(crate) async fn ready(pods: &mut Watch, name: &str, count: usize) -> anyhow::Result<Value> {
     let mut done = BTreeSet::new();
     let mut last = Value::Null;
@@ -181,18 +238,27 @@ pub(crate) async fn ready(pods: &mut Watch, name: &str, count: usize) -> anyhow:
         loop {
             last = pods.next().await?;
             let found = last["metadata"]["name"].as_str().unwrap_or_default();
-            if found.starts_with(name) && is_ready(&last) && done.insert(found.to_owned()) && done.len() == count {
+            if found.starts_with(name)
+                && is_ready(&last)
+                && done.insert(found.to_owned())
+                && done.len() == count
+            {
                 return anyhow::Ok(());
             }
         }
     };
     let waited = tokio::time::timeout(PATIENCE, waiting).await;
-    waited.with_context(|| format!("{} of {count} pods {name} are ready; the last news: {last}", done.len()))??;
+    waited.with_context(|| {
+        format!(
+            "{} of {count} pods {name} are ready; the last news: {last}",
+            done.len()
+        )
+    })??;
     Ok(last)
 }
 
-/// One pod after the other, each after the same calls of the Engine without a node. The Engine's share of a start is the time with an
-/// open request from the node.
+/// One pod after the other, each after the same calls of the Engine without a node. The Engine's
+/// share of a start is the time with an open request from the node.
 async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result<()> {
     let mut ours = Vec::new();
     let mut added = Vec::new();
@@ -207,7 +273,13 @@ async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result
         let name = format!("start-{round}");
         relay.take_busy_time();
         let began = Instant::now();
-        client.bytes("POST", NAMESPACE, &pod(&name, IMAGE, &["/bin/sleep", "1000000"])).await?;
+        client
+            .bytes(
+                "POST",
+                NAMESPACE,
+                &pod(&name, IMAGE, &["/bin/sleep", "1000000"]),
+            )
+            .await?;
         ready(&mut pods, &name, 1).await?;
         let took = began.elapsed();
         let (busy, requests) = relay.take_busy_time();
@@ -222,10 +294,27 @@ async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result
     let ours = median(ours);
     let added = median(added);
     let own = median(own);
-    report.time("a pod of one container, from its creation until it is Ready, median", ours, Target::None);
-    report.time("  of that the Engine was idle, median", added, Target::AtMost(10.0));
-    report.figure("  requests to the Engine", asked as f64 / STARTS as f64, "a pod", Target::None);
-    report.time("  two containers created and started by the Engine's four calls alone, median", own, Target::None);
+    report.time(
+        "a pod of one container, from its creation until it is Ready, median",
+        ours,
+        Target::None,
+    );
+    report.time(
+        "  of that the Engine was idle, median",
+        added,
+        Target::AtMost(10.0),
+    );
+    report.figure(
+        "  requests to the Engine",
+        asked as f64 / STARTS as f64,
+        "a pod",
+        Target::None,
+    );
+    report.time(
+        "  two containers created and started by the Engine's four calls alone, median",
+        own,
+        Target::None,
+    );
     Ok(())
 }
 
@@ -253,9 +342,24 @@ async fn many(report: &mut Report, api: &Api) -> anyhow::Result<()> {
         run??;
     }
     let own = began.elapsed();
-    report.figure(&format!("{PODS} pods created and Ready"), ours.as_secs_f64(), "s", Target::None);
-    report.figure(&format!("  {} `docker run`, {PODS} at a time", 2 * PODS), own.as_secs_f64(), "s", Target::None);
-    report.figure("  ratio", ours.as_secs_f64() / own.as_secs_f64(), "", Target::AtMost(1.0));
+    report.figure(
+        &format!("{PODS} pods created and Ready"),
+        ours.as_secs_f64(),
+        "s",
+        Target::None,
+    );
+    report.figure(
+        &format!("  {} `docker run`, {PODS} at a time", 2 * PODS),
+        own.as_secs_f64(),
+        "s",
+        Target::None,
+    );
+    report.figure(
+        "  ratio",
+        ours.as_secs_f64() / own.as_secs_f64(),
+        "",
+        Target::AtMost(1.0),
+    );
     Ok(())
 }
 
@@ -266,6 +370,10 @@ async fn docker_run(arguments: &[&str]) -> anyhow::Result<()> {
         .args([IMAGE, "/bin/sleep", "1000000"])
         .output()
         .await?;
-    ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr).trim());
+    ensure!(
+        ran.status.success(),
+        "{}",
+        String::from_utf8_lossy(&ran.stderr).trim()
+    );
     Ok(())
 }

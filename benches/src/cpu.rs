@@ -1,4 +1,5 @@
-//! The accuracy of CPU limits, their cost, the effect of CPU requests, and the effect of spinning guests on the API's latency.
+//! The accuracy of CPU limits, their cost, the effect of CPU requests, and the effect of spinning
+//! guests on the API's latency.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,8 @@ const WATCHED: Duration = Duration::from_secs(10);
 const WARM_UP: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_mins(1);
 const IMAGE: &str = "example.com/spin:1";
-const SPIN: &str = r#"(module (memory (export "memory") 1) (func (export "_start") (loop $again (br $again))))"#;
+const SPIN: &str =
+    r#"(module (memory (export "memory") 1) (func (export "_start") (loop $again (br $again))))"#;
 const COUNTS_IMAGE: &str = "example.com/counts:1";
 /// A fixed amount of work.
 const COUNTS: &str = r#"(module (memory (export "memory") 1) (func (export "_start") (local $done i32)
@@ -29,7 +31,8 @@ const COUNTS: &str = r#"(module (memory (export "memory") 1) (func (export "_sta
     (br_if $again (i32.lt_u (local.tee $done (i32.add (local.get $done) (i32.const 1))) (i32.const 200000000))))))"#;
 /// The loops for each core that compete with that work.
 const RIVALS_EACH: usize = 3;
-/// The limits, in thousandths of a core. The bench measures the small one in time, and the others as a share.
+/// The limits, in thousandths of a core. The bench measures the small one in time, and the others
+/// as a share.
 const SMALL: u32 = 10;
 const LIMITS: [u32; 4] = [100, 300, 500, 900];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -37,27 +40,50 @@ const READS: usize = 5_000;
 
 /// A busy loop limited to half a core, over ten seconds: the time of the whole process.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
-    let cluster = Cluster::builder().image(IMAGE, SPIN.as_bytes()).start().await?;
+    let cluster = Cluster::builder()
+        .image(IMAGE, SPIN.as_bytes())
+        .start()
+        .await?;
     let (used, _) = used(&cluster, 500, CpuTime::of_all).await?;
-    report.figure("a busy loop limited to 500m: off by", off(used, 500), "%", Target::AtMost(3.0));
+    report.figure(
+        "a busy loop limited to 500m: off by",
+        off(used, 500),
+        "%",
+        Target::AtMost(3.0),
+    );
     cluster.shutdown().await;
     Ok(())
 }
 
-/// Busy loops with limits from small to nearly a core, one after the other: the time of the threads that run guests. Then the answers of
-/// the API while as many loops as there are cores have no limit at all.
+/// Busy loops with limits from small to nearly a core, one after the other: the time of the threads
+/// that run guests. Then the answers of the API while as many loops as there are cores have no
+/// limit at all.
 pub(crate) async fn limits(report: &mut Report) -> anyhow::Result<()> {
     let address = ([127, 0, 0, 1], 0).into();
-    let cluster = Cluster::builder().image(IMAGE, SPIN.as_bytes()).listen(address).start().await?;
+    let cluster = Cluster::builder()
+        .image(IMAGE, SPIN.as_bytes())
+        .listen(address)
+        .start()
+        .await?;
     let (small, _) = used(&cluster, SMALL, CpuTime::of_guests).await?;
     let wanted = WATCHED.as_secs_f64() * f64::from(SMALL) / 1e3;
     let what = format!("a busy loop limited to {SMALL}m, over ten seconds: off by");
-    report.figure(&what, (small * WATCHED.as_secs_f64() - wanted).abs() * 1e3, "ms", Target::AtMost(10.0));
+    report.figure(
+        &what,
+        (small * WATCHED.as_secs_f64() - wanted).abs() * 1e3,
+        "ms",
+        Target::AtMost(10.0),
+    );
     for limit in LIMITS {
         let (used, beside) = used(&cluster, limit, CpuTime::of_guests).await?;
         let what = format!("a busy loop limited to {limit}m, over ten seconds: off by");
         report.figure(&what, off(used, limit), "%", Target::AtMost(5.0));
-        report.figure("  processor time of the other threads", beside * 1e3, "ms/s", Target::None);
+        report.figure(
+            "  processor time of the other threads",
+            beside * 1e3,
+            "ms/s",
+            Target::None,
+        );
     }
     idle(report).await?;
     answers(report, &cluster).await?;
@@ -72,14 +98,22 @@ async fn idle(report: &mut Report) -> anyhow::Result<()> {
     let started = Instant::now();
     tokio::time::sleep(WATCHED / 4).await;
     let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
-    report.figure("processor time while no guest runs", used * 1e3, "ms/s", Target::None);
+    report.figure(
+        "processor time while no guest runs",
+        used * 1e3,
+        "ms/s",
+        Target::None,
+    );
     Ok(())
 }
 
 /// The same work with and without a CPU request, while loops without a request fill every core.
 async fn requests(report: &mut Report) -> anyhow::Result<()> {
-    let cluster =
-        Cluster::builder().image(IMAGE, SPIN.as_bytes()).image(COUNTS_IMAGE, COUNTS.as_bytes()).start().await?;
+    let cluster = Cluster::builder()
+        .image(IMAGE, SPIN.as_bytes())
+        .image(COUNTS_IMAGE, COUNTS.as_bytes())
+        .start()
+        .await?;
     // The first pod compiles the image.
     work(&cluster, "first", &json!({})).await?;
     for number in 0..RIVALS_EACH * std::thread::available_parallelism()?.get() {
@@ -102,7 +136,10 @@ async fn work(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Resul
     let started = Instant::now();
     send(cluster, post(PODS, pod)).await?;
     while count(cluster, PODS, ("fieldSelector", succeeded.as_str())).await? == 0 {
-        ensure!(started.elapsed() < PATIENCE, "the pod {name} has not succeeded");
+        ensure!(
+            started.elapsed() < PATIENCE,
+            "the pod {name} has not succeeded"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(started.elapsed())
@@ -124,12 +161,24 @@ fn pod(name: &str, resources: &Value) -> Value {
 
 async fn spin(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Result<()> {
     send(cluster, post(PODS, pod(name, resources))).await?;
-    Ok(cluster.wait_for(&format!("pod/{name}"), "Ready", PATIENCE).await?)
+    Ok(cluster
+        .wait_for(&format!("pod/{name}"), "Ready", PATIENCE)
+        .await?)
 }
 
-/// The share of a core that a loop has with this limit, by a clock of processor time, and the share of the threads that do not spin.
-async fn used(cluster: &Cluster, limit: u32, clock: fn() -> anyhow::Result<CpuTime>) -> anyhow::Result<(f64, f64)> {
-    spin(cluster, "spin", &json!({"limits": {"cpu": format!("{limit}m")}})).await?;
+/// The share of a core that a loop has with this limit, by a clock of processor time, and the share
+/// of the threads that do not spin.
+async fn used(
+    cluster: &Cluster,
+    limit: u32,
+    clock: fn() -> anyhow::Result<CpuTime>,
+) -> anyhow::Result<(f64, f64)> {
+    spin(
+        cluster,
+        "spin",
+        &json!({"limits": {"cpu": format!("{limit}m")}}),
+    )
+    .await?;
     tokio::time::sleep(WARM_UP).await;
     let cpu = clock()?;
     let others = CpuTime::beside_spinning()?;
@@ -138,12 +187,17 @@ async fn used(cluster: &Cluster, limit: u32, clock: fn() -> anyhow::Result<CpuTi
     let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
     let beside = others.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
     let path = format!("{PODS}/spin");
-    send(cluster, Request::new(Method::Delete, &*path, UserInfo::default())).await?;
+    send(
+        cluster,
+        Request::new(Method::Delete, &*path, UserInfo::default()),
+    )
+    .await?;
     until_gone(cluster, &path).await?;
     Ok((used, beside))
 }
 
-/// A small object, read again and again over one connection by another process: while nothing runs, and while every core spins.
+/// A small object, read again and again over one connection by another process: while nothing runs,
+/// and while every core spins.
 async fn answers(report: &mut Report, cluster: &Cluster) -> anyhow::Result<()> {
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "small"}, "data": {"a": "b"}});
     send(cluster, post(CONFIG_MAPS, object)).await?;
@@ -163,7 +217,12 @@ async fn answers(report: &mut Report, cluster: &Cluster) -> anyhow::Result<()> {
         report.time(&what, measured.quantile(0.5), Target::None);
         report.time("  99 % within", measured.quantile(0.99), Target::None);
     }
-    report.figure(&format!("  cores of {cores} that the guests had meanwhile"), spun, "", Target::None);
+    report.figure(
+        &format!("  cores of {cores} that the guests had meanwhile"),
+        spun,
+        "",
+        Target::None,
+    );
     Ok(())
 }
 
@@ -174,6 +233,7 @@ fn reads(cluster: &Cluster) -> anyhow::Result<Measured> {
         path: format!("{CONFIG_MAPS}/small"),
         accept: "application/json".to_owned(),
     };
-    let (times, _): (Vec<Duration>, usize) = tokio::task::block_in_place(|| client::run(cluster, Work::Reads(reads)))?;
+    let (times, _): (Vec<Duration>, usize) =
+        tokio::task::block_in_place(|| client::run(cluster, Work::Reads(reads)))?;
     Ok(Measured::new(0.0, times))
 }

@@ -20,7 +20,8 @@ const COUNT: usize = 1_000;
 const GROUPS: usize = 100;
 const PATIENCE: Duration = Duration::from_mins(2);
 
-/// Both measurements, on clusters in memory. The definitions come first, while the allocator has no freed memory to reuse.
+/// Both measurements, on clusters in memory. The definitions come first, while the allocator has no
+/// freed memory to reuse.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     many(report).await?;
     requests(report).await
@@ -41,12 +42,17 @@ fn definition(number: usize, spec: &Value) -> Value {
 }
 
 fn fields(count: usize, value: impl Fn(usize) -> Value) -> Value {
-    (0..count).map(|number| (format!("field{number}"), value(number))).collect()
+    (0..count)
+        .map(|number| (format!("field{number}"), value(number)))
+        .collect()
 }
 
 /// A request with its body in bytes, as it comes from a socket.
 fn request(method: Method, path: &str, body: &Value) -> Request {
-    Request { body: Body::Bytes(body.to_string().into()), ..Request::new(method, path, UserInfo::default()) }
+    Request {
+        body: Body::Bytes(body.to_string().into()),
+        ..Request::new(method, path, UserInfo::default())
+    }
 }
 
 /// All rules are on `spec`, so a patch of one field evaluates all of them.
@@ -62,11 +68,26 @@ async fn requests(report: &mut Report) -> anyhow::Result<()> {
     });
     let rules: Value = rules.map(|rule| json!({"rule": rule})).collect();
     let properties = fields(FIELDS, |_| json!({"type": "string", "maxLength": 63}));
-    let spec = json!({"type": "object", "properties": properties, "x-kubernetes-validations": rules});
-    let cluster = Cluster::builder().nodes(0).crd(definition(0, &spec)).start().await?;
+    let spec =
+        json!({"type": "object", "properties": properties, "x-kubernetes-validations": rules});
+    let cluster = Cluster::builder()
+        .nodes(0)
+        .crd(definition(0, &spec))
+        .start()
+        .await?;
     let kinds = [
-        ("/api/v1/namespaces/default/configmaps", "v1", "ConfigMap", "data"),
-        ("/apis/g0.example.com/v1/namespaces/default/widget0s", "g0.example.com/v1", "Widget0", "spec"),
+        (
+            "/api/v1/namespaces/default/configmaps",
+            "v1",
+            "ConfigMap",
+            "data",
+        ),
+        (
+            "/apis/g0.example.com/v1/namespaces/default/widget0s",
+            "g0.example.com/v1",
+            "Widget0",
+            "spec",
+        ),
     ];
     let content = fields(FIELDS, |number| format!("value-{number}").into());
     let mut used = [Duration::ZERO; 2];
@@ -92,8 +113,18 @@ async fn requests(report: &mut Report) -> anyhow::Result<()> {
         }
     }
     let [plain, custom] = used.map(|used| used.as_secs_f64() * 1e6 / (ROUNDS * OBJECTS) as f64);
-    report.figure("create, get and patch of a ConfigMap, processor time", plain, "µs", Target::None);
-    report.figure("  of a custom resource with 30 CEL rules, times that", custom / plain, "", Target::AtMost(1.5));
+    report.figure(
+        "create, get and patch of a ConfigMap, processor time",
+        plain,
+        "µs",
+        Target::None,
+    );
+    report.figure(
+        "  of a custom resource with 30 CEL rules, times that",
+        custom / plain,
+        "",
+        Target::AtMost(1.5),
+    );
     cluster.shutdown().await;
     Ok(())
 }
@@ -101,42 +132,75 @@ async fn requests(report: &mut Report) -> anyhow::Result<()> {
 /// The anonymous resident memory of this process, in KiB.
 fn resident() -> anyhow::Result<f64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("no RssAnon")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .context("no RssAnon")?;
     Ok(line.trim_end_matches("kB").trim().parse()?)
 }
 
 async fn many(report: &mut Report) -> anyhow::Result<()> {
     let about = "The name of the thing in the provider's API, as its documentation has it.";
     let properties = fields(90, |_| json!({"type": "string", "description": about}));
-    let spec =
-        json!({"type": "object", "properties": properties, "x-kubernetes-validations": [{"rule": "has(self.field0)"}]});
+    let spec = json!({"type": "object", "properties": properties, "x-kubernetes-validations": [{"rule": "has(self.field0)"}]});
     let cluster = Cluster::builder().nodes(0).start().await?;
     // The built-in documents are made once, for the first client.
     send(&cluster, get("/openapi/v3")).await?;
     let before = resident()?;
     let started = Instant::now();
     for number in 0..COUNT {
-        send(&cluster, request(Method::Post, DEFINITIONS, &definition(number, &spec))).await?;
+        send(
+            &cluster,
+            request(Method::Post, DEFINITIONS, &definition(number, &spec)),
+        )
+        .await?;
     }
     for number in 0..COUNT {
         cluster
-            .wait_for(&format!("crd/widget{number}s.g{}.example.com", number % GROUPS), "Established", PATIENCE)
+            .wait_for(
+                &format!("crd/widget{number}s.g{}.example.com", number % GROUPS),
+                "Established",
+                PATIENCE,
+            )
             .await?;
     }
     let size = definition(0, &spec).to_string().len() / 1000;
-    report.time(&format!("1,000 definitions of {size} KB established"), started.elapsed(), Target::AtMost(5000.0));
-    report.figure("  resident memory for each", (resident()? - before) / COUNT as f64, "KiB", Target::AtMost(40.0));
-    let aggregated = Some("application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList".to_owned());
+    report.time(
+        &format!("1,000 definitions of {size} KB established"),
+        started.elapsed(),
+        Target::AtMost(5000.0),
+    );
+    report.figure(
+        "  resident memory for each",
+        (resident()? - before) / COUNT as f64,
+        "KiB",
+        Target::AtMost(40.0),
+    );
+    let aggregated =
+        Some("application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList".to_owned());
     let started = Instant::now();
-    for request in
-        [Request { accept: aggregated, ..get("/apis") }, get("/openapi/v3"), get("/openapi/v3/apis/g99.example.com/v1")]
-    {
+    for request in [
+        Request {
+            accept: aggregated,
+            ..get("/apis")
+        },
+        get("/openapi/v3"),
+        get("/openapi/v3/apis/g99.example.com/v1"),
+    ] {
         send(&cluster, request).await?;
     }
-    report.time("  discovery, the OpenAPI v3 index and one group's document", started.elapsed(), Target::AtMost(100.0));
+    report.time(
+        "  discovery, the OpenAPI v3 index and one group's document",
+        started.elapsed(),
+        Target::AtMost(100.0),
+    );
     let started = Instant::now();
     send(&cluster, get("/openapi/v2")).await?;
-    report.time("  OpenAPI v2 with all of them", started.elapsed(), Target::None);
+    report.time(
+        "  OpenAPI v2 with all of them",
+        started.elapsed(),
+        Target::None,
+    );
     cluster.shutdown().await;
     Ok(())
 }

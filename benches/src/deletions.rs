@@ -16,25 +16,53 @@ const RUNS: usize = 7;
 const NODES: usize = 50;
 const NAMESPACES: &str = "/api/v1/namespaces";
 
-/// Deletes collections of 5,000 pods: unbound ones, and ones on fake nodes with and without grace. With grace, the node confirms
-/// each deletion. Also deletes namespaces that hold only their default objects. With fsync.
+/// Deletes collections of 5,000 pods: unbound ones, and ones on fake nodes with and without grace.
+/// With grace, the node confirms each deletion. Also deletes namespaces that hold only their
+/// default objects. With fsync.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
-    let cluster = Cluster::builder().nodes(0).data_dir(directory.path()).start().await?;
+    let cluster = Cluster::builder()
+        .nodes(0)
+        .data_dir(directory.path())
+        .start()
+        .await?;
     create_pods(&cluster, COUNT, &json!({"schedulerName": "nobody"})).await?;
     let time = deleted(&cluster, None).await?;
-    report.time("5,000 pods deleted as a collection, unscheduled, fsync", time, Target::AtMost(2000.0));
+    report.time(
+        "5,000 pods deleted as a collection, unscheduled, fsync",
+        time,
+        Target::AtMost(2000.0),
+    );
     empty_namespaces(&cluster, report).await?;
     cluster.shutdown().await;
 
     let directory = tempfile::tempdir()?;
-    let cluster = Cluster::builder().nodes(0).fake_nodes(NODES).data_dir(directory.path()).start().await?;
+    let cluster = Cluster::builder()
+        .nodes(0)
+        .fake_nodes(NODES)
+        .data_dir(directory.path())
+        .start()
+        .await?;
     for (grace, what, target) in [
-        (Some(0), "5,000 running pods deleted as a collection, grace 0, fsync", Target::AtMost(2000.0)),
-        (None, "5,000 running pods deleted as a collection, their nodes confirm, fsync", Target::None),
+        (
+            Some(0),
+            "5,000 running pods deleted as a collection, grace 0, fsync",
+            Target::AtMost(2000.0),
+        ),
+        (
+            None,
+            "5,000 running pods deleted as a collection, their nodes confirm, fsync",
+            Target::None,
+        ),
     ] {
         create_pods(&cluster, COUNT, &json!({})).await?;
-        until_count(&cluster, PODS, ("fieldSelector", "status.phase!=Running"), 0).await?;
+        until_count(
+            &cluster,
+            PODS,
+            ("fieldSelector", "status.phase!=Running"),
+            0,
+        )
+        .await?;
         // The Events of their start are written behind them.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let time = deleted(&cluster, grace).await?;
@@ -68,13 +96,21 @@ async fn empty_namespaces(cluster: &Cluster, report: &mut Report) -> anyhow::Res
         until_count(cluster, &format!("{path}/serviceaccounts"), ("", ""), 1).await?;
         until_count(cluster, &format!("{path}/configmaps"), ("", ""), 1).await?;
         let gone = async {
-            send(cluster, Request::new(Method::Delete, path.clone(), UserInfo::default())).await?;
+            send(
+                cluster,
+                Request::new(Method::Delete, path.clone(), UserInfo::default()),
+            )
+            .await?;
             until_gone(cluster, &path).await
         };
         let (time, result) = timed(gone).await;
         result?;
         times.push(time);
     }
-    report.time("an empty namespace gone, fsync", median(times), Target::AtMost(50.0));
+    report.time(
+        "an empty namespace gone, fsync",
+        median(times),
+        Target::AtMost(50.0),
+    );
     Ok(())
 }

@@ -1,6 +1,8 @@
-//! A Job as WebAssembly and as a container: the time from its creation until it is Complete, and the memory of a running one.
+//! A Job as WebAssembly and as a container: the time from its creation until it is Complete, and
+//! the memory of a running one.
 //!
-//! Both programs do nothing, so the figures are the cost of the runtime. The containers need Docker Engine, root and busybox-static.
+//! Both programs do nothing, so the figures are the cost of the runtime. The containers need Docker
+//! Engine, root and busybox-static.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -45,17 +47,46 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     };
     let ends = module("ends", wasm::ENDS)?;
     let sleeps = module("sleeps", wasm::SLEEPS)?;
-    let extras = Extras { wasm: Some(WasmNode { pods: 1000, images }), ..Extras::default() };
-    let member = Member::start(&directory.path().join("wasm"), free_address()?, None, &extras)?;
-    Side { name: "WebAssembly", ends, sleeps, together: 300, outside: || Ok(0) }.measure(report, member).await?;
+    let extras = Extras {
+        wasm: Some(WasmNode { pods: 1000, images }),
+        ..Extras::default()
+    };
+    let member = Member::start(
+        &directory.path().join("wasm"),
+        free_address()?,
+        None,
+        &extras,
+    )?;
+    Side {
+        name: "WebAssembly",
+        ends,
+        sleeps,
+        together: 300,
+        outside: || Ok(0),
+    }
+    .measure(report, member)
+    .await?;
     if let Err(error) = containers::image() {
-        report.figure(&format!("no containers to compare with: {error:#}"), 0.0, "", Target::None);
+        report.figure(
+            &format!("no containers to compare with: {error:#}"),
+            0.0,
+            "",
+            Target::None,
+        );
         return Ok(());
     }
     let sleep = |seconds: &str| json!({"name": "main", "image": containers::IMAGE, "command": ["/bin/sleep", seconds]});
-    let (member, node) = containers::one_node(&directory.path().join("docker"), Path::new(containers::SOCKET))?;
-    let side =
-        Side { name: "container", ends: sleep("0"), sleeps: sleep("1000000"), together: 20, outside: engine_memory };
+    let (member, node) = containers::one_node(
+        &directory.path().join("docker"),
+        Path::new(containers::SOCKET),
+    )?;
+    let side = Side {
+        name: "container",
+        ends: sleep("0"),
+        sleeps: sleep("1000000"),
+        together: 20,
+        outside: engine_memory,
+    };
     let result = side.measure(report, member).await;
     containers::remove(&[&node, containers::OURS])?;
     result
@@ -76,7 +107,12 @@ impl Side {
         };
         let mut times = Vec::new();
         for number in 0..=RUNS {
-            times.push(run(format!("ends-{number}"), &self.ends, |status| status["completionTime"].is_string()).await?);
+            times.push(
+                run(format!("ends-{number}"), &self.ends, |status| {
+                    status["completionTime"].is_string()
+                })
+                .await?,
+            );
         }
         let first = times.remove(0);
         report.time(
@@ -88,41 +124,64 @@ impl Side {
         let mut used = Vec::new();
         for numbers in [0..=0, 1..=self.together] {
             for number in numbers {
-                run(format!("sleeps-{number}"), &self.sleeps, |status| status["ready"] == 1).await?;
+                run(format!("sleeps-{number}"), &self.sleeps, |status| {
+                    status["ready"] == 1
+                })
+                .await?;
             }
             tokio::time::sleep(MEMORY_RELEASE).await;
             used.push(member.resident()? + (self.outside)()?);
         }
         let each = used[1].saturating_sub(used[0]) as f64 / self.together as f64 / 1024.0;
-        report.figure(&format!("  memory for each of {} running Jobs", self.together), each, "KiB", Target::None);
+        report.figure(
+            &format!("  memory for each of {} running Jobs", self.together),
+            each,
+            "KiB",
+            Target::None,
+        );
         Ok(())
     }
 }
 
 async fn until(jobs: &mut Watch, name: &str, is_reached: fn(&Value) -> bool) -> anyhow::Result<()> {
     loop {
-        let job =
-            tokio::time::timeout(PATIENCE, jobs.next()).await.with_context(|| format!("Job {name} is stuck"))??;
+        let job = tokio::time::timeout(PATIENCE, jobs.next())
+            .await
+            .with_context(|| format!("Job {name} is stuck"))??;
         if job["metadata"]["name"] == name && is_reached(&job["status"]) {
             return Ok(());
         }
     }
 }
 
-/// The proportional set size, in bytes, of the Engine's daemons and shims and of their children. The kernel's memory is not in it.
+/// The proportional set size, in bytes, of the Engine's daemons and shims and of their children.
+/// The kernel's memory is not in it.
 fn engine_memory() -> anyhow::Result<u64> {
     let field = |pid: &str, file: &str, name: &str| {
         let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
-        Some(text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.to_owned())
+        Some(
+            text.lines()
+                .find_map(|line| line.strip_prefix(name))?
+                .split_whitespace()
+                .next()?
+                .to_owned(),
+        )
     };
     let is_engine = |pid: &str| {
-        field(pid, "status", "Name:").is_some_and(|name| name == "dockerd" || name.starts_with("containerd"))
+        field(pid, "status", "Name:")
+            .is_some_and(|name| name == "dockerd" || name.starts_with("containerd"))
     };
-    let pids = std::fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let pids =
+        std::fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let kibibytes: u64 = pids
-        .filter(|pid| is_engine(pid) || field(pid, "status", "PPid:").is_some_and(|parent| is_engine(&parent)))
+        .filter(|pid| {
+            is_engine(pid) || field(pid, "status", "PPid:").is_some_and(|parent| is_engine(&parent))
+        })
         .filter_map(|pid| field(&pid, "smaps_rollup", "Pss:")?.parse::<u64>().ok())
         .sum();
-    anyhow::ensure!(kibibytes > 0, "cannot read the memory of Docker Engine: run as root on the Engine's machine");
+    anyhow::ensure!(
+        kibibytes > 0,
+        "cannot read the memory of Docker Engine: run as root on the Engine's machine"
+    );
     Ok(kibibytes << 10)
 }

@@ -21,12 +21,24 @@ pub(crate) const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,app
 
 /// As JSON, as a Table, and with a label selector that selects nothing.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
-    let cluster = Cluster::builder().nodes(0).listen(([127, 0, 0, 1], 0).into()).start().await?;
+    let cluster = Cluster::builder()
+        .nodes(0)
+        .listen(([127, 0, 0, 1], 0).into())
+        .start()
+        .await?;
     create_pods(&cluster, COUNT, &json!({"schedulerName": "nobody"})).await?;
 
     let (time, size) = list(&cluster, get(PODS)).await?;
-    ensure!(size > 5_000_000, "a list of {COUNT} pods has {size} bytes only");
-    report.figure("LIST of 5,000 pods as JSON: size", size as f64 / 1e6, "MB", Target::None);
+    ensure!(
+        size > 5_000_000,
+        "a list of {COUNT} pods has {size} bytes only"
+    );
+    report.figure(
+        "LIST of 5,000 pods as JSON: size",
+        size as f64 / 1e6,
+        "MB",
+        Target::None,
+    );
     report.time("LIST of 5,000 pods as JSON", time, Target::AtMost(20.0));
 
     let mut table = get(PODS);
@@ -36,7 +48,11 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
 
     let (time, size) = list(&cluster, get(PODS).query("labelSelector", "app=other")).await?;
     ensure!(size < 1000, "a selector of nothing gave {size} bytes");
-    report.time("LIST of 5,000 pods, label-selected to nothing", time, Target::AtMost(5.0));
+    report.time(
+        "LIST of 5,000 pods, label-selected to nothing",
+        time,
+        Target::AtMost(5.0),
+    );
 
     for (form, accept, target) in [("JSON", JSON, 20.0), ("a Table", TABLE, 60.0)] {
         for version in [Version::Http1, Version::Http2] {
@@ -68,7 +84,12 @@ fn outside(
     accept: &str,
     target: f64,
 ) -> anyhow::Result<()> {
-    let reads = Reads { version, times: RUNS, path: PODS.to_owned(), accept: accept.to_owned() };
+    let reads = Reads {
+        version,
+        times: RUNS,
+        path: PODS.to_owned(),
+        accept: accept.to_owned(),
+    };
     let cpu = CpuTime::of_all()?;
     let (times, size): (Vec<Duration>, usize) =
         tokio::task::block_in_place(|| client::run(cluster, Work::Reads(reads)))?;

@@ -43,7 +43,10 @@ impl Measured {
     /// The time within which this share of all was answered.
     pub(crate) fn quantile(&self, share: f64) -> Duration {
         let at = (self.times.len() as f64 * share).ceil() as usize;
-        self.times.get(at.saturating_sub(1)).copied().unwrap_or_default()
+        self.times
+            .get(at.saturating_sub(1))
+            .copied()
+            .unwrap_or_default()
     }
 }
 
@@ -63,7 +66,12 @@ pub(crate) trait Writes: Send + 'static {
 }
 
 /// Makes `writes` writes from `clients` clients.
-pub(crate) async fn run(target: &impl Load, name: &str, clients: usize, writes: usize) -> anyhow::Result<Measured> {
+pub(crate) async fn run(
+    target: &impl Load,
+    name: &str,
+    clients: usize,
+    writes: usize,
+) -> anyhow::Result<Measured> {
     let next = Arc::new(AtomicUsize::new(0));
     let mut connections = Vec::new();
     for _ in 0..clients {
@@ -91,7 +99,10 @@ pub(crate) async fn run(target: &impl Load, name: &str, clients: usize, writes: 
     for worker in workers {
         times.extend(worker.await??);
     }
-    Ok(Measured::new(writes as f64 / started.elapsed().as_secs_f64(), times))
+    Ok(Measured::new(
+        writes as f64 / started.elapsed().as_secs_f64(),
+        times,
+    ))
 }
 
 /// A member's API server.
@@ -110,22 +121,49 @@ pub(crate) struct ApiConnection {
 
 impl Api {
     pub(crate) async fn connect(&self) -> anyhow::Result<ApiConnection> {
-        let Self { address, token, ca_certificate } = self.clone();
+        let Self {
+            address,
+            token,
+            ca_certificate,
+        } = self.clone();
         // Only the address and the credentials of an order are looked at here.
-        let reads = client::Reads { version: Version::Http1, times: 0, path: String::new(), accept: String::new() };
-        let order = Arc::new(Order { address, token, ca_certificate, work: Work::Reads(reads) });
-        let (sender, connection) = http1::handshake(client::connect(&order, Version::Http1).await?).await?;
+        let reads = client::Reads {
+            version: Version::Http1,
+            times: 0,
+            path: String::new(),
+            accept: String::new(),
+        };
+        let order = Arc::new(Order {
+            address,
+            token,
+            ca_certificate,
+            work: Work::Reads(reads),
+        });
+        let (sender, connection) =
+            http1::handshake(client::connect(&order, Version::Http1).await?).await?;
         tokio::spawn(connection);
         Ok(ApiConnection { order, sender })
     }
 
     /// A request with a body of JSON, and its answer.
-    pub(crate) async fn json(&self, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
-        Ok(serde_json::from_slice(&self.bytes(method, path, body).await?)?)
+    pub(crate) async fn json(
+        &self,
+        method: &str,
+        path: &str,
+        body: &Value,
+    ) -> anyhow::Result<Value> {
+        Ok(serde_json::from_slice(
+            &self.bytes(method, path, body).await?,
+        )?)
     }
 
     /// The same where the answer may be anything.
-    pub(crate) async fn bytes(&self, method: &str, path: &str, body: &Value) -> anyhow::Result<Bytes> {
+    pub(crate) async fn bytes(
+        &self,
+        method: &str,
+        path: &str,
+        body: &Value,
+    ) -> anyhow::Result<Bytes> {
         let answer = async { self.connect().await?.bytes(method, path, body).await };
         let answer = tokio::time::timeout(PATIENCE, answer).await;
         answer.with_context(|| format!("{method} {path} is not answered within {PATIENCE:?}"))?
@@ -134,10 +172,22 @@ impl Api {
     /// Watches the objects at a path, or only the named one, starting with the existing ones.
     pub(crate) async fn watch(&self, path: &str, name: Option<&str>) -> anyhow::Result<Watch> {
         let mut connection = self.connect().await?;
-        let only = name.map(|name| format!("&fieldSelector=metadata.name%3D{name}")).unwrap_or_default();
-        let answer = connection.ask("GET", &format!("{path}?watch=true{only}"), String::new()).await?;
-        ensure!(answer.status().is_success(), "a watch of {path}: {}", answer.status());
-        Ok(Watch { _connection: connection, body: answer.into_body(), read: BytesMut::new() })
+        let only = name
+            .map(|name| format!("&fieldSelector=metadata.name%3D{name}"))
+            .unwrap_or_default();
+        let answer = connection
+            .ask("GET", &format!("{path}?watch=true{only}"), String::new())
+            .await?;
+        ensure!(
+            answer.status().is_success(),
+            "a watch of {path}: {}",
+            answer.status()
+        );
+        Ok(Watch {
+            _connection: connection,
+            body: answer.into_body(),
+            read: BytesMut::new(),
+        })
     }
 }
 
@@ -165,20 +215,43 @@ impl Watch {
 
 impl ApiConnection {
     /// A request with a body of JSON; its answer must be a success.
-    pub(crate) async fn bytes(&mut self, method: &str, path: &str, body: &Value) -> anyhow::Result<Bytes> {
-        let text = if body.is_null() { String::new() } else { body.to_string() };
+    pub(crate) async fn bytes(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: &Value,
+    ) -> anyhow::Result<Bytes> {
+        let text = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
         let (status, answer) = self.send(method, path, text).await?;
-        ensure!(status.is_success(), "{method} {path}: {status}: {}", String::from_utf8_lossy(&answer));
+        ensure!(
+            status.is_success(),
+            "{method} {path}: {status}: {}",
+            String::from_utf8_lossy(&answer)
+        );
         Ok(answer)
     }
 
-    async fn send(&mut self, method: &str, path: &str, body: String) -> anyhow::Result<(http::StatusCode, Bytes)> {
+    async fn send(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: String,
+    ) -> anyhow::Result<(http::StatusCode, Bytes)> {
         let response = self.ask(method, path, body).await?;
         let status = response.status();
         Ok((status, response.into_body().collect().await?.to_bytes()))
     }
 
-    async fn ask(&mut self, method: &str, path: &str, body: String) -> anyhow::Result<http::Response<Incoming>> {
+    async fn ask(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: String,
+    ) -> anyhow::Result<http::Response<Incoming>> {
         let request = client::request(&self.order, Version::Http1, method, path)
             .header("content-type", "application/json")
             .header("accept", "application/json")
@@ -193,12 +266,22 @@ impl ApiConnection {
             r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}},"data":{{"value":"{value}"}}}}"#
         );
         for _ in 0..TRIES {
-            let (status, answer) = self.send("POST", "/api/v1/namespaces/default/configmaps", body.clone()).await?;
+            let (status, answer) = self
+                .send(
+                    "POST",
+                    "/api/v1/namespaces/default/configmaps",
+                    body.clone(),
+                )
+                .await?;
             if status == http::StatusCode::CREATED {
                 return Ok(());
             }
             // The cluster briefly has no leader and wrote nothing. Retry, as every client does.
-            ensure!(status == http::StatusCode::SERVICE_UNAVAILABLE, "{status}: {}", String::from_utf8_lossy(&answer));
+            ensure!(
+                status == http::StatusCode::SERVICE_UNAVAILABLE,
+                "{status}: {}",
+                String::from_utf8_lossy(&answer)
+            );
             tokio::time::sleep(RETRY).await;
         }
         bail!("nobody leads")
@@ -231,9 +314,13 @@ impl Load for Etcd {
     async fn open(&self) -> anyhow::Result<EtcdConnection> {
         let stream = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
-        let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+        let (sender, connection) =
+            http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
         tokio::spawn(connection);
-        Ok(EtcdConnection { address: self.address, sender })
+        Ok(EtcdConnection {
+            address: self.address,
+            sender,
+        })
     }
 }
 
@@ -263,7 +350,10 @@ impl Writes for EtcdConnection {
         self.sender.ready().await?;
         let response = self.sender.send_request(request).await?;
         let collected = response.into_body().collect().await?;
-        let status = collected.trailers().and_then(|trailers| trailers.get("grpc-status")).context("no grpc-status")?;
+        let status = collected
+            .trailers()
+            .and_then(|trailers| trailers.get("grpc-status"))
+            .context("no grpc-status")?;
         ensure!(status == "0", "etcd answers {status:?}");
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Three members in three processes: durable writes beside a three-member etcd in the same run, failover, catching up, and idling.
+//! Three members in three processes: durable writes beside a three-member etcd in the same run,
+//! failover, catching up, and idling.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -70,16 +71,26 @@ struct Started {
     ca_certificate: String,
 }
 
-/// The member's program: its order on standard input, one line when it runs, and then nothing until it is killed.
-#[expect(clippy::print_stdout, reason = "its answer to the process that started it")]
+/// The member's program: its order on standard input, one line when it runs, and then nothing until
+/// it is killed.
+#[expect(
+    clippy::print_stdout,
+    reason = "its answer to the process that started it"
+)]
 pub fn main() -> anyhow::Result<()> {
     // `RUST_LOG=coracle=info` shows slow steps, slow syncs and changes of the leader.
     let filter = tracing_subscriber::EnvFilter::from_default_env();
-    let _ = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).try_init();
+    let _ = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .try_init();
     let mut text = String::new();
     std::io::stdin().lock().read_line(&mut text)?;
     let order: Order = serde_json::from_str(&text)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let mut builder = Cluster::builder().listen(order.listen);
         builder = match order.extras.fake_nodes {
@@ -87,7 +98,10 @@ pub fn main() -> anyhow::Result<()> {
             None => builder.lan().name(&order.name).data_dir(&order.directory),
         };
         builder = match (order.extras.docker, order.extras.wasm) {
-            (Some(socket), None) => builder.nodes(1).node_capacity(64_000, 64 << 30, 1_000).docker(socket),
+            (Some(socket), None) => builder
+                .nodes(1)
+                .node_capacity(64_000, 64 << 30, 1_000)
+                .docker(socket),
             (None, Some(node)) => {
                 for (name, file) in node.images {
                     builder = builder.image(name, std::fs::read(file)?);
@@ -100,8 +114,13 @@ pub fn main() -> anyhow::Result<()> {
         if let Some((address, token)) = order.join {
             builder = builder.join(address, token);
         }
-        // Several members share the machine, so only the measured one opens node ports on localhost.
-        let ports_at = if order.extras.node_ports { Ipv4Addr::LOCALHOST } else { Ipv4Addr::new(127, 0, 0, 2) };
+        // Several members share the machine, so only the measured one opens node ports on
+        // localhost.
+        let ports_at = if order.extras.node_ports {
+            Ipv4Addr::LOCALHOST
+        } else {
+            Ipv4Addr::new(127, 0, 0, 2)
+        };
         builder = builder.node_port_address(ports_at.into());
         if let Some(address) = order.extras.dns {
             builder = builder.dns_address(address);
@@ -117,7 +136,9 @@ pub fn main() -> anyhow::Result<()> {
         };
         println!("{}", serde_json::to_string(&started)?);
         // Run until the parent process is gone.
-        let _ = tokio::task::spawn_blocking(|| std::io::stdin().lock().read_to_end(&mut Vec::new())).await;
+        let _ =
+            tokio::task::spawn_blocking(|| std::io::stdin().lock().read_to_end(&mut Vec::new()))
+                .await;
         anyhow::Ok(())
     })
 }
@@ -138,7 +159,13 @@ impl Member {
         join: Option<(String, String)>,
         extras: &Extras,
     ) -> anyhow::Result<Self> {
-        Self::start_by(Command::new(std::env::current_exe()?), directory, listen, join, extras)
+        Self::start_by(
+            Command::new(std::env::current_exe()?),
+            directory,
+            listen,
+            join,
+            extras,
+        )
     }
 
     /// The same, by a command that starts the bench's program.
@@ -157,14 +184,30 @@ impl Member {
             .context("cannot start a member")?;
         // The name comes from the port, which is unique on this machine.
         let name = format!("bench-{}", listen.port());
-        let order = Order { name: name.clone(), directory: directory.to_owned(), listen, join, extras: extras.clone() };
+        let order = Order {
+            name: name.clone(),
+            directory: directory.to_owned(),
+            listen,
+            join,
+            extras: extras.clone(),
+        };
         let mut text = serde_json::to_vec(&order)?;
         text.push(b'\n');
-        child.stdin.as_mut().context("it has an input")?.write_all(&text)?;
+        child
+            .stdin
+            .as_mut()
+            .context("it has an input")?
+            .write_all(&text)?;
         let mut line = String::new();
         BufReader::new(child.stdout.as_mut().context("it has an output")?).read_line(&mut line)?;
         let started = serde_json::from_str(&line).context("a member did not start")?;
-        Ok(Self { name, directory: directory.to_owned(), child, started, extras: extras.clone() })
+        Ok(Self {
+            name,
+            directory: directory.to_owned(),
+            child,
+            started,
+            extras: extras.clone(),
+        })
     }
 
     pub(crate) fn kill(&mut self) {
@@ -174,7 +217,12 @@ impl Member {
 
     /// Starts it again; it has caught up when this returns.
     pub(crate) fn start_again(&mut self) -> anyhow::Result<()> {
-        *self = Self::start(&self.directory.clone(), self.started.address, None, &self.extras.clone())?;
+        *self = Self::start(
+            &self.directory.clone(),
+            self.started.address,
+            None,
+            &self.extras.clone(),
+        )?;
         Ok(())
     }
 
@@ -190,14 +238,25 @@ impl Member {
 
     /// The address and token for joining this member's cluster.
     pub(crate) async fn door(&self) -> anyhow::Result<(String, String)> {
-        let made = self.api().json("POST", "/coracle/v1/tokens", &json!({})).await?;
+        let made = self
+            .api()
+            .json("POST", "/coracle/v1/tokens", &json!({}))
+            .await?;
         let token = made["token"].as_str().context("there is a token")?;
         Ok((self.started.address.to_string(), token.to_owned()))
     }
 
     pub(crate) fn api(&self) -> Api {
-        let Started { address, token, ca_certificate } = self.started.clone();
-        Api { address, token, ca_certificate }
+        let Started {
+            address,
+            token,
+            ca_certificate,
+        } = self.started.clone();
+        Api {
+            address,
+            token,
+            ca_certificate,
+        }
     }
 }
 
@@ -208,7 +267,12 @@ impl Drop for Member {
 }
 
 /// The parts of this bench; `members` selects all.
-pub const PARTS: [&str; 4] = ["members-writes", "members-idle", "members-catch-up", "members-failover"];
+pub const PARTS: [&str; 4] = [
+    "members-writes",
+    "members-idle",
+    "members-catch-up",
+    "members-failover",
+];
 
 /// Runs the selected parts.
 pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
@@ -232,7 +296,11 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
     Ok(())
 }
 
-async fn beside_etcd(report: &mut Report, members: &[Member], directory: &Path) -> anyhow::Result<()> {
+async fn beside_etcd(
+    report: &mut Report,
+    members: &[Member],
+    directory: &Path,
+) -> anyhow::Result<()> {
     let leader = leader(members).await?;
     let ours = writes(&members[leader].api()).await?;
     match crate::compare::etcd::three(directory).await {
@@ -245,9 +313,19 @@ async fn beside_etcd(report: &mut Report, members: &[Member], directory: &Path) 
         }
         Err(error) => {
             for (clients, ours) in &ours {
-                report.figure(&format!("writes of 1 KiB, 3 members, {clients} clients"), ours.rate, "/s", Target::None);
+                report.figure(
+                    &format!("writes of 1 KiB, 3 members, {clients} clients"),
+                    ours.rate,
+                    "/s",
+                    Target::None,
+                );
             }
-            report.figure(&format!("  no etcd to compare with: {error}"), 0.0, "", Target::None);
+            report.figure(
+                &format!("  no etcd to compare with: {error}"),
+                0.0,
+                "",
+                Target::None,
+            );
         }
     }
     Ok(())
@@ -260,7 +338,11 @@ fn compare(report: &mut Report, clients: usize, ours: &Measured, theirs: &Measur
     report.figure("  ratio", ours.rate / theirs.rate, "", Target::AtLeast(1.0));
     report.time("  median", ours.quantile(0.5), Target::None);
     report.time("  99 % within", ours.quantile(0.99), Target::None);
-    report.time("  99 % of etcd's within", theirs.quantile(0.99), Target::None);
+    report.time(
+        "  99 % of etcd's within",
+        theirs.quantile(0.99),
+        Target::None,
+    );
     let ratio = ours.quantile(0.99).as_secs_f64() / theirs.quantile(0.99).as_secs_f64();
     report.figure("  ratio", ratio, "", Target::AtMost(1.0));
 }
@@ -270,7 +352,10 @@ async fn writes(target: &impl Load) -> anyhow::Result<Vec<(usize, Measured)>> {
     let mut measured = Vec::new();
     for (clients, requests) in [(1, 2_000), (64, 30_000)] {
         let name = format!("bench-{clients}");
-        measured.push((clients, crate::load::run(target, &name, clients, requests).await?));
+        measured.push((
+            clients,
+            crate::load::run(target, &name, clients, requests).await?,
+        ));
     }
     Ok(measured)
 }
@@ -279,12 +364,20 @@ pub(crate) async fn three(directory: &Path, extras: &[Extras; 3]) -> anyhow::Res
     let members = joined(directory, extras).await?;
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let list = members[0].api().json("GET", "/coracle/v1/members", &Value::Null).await?;
-        let voters = list["members"][0]["status"]["membership"]["voters"].as_array().map_or(0, Vec::len);
+        let list = members[0]
+            .api()
+            .json("GET", "/coracle/v1/members", &Value::Null)
+            .await?;
+        let voters = list["members"][0]["status"]["membership"]["voters"]
+            .as_array()
+            .map_or(0, Vec::len);
         if voters == members.len() {
             return Ok(members);
         }
-        ensure!(Instant::now() < deadline, "the members do not become voters: {list}");
+        ensure!(
+            Instant::now() < deadline,
+            "the members do not become voters: {list}"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -294,7 +387,12 @@ pub(crate) async fn joined(directory: &Path, extras: &[Extras]) -> anyhow::Resul
     let mut members: Vec<Member> = Vec::new();
     let mut door = None;
     for (number, extras) in extras.iter().enumerate() {
-        let member = Member::start(&directory.join(number.to_string()), free_address()?, door.clone(), extras)?;
+        let member = Member::start(
+            &directory.join(number.to_string()),
+            free_address()?,
+            door.clone(),
+            extras,
+        )?;
         if door.is_none() {
             door = Some(member.door().await?);
         }
@@ -308,9 +406,20 @@ pub(crate) async fn leader(members: &[Member]) -> anyhow::Result<usize> {
     let deadline = Instant::now() + PATIENCE;
     while Instant::now() < deadline {
         for member in members {
-            let Ok(list) = member.api().json("GET", "/coracle/v1/members", &Value::Null).await else { continue };
+            let Ok(list) = member
+                .api()
+                .json("GET", "/coracle/v1/members", &Value::Null)
+                .await
+            else {
+                continue;
+            };
             let leads = |row: &&Value| row["status"]["role"] == "Leader";
-            let found = list["members"].as_array().into_iter().flatten().find(leads).and_then(|row| row["id"].as_u64());
+            let found = list["members"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(leads)
+                .and_then(|row| row["id"].as_u64());
             if let Some(id) = found {
                 return Ok(usize::try_from(id)? - 1);
             }
@@ -325,12 +434,22 @@ async fn idle(report: &mut Report, members: &[Member]) -> anyhow::Result<()> {
     tokio::time::sleep(Duration::from_secs(5)).await;
     let used = |member: &Member| -> anyhow::Result<(f64, u64)> {
         let io = std::fs::read_to_string(format!("/proc/{}/io", member.child.id()))?;
-        let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap_or("0").parse()?;
+        let written = io
+            .lines()
+            .find_map(|line| line.strip_prefix("write_bytes: "))
+            .unwrap_or("0")
+            .parse()?;
         Ok((member.cpu()?.as_secs_f64(), written))
     };
-    let before = members.iter().map(used).collect::<anyhow::Result<Vec<_>>>()?;
+    let before = members
+        .iter()
+        .map(used)
+        .collect::<anyhow::Result<Vec<_>>>()?;
     tokio::time::sleep(IDLE).await;
-    let after = members.iter().map(used).collect::<anyhow::Result<Vec<_>>>()?;
+    let after = members
+        .iter()
+        .map(used)
+        .collect::<anyhow::Result<Vec<_>>>()?;
     let mut most = 0.0_f64;
     let mut written = 0;
     for ((cpu, bytes), (cpu_before, bytes_before)) in after.into_iter().zip(before) {
@@ -343,7 +462,12 @@ async fn idle(report: &mut Report, members: &[Member]) -> anyhow::Result<()> {
         "%",
         Target::AtMost(1.0),
     );
-    report.figure("  written to the disk by all", written as f64, "bytes", Target::AtMost(0.0));
+    report.figure(
+        "  written to the disk by all",
+        written as f64,
+        "bytes",
+        Target::AtMost(0.0),
+    );
     Ok(())
 }
 
@@ -353,11 +477,21 @@ async fn catch_up(report: &mut Report, members: &mut [Member]) -> anyhow::Result
     let behind = (leader + 1) % members.len();
     members[behind].kill();
     let measured = crate::load::run(&members[leader].api(), "missed", 64, OBJECTS).await?;
-    report.figure("writes of 1 KiB while one of three is down, 64 clients", measured.rate, "/s", Target::None);
+    report.figure(
+        "writes of 1 KiB while one of three is down, 64 clients",
+        measured.rate,
+        "/s",
+        Target::None,
+    );
     let started = Instant::now();
     members[behind].start_again()?;
     let what = format!("a follower that was down for {OBJECTS} writes has caught up");
-    report.figure(&what, started.elapsed().as_secs_f64(), "s", Target::AtMost(5.0));
+    report.figure(
+        &what,
+        started.elapsed().as_secs_f64(),
+        "s",
+        Target::AtMost(5.0),
+    );
     Ok(())
 }
 
@@ -368,11 +502,29 @@ async fn failover(report: &mut Report, members: &mut [Member]) -> anyhow::Result
         times.push(kill_leader(members, kill).await?);
     }
     let measured = Measured::new(0.0, times);
-    let count = members[0].api().json("GET", &format!("{CONFIG_MAPS}?limit=1"), &Value::Null).await?;
-    let left = count["metadata"]["remainingItemCount"].as_u64().unwrap_or(0);
-    report.figure("objects in the store", left as f64, "", Target::AtLeast(OBJECTS as f64));
-    report.time("a leader is killed, the next write is answered: median", measured.quantile(0.5), Target::None);
-    report.time("  99 % within", measured.quantile(0.99), Target::AtMost(500.0));
+    let count = members[0]
+        .api()
+        .json("GET", &format!("{CONFIG_MAPS}?limit=1"), &Value::Null)
+        .await?;
+    let left = count["metadata"]["remainingItemCount"]
+        .as_u64()
+        .unwrap_or(0);
+    report.figure(
+        "objects in the store",
+        left as f64,
+        "",
+        Target::AtLeast(OBJECTS as f64),
+    );
+    report.time(
+        "a leader is killed, the next write is answered: median",
+        measured.quantile(0.5),
+        Target::None,
+    );
+    report.time(
+        "  99 % within",
+        measured.quantile(0.99),
+        Target::AtMost(500.0),
+    );
     Ok(())
 }
 
@@ -386,7 +538,10 @@ pub(crate) async fn kill_leader(members: &mut [Member], kill: usize) -> anyhow::
     let started = Instant::now();
     members[lost].kill();
     for attempt in 0.. {
-        ensure!(started.elapsed() < PATIENCE, "nobody leads after {kill} kills");
+        ensure!(
+            started.elapsed() < PATIENCE,
+            "nobody leads after {kill} kills"
+        );
         let name = format!("after-{kill}-{attempt}");
         let written = tokio::time::timeout(Duration::from_secs(2), connection.create(&name)).await;
         match written {

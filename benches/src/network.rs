@@ -1,5 +1,6 @@
-//! The cost of the cluster's network. It compares a Service port with HAProxy and with no proxy. It also measures the DNS, and endpoint
-//! updates of a thousand Services. Nothing here needs Docker or root.
+//! The cost of the cluster's network. It compares a Service port with HAProxy and with no proxy. It
+//! also measures the DNS, and endpoint updates of a thousand Services. Nothing here needs Docker or
+//! root.
 
 pub(crate) mod relay;
 pub mod tunnel;
@@ -28,7 +29,8 @@ pub const PARTS: [&str; 3] = ["network-proxy", "network-dns", "network-services"
 const NODE_PORT: u16 = 30_080;
 const CONNECTIONS: usize = 32;
 const REQUESTS: usize = 40_000;
-/// The number of single-request connections: all rounds and ways together take fewer ports than a machine has.
+/// The number of single-request connections: all rounds and ways together take fewer ports than a
+/// machine has.
 const SHORT: usize = 1_500;
 /// The routes alternate for this many rounds, so that other load affects them alike.
 const ROUNDS: usize = 3;
@@ -45,8 +47,17 @@ const PATIENCE: Duration = Duration::from_mins(1);
 pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     if wanted("network-proxy") || wanted("network-dns") {
-        let extras = Extras { node_ports: true, dns: Some(free_address()?), ..Extras::default() };
-        let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
+        let extras = Extras {
+            node_ports: true,
+            dns: Some(free_address()?),
+            ..Extras::default()
+        };
+        let member = Member::start(
+            &directory.path().join("one"),
+            free_address()?,
+            None,
+            &extras,
+        )?;
         if wanted("network-proxy") {
             proxy(report, &member.api(), directory.path()).await?;
         }
@@ -65,7 +76,9 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
 pub(crate) fn own_address() -> anyhow::Result<IpAddr> {
     // Nothing is sent: the system only says which address it would send from.
     let socket = UdpSocket::bind("0.0.0.0:0")?;
-    socket.connect("192.0.2.1:9").context("this machine has no address but its loopback")?;
+    socket
+        .connect("192.0.2.1:9")
+        .context("this machine has no address but its loopback")?;
     Ok(socket.local_addr()?.ip())
 }
 
@@ -75,7 +88,9 @@ async fn backend() -> anyhow::Result<SocketAddr> {
 }
 
 /// The same with HTTP/1.1 and HTTP/2 over TLS, if there is an acceptor.
-pub(crate) async fn backend_with(tls: Option<tokio_rustls::TlsAcceptor>) -> anyhow::Result<SocketAddr> {
+pub(crate) async fn backend_with(
+    tls: Option<tokio_rustls::TlsAcceptor>,
+) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind((own_address()?, 0)).await?;
     let address = listener.local_addr()?;
     tokio::spawn(async move {
@@ -84,12 +99,23 @@ pub(crate) async fn backend_with(tls: Option<tokio_rustls::TlsAcceptor>) -> anyh
             let tls = tls.clone();
             tokio::spawn(async move {
                 let answer = hyper::service::service_fn(|_| async {
-                    Ok::<_, std::convert::Infallible>(http::Response::new(Full::new(Bytes::from_static(b"hello"))))
+                    Ok::<_, std::convert::Infallible>(http::Response::new(Full::new(
+                        Bytes::from_static(b"hello"),
+                    )))
                 });
                 let server = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
                 match tls {
-                    Some(tls) => server.serve_connection(TokioIo::new(tls.accept(stream).await?), answer).await,
-                    None => server.http1_only().serve_connection(TokioIo::new(stream), answer).await,
+                    Some(tls) => {
+                        server
+                            .serve_connection(TokioIo::new(tls.accept(stream).await?), answer)
+                            .await
+                    }
+                    None => {
+                        server
+                            .http1_only()
+                            .serve_connection(TokioIo::new(stream), answer)
+                            .await
+                    }
                 }
             });
         }
@@ -105,20 +131,30 @@ pub(crate) async fn serve_at(
     port: u16,
     addresses: &[String],
 ) -> anyhow::Result<()> {
-    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
-    api.json("POST", "/api/v1/namespaces/default/services", &service).await?;
+    let service =
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+    api.json("POST", "/api/v1/namespaces/default/services", &service)
+        .await?;
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
         "ports": [{"port": port}], "endpoints": endpoints(addresses),
     });
-    api.json("POST", "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", &slice).await?;
+    api.json(
+        "POST",
+        "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices",
+        &slice,
+    )
+    .await?;
     Ok(())
 }
 
 /// An endpoint for each address, as slices have them.
 fn endpoints(addresses: &[String]) -> Value {
-    addresses.iter().map(|address| json!({"addresses": [address]})).collect()
+    addresses
+        .iter()
+        .map(|address| json!({"addresses": [address]}))
+        .collect()
 }
 
 /// A peer that is gone with the value.
@@ -131,8 +167,13 @@ impl Drop for Proxy {
     }
 }
 
-/// HAProxy in TCP mode, from a free address to this one, with more that its file says of the first and of the second.
-pub(crate) fn haproxy(file: &Path, to: SocketAddr, more: [&str; 2]) -> anyhow::Result<(Proxy, SocketAddr)> {
+/// HAProxy in TCP mode, from a free address to this one, with more that its file says of the first
+/// and of the second.
+pub(crate) fn haproxy(
+    file: &Path,
+    to: SocketAddr,
+    more: [&str; 2],
+) -> anyhow::Result<(Proxy, SocketAddr)> {
     let listen = free_address()?;
     let [bind, server] = more;
     let text = format!(
@@ -153,13 +194,25 @@ pub(crate) fn haproxy(file: &Path, to: SocketAddr, more: [&str; 2]) -> anyhow::R
 async fn proxy(report: &mut Report, api: &Api, directory: &Path) -> anyhow::Result<()> {
     let direct = backend().await?;
     let spec = json!({"type": "NodePort", "ports": [{"port": 80, "targetPort": direct.port(), "nodePort": NODE_PORT}]});
-    serve_at(api, "bench", spec, direct.port(), &[direct.ip().to_string()]).await?;
+    serve_at(
+        api,
+        "bench",
+        spec,
+        direct.port(),
+        &[direct.ip().to_string()],
+    )
+    .await?;
     let ours = SocketAddr::from(([127, 0, 0, 1], NODE_PORT));
     let peer = haproxy(&directory.join("haproxy.cfg"), direct, [""; 2]);
     let mut ways = vec![("no proxy", direct), ("a service's port", ours)];
     match &peer {
         Ok((_, address)) => ways.push(("HAProxy", *address)),
-        Err(error) => report.figure(&format!("no HAProxy to compare with: {error}"), 0.0, "", Target::None),
+        Err(error) => report.figure(
+            &format!("no HAProxy to compare with: {error}"),
+            0.0,
+            "",
+            Target::None,
+        ),
     }
     for (_, address) in &ways {
         until_open(*address).await?;
@@ -180,7 +233,12 @@ async fn proxy(report: &mut Report, api: &Api, directory: &Path) -> anyhow::Resu
             report.time("  99 % within", measured.quantile(0.99), Target::None);
         }
         if let [_, ours, theirs] = &best[..] {
-            report.figure("  a service's port beside HAProxy", ours.rate / theirs.rate, "", Target::AtLeast(0.8));
+            report.figure(
+                "  a service's port beside HAProxy",
+                ours.rate / theirs.rate,
+                "",
+                Target::AtLeast(0.8),
+            );
         }
     }
     Ok(())
@@ -225,7 +283,11 @@ pub(crate) async fn requests_to(
             let next = Arc::clone(&next);
             tokio::spawn(async move {
                 let mut times = Vec::new();
-                let mut kept = if keeps { Some(open(address).await?) } else { None };
+                let mut kept = if keeps {
+                    Some(open(address).await?)
+                } else {
+                    None
+                };
                 while next.fetch_add(1, Ordering::Relaxed) < requests {
                     let began = Instant::now();
                     let mut own = None;
@@ -234,8 +296,16 @@ pub(crate) async fn requests_to(
                         None => own.insert(open(address).await?),
                     };
                     sender.ready().await?;
-                    let request = http::Request::get("/").header("host", "bench").body(Empty::new())?;
-                    let answer = sender.send_request(request).await?.into_body().collect().await?.to_bytes();
+                    let request = http::Request::get("/")
+                        .header("host", "bench")
+                        .body(Empty::new())?;
+                    let answer = sender
+                        .send_request(request)
+                        .await?
+                        .into_body()
+                        .collect()
+                        .await?
+                        .to_bytes();
                     ensure!(&answer[..] == b"hello", "another answer");
                     times.push(began.elapsed());
                 }
@@ -247,7 +317,10 @@ pub(crate) async fn requests_to(
     for worker in workers {
         times.extend(worker.await??);
     }
-    Ok(Measured::new(requests as f64 / started.elapsed().as_secs_f64(), times))
+    Ok(Measured::new(
+        requests as f64 / started.elapsed().as_secs_f64(),
+        times,
+    ))
 }
 
 /// A question for the addresses of a name, without its id.
@@ -266,7 +339,9 @@ fn question(name: &str) -> Vec<u8> {
 /// The last byte of each address that an answer has. A name in it is a pointer to the question's.
 fn last_bytes(packet: &[u8], question: usize) -> Option<Vec<u8>> {
     let count = usize::from(u16::from_be_bytes([*packet.get(6)?, *packet.get(7)?]));
-    (0..count).map(|record| packet.get(question + record * 16 + 15).copied()).collect()
+    (0..count)
+        .map(|record| packet.get(question + record * 16 + 15).copied())
+        .collect()
 }
 
 /// Measures pipelined queries of several clients, and then paced queries at a busy node's rate.
@@ -294,9 +369,16 @@ fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Re
                         socket.send(&packet)?;
                         next += 1;
                     }
-                    let length = socket.recv(&mut buffer).context("a question is not answered")?;
-                    ensure!(length > packet.len() && buffer[3].trailing_zeros() >= 4, "another answer");
-                    times.push(sent[usize::from(u16::from_be_bytes([buffer[0], buffer[1]]))].elapsed());
+                    let length = socket
+                        .recv(&mut buffer)
+                        .context("a question is not answered")?;
+                    ensure!(
+                        length > packet.len() && buffer[3].trailing_zeros() >= 4,
+                        "another answer"
+                    );
+                    times.push(
+                        sent[usize::from(u16::from_be_bytes([buffer[0], buffer[1]]))].elapsed(),
+                    );
                 }
                 Ok(times)
             })
@@ -304,16 +386,35 @@ fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Re
         .collect();
     let mut times = Vec::with_capacity(QUESTIONS);
     for client in asking {
-        times.extend(client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??);
+        times.extend(
+            client
+                .join()
+                .map_err(|_| anyhow::anyhow!("a client panicked"))??,
+        );
     }
     let took = started.elapsed();
     let cores = member.cpu()?.saturating_sub(before).as_secs_f64();
     let measured = Measured::new(QUESTIONS as f64 / took.as_secs_f64(), times);
-    report.figure("DNS: answers, two clients on the same two cores", measured.rate, "/s", Target::None);
-    report.figure("  a core of the node's", QUESTIONS as f64 / cores, "/s", Target::AtLeast(50_000.0));
+    report.figure(
+        "DNS: answers, two clients on the same two cores",
+        measured.rate,
+        "/s",
+        Target::None,
+    );
+    report.figure(
+        "  a core of the node's",
+        QUESTIONS as f64 / cores,
+        "/s",
+        Target::AtLeast(50_000.0),
+    );
     report.time("  99 % within", measured.quantile(0.99), Target::None);
     let paced = Measured::new(PACED_RATE, paced(dns)?);
-    report.figure("DNS: questions, each asked when it is due", paced.rate, "/s", Target::None);
+    report.figure(
+        "DNS: questions, each asked when it is due",
+        paced.rate,
+        "/s",
+        Target::None,
+    );
     report.time("  99 % within", paced.quantile(0.99), Target::AtMost(1.0));
     Ok(())
 }
@@ -341,20 +442,34 @@ fn paced(dns: SocketAddr) -> anyhow::Result<Vec<Duration>> {
     let mut times = Vec::with_capacity(PACED);
     let mut buffer = [0; 512];
     while times.len() < PACED {
-        let length = socket.recv(&mut buffer).context("a question is not answered")?;
-        ensure!(length > packet.len() && buffer[3].trailing_zeros() >= 4, "another answer");
+        let length = socket
+            .recv(&mut buffer)
+            .context("a question is not answered")?;
+        ensure!(
+            length > packet.len() && buffer[3].trailing_zeros() >= 4,
+            "another answer"
+        );
         times.push(due(usize::from(u16::from_be_bytes([buffer[0], buffer[1]]))).elapsed());
     }
-    asking.join().map_err(|_| anyhow::anyhow!("the client panicked"))??;
+    asking
+        .join()
+        .map_err(|_| anyhow::anyhow!("the client panicked"))??;
     Ok(times)
 }
 
-/// A thousand services with ten endpoints each on three members: how long a change of endpoints takes to every one of them.
+/// A thousand services with ten endpoints each on three members: how long a change of endpoints
+/// takes to every one of them.
 async fn services(report: &mut Report, directory: &Path) -> anyhow::Result<()> {
     let dns = [free_address()?, free_address()?, free_address()?];
-    let extras = dns.map(|dns| Extras { dns: Some(dns), ..Extras::default() });
+    let extras = dns.map(|dns| Extras {
+        dns: Some(dns),
+        ..Extras::default()
+    });
     let members = three(directory, &extras).await?;
-    let before: Vec<u64> = members.iter().map(Member::resident).collect::<anyhow::Result<_>>()?;
+    let before: Vec<u64> = members
+        .iter()
+        .map(Member::resident)
+        .collect::<anyhow::Result<_>>()?;
     let api = members[0].api();
     let address = |service: usize, last: usize| format!("192.0.{}.{last}", service % 250);
     for service in 0..SERVICES {
@@ -362,12 +477,17 @@ async fn services(report: &mut Report, directory: &Path) -> anyhow::Result<()> {
         let spec = json!({"clusterIP": "None", "ports": [{"port": 80}]});
         serve_at(&api, &format!("service-{service}"), spec, 80, &addresses).await?;
     }
-    let after: Vec<u64> = members.iter().map(Member::resident).collect::<anyhow::Result<_>>()?;
+    let after: Vec<u64> = members
+        .iter()
+        .map(Member::resident)
+        .collect::<anyhow::Result<_>>()?;
     let mut times = Vec::new();
     for change in 0..CHANGES {
         let service = change * (SERVICES / CHANGES);
         let name = format!("service-{service}");
-        let addresses: Vec<String> = (11..11 + ENDPOINTS).map(|last| address(service, last)).collect();
+        let addresses: Vec<String> = (11..11 + ENDPOINTS)
+            .map(|last| address(service, last))
+            .collect();
         let slice = format!("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/{name}");
         let mut body = api.json("GET", &slice, &Value::Null).await?;
         body["endpoints"] = endpoints(&addresses);
@@ -384,10 +504,26 @@ async fn services(report: &mut Report, directory: &Path) -> anyhow::Result<()> {
         times.push(started.elapsed());
     }
     let measured = Measured::new(0.0, times);
-    let what = format!("{SERVICES} services, {} endpoints: a change is on all three members", SERVICES * ENDPOINTS);
-    report.time(&format!("{what}, median"), measured.quantile(0.5), Target::None);
-    report.time("  99 % within, the write included", measured.quantile(0.99), Target::AtMost(100.0));
-    let grown = after.iter().zip(before).map(|(after, before)| after.saturating_sub(before)).max().unwrap_or(0);
+    let what = format!(
+        "{SERVICES} services, {} endpoints: a change is on all three members",
+        SERVICES * ENDPOINTS
+    );
+    report.time(
+        &format!("{what}, median"),
+        measured.quantile(0.5),
+        Target::None,
+    );
+    report.time(
+        "  99 % within, the write included",
+        measured.quantile(0.99),
+        Target::AtMost(100.0),
+    );
+    let grown = after
+        .iter()
+        .zip(before)
+        .map(|(after, before)| after.saturating_sub(before))
+        .max()
+        .unwrap_or(0);
     report.figure(
         "  memory of a service with ten endpoints",
         grown as f64 / SERVICES as f64 / 1024.0,
@@ -406,8 +542,11 @@ fn sees_change(dns: SocketAddr, packet: &[u8]) -> anyhow::Result<()> {
     let mut buffer = [0; 512];
     while Instant::now() < deadline {
         socket.send(packet)?;
-        let length = socket.recv(&mut buffer).context("a question is not answered")?;
-        let found = last_bytes(&buffer[..length], packet.len()).context("an answer is too short")?;
+        let length = socket
+            .recv(&mut buffer)
+            .context("a question is not answered")?;
+        let found =
+            last_bytes(&buffer[..length], packet.len()).context("an answer is too short")?;
         if found.len() == ENDPOINTS && found.iter().all(|last| *last > 10) {
             return Ok(());
         }

@@ -53,7 +53,11 @@ pub(crate) fn pod(number: usize, spec: &Value) -> Value {
     pod
 }
 
-pub(crate) async fn create_pods(cluster: &Cluster, count: usize, spec: &Value) -> anyhow::Result<()> {
+pub(crate) async fn create_pods(
+    cluster: &Cluster,
+    count: usize,
+    spec: &Value,
+) -> anyhow::Result<()> {
     stream::iter(0..count)
         .map(|number| send(cluster, post(PODS, pod(number, spec))))
         .buffer_unordered(CONCURRENCY)
@@ -78,9 +82,13 @@ pub(crate) fn deployment(name: &str, image: &str, replicas: usize) -> Value {
     })
 }
 
-/// How many objects a collection has, without reading them all. With a selector the server does not count beyond a page:
-/// then it is whether there is any, 0 or 1.
-pub(crate) async fn count(cluster: &Cluster, path: &str, selector: (&str, &str)) -> anyhow::Result<usize> {
+/// How many objects a collection has, without reading them all. With a selector the server does not
+/// count beyond a page: then it is whether there is any, 0 or 1.
+pub(crate) async fn count(
+    cluster: &Cluster,
+    path: &str,
+    selector: (&str, &str),
+) -> anyhow::Result<usize> {
     let mut request = get(path).query("limit", "1");
     if !selector.0.is_empty() {
         request = request.query(selector.0, selector.1);
@@ -103,7 +111,10 @@ pub(crate) async fn until_count(
         if found == wanted {
             return Ok(());
         }
-        ensure!(started.elapsed() < WAIT, "{path} has {found} objects and not {wanted}");
+        ensure!(
+            started.elapsed() < WAIT,
+            "{path} has {found} objects and not {wanted}"
+        );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

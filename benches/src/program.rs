@@ -1,4 +1,5 @@
-//! A given binary of `coracle` as a cluster of one member, so that two versions can be compared. It needs kubectl.
+//! A given binary of `coracle` as a cluster of one member, so that two versions can be compared. It
+//! needs kubectl.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -23,8 +24,14 @@ pub(crate) fn named(variable: &str) -> anyhow::Result<PathBuf> {
 }
 
 pub(crate) fn output(command: &mut Command) -> anyhow::Result<String> {
-    let ran = command.output().with_context(|| format!("cannot run {command:?}"))?;
-    ensure!(ran.status.success(), "{command:?}: {}", String::from_utf8_lossy(&ran.stderr));
+    let ran = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(
+        ran.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&ran.stderr)
+    );
     Ok(String::from_utf8(ran.stdout)?)
 }
 
@@ -37,7 +44,10 @@ impl Drop for Process {
     }
 }
 
-pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> anyhow::Result<T> {
+pub(crate) async fn until<T>(
+    what: &str,
+    mut look: impl AsyncFnMut() -> Option<T>,
+) -> anyhow::Result<T> {
     let started = Instant::now();
     loop {
         if let Some(found) = look().await {
@@ -50,7 +60,9 @@ pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T
 
 fn command(program: &Path, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    command.env("HOME", dir).env("KUBECONFIG", dir.join("kubeconfig"));
+    command
+        .env("HOME", dir)
+        .env("KUBECONFIG", dir.join("kubeconfig"));
     command
 }
 
@@ -68,33 +80,68 @@ impl Node {
     pub(crate) async fn up(program: &Path, dir: &Path, arguments: &[&str]) -> anyhow::Result<Self> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let mut up = command(program, dir);
-        up.args(["up", "--docker", "off", "--host-network", "off", "--listen", &address.to_string()]).args(arguments);
+        up.args([
+            "up",
+            "--docker",
+            "off",
+            "--host-network",
+            "off",
+            "--listen",
+            &address.to_string(),
+        ])
+        .args(arguments);
         if !arguments.contains(&"--memory") {
             up.arg("--data-dir").arg(dir.join("data"));
         }
         let process = Process(up.stdout(Stdio::null()).spawn()?);
         let kubeconfig = dir.join("kubeconfig");
-        until("the cluster is up", async || kubeconfig.exists().then_some(())).await?;
+        until("the cluster is up", async || {
+            kubeconfig.exists().then_some(())
+        })
+        .await?;
         let kubectl = |arguments: &[&str]| {
-            output(Command::new("kubectl").env("HOME", dir).env("KUBECONFIG", &kubeconfig).args(arguments))
+            output(
+                Command::new("kubectl")
+                    .env("HOME", dir)
+                    .env("KUBECONFIG", &kubeconfig)
+                    .args(arguments),
+            )
         };
-        let setting =
-            |template: &str| kubectl(&["config", "view", "--raw", "-o", "go-template", "--template", template]);
+        let setting = |template: &str| {
+            kubectl(&[
+                "config",
+                "view",
+                "--raw",
+                "-o",
+                "go-template",
+                "--template",
+                template,
+            ])
+        };
         let token = setting("{{(index .users 0).user.token}}")?;
-        let ca_certificate =
-            setting(r#"{{index (index .clusters 0).cluster "certificate-authority-data" | base64decode}}"#)?;
+        let ca_certificate = setting(
+            r#"{{index (index .clusters 0).cluster "certificate-authority-data" | base64decode}}"#,
+        )?;
         let ready = [
             "get",
             "nodes",
             "-o",
             r#"jsonpath={range .items[*]}[{.status.conditions[?(@.type=="Ready")].status}]{end}"#,
         ];
-        let are_ready = |states: &String| !states.is_empty() && states.replace("[True]", "").is_empty();
-        until("the nodes are ready", async || kubectl(&ready).ok().filter(are_ready)).await?;
+        let are_ready =
+            |states: &String| !states.is_empty() && states.replace("[True]", "").is_empty();
+        until("the nodes are ready", async || {
+            kubectl(&ready).ok().filter(are_ready)
+        })
+        .await?;
         Ok(Self {
             process,
             program: program.to_owned(),
-            api: Api { address, token, ca_certificate },
+            api: Api {
+                address,
+                token,
+                ca_certificate,
+            },
             dir: dir.to_owned(),
         })
     }

@@ -92,13 +92,20 @@ impl CpuTime {
     }
 
     fn of(counts: fn(&str) -> bool) -> anyhow::Result<Self> {
-        Ok(Self { counts, before: threads(counts)? })
+        Ok(Self {
+            counts,
+            before: threads(counts)?,
+        })
     }
 
-    /// The CPU time since the start. It omits threads that have ended, but the measured threads are never idle for long.
+    /// The CPU time since the start. It omits threads that have ended, but the measured threads are
+    /// never idle for long.
     pub(crate) fn used(&self) -> anyhow::Result<Duration> {
-        let since = |(thread, now): (_, u64)| now - self.before.get(&thread).copied().unwrap_or_default();
-        Ok(Duration::from_nanos(threads(self.counts)?.into_iter().map(since).sum()))
+        let since =
+            |(thread, now): (_, u64)| now - self.before.get(&thread).copied().unwrap_or_default();
+        Ok(Duration::from_nanos(
+            threads(self.counts)?.into_iter().map(since).sum(),
+        ))
     }
 }
 
@@ -109,10 +116,18 @@ fn threads(counts: fn(&str) -> bool) -> anyhow::Result<BTreeMap<OsString, u64>> 
         let task = task?;
         let read = |file: &str| std::fs::read_to_string(task.path().join(file));
         // A thread that has just ended has neither file.
-        let (Ok(name), Ok(text)) = (read("comm"), read("schedstat")) else { continue };
+        let (Ok(name), Ok(text)) = (read("comm"), read("schedstat")) else {
+            continue;
+        };
         if counts(name.trim_end()) {
-            let nanos = text.split_whitespace().next().and_then(|field| field.parse().ok());
-            threads.insert(task.file_name(), nanos.context("/proc/self/task/*/schedstat tells no processor time")?);
+            let nanos = text
+                .split_whitespace()
+                .next()
+                .and_then(|field| field.parse().ok());
+            threads.insert(
+                task.file_name(),
+                nanos.context("/proc/self/task/*/schedstat tells no processor time")?,
+            );
         }
     }
     anyhow::ensure!(!threads.is_empty(), "/proc/self/task names no such thread");
@@ -122,7 +137,12 @@ fn threads(counts: fn(&str) -> bool) -> anyhow::Result<BTreeMap<OsString, u64>> 
 /// The processor time that another process has used.
 pub(crate) fn process_cpu(pid: u32) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+    let fields: Vec<&str> = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .collect();
     let ticks: u64 = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
     // A tick is a hundredth of a second on Linux.
     Ok(Duration::from_millis(ticks * 10))
@@ -131,6 +151,9 @@ pub(crate) fn process_cpu(pid: u32) -> anyhow::Result<Duration> {
 /// The resident bytes of another process.
 pub(crate) fn process_memory(pid: u32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("it runs")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .context("it runs")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }

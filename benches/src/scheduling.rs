@@ -20,31 +20,73 @@ pub(crate) const SITE: &str = "example.com/site";
 
 /// 3,000 pods select a label that no node has, until all hundred get it; Events and fsync included.
 ///
-/// The first run has nodes without agents and with room for all pods, so it measures only the scheduler and its writes. The second
-/// has fake nodes, which run the pods and refuse more than 110. A refused pod waits for its back-off, as in Kubernetes.
+/// The first run has nodes without agents and with room for all pods, so it measures only the
+/// scheduler and its writes. The second has fake nodes, which run the pods and refuse more
+/// than 110. A refused pod waits for its back-off, as in Kubernetes.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
-    let cluster = Cluster::builder().nodes(0).data_dir(directory.path()).start().await?;
+    let cluster = Cluster::builder()
+        .nodes(0)
+        .data_dir(directory.path())
+        .start()
+        .await?;
     try_join_all((0..NODES).map(|number| make_node(&cluster, number))).await?;
-    time_binding(&cluster, report, "3,000 pending pods bound to 100 fake nodes, fsync", Target::AtMost(1000.0)).await?;
+    time_binding(
+        &cluster,
+        report,
+        "3,000 pending pods bound to 100 fake nodes, fsync",
+        Target::AtMost(1000.0),
+    )
+    .await?;
     cluster.shutdown().await;
     let directory = tempfile::tempdir()?;
-    let cluster = Cluster::builder().nodes(0).fake_nodes(NODES).data_dir(directory.path()).start().await?;
-    time_binding(&cluster, report, "  the same, and the nodes run them meanwhile", Target::None).await?;
-    let (time, result) = timed(until_count(&cluster, PODS, ("fieldSelector", "status.phase!=Running"), 0)).await;
+    let cluster = Cluster::builder()
+        .nodes(0)
+        .fake_nodes(NODES)
+        .data_dir(directory.path())
+        .start()
+        .await?;
+    time_binding(
+        &cluster,
+        report,
+        "  the same, and the nodes run them meanwhile",
+        Target::None,
+    )
+    .await?;
+    let (time, result) = timed(until_count(
+        &cluster,
+        PODS,
+        ("fieldSelector", "status.phase!=Running"),
+        0,
+    ))
+    .await;
     result?;
     report.time("  and all of them Running, after that", time, Target::None);
     cluster.shutdown().await;
     Ok(())
 }
 
-async fn time_binding(cluster: &Cluster, report: &mut Report, title: &str, target: Target) -> anyhow::Result<()> {
-    create_pods(cluster, PENDING, &json!({"nodeSelector": {"example.com/open": "yes"}})).await?;
+async fn time_binding(
+    cluster: &Cluster,
+    report: &mut Report,
+    title: &str,
+    target: Target,
+) -> anyhow::Result<()> {
+    create_pods(
+        cluster,
+        PENDING,
+        &json!({"nodeSelector": {"example.com/open": "yes"}}),
+    )
+    .await?;
     tokio::time::sleep(RESTED).await;
     let cpu = CpuTime::of_all()?;
     let opened = async {
         let labels = json!({"metadata": {"labels": {"example.com/open": "yes"}}});
-        try_join_all((0..NODES).map(|number| patch(cluster, format!("/api/v1/nodes/fake-{number}"), &labels))).await?;
+        try_join_all(
+            (0..NODES)
+                .map(|number| patch(cluster, format!("/api/v1/nodes/fake-{number}"), &labels)),
+        )
+        .await?;
         until_count(cluster, PODS, ("fieldSelector", "spec.nodeName="), 0).await
     };
     let (time, result) = timed(opened).await;
@@ -60,12 +102,23 @@ pub(crate) async fn make_node(cluster: &Cluster, number: usize) -> anyhow::Resul
     let room = json!({"cpu": "1000", "memory": "4Ti", "pods": "5000"});
     let ready = json!({"type": "Ready", "status": "True", "reason": "KubeletReady"});
     let node = json!({"kind": "Node", "apiVersion": "v1", "metadata": {"name": name, "labels": {SITE: "one"}}});
-    send(cluster, Request::new(Method::Post, "/api/v1/nodes", UserInfo::default()).json(node)).await?;
+    send(
+        cluster,
+        Request::new(Method::Post, "/api/v1/nodes", UserInfo::default()).json(node),
+    )
+    .await?;
     let status = json!({"status": {"capacity": room, "allocatable": room, "conditions": [ready]}});
     patch(cluster, format!("/api/v1/nodes/{name}/status"), &status).await
 }
 
 pub(crate) async fn patch(cluster: &Cluster, path: String, change: &Value) -> anyhow::Result<()> {
     let request = Request::new(Method::Patch, path, UserInfo::default());
-    send(cluster, request.content_type("application/merge-patch+json").json(change.clone())).await.map(drop)
+    send(
+        cluster,
+        request
+            .content_type("application/merge-patch+json")
+            .json(change.clone()),
+    )
+    .await
+    .map(drop)
 }

@@ -9,7 +9,8 @@ use crate::{Report, Target};
 
 const RUNS: usize = 11;
 
-/// In memory: without nodes, with a fake one, and with one that runs WebAssembly; and with a log on disk.
+/// In memory: without nodes, with a fake one, and with one that runs WebAssembly; and with a log on
+/// disk.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let alone = starts(|| Cluster::builder().nodes(0)).await?;
     report.time("start in memory, without nodes", alone, Target::AtMost(5.0));
@@ -19,7 +20,11 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     report.time("start in memory, a Wasm node", wasm, Target::AtMost(5.0));
     let directory = tempfile::tempdir()?;
     let kept = starts(|| Cluster::builder().nodes(0).data_dir(directory.path())).await?;
-    report.time("start from a data directory, without nodes", kept, Target::None);
+    report.time(
+        "start from a data directory, without nodes",
+        kept,
+        Target::None,
+    );
     Ok(())
 }
 

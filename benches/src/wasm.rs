@@ -1,5 +1,6 @@
-//! The cost of WebAssembly pods. The parts measure starts, short containers and pods, requests against a native server, and ten
-//! thousand pods on a node. Others measure CPU limits, the effect of hostile guests, and a computing guest's share beside a service.
+//! The cost of WebAssembly pods. The parts measure starts, short containers and pods, requests
+//! against a native server, and ten thousand pods on a node. Others measure CPU limits, the effect
+//! of hostile guests, and a computing guest's share beside a service.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -39,7 +40,11 @@ pub const PARTS: [&str; 9] = [
 const PART_MAX: Duration = Duration::from_mins(5);
 
 /// Runs the selected parts. The guests that serve are built below `target`.
-pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool, target: &Path) -> anyhow::Result<()> {
+pub async fn measure(
+    report: &mut Report,
+    wanted: impl Fn(&str) -> bool,
+    target: &Path,
+) -> anyhow::Result<()> {
     if wanted("wasm-start") {
         in_time("wasm-start", port::starts(report)).await?;
     }
@@ -50,9 +55,16 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool, target:
         })
         .await?;
     }
-    if ["wasm-http", "wasm-ingress", "wasm-hostile", "wasm-shares", "wasm-density", "wasm-from-zero"]
-        .into_iter()
-        .any(&wanted)
+    if [
+        "wasm-http",
+        "wasm-ingress",
+        "wasm-hostile",
+        "wasm-shares",
+        "wasm-density",
+        "wasm-from-zero",
+    ]
+    .into_iter()
+    .any(&wanted)
     {
         let guests = tokio::task::block_in_place(|| build(target))?;
         if wanted("wasm-http") {
@@ -82,7 +94,8 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool, target:
 
 async fn in_time(part: &str, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let done = tokio::time::timeout(PART_MAX, work).await;
-    done.with_context(|| format!("{part} takes longer than {PART_MAX:?}"))?.with_context(|| part.to_owned())
+    done.with_context(|| format!("{part} takes longer than {PART_MAX:?}"))?
+        .with_context(|| part.to_owned())
 }
 
 /// The guests that are programs.
@@ -95,13 +108,22 @@ struct Guests {
     hostile: [(&'static str, PathBuf); 2],
 }
 
-/// Builds the guests of a workspace, and returns their folder. It needs Rust's target wasm32-wasip2.
+/// Builds the guests of a workspace, and returns their folder. It needs Rust's target
+/// wasm32-wasip2.
 pub(crate) fn built(target: &Path, manifest: &str, kind: &str) -> anyhow::Result<PathBuf> {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     // Each workspace has a folder of its own: their dependencies differ.
     let target = target.join(manifest.replace('/', "-"));
     let built = Command::new(env!("CARGO"))
-        .args(["build", "--quiet", "--locked", "--release", kind, "--target", "wasm32-wasip2"])
+        .args([
+            "build",
+            "--quiet",
+            "--locked",
+            "--release",
+            kind,
+            "--target",
+            "wasm32-wasip2",
+        ])
         .arg("--manifest-path")
         .arg(root.join(manifest).join("Cargo.toml"))
         .arg("--target-dir")
@@ -118,10 +140,18 @@ pub(crate) fn built(target: &Path, manifest: &str, kind: &str) -> anyhow::Result
 fn build(target: &Path) -> anyhow::Result<Guests> {
     let serving = built(target, "benches/guests", "--examples")?.join("examples");
     let files = built(target, "tests/guests", "--bins")?;
-    let tasks = built(target, "crates/runtime-wasm/tests/programs/wasi3", "--examples")?.join("examples");
+    let tasks = built(
+        target,
+        "crates/runtime-wasm/tests/programs/wasi3",
+        "--examples",
+    )?
+    .join("examples");
     Ok(Guests {
         hello2: serving.join("hello2.wasm"),
         hello3: serving.join("hello3.wasm"),
-        hostile: [("hostile", files.join("hostile.wasm")), ("command", tasks.join("command.wasm"))],
+        hostile: [
+            ("hostile", files.join("hostile.wasm")),
+            ("command", tasks.join("command.wasm")),
+        ],
     })
 }

@@ -13,7 +13,9 @@ use kube::runtime::watcher::Config;
 use kube::{Client, CustomResource, Resource as _, ResourceExt as _};
 use serde_json::{from_value, json};
 
-#[derive(CustomResource, Clone, Debug, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
+#[derive(
+    CustomResource, Clone, Debug, serde::Deserialize, serde::Serialize, schemars::JsonSchema,
+)]
 #[kube(group = "example.com", version = "v1", kind = "Database", namespaced)]
 pub struct DatabaseSpec {
     pub image: String,
@@ -21,7 +23,11 @@ pub struct DatabaseSpec {
 
 pub async fn run(client: Client) {
     Controller::new(Api::<Database>::all(client.clone()), Config::default())
-        .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(5)), Arc::new(client))
+        .run(
+            reconcile,
+            |_, _, _| Action::requeue(Duration::from_secs(5)),
+            Arc::new(client),
+        )
         .for_each(async |_| ())
         .await;
 }
@@ -40,9 +46,17 @@ async fn reconcile(database: Arc<Database>, client: Arc<Client>) -> kube::Result
 
     let secrets = Api::<Secret>::namespaced((*client).clone(), &namespace);
     if secrets.get_opt(&name).await?.is_none() {
-        secrets.create(&PostParams::default(), &from_value(password).unwrap()).await?;
+        secrets
+            .create(&PostParams::default(), &from_value(password).unwrap())
+            .await?;
     }
     let servers = Api::<StatefulSet>::namespaced((*client).clone(), &namespace);
-    servers.patch(&name, &PatchParams::apply("databases"), &Patch::Apply(server)).await?;
+    servers
+        .patch(
+            &name,
+            &PatchParams::apply("databases"),
+            &Patch::Apply(server),
+        )
+        .await?;
     Ok(Action::await_change())
 }

@@ -1,4 +1,5 @@
-//! The crate of `docs/guides/testing.md` after its bug is mended. `tests/guide.sh` follows the guide outside the workspace, bug included.
+//! The crate of `docs/guides/testing.md` after its bug is mended. `tests/guide.sh` follows the
+//! guide outside the workspace, bug included.
 #![expect(missing_docs, reason = "the guide shows only the code")]
 
 extern crate self as databases;
@@ -17,13 +18,19 @@ pub use operator::*;
 #[test]
 fn the_guide_has_these_files_word_for_word() {
     let blocks = |language| {
-        include_str!("../../docs/guides/testing.md").split("```").filter_map(move |block| block.strip_prefix(language))
+        include_str!("../../docs/guides/testing.md")
+            .split("```")
+            .filter_map(move |block| block.strip_prefix(language))
     };
     let side = |other| -> String {
-        let lines = blocks("diff\n").flat_map(str::lines).filter(|line| !line.starts_with(other));
+        let lines = blocks("diff\n")
+            .flat_map(str::lines)
+            .filter(|line| !line.starts_with(other));
         lines.flat_map(|line| [&line[1..], "\n"]).collect()
     };
-    let mended: Vec<_> = blocks("rust\n").map(|block| block.replace(&side('+'), &side('-'))).collect();
+    let mended: Vec<_> = blocks("rust\n")
+        .map(|block| block.replace(&side('+'), &side('-')))
+        .collect();
     let (files, rest) = mended.split_at(2);
     assert_eq!(files, [include_str!("lib.rs"), include_str!("search.rs")]);
     assert_eq!(rest.join("\n"), include_str!("cluster.rs"));

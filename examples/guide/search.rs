@@ -3,11 +3,18 @@
 use coracle::{Cluster, Search};
 use kube::CustomResourceExt as _;
 
-const SHOP: &str = "{apiVersion: example.com/v1, kind: Database, metadata: {name: shop}, spec: {image: postgres}}";
+const SHOP: &str =
+    "{apiVersion: example.com/v1, kind: Database, metadata: {name: shop}, spec: {image: postgres}}";
 
 #[test]
 fn survives_faults() {
-    let cluster = Cluster::builder().fake_nodes(1).crd(databases::Database::crd());
-    let summary = Search::new(cluster, databases::run).apply(SHOP).delete(SHOP).run().unwrap();
+    let cluster = Cluster::builder()
+        .fake_nodes(1)
+        .crd(databases::Database::crd());
+    let summary = Search::new(cluster, databases::run)
+        .apply(SHOP)
+        .delete(SHOP)
+        .run()
+        .unwrap();
     println!("{summary}");
 }

@@ -1,4 +1,5 @@
-//! Authorization with the real kubectl: roles, bindings, impersonation, and the messages of refusals.
+//! Authorization with the real kubectl: roles, bindings, impersonation, and the messages of
+//! refusals.
 
 use expect_test::expect;
 
@@ -20,28 +21,60 @@ fn users_have_the_rights_that_their_roles_grant() {
 
 fn default_roles(cluster: &User) {
     let roles = cluster.kubectl("get clusterroles -o name");
-    for name in ["cluster-admin", "admin", "edit", "view", "system:discovery", "system:node"] {
-        assert!(roles.lines().any(|line| line == format!("clusterrole.rbac.authorization.k8s.io/{name}")), "{roles}");
+    for name in [
+        "cluster-admin",
+        "admin",
+        "edit",
+        "view",
+        "system:discovery",
+        "system:node",
+    ] {
+        assert!(
+            roles
+                .lines()
+                .any(|line| line == format!("clusterrole.rbac.authorization.k8s.io/{name}")),
+            "{roles}"
+        );
     }
-    // They are put together by a controller: view out of one role, edit out of view and another, admin out of all of them.
+    // They are put together by a controller: view out of one role, edit out of view and another,
+    // admin out of all of them.
     eventually("the roles are put together", || {
         let rules = cluster.kubectl("get clusterrole admin -o jsonpath={.rules[*].resources}");
-        let all = ["rolebindings", "pods/exec", "pods/log"].iter().all(|resource| rules.contains(resource));
+        let all = ["rolebindings", "pods/exec", "pods/log"]
+            .iter()
+            .all(|resource| rules.contains(resource));
         if all { Ok(()) } else { Err(rules) }
     });
-    let bindings = cluster.kubectl("get clusterrolebindings system:public-info-viewer -o wide --no-headers");
-    assert!(bindings.contains("ClusterRole/system:public-info-viewer"), "{bindings}");
-    assert!(bindings.contains("system:authenticated, system:unauthenticated"), "{bindings}");
+    let bindings =
+        cluster.kubectl("get clusterrolebindings system:public-info-viewer -o wide --no-headers");
+    assert!(
+        bindings.contains("ClusterRole/system:public-info-viewer"),
+        "{bindings}"
+    );
+    assert!(
+        bindings.contains("system:authenticated, system:unauthenticated"),
+        "{bindings}"
+    );
 }
 
 fn granting(cluster: &User) {
-    let done = |arguments: &str, said: &str| assert_eq!(cluster.kubectl(arguments), format!("{said}\n"));
+    let done =
+        |arguments: &str, said: &str| assert_eq!(cluster.kubectl(arguments), format!("{said}\n"));
     done("create namespace shop", "namespace/shop created");
-    done("create serviceaccount app -n shop", "serviceaccount/app created");
+    done(
+        "create serviceaccount app -n shop",
+        "serviceaccount/app created",
+    );
     let role = "role.rbac.authorization.k8s.io/reader created";
-    done("create role reader -n shop --verb=get,list --resource=pods,pods/log", role);
+    done(
+        "create role reader -n shop --verb=get,list --resource=pods,pods/log",
+        role,
+    );
     let bound = "rolebinding.rbac.authorization.k8s.io";
-    done("create rolebinding readers -n shop --role=reader --user=bob", &format!("{bound}/readers created"));
+    done(
+        "create rolebinding readers -n shop --role=reader --user=bob",
+        &format!("{bound}/readers created"),
+    );
     let editors = "create rolebinding editors -n shop --clusterrole=edit --serviceaccount=shop:app --group=dev";
     done(editors, &format!("{bound}/editors created"));
     for (question, answer) in [
@@ -49,15 +82,25 @@ fn granting(cluster: &User) {
         ("get pods --subresource=log -n shop --as bob", "yes"),
         ("delete pods -n shop --as bob", "no"),
         ("list pods -n default --as bob", "no"),
-        ("create deployments -n shop --as system:serviceaccount:shop:app", "yes"),
+        (
+            "create deployments -n shop --as system:serviceaccount:shop:app",
+            "yes",
+        ),
         ("create deployments -n shop --as eve --as-group dev", "yes"),
         ("create roles -n shop --as eve --as-group dev", "no"),
         ("get /version --as eve", "yes"),
         ("get /metrics --as eve", "no"),
     ] {
-        let arguments: Vec<&str> = ["auth", "can-i"].into_iter().chain(question.split(' ')).collect();
+        let arguments: Vec<&str> = ["auth", "can-i"]
+            .into_iter()
+            .chain(question.split(' '))
+            .collect();
         let ran = cluster.run(&arguments);
-        assert_eq!((ran.stdout.trim(), ran.code), (answer, Some(i32::from(answer == "no"))), "{question}: {ran:?}");
+        assert_eq!(
+            (ran.stdout.trim(), ran.code),
+            (answer, Some(i32::from(answer == "no"))),
+            "{question}: {ran:?}"
+        );
     }
     assert_eq!(cluster.kubectl("get pods -n shop --as bob -o name"), "");
 }
@@ -82,24 +125,47 @@ fn not_escalating(cluster: &User) {
         {APIGroups:[""], Resources:["nodes"], Verbs:["get"]}
     "#]]
     .assert_eq(&cluster.kubectl_fails("create role more -n shop --verb=get --resource=nodes --as ann"));
-    let all = cluster.kubectl_fails("create rolebinding all -n shop --clusterrole=cluster-admin --user=ann --as ann");
+    let all = cluster.kubectl_fails(
+        "create rolebinding all -n shop --clusterrole=cluster-admin --user=ann --as ann",
+    );
     assert!(
-        all.contains("\"all\" is forbidden: user \"ann\" (groups=[\"system:authenticated\"]) is attempting"),
+        all.contains(
+            "\"all\" is forbidden: user \"ann\" (groups=[\"system:authenticated\"]) is attempting"
+        ),
         "{all}"
     );
-    assert!(all.contains("{APIGroups:[\"*\"], Resources:[\"*\"], Verbs:[\"*\"]}"), "{all}");
-    cluster.kubectl("create role binder -n shop --verb=bind --resource=clusterroles.rbac.authorization.k8s.io");
+    assert!(
+        all.contains("{APIGroups:[\"*\"], Resources:[\"*\"], Verbs:[\"*\"]}"),
+        "{all}"
+    );
+    cluster.kubectl(
+        "create role binder -n shop --verb=bind --resource=clusterroles.rbac.authorization.k8s.io",
+    );
     cluster.kubectl("create rolebinding binders -n shop --role=binder --user=ann");
-    cluster.kubectl("create rolebinding all -n shop --clusterrole=cluster-admin --user=eve --as ann");
-    let changed = cluster.kubectl_fails(r#"patch rolebinding all -n shop --type=merge -p {"roleRef":{"name":"view"}}"#);
+    cluster
+        .kubectl("create rolebinding all -n shop --clusterrole=cluster-admin --user=eve --as ann");
+    let changed = cluster.kubectl_fails(
+        r#"patch rolebinding all -n shop --type=merge -p {"roleRef":{"name":"view"}}"#,
+    );
     assert!(changed.contains("cannot change roleRef"), "{changed}");
 }
 
 fn asking(cluster: &User) {
-    let whoami = cluster.kubectl("auth whoami --as bob --as-group dev -o jsonpath={.status.userInfo}");
+    let whoami =
+        cluster.kubectl("auth whoami --as bob --as-group dev -o jsonpath={.status.userInfo}");
     expect![[r#"{"groups":["dev","system:authenticated"],"username":"bob"}"#]].assert_eq(&whoami);
     let list = cluster.kubectl("auth can-i --list -n shop --as bob --no-headers");
-    let pods = list.lines().find(|line| line.starts_with("pods/log")).unwrap_or_default();
-    assert_eq!(pods.split_whitespace().collect::<Vec<_>>().join(" "), "pods/log [] [] [get list]", "{list}");
-    assert!(list.contains("selfsubjectreviews.authentication.k8s.io"), "{list}");
+    let pods = list
+        .lines()
+        .find(|line| line.starts_with("pods/log"))
+        .unwrap_or_default();
+    assert_eq!(
+        pods.split_whitespace().collect::<Vec<_>>().join(" "),
+        "pods/log [] [] [get list]",
+        "{list}"
+    );
+    assert!(
+        list.contains("selfsubjectreviews.authentication.k8s.io"),
+        "{list}"
+    );
 }

@@ -1,11 +1,14 @@
-//! An invalid request is answered with the code, the reason and the message that Kubernetes gives, and changes nothing.
+//! An invalid request is answered with the code, the reason and the message that Kubernetes gives,
+//! and changes nothing.
 
 use std::process::Command;
 
 use expect_test::{Expect, expect};
 use serde_json::json;
 
-use crate::harness::{Cluster, Embedded, Http, Token, User, eventually, finish, panics_of_clusters};
+use crate::harness::{
+    Cluster, Embedded, Http, Token, User, eventually, finish, panics_of_clusters,
+};
 use crate::tests;
 
 tests! {
@@ -24,13 +27,24 @@ fn bad_input_is_refused_in_kubernetes_words() {
     objects_that_cannot_be(&cluster);
     paths_and_users(&cluster);
     kubectl_shows_it_in_one_line(&cluster);
-    assert_eq!(cluster.get(CONFIG_MAPS)["items"], before["items"], "nothing was written");
-    assert_eq!(cluster.get(DEPLOYMENTS)["items"], json!([]), "nothing was written");
+    assert_eq!(
+        cluster.get(CONFIG_MAPS)["items"],
+        before["items"],
+        "nothing was written"
+    );
+    assert_eq!(
+        cluster.get(DEPLOYMENTS)["items"],
+        json!([]),
+        "nothing was written"
+    );
     assert_eq!(panics_of_clusters(), Vec::<String>::new());
 }
 
 fn post(cluster: &User, path: &str, kind: &str, body: impl Into<Vec<u8>>, expected: Expect) {
-    let answer = cluster.http().send("POST", path, kind, body.into()).expect("the server answers");
+    let answer = cluster
+        .http()
+        .send("POST", path, kind, body.into())
+        .expect("the server answers");
     expected.assert_eq(&answer.status());
 }
 
@@ -59,7 +73,9 @@ fn bodies_that_cannot_be_read(cluster: &User) {
         CONFIG_MAPS,
         "application/yaml",
         "a: [",
-        expect!["400 BadRequest: error decoding YAML: yaml: line 1, column 4: unclosed bracket '['"],
+        expect![
+            "400 BadRequest: error decoding YAML: yaml: line 1, column 4: unclosed bracket '['"
+        ],
     );
     post(
         cluster,
@@ -89,7 +105,8 @@ fn bodies_that_cannot_be_read(cluster: &User) {
         ],
     );
     let strict = format!("{CONFIG_MAPS}?fieldValidation=Strict");
-    let unknown = r#"{"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "x"}, "dta": {}}"#;
+    let unknown =
+        r#"{"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "x"}, "dta": {}}"#;
     post(
         cluster,
         &strict,
@@ -99,8 +116,7 @@ fn bodies_that_cannot_be_read(cluster: &User) {
             r#"400 BadRequest: ConfigMap in version "v1" cannot be handled as a ConfigMap: strict decoding error: unknown field "dta""#
         ]],
     );
-    let large =
-        json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "x"}, "data": {"a": "x".repeat(3 << 20)}});
+    let large = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "x"}, "data": {"a": "x".repeat(3 << 20)}});
     post(
         cluster,
         CONFIG_MAPS,
@@ -114,7 +130,9 @@ fn bodies_that_cannot_be_read(cluster: &User) {
         CONFIG_MAPS,
         json,
         large.to_string(),
-        expect![[r#"422 Invalid: ConfigMap "x" is invalid: []: Too long: may not be more than 1048576 bytes"#]],
+        expect![[
+            r#"422 Invalid: ConfigMap "x" is invalid: []: Too long: may not be more than 1048576 bytes"#
+        ]],
     );
     let mistyped = json!({
         "kind": "Deployment", "apiVersion": "apps/v1", "metadata": {"name": "x"}, "spec": {"replicas": "three"},
@@ -152,7 +170,8 @@ fn objects_that_cannot_be(cluster: &User) {
             r#"422 Invalid: Deployment.apps "x" is invalid: spec.replicas: Invalid value: -1: must be greater than or equal to 0"#
         ]],
     );
-    let config_map = |name: &str| json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}});
+    let config_map =
+        |name: &str| json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}});
     refused(
         CONFIG_MAPS,
         config_map("Under_score"),
@@ -239,27 +258,128 @@ fn the_routes_of_administrators_and_the_commands_say_what_is_wrong() {
     let cluster = Cluster::up();
     let tokens = cluster.get("/coracle/v1/tokens");
     for (method, path, body, code, why) in [
-        ("POST", "tokens", json!({"ttlSeconds": 0}), 400, "must be valid for 1 to"),
-        ("POST", "tokens", json!({"ttlSeconds": "60"}), 400, "must be valid for 1 to"),
-        ("POST", "tokens", json!({"ttlSeconds": -1}), 400, "must be valid for 1 to"),
-        ("POST", "tokens", json!({"ttl": 60}), 400, r#"no field "ttl""#),
-        ("POST", "tokens", json!({"uses": 0}), 400, "at least one use"),
-        ("POST", "tokens", json!({"worker": "yes"}), 400, "true or false"),
-        ("DELETE", "tokens?id=abcdef", json!({}), 404, "there is no join token"),
-        ("POST", "users", json!({"user": "system:ada"}), 400, "does not begin with"),
-        ("POST", "users", json!({"user": "ada", "days": 0}), 400, "is valid for 1 to"),
-        ("POST", "users", json!({"user": "ada", "days": "1"}), 400, "is valid for 1 to"),
-        ("POST", "users", json!({"user": "ada", "day": 1}), 400, r#"no field "day""#),
+        (
+            "POST",
+            "tokens",
+            json!({"ttlSeconds": 0}),
+            400,
+            "must be valid for 1 to",
+        ),
+        (
+            "POST",
+            "tokens",
+            json!({"ttlSeconds": "60"}),
+            400,
+            "must be valid for 1 to",
+        ),
+        (
+            "POST",
+            "tokens",
+            json!({"ttlSeconds": -1}),
+            400,
+            "must be valid for 1 to",
+        ),
+        (
+            "POST",
+            "tokens",
+            json!({"ttl": 60}),
+            400,
+            r#"no field "ttl""#,
+        ),
+        (
+            "POST",
+            "tokens",
+            json!({"uses": 0}),
+            400,
+            "at least one use",
+        ),
+        (
+            "POST",
+            "tokens",
+            json!({"worker": "yes"}),
+            400,
+            "true or false",
+        ),
+        (
+            "DELETE",
+            "tokens?id=abcdef",
+            json!({}),
+            404,
+            "there is no join token",
+        ),
+        (
+            "POST",
+            "users",
+            json!({"user": "system:ada"}),
+            400,
+            "does not begin with",
+        ),
+        (
+            "POST",
+            "users",
+            json!({"user": "ada", "days": 0}),
+            400,
+            "is valid for 1 to",
+        ),
+        (
+            "POST",
+            "users",
+            json!({"user": "ada", "days": "1"}),
+            400,
+            "is valid for 1 to",
+        ),
+        (
+            "POST",
+            "users",
+            json!({"user": "ada", "day": 1}),
+            400,
+            r#"no field "day""#,
+        ),
         ("POST", "users/revoke", json!({}), 400, "must have a name"),
-        ("POST", "snapshot", json!({"password": "secret"}), 400, r#"no field "password""#),
-        ("POST", "snapshot", json!({"passphrase": 1234}), 400, "must be a text"),
-        ("POST", "snapshot", json!({"stateOnly": "yes"}), 400, "true or false"),
-        ("PUT", "settings", json!({"colour": 1}), 400, "there is no setting"),
-        ("PUT", "shutdown", json!({}), 405, "does not allow this method"),
+        (
+            "POST",
+            "snapshot",
+            json!({"password": "secret"}),
+            400,
+            r#"no field "password""#,
+        ),
+        (
+            "POST",
+            "snapshot",
+            json!({"passphrase": 1234}),
+            400,
+            "must be a text",
+        ),
+        (
+            "POST",
+            "snapshot",
+            json!({"stateOnly": "yes"}),
+            400,
+            "true or false",
+        ),
+        (
+            "PUT",
+            "settings",
+            json!({"colour": 1}),
+            400,
+            "there is no setting",
+        ),
+        (
+            "PUT",
+            "shutdown",
+            json!({}),
+            405,
+            "does not allow this method",
+        ),
         ("POST", "nothing", json!({}), 404, "could not find"),
     ] {
-        let answer = cluster.http().json(method, &format!("/coracle/v1/{path}"), &body);
-        assert!(answer.code == code && answer.status().contains(why), "{method} {path} {body}: {answer:?}");
+        let answer = cluster
+            .http()
+            .json(method, &format!("/coracle/v1/{path}"), &body);
+        assert!(
+            answer.code == code && answer.status().contains(why),
+            "{method} {path} {body}: {answer:?}"
+        );
     }
     assert_eq!(cluster.get("/coracle/v1/tokens"), tokens);
 
@@ -267,21 +387,38 @@ fn the_routes_of_administrators_and_the_commands_say_what_is_wrong() {
     cluster.write("empty", "");
     for (command, why) in [
         ("credentials --ttl 1s", "--ttl is 10m to 24h"),
-        ("snapshot save kept --passphrase-file kept", "already exists"),
-        ("snapshot save new --passphrase-file empty", "has no passphrase"),
-        ("run coracle.dev/examples/web:v1 --name Web", "cannot name a Service"),
+        (
+            "snapshot save kept --passphrase-file kept",
+            "already exists",
+        ),
+        (
+            "snapshot save new --passphrase-file empty",
+            "has no passphrase",
+        ),
+        (
+            "run coracle.dev/examples/web:v1 --name Web",
+            "cannot name a Service",
+        ),
     ] {
-        let said = cluster.coracle(&command.split(' ').collect::<Vec<_>>()).fails();
+        let said = cluster
+            .coracle(&command.split(' ').collect::<Vec<_>>())
+            .fails();
         assert!(said.contains(why), "{command}: {said}");
     }
-    assert_eq!(std::fs::read(cluster.path("kept")).unwrap(), b"a passphrase for this test");
+    assert_eq!(
+        std::fs::read(cluster.path("kept")).unwrap(),
+        b"a passphrase for this test"
+    );
 }
 
 /// The body exceeds HTTP/2's windows, so curl still sends when the answer is ready.
 fn curl_shows_a_refusal_that_needed_no_body() {
     const HTTPS: u16 = 20_443;
-    let cluster =
-        Embedded::with(|builder, ip| builder.ingress_http((ip, 20_080).into()).ingress_https((ip, HTTPS).into()));
+    let cluster = Embedded::with(|builder, ip| {
+        builder
+            .ingress_http((ip, 20_080).into())
+            .ingress_https((ip, HTTPS).into())
+    });
     cluster.write("large", &"#".repeat(4 << 20));
     cluster.apply(
         "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web}, spec: {rules: [{http: {paths: [
@@ -289,7 +426,9 @@ fn curl_shows_a_refusal_that_needed_no_body() {
     );
     let curl = |arguments: &[&str], url: String| {
         let mut curl = Command::new("curl");
-        curl.args(["--insecure", "--no-progress-meter", "--noproxy", "*"]).args(arguments).arg(url);
+        curl.args(["--insecure", "--no-progress-meter", "--noproxy", "*"])
+            .args(arguments)
+            .arg(url);
         curl.current_dir(cluster.directory());
         finish(curl)
     };
@@ -297,19 +436,45 @@ fn curl_shows_a_refusal_that_needed_no_body() {
     let ingress = format!("{}:{HTTPS}", cluster.ip());
     eventually("the Ingress listens", || {
         let ran = curl(&[], format!("https://{ingress}/web"));
-        if ran.stdout.contains("no Service") { Ok(()) } else { Err(ran) }
+        if ran.stdout.contains("no Service") {
+            Ok(())
+        } else {
+            Err(ran)
+        }
     });
     for (server, path, header, expected) in [
         (&api, "/coracle/v1/apply", "X-Nothing: 1", r#""code":403"#),
         (&api, CONFIG_MAPS, "X-Nothing: 1", r#""code":403"#),
-        (&api, CONFIG_MAPS, "Authorization: Bearer wrong", r#""code":401"#),
+        (
+            &api,
+            CONFIG_MAPS,
+            "Authorization: Bearer wrong",
+            r#""code":401"#,
+        ),
         (&api, CONFIG_MAPS, "Expect: 100-continue", r#""code":403"#),
-        (&api, CONFIG_MAPS, "Transfer-Encoding: chunked", r#""code":403"#),
-        (&ingress, "/other", "X-Nothing: 1", "no Ingress has this host and path"),
+        (
+            &api,
+            CONFIG_MAPS,
+            "Transfer-Encoding: chunked",
+            r#""code":403"#,
+        ),
+        (
+            &ingress,
+            "/other",
+            "X-Nothing: 1",
+            "no Ingress has this host and path",
+        ),
         (&ingress, "/web", "X-Nothing: 1", "there is no Service"),
     ] {
         for method in ["POST", "PUT", "PATCH", "DELETE"] {
-            let arguments = ["--request", method, "--header", header, "--data-binary", "@large"];
+            let arguments = [
+                "--request",
+                method,
+                "--header",
+                header,
+                "--data-binary",
+                "@large",
+            ];
             let shown = curl(&arguments, format!("https://{server}{path}")).ok();
             assert!(shown.contains(expected), "{method} {path}: {shown}");
         }

@@ -1,5 +1,5 @@
-//! Containers of two hosts, each with its own Engine. The tests reach Services and pods by address over TCP and UDP, and check
-//! node-local policies.
+//! Containers of two hosts, each with its own Engine. The tests reach Services and pods by address
+//! over TCP and UDP, and check node-local policies.
 
 use crate::harness::{Cluster, Docker, Engine, Hosts, Ran, eventually};
 use crate::tests;
@@ -13,7 +13,8 @@ tests! {
 
 const IMAGE: &str = "coracle.test/datagrams:1";
 
-/// The second host has a TCP and UDP server with its Service. The first has the clients, and another server on their bridge.
+/// The second host has a TCP and UDP server with its Service. The first has the clients, and
+/// another server on their bridge.
 const APPLICATION: &str = "
 apiVersion: v1
 kind: Pod
@@ -90,8 +91,10 @@ impl World {
             docker.tool(IMAGE, env!("CARGO_BIN_EXE_datagrams"));
             engines.push(engine);
         }
-        let sockets: Vec<String> =
-            engines.iter().map(|engine| engine.host().trim_start_matches("unix://").to_owned()).collect();
+        let sockets: Vec<String> = engines
+            .iter()
+            .map(|engine| engine.host().trim_start_matches("unix://").to_owned())
+            .collect();
         let mut first = Cluster::elsewhere();
         let mut second = Cluster::elsewhere();
         let program = hosts.on(0, &crate::harness::program(first.directory()));
@@ -99,16 +102,27 @@ impl World {
         let up = ["up", "--listen", "0.0.0.0:6443", "--name", "host-0"];
         first.run_program(program, &[&up[..], &common(0)].concat());
         let output = first.output();
-        let line = output.lines().find(|line| line.trim().starts_with("coracle join")).expect("it says how to join");
+        let line = output
+            .lines()
+            .find(|line| line.trim().starts_with("coracle join"))
+            .expect("it says how to join");
         let mut join: Vec<&str> = line.split_whitespace().skip(1).collect();
         join.extend(["--name", "host-1"]);
         join.extend(common(1));
-        second.run_program(hosts.on(1, &crate::harness::program(second.directory())), &join);
-        Self { hosts, members: vec![first, second], _engines: engines }
+        second.run_program(
+            hosts.on(1, &crate::harness::program(second.directory())),
+            &join,
+        );
+        Self {
+            hosts,
+            members: vec![first, second],
+            _engines: engines,
+        }
     }
 
     fn kubectl(&self, arguments: &[&str]) -> Ran {
-        self.hosts.run_on(0, &self.members[0], &[&["kubectl"], arguments].concat())
+        self.hosts
+            .run_on(0, &self.members[0], &[&["kubectl"], arguments].concat())
     }
 
     fn apply(&self, manifest: &str) {
@@ -117,15 +131,26 @@ impl World {
     }
 
     fn field(&self, what: &str, path: &str) -> String {
-        self.kubectl(&["get", what, "-o", &format!("jsonpath={{{path}}}")]).ok()
+        self.kubectl(&["get", what, "-o", &format!("jsonpath={{{path}}}")])
+            .ok()
     }
 
     /// Starts the mirrors, and returns the name and the address of each.
     fn mirrors(&self) -> Vec<(String, String)> {
         self.apply(MIRRORS);
-        self.kubectl(&["rollout", "status", "daemonset/mirror", "--timeout=80s"]).ok();
-        let pods = self.kubectl(&["get", "pods", "-l", "app=mirror", "-o", "name"]).ok();
-        pods.lines().map(|pod| (pod.trim_start_matches("pod/").to_owned(), self.field(pod, ".status.podIP"))).collect()
+        self.kubectl(&["rollout", "status", "daemonset/mirror", "--timeout=80s"])
+            .ok();
+        let pods = self
+            .kubectl(&["get", "pods", "-l", "app=mirror", "-o", "name"])
+            .ok();
+        pods.lines()
+            .map(|pod| {
+                (
+                    pod.trim_start_matches("pod/").to_owned(),
+                    self.field(pod, ".status.podIP"),
+                )
+            })
+            .collect()
     }
 
     /// Runs a command in a pod.
@@ -136,36 +161,54 @@ impl World {
     /// A page, as a pod gets it.
     fn page(&self, pod: &str, address: &str) -> Result<String, Ran> {
         let ran = self.exec(pod, &["wget", "-q", "-O-", &format!("http://{address}/")]);
-        if ran.code == Some(0) { Ok(ran.stdout) } else { Err(ran) }
+        if ran.code == Some(0) {
+            Ok(ran.stdout)
+        } else {
+            Err(ran)
+        }
     }
 
     /// The answer to a datagram, as a pod gets it.
     fn datagram(&self, pod: &str, address: &str) -> Result<String, Ran> {
         let ran = self.exec(pod, &["datagrams", "ask", address, "hello"]);
-        if ran.code == Some(0) { Ok(ran.stdout) } else { Err(ran) }
+        if ran.code == Some(0) {
+            Ok(ran.stdout)
+        } else {
+            Err(ran)
+        }
     }
 
     #[track_caller]
     fn answers(&self, pod: &str, name: &str, tcp: &str, udp: &str) {
-        eventually(&format!("{pod} has the page of {name} at {tcp}"), || match self.page(pod, tcp) {
-            Ok(page) if page == format!("{name}\n") => Ok(()),
-            other => Err(other),
-        });
-        eventually(&format!("{pod} has an answer of {name} at {udp}"), || match self.datagram(pod, udp) {
-            Ok(answer) if answer == format!("{name}: hello\n") => Ok(()),
-            other => Err(other),
-        });
+        eventually(
+            &format!("{pod} has the page of {name} at {tcp}"),
+            || match self.page(pod, tcp) {
+                Ok(page) if page == format!("{name}\n") => Ok(()),
+                other => Err(other),
+            },
+        );
+        eventually(
+            &format!("{pod} has an answer of {name} at {udp}"),
+            || match self.datagram(pod, udp) {
+                Ok(answer) if answer == format!("{name}: hello\n") => Ok(()),
+                other => Err(other),
+            },
+        );
     }
 
     #[track_caller]
     fn is_refused(&self, pod: &str, tcp: &str, udp: &str) {
-        eventually(&format!("{pod} gets nothing from {tcp}"), || match self.page(pod, tcp) {
-            Ok(page) => Err(page),
-            Err(_) => Ok(()),
+        eventually(&format!("{pod} gets nothing from {tcp}"), || {
+            match self.page(pod, tcp) {
+                Ok(page) => Err(page),
+                Err(_) => Ok(()),
+            }
         });
-        eventually(&format!("{pod} gets nothing from {udp}"), || match self.datagram(pod, udp) {
-            Ok(answer) => Err(answer),
-            Err(_) => Ok(()),
+        eventually(&format!("{pod} gets nothing from {udp}"), || {
+            match self.datagram(pod, udp) {
+                Ok(answer) => Err(answer),
+                Err(_) => Ok(()),
+            }
         });
     }
 }
@@ -173,9 +216,18 @@ impl World {
 fn containers_of_two_hosts_reach_services_and_pods_and_policies_hold_on_their_bridges_too() {
     let world = World::up();
     world.apply(APPLICATION);
-    world.kubectl(&["wait", "pod", "--all", "--for=condition=Ready", "--timeout=80s"]).ok();
+    world
+        .kubectl(&[
+            "wait",
+            "pod",
+            "--all",
+            "--for=condition=Ready",
+            "--timeout=80s",
+        ])
+        .ok();
     let service = world.field("service/far", ".spec.clusterIP");
-    let [far, near] = ["far", "near"].map(|pod| world.field(&format!("pod/{pod}"), ".status.podIP"));
+    let [far, near] =
+        ["far", "near"].map(|pod| world.field(&format!("pod/{pod}"), ".status.podIP"));
     services_and_pods_are_reached(&world, &service, &far);
     policies_hold_on_the_bridge(&world, &near, &far);
     for mut member in world.members {
@@ -194,23 +246,55 @@ fn a_connect_is_refused_where_nothing_listens() {
         let ran = world.exec("client", &["busybox", "nc", &host, port]);
         assert!(ran.stderr.contains("Connection refused"), "{ran:?}");
     }
-    let ran = world.hosts.exec(0, &["busybox", "nc", &world.field("service/empty", ".spec.clusterIP"), "80"]);
+    let ran = world.hosts.exec(
+        0,
+        &[
+            "busybox",
+            "nc",
+            &world.field("service/empty", ".spec.clusterIP"),
+            "80",
+        ],
+    );
     assert!(ran.stderr.contains("Connection refused"), "{ran:?}");
 }
 
 fn a_container_sees_the_address_of_its_client() {
     let world = World::up();
-    for host in world.mirrors().iter().map(|(_, address)| address.as_str()).chain(["local"]) {
+    for host in world
+        .mirrors()
+        .iter()
+        .map(|(_, address)| address.as_str())
+        .chain(["local"])
+    {
         eventually("the server answers", || world.page("client", host));
         let own = world.field("pod/client", ".status.podIP");
-        eventually(&format!("{host} sees {own}"), || match world.page("client", host) {
-            Ok(page) if page.starts_with(&format!("{own} ")) => Ok(()),
-            other => Err(other),
+        eventually(&format!("{host} sees {own}"), || {
+            match world.page("client", host) {
+                Ok(page) if page.starts_with(&format!("{own} ")) => Ok(()),
+                other => Err(other),
+            }
         });
     }
-    world.hosts.exec(1, &["ip", "address", "add", "10.77.0.99/32", "dev", "lo"]).ok();
+    world
+        .hosts
+        .exec(1, &["ip", "address", "add", "10.77.0.99/32", "dev", "lo"])
+        .ok();
     let url = format!("http://{}:31880/", Hosts::address(0));
-    let page = world.hosts.exec(1, &["curl", "-s", "--max-time", "10", "--interface", "10.77.0.99", &url]).ok();
+    let page = world
+        .hosts
+        .exec(
+            1,
+            &[
+                "curl",
+                "-s",
+                "--max-time",
+                "10",
+                "--interface",
+                "10.77.0.99",
+                &url,
+            ],
+        )
+        .ok();
     assert!(page.starts_with("10.77.0.99 "), "{page}");
 }
 
@@ -220,34 +304,82 @@ fn each_member_of_one_process_keeps_local_traffic_on_its_node() {
     let engine = Engine::new(Some(hosts.name(0)));
     let socket = Docker::at(&engine.host()).socket().to_owned();
     let program = hosts.on(0, &crate::harness::program(cluster.directory()));
-    cluster.run_program(program, &["up", "--members", "3", "--host-network", "auto", "--docker", &socket]);
-    let world = World { hosts, members: vec![cluster], _engines: vec![engine] };
+    cluster.run_program(
+        program,
+        &[
+            "up",
+            "--members",
+            "3",
+            "--host-network",
+            "auto",
+            "--docker",
+            &socket,
+        ],
+    );
+    let world = World {
+        hosts,
+        members: vec![cluster],
+        _engines: vec![engine],
+    };
     for (pod, _) in world.mirrors() {
         let page = eventually("the Service answers", || world.page(&pod, "local"));
         assert!(page.contains(&pod), "{pod} has reached {page}");
     }
-    world.kubectl(&["wait", "nodes", "--all", "--for=condition=coracle.dev/HostNetwork", "--timeout=60s"]).ok();
-    assert!(!world.members[0].output().contains("do not reach Services"), "{}", world.members[0].output());
+    world
+        .kubectl(&[
+            "wait",
+            "nodes",
+            "--all",
+            "--for=condition=coracle.dev/HostNetwork",
+            "--timeout=60s",
+        ])
+        .ok();
+    assert!(
+        !world.members[0].output().contains("do not reach Services"),
+        "{}",
+        world.members[0].output()
+    );
 }
 
 fn services_and_pods_are_reached(world: &World, service: &str, far: &str) {
-    world.answers("friend", "far", &format!("{service}:80"), &format!("{service}:53053"));
+    world.answers(
+        "friend",
+        "far",
+        &format!("{service}:80"),
+        &format!("{service}:53053"),
+    );
     let pod = format!("{far}:8080");
     world.answers("friend", "far", &pod, &format!("{far}:9053"));
-    let page = world.page("friend", "far.default.svc.cluster.local").expect("its name leads there");
+    let page = world
+        .page("friend", "far.default.svc.cluster.local")
+        .expect("its name leads there");
     assert_eq!(page, "far\n");
     // From the machine: by the Service's address, by a node port of either host.
     let program = env!("CARGO_BIN_EXE_datagrams");
-    for address in
-        [format!("{service}:53053"), format!("{}:31853", Hosts::address(0)), format!("{}:31853", Hosts::address(1))]
-    {
+    for address in [
+        format!("{service}:53053"),
+        format!("{}:31853", Hosts::address(0)),
+        format!("{}:31853", Hosts::address(1)),
+    ] {
         eventually(&format!("the machine has an answer at {address}"), || {
             let ran = world.hosts.exec(0, &[program, "ask", &address, "hello"]);
-            if ran.stdout == "far: hello\n" { Ok(()) } else { Err(ran) }
+            if ran.stdout == "far: hello\n" {
+                Ok(())
+            } else {
+                Err(ran)
+            }
         });
     }
-    let page =
-        world.hosts.exec(0, &["curl", "-s", "--max-time", "10", &format!("http://{}:31880/", Hosts::address(0))]);
+    let page = world.hosts.exec(
+        0,
+        &[
+            "curl",
+            "-s",
+            "--max-time",
+            "10",
+            &format!("http://{}:31880/", Hosts::address(0)),
+        ],
+    );
     assert_eq!(page.ok(), "far\n");
 }
 
@@ -257,7 +389,9 @@ fn policies_hold_on_the_bridge(world: &World, near: &str, far: &str) {
     for pod in ["friend", "stranger"] {
         world.answers(pod, "near", &tcp, &udp);
     }
-    eventually("a pod of another host reaches it", || world.page("far", &tcp));
+    eventually("a pod of another host reaches it", || {
+        world.page("far", &tcp)
+    });
     world.apply(
         "
 apiVersion: networking.k8s.io/v1
@@ -272,9 +406,11 @@ spec:
 ",
     );
     world.is_refused("stranger", &tcp, &udp);
-    eventually("nor does a pod of another host", || match world.page("far", &tcp) {
-        Ok(page) => Err(page),
-        Err(_) => Ok(()),
+    eventually("nor does a pod of another host", || {
+        match world.page("far", &tcp) {
+            Ok(page) => Err(page),
+            Err(_) => Ok(()),
+        }
     });
     world.answers("friend", "near", &tcp, &udp);
     // The outside is a server on the hub between the hosts.
@@ -294,12 +430,17 @@ spec:
   - to: [{podSelector: {matchLabels: {app: far}}}]
 ",
     );
-    eventually("a container reaches the outside no more", || match reached("stranger") {
-        Ok(page) => Err(page),
-        Err(_) => Ok(()),
-    });
+    eventually(
+        "a container reaches the outside no more",
+        || match reached("stranger") {
+            Ok(page) => Err(page),
+            Err(_) => Ok(()),
+        },
+    );
     let pod = format!("{far}:8080");
-    eventually("what the policy names is reached", || world.page("stranger", &pod));
+    eventually("what the policy names is reached", || {
+        world.page("stranger", &pod)
+    });
     eventually("who is not meant still does", || reached("friend"));
     world.kubectl(&["delete", "networkpolicy", "--all"]).ok();
     world.answers("stranger", "near", &tcp, &udp);

@@ -29,10 +29,15 @@ pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
 #[track_caller]
 fn up(docker: &Docker, memory: bool) -> Cluster {
     let arguments = ["--name", &docker.node, "--docker", "/var/run/docker.sock"];
-    Cluster::with(&Options { arguments: &arguments, memory, ..Options::default() })
+    Cluster::with(&Options {
+        arguments: &arguments,
+        memory,
+        ..Options::default()
+    })
 }
 
-/// A pod of one container that runs a script, with the rest of its spec and of its container as JSON.
+/// A pod of one container that runs a script, with the rest of its spec and of its container as
+/// JSON.
 pub(crate) fn pod(name: &str, script: &str, spec: &Value, container: &Value) -> Value {
     let mut main = json!({"name": "main", "image": IMAGE, "command": ["/bin/sh", "-c", script]});
     merge(&mut main, container);
@@ -54,8 +59,17 @@ pub(crate) fn create(cluster: &User, pod: &Value) {
 }
 
 #[track_caller]
-pub(crate) fn wait(cluster: &User, name: &str, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
-    cluster.wait(&format!("{name} {what}"), &format!("{PODS}/{name}"), |pod| holds(&pod["status"]))
+pub(crate) fn wait(
+    cluster: &User,
+    name: &str,
+    what: &str,
+    holds: impl Fn(&Value) -> bool,
+) -> Value {
+    cluster.wait(
+        &format!("{name} {what}"),
+        &format!("{PODS}/{name}"),
+        |pod| holds(&pod["status"]),
+    )
 }
 
 pub(crate) fn phase(status: &Value, phase: &str) -> bool {
@@ -63,8 +77,13 @@ pub(crate) fn phase(status: &Value, phase: &str) -> bool {
 }
 
 pub(crate) fn is_ready(status: &Value) -> bool {
-    let conditions = status["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-    conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    let conditions = status["conditions"]
+        .as_array()
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    conditions
+        .iter()
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 pub(crate) fn container(status: &Value) -> &Value {
@@ -75,20 +94,35 @@ pub(crate) fn container(status: &Value) -> &Value {
 pub(crate) fn logs(cluster: &User, pod: &str, holds: impl Fn(&str) -> bool) -> String {
     eventually(&format!("{pod} has printed what it should"), || {
         let answer = cluster.http().get(&format!("{PODS}/{pod}/log"));
-        if answer.code == 200 && holds(&answer.text) { Ok(answer.text) } else { Err(answer) }
+        if answer.code == 200 && holds(&answer.text) {
+            Ok(answer.text)
+        } else {
+            Err(answer)
+        }
     })
 }
 
 #[track_caller]
 pub(crate) fn event(cluster: &User, pod: &str, text: &str) {
     eventually(&format!("the Events of {pod} tell of {text:?}"), || {
-        let path = format!("/api/v1/namespaces/default/events?fieldSelector=involvedObject.name%3D{pod}");
+        let path =
+            format!("/api/v1/namespaces/default/events?fieldSelector=involvedObject.name%3D{pod}");
         let answer = cluster.http().get(&path);
         let list = answer.json();
         let told = list["items"].as_array().into_iter().flatten();
-        let line = |event: &Value| format!("{}: {}", event["reason"], event["message"].as_str().unwrap_or_default());
+        let line = |event: &Value| {
+            format!(
+                "{}: {}",
+                event["reason"],
+                event["message"].as_str().unwrap_or_default()
+            )
+        };
         let lines: Vec<String> = told.map(line).collect();
-        if lines.iter().any(|line| line.contains(text)) { Ok(()) } else { Err(lines) }
+        if lines.iter().any(|line| line.contains(text)) {
+            Ok(())
+        } else {
+            Err(lines)
+        }
     });
 }
 
@@ -125,36 +159,63 @@ fn a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind() {
     cluster.apply(WEB);
     cluster.until_ready("deployment/web");
     let pods = cluster.get(&format!("{PODS}?labelSelector=app%3Dweb"));
-    let mut names: Vec<&str> =
-        pods["items"].as_array().unwrap().iter().filter_map(|p| p["metadata"]["name"].as_str()).collect();
+    let mut names: Vec<&str> = pods["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|p| p["metadata"]["name"].as_str())
+        .collect();
     names.sort_unstable();
     let address = format!("{}:31880", cluster.ip());
     let mut answered: Vec<String> = Vec::new();
     eventually("both pods have answered through the node port", || {
         let body = http_get(&address, "/").unwrap_or_default();
-        answered.extend(names.iter().filter(|name| body.contains(**name)).map(|name| (*name).to_owned()));
-        if names.iter().all(|name| answered.iter().any(|seen| seen == name)) { Ok(()) } else { Err(body) }
+        answered.extend(
+            names
+                .iter()
+                .filter(|name| body.contains(**name))
+                .map(|name| (*name).to_owned()),
+        );
+        if names
+            .iter()
+            .all(|name| answered.iter().any(|seen| seen == name))
+        {
+            Ok(())
+        } else {
+            Err(body)
+        }
     });
     assert!(cluster.logs(names[0]).contains("serving"));
     let told = &pods["items"][0]["status"]["containerStatuses"][0];
-    let id = told["containerID"].as_str().and_then(|id| id.strip_prefix("docker://")).unwrap();
+    let id = told["containerID"]
+        .as_str()
+        .and_then(|id| id.strip_prefix("docker://"))
+        .unwrap();
     assert_eq!(docker.inspect(id, "{{.Id}}"), id, "it is the Engine's own");
     assert_eq!(told["imageID"], docker.inspect(id, "{{.Image}}"));
 
     // A user removes a container. The node restarts it and touches no foreign container.
     let label = format!("coracle.dev/pod={}", names[0]);
-    let victim =
-        docker.containers(&label).into_iter().find(|id| docker.inspect(id, "{{.Name}}").contains("_web_")).unwrap();
+    let victim = docker
+        .containers(&label)
+        .into_iter()
+        .find(|id| docker.inspect(id, "{{.Name}}").contains("_web_"))
+        .unwrap();
     docker.run(&["rm", "-f", &victim]).ok();
     wait(&cluster, names[0], "was restarted and is ready", |status| {
         container(status)["restartCount"] == 1 && is_ready(status)
     });
-    assert_eq!(cluster.get(&format!("{PODS}/{}", names[1]))["status"]["containerStatuses"][0]["restartCount"], 0);
+    assert_eq!(
+        cluster.get(&format!("{PODS}/{}", names[1]))["status"]["containerStatuses"][0]["restartCount"],
+        0
+    );
 
     cluster.scale("deployment/web", 1);
-    eventually("the containers of one pod are left", || match docker.containers("").len() {
-        2 => Ok(()),
-        other => Err(other),
+    eventually("the containers of one pod are left", || {
+        match docker.containers("").len() {
+            2 => Ok(()),
+            other => Err(other),
+        }
     });
     assert!(cluster.coracle(&["image", "ls"]).ok().contains("docker"));
     assert!(cluster.signal("INT").success());
@@ -167,14 +228,31 @@ fn pods_that_come_at_once_to_a_new_node_are_each_made_once() {
     let cluster = up(&docker, true);
     let made = docker.events("create");
     for pod_number in 0..PODS {
-        create(&cluster, &pod(&format!("together-{pod_number}"), "sleep 1000", &json!({}), &json!({})));
+        create(
+            &cluster,
+            &pod(
+                &format!("together-{pod_number}"),
+                "sleep 1000",
+                &json!({}),
+                &json!({}),
+            ),
+        );
     }
     for pod_number in 0..PODS {
-        wait(&cluster, &format!("together-{pod_number}"), "is ready", is_ready);
+        wait(
+            &cluster,
+            &format!("together-{pod_number}"),
+            "is ready",
+            is_ready,
+        );
     }
-    // An Engine that cannot protect its containers refuses the first sandbox, and is not asked for that again.
+    // An Engine that cannot protect its containers refuses the first sandbox, and is not asked for
+    // that again.
     let names = made.so_far();
-    assert!((2 * PODS..=2 * PODS + 1).contains(&names.len()), "{names:?}");
+    assert!(
+        (2 * PODS..=2 * PODS + 1).contains(&names.len()),
+        "{names:?}"
+    );
 }
 
 fn containers_end_as_docker_says_and_that_is_told() {
@@ -183,34 +261,84 @@ fn containers_end_as_docker_says_and_that_is_told() {
     let never = json!({"restartPolicy": "Never"});
     create(
         &cluster,
-        &pod("three", "echo out; echo err >&2; echo last words > /dev/termination-log; exit 3", &never, &json!({})),
+        &pod(
+            "three",
+            "echo out; echo err >&2; echo last words > /dev/termination-log; exit 3",
+            &never,
+            &json!({}),
+        ),
     );
     create(
         &cluster,
-        &pod("greedy", "exec tail /dev/zero", &never, &json!({"resources": {"limits": {"memory": "16Mi"}}})),
+        &pod(
+            "greedy",
+            "exec tail /dev/zero",
+            &never,
+            &json!({"resources": {"limits": {"memory": "16Mi"}}}),
+        ),
     );
-    create(&cluster, &pod("missing", "", &never, &json!({"command": ["/bin/nothing"]})));
-    create(&cluster, &pod("loop", "echo again; exit 1", &json!({}), &json!({})));
     create(
         &cluster,
-        &pod("absent", "", &never, &json!({"image": "coracle.test/absent:1", "imagePullPolicy": "Never"})),
+        &pod("missing", "", &never, &json!({"command": ["/bin/nothing"]})),
     );
-    create(&cluster, &pod("root", "id", &never, &json!({"securityContext": {"runAsNonRoot": true}})));
+    create(
+        &cluster,
+        &pod("loop", "echo again; exit 1", &json!({}), &json!({})),
+    );
+    create(
+        &cluster,
+        &pod(
+            "absent",
+            "",
+            &never,
+            &json!({"image": "coracle.test/absent:1", "imagePullPolicy": "Never"}),
+        ),
+    );
+    create(
+        &cluster,
+        &pod(
+            "root",
+            "id",
+            &never,
+            &json!({"securityContext": {"runAsNonRoot": true}}),
+        ),
+    );
 
-    let ended = |name: &str| wait(&cluster, name, "has failed", |status| phase(status, "Failed"))["status"].clone();
+    let ended = |name: &str| {
+        wait(&cluster, name, "has failed", |status| {
+            phase(status, "Failed")
+        })["status"]
+            .clone()
+    };
     let three = ended("three");
     assert_eq!(container(&three)["state"]["terminated"]["exitCode"], 3);
-    assert_eq!(container(&three)["state"]["terminated"]["message"], "last words\n");
-    let mut lines: Vec<String> =
-        logs(&cluster, "three", |text| text.contains("err")).lines().map(str::to_owned).collect();
+    assert_eq!(
+        container(&three)["state"]["terminated"]["message"],
+        "last words\n"
+    );
+    let mut lines: Vec<String> = logs(&cluster, "three", |text| text.contains("err"))
+        .lines()
+        .map(str::to_owned)
+        .collect();
     lines.sort();
     assert_eq!(lines, ["err", "out"]);
     let greedy = ended("greedy");
-    assert_eq!(container(&greedy)["state"]["terminated"]["reason"], "OOMKilled");
+    assert_eq!(
+        container(&greedy)["state"]["terminated"]["reason"],
+        "OOMKilled"
+    );
     assert_eq!(container(&greedy)["state"]["terminated"]["exitCode"], 137);
     let missing = ended("missing");
-    assert_eq!(container(&missing)["state"]["terminated"]["reason"], "StartError");
-    assert!(container(&missing)["state"]["terminated"]["message"].as_str().unwrap().contains("no such file"));
+    assert_eq!(
+        container(&missing)["state"]["terminated"]["reason"],
+        "StartError"
+    );
+    assert!(
+        container(&missing)["state"]["terminated"]["message"]
+            .as_str()
+            .unwrap()
+            .contains("no such file")
+    );
     wait(&cluster, "loop", "backs off after a restart", |status| {
         container(status)["state"]["waiting"]["reason"] == "CrashLoopBackOff"
             && container(status)["restartCount"].as_u64() >= Some(1)
@@ -222,7 +350,9 @@ fn containers_end_as_docker_says_and_that_is_told() {
     let root = wait(&cluster, "root", "must not run as root", |status| {
         container(status)["state"]["waiting"]["reason"] == "CreateContainerConfigError"
     });
-    let message = container(&root["status"])["state"]["waiting"]["message"].as_str().unwrap();
+    let message = container(&root["status"])["state"]["waiting"]["message"]
+        .as_str()
+        .unwrap();
     assert!(message.contains("image will run as root"), "{message}");
 }
 
@@ -233,13 +363,25 @@ fn a_containers_last_words_are_in_its_log_though_no_newline_ends_them() {
     let name = |number: usize| format!("last-{number}");
     for number in 0..PODS {
         let terminal = json!({"tty": number % 2 == 1});
-        create(&cluster, &pod(&name(number), "echo first; printf last", &json!({"restartPolicy": "Never"}), &terminal));
+        create(
+            &cluster,
+            &pod(
+                &name(number),
+                "echo first; printf last",
+                &json!({"restartPolicy": "Never"}),
+                &terminal,
+            ),
+        );
     }
     for number in 0..PODS {
         // A client that follows from the start gets the same as one that asks after the end.
-        wait(&cluster, &name(number), "has begun", |status| !phase(status, "Pending"));
+        wait(&cluster, &name(number), "has begun", |status| {
+            !phase(status, "Pending")
+        });
         let followed = cluster.logs(&format!("-f {}", name(number)));
-        wait(&cluster, &name(number), "has succeeded", |status| phase(status, "Succeeded"));
+        wait(&cluster, &name(number), "has succeeded", |status| {
+            phase(status, "Succeeded")
+        });
         let printed = cluster.logs(&name(number));
         assert_eq!(printed.replace('\r', ""), "first\nlast", "{}", name(number));
         assert_eq!(followed, printed, "{}", name(number));
@@ -254,16 +396,37 @@ fn the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change()
         "name": "prepare", "image": IMAGE, "volumeMounts": mount(""),
         "command": ["/bin/sh", "-c", "mkdir /own/folder && busybox ln -s /nowhere /own/link"]}]});
     for part in ["folder", "link"] {
-        create(&cluster, &pod(part, "exec sleep 3600", &spec, &json!({"volumeMounts": mount(part)})));
+        create(
+            &cluster,
+            &pod(
+                part,
+                "exec sleep 3600",
+                &spec,
+                &json!({"volumeMounts": mount(part)}),
+            ),
+        );
     }
-    let refused =
-        wait(&cluster, "link", "is refused", |status| status.to_string().contains("is outside of its volume"));
-    assert_eq!(container(&refused["status"])["state"]["waiting"]["reason"], "CreateContainerConfigError");
+    let refused = wait(&cluster, "link", "is refused", |status| {
+        status.to_string().contains("is outside of its volume")
+    });
+    assert_eq!(
+        container(&refused["status"])["state"]["waiting"]["reason"],
+        "CreateContainerConfigError"
+    );
     wait(&cluster, "folder", "is ready", is_ready);
     let containers = docker.containers("coracle.dev/pod=folder");
-    let main = containers.iter().find(|id| docker.inspect(id, "{{.Name}}").contains("_main_")).expect("it runs");
-    let source = docker.inspect(main, r#"{{range .Mounts}}{{if eq .Destination "/own"}}{{.Source}}{{end}}{{end}}"#);
-    assert!(source.starts_with('/') && !source.trim().ends_with("/folder"), "{source}");
+    let main = containers
+        .iter()
+        .find(|id| docker.inspect(id, "{{.Name}}").contains("_main_"))
+        .expect("it runs");
+    let source = docker.inspect(
+        main,
+        r#"{{range .Mounts}}{{if eq .Destination "/own"}}{{.Source}}{{end}}{{end}}"#,
+    );
+    assert!(
+        source.starts_with('/') && !source.trim().ends_with("/folder"),
+        "{source}"
+    );
 }
 
 const SETTINGS: &str = "
@@ -319,7 +482,9 @@ fn containers_have_the_volumes_rights_and_neighbours_that_their_pod_says() {
                             "capabilities": {"drop": ["ALL"]}},
     });
     create(&cluster, &pod("all", script, &spec, &main));
-    let printed = logs(&cluster, "all", |text| text.contains("404") || text.contains("server returned error"));
+    let printed = logs(&cluster, "all", |text| {
+        text.contains("404") || text.contains("server returned error")
+    });
     for expected in [
         "blueblue",
         "hushmade",
@@ -328,11 +493,16 @@ fn containers_have_the_volumes_rights_and_neighbours_that_their_pod_says() {
         "read-only",
         "/sandbox",
     ] {
-        assert!(printed.contains(expected), "{expected:?} is missing:\n{printed}");
+        assert!(
+            printed.contains(expected),
+            "{expected:?} is missing:\n{printed}"
+        );
     }
     cluster.apply(&SETTINGS.replace("blue", "green"));
     logs(&cluster, "all", |text| text.contains("changed"));
-    wait(&cluster, "all", "has succeeded", |status| phase(status, "Succeeded"));
+    wait(&cluster, "all", "has succeeded", |status| {
+        phase(status, "Succeeded")
+    });
 }
 
 fn a_killed_node_takes_its_containers_over_and_loses_no_line() {
@@ -351,7 +521,11 @@ fn a_killed_node_takes_its_containers_over_and_loses_no_line() {
     logs(&cluster, "counter", |text| text.contains("line 20\n"));
     let before = docker.containers("");
     cluster.signal("KILL");
-    assert_eq!(docker.containers(""), before, "a killed process leaves its containers running");
+    assert_eq!(
+        docker.containers(""),
+        before,
+        "a killed process leaves its containers running"
+    );
     cluster.start(&["--docker", "/var/run/docker.sock"]);
     let ready = wait(&cluster, "counter", "is ready again", is_ready);
     assert_eq!(container(&ready["status"])["restartCount"], 0);
@@ -359,7 +533,12 @@ fn a_killed_node_takes_its_containers_over_and_loses_no_line() {
     let text = logs(&cluster, "counter", |text| text.lines().count() > 120);
     let lines: Vec<&str> = text.lines().collect();
     for (number, line) in lines.iter().enumerate() {
-        assert_eq!(*line, format!("line {number}"), "after {:?}", &lines[number.saturating_sub(2)..number]);
+        assert_eq!(
+            *line,
+            format!("line {number}"),
+            "after {:?}",
+            &lines[number.saturating_sub(2)..number]
+        );
     }
     assert!(cluster.signal("INT").success());
     assert_eq!(docker.leftovers(), Vec::<String>::new());
@@ -390,14 +569,32 @@ fn a_container_that_will_not_end_is_killed_after_its_grace_and_one_that_forks_is
         logs(&cluster, name, |text| text.contains("up"));
         cluster.delete(&format!("pod/{name}"));
     }
-    assert_eq!(docker.containers("coracle.dev/container=main"), Vec::<String>::new());
+    assert_eq!(
+        docker.containers("coracle.dev/container=main"),
+        Vec::<String>::new()
+    );
     create(
         &cluster,
-        &pod("forks", "echo up; while true; do sleep 1000 & done", &json!({"restartPolicy": "Never"}), &json!({})),
+        &pod(
+            "forks",
+            "echo up; while true; do sleep 1000 & done",
+            &json!({"restartPolicy": "Never"}),
+            &json!({}),
+        ),
     );
     logs(&cluster, "forks", |text| text.contains("can't fork"));
-    create(&cluster, &pod("neighbour", "echo fine", &json!({"restartPolicy": "Never"}), &json!({})));
-    wait(&cluster, "neighbour", "has succeeded", |status| phase(status, "Succeeded"));
+    create(
+        &cluster,
+        &pod(
+            "neighbour",
+            "echo fine",
+            &json!({"restartPolicy": "Never"}),
+            &json!({}),
+        ),
+    );
+    wait(&cluster, "neighbour", "has succeeded", |status| {
+        phase(status, "Succeeded")
+    });
     cluster.delete("pod/forks");
 }
 
@@ -412,10 +609,16 @@ fn a_policy_is_told_that_it_does_not_hold_on_a_bridge_where_the_hosts_network_is
     let docker = Docker::new();
     let cluster = up(&docker, true);
     cluster.apply(CLOSED);
-    create(&cluster, &pod("neighbour", "exec sleep 100000", &json!({}), &json!({})));
-    let why =
-        "does not hold its containers to it among themselves and to the outside: it leaves the host's network alone";
-    event(&cluster, "closed", &format!("\"NotEnforced\": node {} {why}", docker.node));
+    create(
+        &cluster,
+        &pod("neighbour", "exec sleep 100000", &json!({}), &json!({})),
+    );
+    let why = "does not hold its containers to it among themselves and to the outside: it leaves the host's network alone";
+    event(
+        &cluster,
+        "closed",
+        &format!("\"NotEnforced\": node {} {why}", docker.node),
+    );
 }
 
 fn containers_run_beside_wasm_and_without_an_engine_wasm_runs_alone() {
@@ -429,26 +632,59 @@ fn containers_run_beside_wasm_and_without_an_engine_wasm_runs_alone() {
     create(&cluster, &pod("wasm", "", &never, &wasm));
     create(&cluster, &pod("container", "exit 7", &never, &json!({})));
     for (name, scheme) in [("wasm", "wasmtime://"), ("container", "docker://")] {
-        let failed = wait(&cluster, name, "has failed", |status| phase(status, "Failed"));
+        let failed = wait(&cluster, name, "has failed", |status| {
+            phase(status, "Failed")
+        });
         let terminated = &container(&failed["status"])["state"]["terminated"];
         assert_eq!(terminated["exitCode"], 7, "{name}");
-        assert!(terminated["containerID"].as_str().unwrap().starts_with(scheme), "{terminated}");
+        assert!(
+            terminated["containerID"]
+                .as_str()
+                .unwrap()
+                .starts_with(scheme),
+            "{terminated}"
+        );
     }
 
     let arguments = ["--name", "lonely", "--docker", "/nowhere/docker.sock"];
-    let alone = Cluster::with(&Options { arguments: &arguments, memory: true, ..Options::default() });
+    let alone = Cluster::with(&Options {
+        arguments: &arguments,
+        memory: true,
+        ..Options::default()
+    });
     alone.import("coracle.test/seven:1", module);
     create(&alone, &pod("wasm", "", &never, &wasm));
-    wait(&alone, "wasm", "has failed", |status| phase(status, "Failed"));
-    alone.apply("apiVersion: node.k8s.io/v1\nkind: RuntimeClass\nmetadata: {name: docker}\nhandler: docker\n");
-    create(&alone, &pod("container", "exit 7", &json!({"runtimeClassName": "docker"}), &json!({})));
-    event(&alone, "container", "Failed to create pod sandbox: Docker Engine cannot be reached at /nowhere/docker.sock");
-    let node = alone.wait("the node says what is missing", "/api/v1/nodes/lonely", |node| {
-        let conditions = node["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-        conditions
-            .iter()
-            .any(|condition| condition["type"] == "ContainerRuntimeUnhealthy" && condition["status"] == "True")
+    wait(&alone, "wasm", "has failed", |status| {
+        phase(status, "Failed")
     });
+    alone.apply("apiVersion: node.k8s.io/v1\nkind: RuntimeClass\nmetadata: {name: docker}\nhandler: docker\n");
+    create(
+        &alone,
+        &pod(
+            "container",
+            "exit 7",
+            &json!({"runtimeClassName": "docker"}),
+            &json!({}),
+        ),
+    );
+    event(
+        &alone,
+        "container",
+        "Failed to create pod sandbox: Docker Engine cannot be reached at /nowhere/docker.sock",
+    );
+    let node = alone.wait(
+        "the node says what is missing",
+        "/api/v1/nodes/lonely",
+        |node| {
+            let conditions = node["status"]["conditions"]
+                .as_array()
+                .map(Vec::as_slice)
+                .unwrap_or_default();
+            conditions.iter().any(|condition| {
+                condition["type"] == "ContainerRuntimeUnhealthy" && condition["status"] == "True"
+            })
+        },
+    );
     assert!(is_ready(&node["status"]), "{}", node["status"]);
 }
 
@@ -461,7 +697,15 @@ fn a_container_is_probed_by_commands_and_over_its_network() {
         "livenessProbe": {"exec": {"command": ["/bin/sh", "-c", "echo no more; test ! -f /sick"]}, "periodSeconds": 1, "failureThreshold": 1},
         "lifecycle": {"postStart": {"exec": {"command": ["/bin/touch", "/started"]}}},
     });
-    create(&cluster, &pod("probed", "exec httpd -f -p 8080 -h /tmp", &json!({}), &probes));
+    create(
+        &cluster,
+        &pod(
+            "probed",
+            "exec httpd -f -p 8080 -h /tmp",
+            &json!({}),
+            &probes,
+        ),
+    );
     wait(&cluster, "probed", "is ready", is_ready);
     let main = docker.containers("coracle.dev/container=main").remove(0);
     docker.run(&["exec", &main, "/bin/touch", "/sick"]).ok();
@@ -476,9 +720,21 @@ fn a_long_line_of_a_log_keeps_its_characters_and_its_end() {
     let docker = Docker::new();
     let cluster = up(&docker, true);
     let text = format!("{}\n{}\nend\n", "€".repeat(12_000), "x".repeat(16_384));
-    create(&cluster, &pod("long", &format!("printf '{text}'; sleep 1000"), &json!({}), &json!({})));
+    create(
+        &cluster,
+        &pod(
+            "long",
+            &format!("printf '{text}'; sleep 1000"),
+            &json!({}),
+            &json!({}),
+        ),
+    );
     let log = logs(&cluster, "long", |log| log.ends_with("end\n"));
-    assert!(log == text, "the log differs: {:?}", log.replace(['€', 'x'], ""));
+    assert!(
+        log == text,
+        "the log differs: {:?}",
+        log.replace(['€', 'x'], "")
+    );
 }
 
 fn a_claim_gets_the_pods_group() {
@@ -487,16 +743,34 @@ fn a_claim_gets_the_pods_group() {
     cluster.apply("apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {name: data}\nspec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}");
     let run = |name: &str, security: Value| {
         let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
-        let spec = json!({"restartPolicy": "Never", "securityContext": security, "volumes": [volume]});
-        let script = "cd /data; mkdir -p d; touch d/f; busybox stat -c '%g %a' d d/f; chmod 600 d/f";
-        create(&cluster, &pod(name, script, &spec, &json!({"volumeMounts": [{"name": "data", "mountPath": "/data"}]})));
-        wait(&cluster, name, "has ended", |status| phase(status, "Succeeded"));
+        let spec =
+            json!({"restartPolicy": "Never", "securityContext": security, "volumes": [volume]});
+        let script =
+            "cd /data; mkdir -p d; touch d/f; busybox stat -c '%g %a' d d/f; chmod 600 d/f";
+        create(
+            &cluster,
+            &pod(
+                name,
+                script,
+                &spec,
+                &json!({"volumeMounts": [{"name": "data", "mountPath": "/data"}]}),
+            ),
+        );
+        wait(&cluster, name, "has ended", |status| {
+            phase(status, "Succeeded")
+        });
         logs(&cluster, name, |log| log.lines().count() == 2)
     };
     assert_eq!(run("plain", json!({})), "0 755\n0 644\n");
-    assert_eq!(run("grouped", json!({"fsGroup": 2000})), "2000 2775\n2000 660\n");
     assert_eq!(
-        run("again", json!({"fsGroup": 2000, "fsGroupChangePolicy": "OnRootMismatch"})),
+        run("grouped", json!({"fsGroup": 2000})),
+        "2000 2775\n2000 660\n"
+    );
+    assert_eq!(
+        run(
+            "again",
+            json!({"fsGroup": 2000, "fsGroupChangePolicy": "OnRootMismatch"})
+        ),
         "2000 2775\n2000 600\n"
     );
 }
@@ -505,19 +779,41 @@ fn a_token_belongs_to_the_pods_only_user() {
     let docker = Docker::new();
     let cluster = up(&docker, true);
     let script = "cd /var/run/secrets/kubernetes.io/serviceaccount; busybox stat -Lc '%u %a' token ca.crt; sleep 1000";
-    create(&cluster, &pod("user", script, &json!({"securityContext": {"runAsUser": 1000}}), &json!({})));
-    assert_eq!(logs(&cluster, "user", |log| log.lines().count() == 2), "1000 600\n0 644\n");
+    create(
+        &cluster,
+        &pod(
+            "user",
+            script,
+            &json!({"securityContext": {"runAsUser": 1000}}),
+            &json!({}),
+        ),
+    );
+    assert_eq!(
+        logs(&cluster, "user", |log| log.lines().count() == 2),
+        "1000 600\n0 644\n"
+    );
 }
 
 fn an_attached_client_ends_with_its_input_and_the_container_reads_on() {
     let docker = Docker::new();
     let cluster = up(&docker, true);
-    create(&cluster, &pod("cat", "exec cat", &json!({}), &json!({"stdin": true})));
+    create(
+        &cluster,
+        &pod("cat", "exec cat", &json!({}), &json!({"stdin": true})),
+    );
     wait(&cluster, "cat", "is ready", is_ready);
     eventually("the answer comes before the end", || {
-        let answer = cluster.run_with(&["attach", "-i", "cat"], &[], Some("hello\n")).ok();
-        if answer.contains("hello") { Ok(()) } else { Err(answer) }
+        let answer = cluster
+            .run_with(&["attach", "-i", "cat"], &[], Some("hello\n"))
+            .ok();
+        if answer.contains("hello") {
+            Ok(())
+        } else {
+            Err(answer)
+        }
     });
-    cluster.run_with(&["attach", "-i", "cat"], &[], Some("again\n")).ok();
+    cluster
+        .run_with(&["attach", "-i", "cat"], &[], Some("again\n"))
+        .ok();
     logs(&cluster, "cat", |log| log.ends_with("hello\nagain\n"));
 }

@@ -6,7 +6,8 @@ use crate::harness::{Browser, Cluster, Embedded, Guest, Options, eventually};
 use crate::sessions::PROGRAM;
 use crate::tests;
 
-// Chromium aborts its requests whenever a network interface changes, and each container of another test adds one.
+// Chromium aborts its requests whenever a network interface changes, and each container of another
+// test adds one.
 tests! {
     a_pod_shows_its_usage_and_returns_after_its_deletion: [Program("chromium"), Alone],
     a_user_signs_in_looks_around_changes_things_and_signs_out: [Kubectl, Program("chromium"), Alone],
@@ -19,9 +20,16 @@ const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/default/deployments/shop";
 fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     let cluster = Embedded::up();
     cluster.import("example.com/program:1", PROGRAM);
-    cluster.import("example.com/broken:1", &Guest::new().print(MARKUP).exit(1).wat());
-    cluster.coracle(&["user", "add", "jane", "--group", "system:masters"]).ok();
-    let link = cluster.coracle(&["dashboard", "--kubeconfig", "jane.kubeconfig"]).ok();
+    cluster.import(
+        "example.com/broken:1",
+        &Guest::new().print(MARKUP).exit(1).wat(),
+    );
+    cluster
+        .coracle(&["user", "add", "jane", "--group", "system:masters"])
+        .ok();
+    let link = cluster
+        .coracle(&["dashboard", "--kubeconfig", "jane.kubeconfig"])
+        .ok();
     let (page, _) = link.split_once('#').expect("the code is in the fragment");
     let mut browser = Browser::start(cluster.directory());
     browser.open(link.trim());
@@ -37,7 +45,11 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     browser.types("l");
     browser.sees("End of the log");
     browser.sees(MARKUP);
-    assert!(browser.run("document.body.innerHTML = '<b>'").contains("TrustedHTML"));
+    assert!(
+        browser
+            .run("document.body.innerHTML = '<b>'")
+            .contains("TrustedHTML")
+    );
     browser.types("e");
     browser.sees("Scheduled");
     browser.types("y");
@@ -51,7 +63,9 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     browser.types("s2\r");
     browser.sees("2 of 2 ready");
     browser.types("r\t\r");
-    cluster.wait("it restarts", DEPLOYMENT, |shop| shop["spec"]["template"]["metadata"]["annotations"].is_object());
+    cluster.wait("it restarts", DEPLOYMENT, |shop| {
+        shop["spec"]["template"]["metadata"]["annotations"].is_object()
+    });
 
     browser.call(
         "Emulation.setDeviceMetricsOverride",
@@ -61,7 +75,9 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     the_screen_follows_control_sequences(&mut browser);
 
     // A pod's content has another origin, even where a role lets the browser load it.
-    cluster.kubectl("run chat --stdin --tty --attach=false --image=example.com/program:1 --command -- cat");
+    cluster.kubectl(
+        "run chat --stdin --tty --attach=false --image=example.com/program:1 --command -- cat",
+    );
     cluster.kubectl("create rolebinding open --clusterrole=view --user=system:anonymous");
     cluster.kubectl("wait --for=condition=Ready pod/chat --timeout=60s");
     browser.open(&page.replace("/dashboard/", "/api/v1/namespaces/default/pods/broken/log"));
@@ -81,10 +97,15 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     browser.types("ahoy\r");
     eventually("the terminal echoes, and cat answers", || {
         let text = browser.run("document.querySelector('.terminal').innerText");
-        if text.matches("ahoy").count() == 2 { Ok(()) } else { Err(text) }
+        if text.matches("ahoy").count() == 2 {
+            Ok(())
+        } else {
+            Err(text)
+        }
     });
 
-    // The log follows input that arrives over a second socket. The server closes that socket with the session.
+    // The log follows input that arrives over a second socket. The server closes that socket with
+    // the session.
     browser.open(&format!("{page}#/pods/default/chat/logs"));
     browser.sees("Following");
     browser.run(
@@ -103,7 +124,10 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
 }
 
 fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
-    let cluster = Cluster::with(&Options { arguments: &["--node-grace", "8s"], ..Options::default() });
+    let cluster = Cluster::with(&Options {
+        arguments: &["--node-grace", "8s"],
+        ..Options::default()
+    });
     cluster.import("program:1", PROGRAM);
     cluster.create_deployment("shop", "program:1");
     let link = cluster.coracle(&["dashboard"]).ok();
@@ -124,8 +148,14 @@ fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
 }
 
 fn the_pods_of_a_lost_member_do_not_count_as_ready() {
-    let desk = Cluster::with(&Options { arguments: &["--name", "desk", "--node-grace", "10m"], ..Options::default() });
-    let mut laptop = desk.joined(&crate::harness::machines::token(&desk), &["--name", "laptop"]);
+    let desk = Cluster::with(&Options {
+        arguments: &["--name", "desk", "--node-grace", "10m"],
+        ..Options::default()
+    });
+    let mut laptop = desk.joined(
+        &crate::harness::machines::token(&desk),
+        &["--name", "laptop"],
+    );
     desk.import("program:1", PROGRAM);
     desk.create_pod("far", "program:1", json!({"nodeName": "laptop"}));
     let mut browser = Browser::start(desk.directory());
@@ -142,7 +172,10 @@ fn the_screen_follows_control_sequences(browser: &mut Browser) {
     for (output, expected) in [
         ("abcdef", "abcd|ef|"),
         ("1\r\n2\r\n3\r\n4", "2|3|4"),
-        ("abcd\x1b[1;2H\x1b[P\x1b[2;2H\x1b[31mx\x1b]0;title\x07", "acd| x|"),
+        (
+            "abcd\x1b[1;2H\x1b[P\x1b[2;2H\x1b[31mx\x1b]0;title\x07",
+            "acd| x|",
+        ),
         ("a\x1b[?1049h\x1b[2Jeditor\x1b[?1049lb", "ab||"),
         ("1\r\n2\r\n3\x1b[1;2r\x1bM", "|1|3"),
         ("\x1b[99999999999;99999999999Hx\x1b[99999999999@", "||"),

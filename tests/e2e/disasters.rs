@@ -31,15 +31,20 @@ spec:
         ports: [{containerPort: 3000}]
 ";
 
-/// The first command in a message that begins with these words. It ends with its line, or at a backtick.
+/// The first command in a message that begins with these words. It ends with its line, or at a
+/// backtick.
 fn command_in(message: &str, beginning: &str) -> Option<String> {
     let start = message.find(beginning)?;
-    message[start..].split(['\n', '`']).next().map(str::to_owned)
+    message[start..]
+        .split(['\n', '`'])
+        .next()
+        .map(str::to_owned)
 }
 
 #[track_caller]
 fn printed(message: &str, beginning: &str) -> String {
-    command_in(message, beginning).unwrap_or_else(|| panic!("no `{beginning}` is in this message:\n{message}"))
+    command_in(message, beginning)
+        .unwrap_or_else(|| panic!("no `{beginning}` is in this message:\n{message}"))
 }
 
 /// Runs a printed command on a machine.
@@ -52,7 +57,10 @@ fn run(machine: &User, command: &str) -> Ran {
 /// Runs a printed `coracle up`. The harness passes the same data directory, and keeps the process.
 #[track_caller]
 fn start_as_printed(machine: &mut Cluster, message: &str, more: &[&str]) {
-    assert_eq!(printed(message, "coracle up"), format!("coracle up --data-dir {}", machine.data_dir().display()));
+    assert_eq!(
+        printed(message, "coracle up"),
+        format!("coracle up --data-dir {}", machine.data_dir().display())
+    );
     machine.start(more);
 }
 
@@ -61,11 +69,16 @@ fn start_as_printed(machine: &mut Cluster, message: &str, more: &[&str]) {
 fn status_with(machine: &User, beginning: &str) -> String {
     eventually(&format!("status prints `{beginning}`"), || {
         let status = machine.coracle(&["status"]);
-        if status.stdout.contains(beginning) { Ok(status.stdout) } else { Err(status) }
+        if status.stdout.contains(beginning) {
+            Ok(status.stdout)
+        } else {
+            Err(status)
+        }
     })
 }
 
-/// Follows `status` to the `why` that it recommends, until that advises a command. Returns the command.
+/// Follows `status` to the `why` that it recommends, until that advises a command. Returns the
+/// command.
 #[track_caller]
 fn advised(machine: &User, beginning: &str) -> String {
     eventually(&format!("status leads to `{beginning}`"), || {
@@ -90,8 +103,10 @@ impl Backup {
     fn save(machine: &User) -> Self {
         let place = User::new();
         place.write("passphrase", "correct horse battery");
-        let command =
-            format!("coracle snapshot save {0}/backup --passphrase-file {0}/passphrase", place.directory().display());
+        let command = format!(
+            "coracle snapshot save {0}/backup --passphrase-file {0}/passphrase",
+            place.directory().display()
+        );
         let message = run(machine, &command).ok();
         Self { place, message }
     }
@@ -99,12 +114,20 @@ impl Backup {
     /// Runs the advised restore of a claim, with this backup in place of the word `BACKUP`.
     #[track_caller]
     fn restore_claim(&self, machine: &User) {
-        let file = format!("{0}/backup --passphrase-file {0}/passphrase", self.place.directory().display());
-        run(machine, &advised(machine, "coracle volume restore").replace("BACKUP", &file)).ok();
+        let file = format!(
+            "{0}/backup --passphrase-file {0}/passphrase",
+            self.place.directory().display()
+        );
+        run(
+            machine,
+            &advised(machine, "coracle volume restore").replace("BACKUP", &file),
+        )
+        .ok();
     }
 }
 
-/// Waits until the cluster has exactly these nodes, every pod of the Deployment answers, and `status` has no complaint.
+/// Waits until the cluster has exactly these nodes, every pod of the Deployment answers, and
+/// `status` has no complaint.
 #[track_caller]
 fn until_healthy(machine: &User, nodes: &[&str]) {
     eventually("the Deployment runs on the remaining nodes", || {
@@ -112,14 +135,21 @@ fn until_healthy(machine: &User, nodes: &[&str]) {
         let pods = machine.names("pods?labelSelector=app=web");
         let answers = |pod: &String| machine.read(&format!("pods/{pod}:3000/proxy/")).code == 200;
         let status = machine.coracle(&["status"]).stdout;
-        let is_healthy =
-            found == nodes && pods.len() == 4 && pods.iter().all(answers) && !status.contains("coracle why");
-        if is_healthy { Ok(()) } else { Err(format!("{found:?} {pods:?}\n{status}")) }
+        let is_healthy = found == nodes
+            && pods.len() == 4
+            && pods.iter().all(answers)
+            && !status.contains("coracle why");
+        if is_healthy {
+            Ok(())
+        } else {
+            Err(format!("{found:?} {pods:?}\n{status}"))
+        }
     });
 }
 
 fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_and_everything() {
-    let [mut a, mut b, mut c] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "c"]]);
+    let [mut a, mut b, mut c] =
+        machines::three([&["--name", "a"], &["--name", "b"], &["--name", "c"]]);
     let mut shed = worker(&a, "shed");
     let orders = Notes::start(&a, "orders", "c");
     let photos = Notes::start(&a, "photos", "shed");
@@ -133,7 +163,9 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
     advised(&a, "coracle volume restore");
     let removal = advised(&a, "coracle members remove");
     eventually("the others have a leader", || {
-        Some(run(&a, &removal)).filter(|ran| ran.code == Some(0)).ok_or(&removal)
+        Some(run(&a, &removal))
+            .filter(|ran| ran.code == Some(0))
+            .ok_or(&removal)
     });
     monday.restore_claim(&a);
     orders.until_served(&a, &["monday"]);
@@ -150,7 +182,10 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
     b.ended();
     let recover = printed(&status, "coracle recover");
     let unconfirmed = run(&b, &recover).fails();
-    assert!(unconfirmed.contains("default/orders (on a)") && unconfirmed.contains("pass --yes"), "{unconfirmed}");
+    assert!(
+        unconfirmed.contains("default/orders (on a)") && unconfirmed.contains("pass --yes"),
+        "{unconfirmed}"
+    );
     let recovered = run(&b, &format!("{recover} --yes")).ok();
     start_as_printed(&mut b, &recovered, &[]);
     tuesday.restore_claim(&b);
@@ -168,7 +203,11 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
     shed.kill();
     let mut new = Cluster::elsewhere();
     let restore = printed(&wednesday.message, "coracle snapshot restore");
-    let restored = run(&new, &restore.replace(" DIR", &format!(" {}", new.data_dir().display()))).ok();
+    let restored = run(
+        &new,
+        &restore.replace(" DIR", &format!(" {}", new.data_dir().display())),
+    )
+    .ok();
     let listen = format!("{}:0", new.ip());
     start_as_printed(&mut new, &restored, &["--name", "new", "--listen", &listen]);
     orders.until_served(&new, &["monday", "tuesday", "wednesday"]);
@@ -177,7 +216,8 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
 }
 
 fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
-    let [a, mut b, mut laptop] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "laptop"]]);
+    let [a, mut b, mut laptop] =
+        machines::three([&["--name", "a"], &["--name", "b"], &["--name", "laptop"]]);
     let mut shed = worker(&a, "shed");
     a.import("unused", "(module)");
     let diary = Notes::start(&a, "diary", "laptop");
@@ -189,9 +229,22 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
             .filter(|answer| matches!(answer.code, 201 | 409))
             .ok_or("refused")
     });
-    let warnings = laptop.coracle(&["recover", "--force-new-cluster", "--data-dir", "data"]).fails();
-    assert!(warnings.contains("import them again") && warnings.contains("library/unused"), "{warnings}");
-    laptop.coracle(&["recover", "--force-new-cluster", "--yes", "--data-dir", "data"]).ok();
+    let warnings = laptop
+        .coracle(&["recover", "--force-new-cluster", "--data-dir", "data"])
+        .fails();
+    assert!(
+        warnings.contains("import them again") && warnings.contains("library/unused"),
+        "{warnings}"
+    );
+    laptop
+        .coracle(&[
+            "recover",
+            "--force-new-cluster",
+            "--yes",
+            "--data-dir",
+            "data",
+        ])
+        .ok();
     laptop.start(&[]);
     let status = status_with(&a, "separate cluster");
     assert!(!status.contains("--delete-data"), "{status}");
@@ -206,7 +259,9 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     photos.until_served(&a, &[]);
     laptop.coracle(&["members", "remove", "shed"]).ok();
     eventually("the worker is refused", || {
-        Some(shed.output()).filter(|output| output.contains("separate cluster")).ok_or_else(|| shed.output())
+        Some(shed.output())
+            .filter(|output| output.contains("separate cluster"))
+            .ok_or_else(|| shed.output())
     });
     a.delete("pod/photos-0");
     photos.until_served(&a, &[]);
@@ -216,7 +271,10 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     laptop.signal("INT");
     run(&a, &printed(&status, "coracle members remove")).ok();
     let why = a.coracle(&["why", "pvc/diary"]).ok();
-    assert!(why.contains("rename its data directory") && why.contains("join again as laptop"), "{why}");
+    assert!(
+        why.contains("rename its data directory") && why.contains("join again as laptop"),
+        "{why}"
+    );
     fs::rename(laptop.data_dir(), laptop.path("old")).unwrap();
     let again = a.joined(&machines::token(&a), &["--name", "laptop"]);
     fs::rename(laptop.path("old/volumes"), again.data_dir().join("volumes")).unwrap();
@@ -224,13 +282,22 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
 }
 
 fn a_worker_stays_with_a_majority_that_outlived_a_recovery_and_is_then_switched_off() {
-    let [mut a, mut b, mut laptop] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "laptop"]]);
+    let [mut a, mut b, mut laptop] =
+        machines::three([&["--name", "a"], &["--name", "b"], &["--name", "laptop"]]);
     let mut shed = worker(&a, "shed");
     let photos = Notes::start(&a, "photos", "shed");
     photos.add(&a, "monday");
     let recover = |machine: &mut Cluster| {
         machine.signal("INT");
-        machine.coracle(&["recover", "--force-new-cluster", "--yes", "--data-dir", "data"]).ok();
+        machine
+            .coracle(&[
+                "recover",
+                "--force-new-cluster",
+                "--yes",
+                "--data-dir",
+                "data",
+            ])
+            .ok();
         machine.start(&[]);
     };
     recover(&mut laptop);
@@ -260,6 +327,10 @@ fn a_worker_stays_with_a_majority_that_outlived_a_recovery_and_is_then_switched_
 fn until_printed(machine: &Cluster, words: &str) {
     eventually(&format!("the member prints `{words}`"), || {
         let output = machine.output();
-        if output.contains(words) { Ok(()) } else { Err(output) }
+        if output.contains(words) {
+            Ok(())
+        } else {
+            Err(output)
+        }
     });
 }

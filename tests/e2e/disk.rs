@@ -1,4 +1,5 @@
-//! A full disk: the member runs and starts there, takes deletions, and takes all writes once there is room.
+//! A full disk: the member runs and starts there, takes deletions, and takes all writes once there
+//! is room.
 
 use std::fs;
 use std::io::Read as _;
@@ -25,16 +26,27 @@ struct SmallDisk(PathBuf);
 impl SmallDisk {
     fn over(folder: &Path) -> Self {
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", "size=32m,mode=700", "small"]).arg(folder);
+        mount
+            .args(["-t", "tmpfs", "-o", "size=32m,mode=700", "small"])
+            .arg(folder);
         finish(mount).ok();
         Self(folder.to_owned())
     }
 
     /// Takes every free byte.
     fn fill(&self) {
-        let file = fs::OpenOptions::new().create(true).append(true).open(self.0.join("videos"));
-        let filled = std::io::copy(&mut std::io::repeat(1).take(64 << 20), &mut file.expect("a file is made"));
-        assert_eq!(filled.expect_err("the disk is small").kind(), std::io::ErrorKind::StorageFull);
+        let file = fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.0.join("videos"));
+        let filled = std::io::copy(
+            &mut std::io::repeat(1).take(64 << 20),
+            &mut file.expect("a file is made"),
+        );
+        assert_eq!(
+            filled.expect_err("the disk is small").kind(),
+            std::io::ErrorKind::StorageFull
+        );
     }
 
     fn free(&self) {
@@ -57,14 +69,21 @@ impl Drop for Detached<'_> {
     }
 }
 
-/// Creates a ConfigMap of 200 KiB, and returns the answer's code and text. The code is 0 without an answer.
+/// Creates a ConfigMap of 200 KiB, and returns the answer's code and text. The code is 0 without an
+/// answer.
 fn create(cluster: &Cluster, name: &str) -> (u16, String) {
     let body = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}, "data": {"a": "x".repeat(200 << 10)}});
-    let answer = cluster.http().send("POST", MAPS, "application/json", body.to_string().into_bytes());
+    let answer = cluster.http().send(
+        "POST",
+        MAPS,
+        "application/json",
+        body.to_string().into_bytes(),
+    );
     answer.map_or((0, String::new()), |answer| (answer.code, answer.text))
 }
 
-/// Creates ConfigMaps until one is not acknowledged. Returns the names of the others, and the last answer.
+/// Creates ConfigMaps until one is not acknowledged. Returns the names of the others, and the last
+/// answer.
 fn create_until_refused(cluster: &Cluster) -> (Vec<String>, (u16, String)) {
     let mut created = Vec::new();
     for name in (0..100).map(|number| format!("map-{number}")) {
@@ -78,9 +97,16 @@ fn create_until_refused(cluster: &Cluster) -> (Vec<String>, (u16, String)) {
 
 #[track_caller]
 fn delete(cluster: &Cluster, path: &str) {
-    let answer = cluster.http().send("DELETE", path, "application/json", Vec::new()).expect("the member answers");
+    let answer = cluster
+        .http()
+        .send("DELETE", path, "application/json", Vec::new())
+        .expect("the member answers");
     assert_eq!(answer.code, 200, "{answer:?}");
-    eventually("it is gone", || Some(cluster.http().get(path)).filter(|answer| answer.code != 404).map_or(Ok(()), Err));
+    eventually("it is gone", || {
+        Some(cluster.http().get(path))
+            .filter(|answer| answer.code != 404)
+            .map_or(Ok(()), Err)
+    });
 }
 
 #[track_caller]
@@ -98,27 +124,62 @@ fn a_member_runs_and_starts_on_a_full_disk_and_takes_deletions_there() {
     let disk = SmallDisk::over(cluster.directory());
     let _detached = Detached(&cluster);
     let up = |arguments: &[&str]| {
-        let usual = ["up", "-d", "--data-dir", "data", "--docker", "off", "--host-network", "off"];
+        let usual = [
+            "up",
+            "-d",
+            "--data-dir",
+            "data",
+            "--docker",
+            "off",
+            "--host-network",
+            "off",
+        ];
         cluster.coracle(&[&usual, arguments].concat()).ok();
-        eventually("the member is ready", || match cluster.http().send("GET", "/readyz", "text/plain", Vec::new()) {
-            Ok(answer) if answer.code == 200 => Ok(()),
-            other => Err(format!("{other:?}")),
+        eventually("the member is ready", || {
+            match cluster
+                .http()
+                .send("GET", "/readyz", "text/plain", Vec::new())
+            {
+                Ok(answer) if answer.code == 200 => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
         });
     };
     up(&["--listen", &format!("{}:0", cluster.ip())]);
-    cluster.write("more.yaml", "{apiVersion: v1, kind: ConfigMap, metadata: {name: more}}");
+    cluster.write(
+        "more.yaml",
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: more}}",
+    );
     let pod = json!({"metadata": {"name": "hog"}, "spec": {"containers": [{"name": "c", "image": "absent", "imagePullPolicy": "Never"}]}});
-    cluster.http().send("POST", PODS, "application/json", pod.to_string().into_bytes()).expect("the member answers");
-    cluster.wait("the node has the pod", &format!("{PODS}/hog"), |pod| pod["status"]["containerStatuses"].is_array());
+    cluster
+        .http()
+        .send(
+            "POST",
+            PODS,
+            "application/json",
+            pod.to_string().into_bytes(),
+        )
+        .expect("the member answers");
+    cluster.wait("the node has the pod", &format!("{PODS}/hog"), |pod| {
+        pod["status"]["containerStatuses"].is_array()
+    });
     until_created(&cluster, "before");
 
     disk.fill();
     let (created, (code, text)) = create_until_refused(&cluster);
-    assert!(code == 507 && text.contains("the disk of this member is full"), "{code} {text}");
+    assert!(
+        code == 507 && text.contains("the disk of this member is full"),
+        "{code} {text}"
+    );
     delete(&cluster, &format!("{MAPS}/before"));
-    assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "Coracle has stopped on this machine.\n");
+    assert_eq!(
+        cluster.coracle(&["down", "--data-dir", "data"]).ok(),
+        "Coracle has stopped on this machine.\n"
+    );
     // Without its last block the file of the output takes no further line.
-    for output in fs::read_dir(cluster.path(".local/share/coracle-logs")).expect("the output has a folder") {
+    for output in
+        fs::read_dir(cluster.path(".local/share/coracle-logs")).expect("the output has a folder")
+    {
         fs::write(output.expect("it can be listed").path(), "").expect("the file is emptied");
     }
     disk.fill();
@@ -137,12 +198,27 @@ fn a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members() {
     let mut full = Cluster::elsewhere();
     fs::create_dir(full.data_dir()).expect("a folder is made");
     let disk = SmallDisk::over(&full.data_dir());
-    full.start(&["--nodes", "0", "--name", "full", "--listen", &format!("{}:0", full.ip())]);
+    full.start(&[
+        "--nodes",
+        "0",
+        "--name",
+        "full",
+        "--listen",
+        &format!("{}:0", full.ip()),
+    ]);
     let token = machines::token(&full);
-    let others = ["second", "third"].map(|name| full.joined(&token, &["--nodes", "0", "--name", name]));
+    let others =
+        ["second", "third"].map(|name| full.joined(&token, &["--nodes", "0", "--name", name]));
     eventually("all three vote", || {
         let table = machines::table(&full);
-        if table.iter().all(|row| matches!(&*row[2], "leader" | "follower")) { Ok(()) } else { Err(table) }
+        if table
+            .iter()
+            .all(|row| matches!(&*row[2], "leader" | "follower"))
+        {
+            Ok(())
+        } else {
+            Err(table)
+        }
     });
     disk.fill();
     // These writes are more than the reserve holds.
@@ -150,31 +226,56 @@ fn a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members() {
         until_created(&others[0], &format!("map-{number}"));
     }
     disk.free();
-    full.wait("the member has caught up", &format!("{MAPS}/map-47"), |_| true);
+    full.wait(
+        "the member has caught up",
+        &format!("{MAPS}/map-47"),
+        |_| true,
+    );
     until_created(&full, "after");
 }
 
 fn a_log_that_cannot_be_overwritten_ends_the_process_with_a_line_and_loses_no_answered_write() {
     let mut cluster = Cluster::elsewhere();
     let mut command = Command::new("sh");
-    command.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(program(cluster.directory()).get_program());
+    command
+        .args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"])
+        .arg(program(cluster.directory()).get_program());
     command.env("HOME", cluster.directory());
-    cluster.run_program(command, &["up", "--nodes", "0", "--listen", &format!("{}:0", cluster.ip())]);
+    cluster.run_program(
+        command,
+        &[
+            "up",
+            "--nodes",
+            "0",
+            "--listen",
+            &format!("{}:0", cluster.ip()),
+        ],
+    );
     let answered: Vec<String> = (0..6).map(|number| format!("before-{number}")).collect();
     for name in &answered {
         until_created(&cluster, name);
     }
     // This limit also fails writes into the reserve, as a full copy-on-write file system does.
     let mut limit = Command::new("prlimit");
-    limit.args(["--pid", &cluster.pid().to_string(), &format!("--fsize={}:", 1 << 20)]);
+    limit.args([
+        "--pid",
+        &cluster.pid().to_string(),
+        &format!("--fsize={}:", 1 << 20),
+    ]);
     finish(limit).ok();
     assert_ne!(create(&cluster, "unanswered").0, 201);
     let status = cluster.ended();
     let printed = cluster.output();
     assert_eq!(status.code(), Some(1), "{printed}");
     let last = printed.lines().last().unwrap_or_default();
-    assert!(last.starts_with("error: ") && last.contains("raft.log cannot be written: "), "{printed}");
-    assert!(last.ends_with("make room on that disk, then start again"), "{printed}");
+    assert!(
+        last.starts_with("error: ") && last.contains("raft.log cannot be written: "),
+        "{printed}"
+    );
+    assert!(
+        last.ends_with("make room on that disk, then start again"),
+        "{printed}"
+    );
     assert!(!printed.contains("panicked"), "{printed}");
 
     cluster.start(&["--nodes", "0"]);

@@ -1,10 +1,14 @@
-//! The endurance run: an hour of one or three members on small machines, under every kind of client, with crashing pods and hostile requests.
-//! Members are killed, suspended, lose their power and run out of disk. Guests take all that they can.
+//! The endurance run: an hour of one or three members on small machines, under every kind of
+//! client, with crashing pods and hostile requests. Members are killed, suspended, lose their power
+//! and run out of disk. Guests take all that they can.
 //!
-//! `cargo test --workspace --test e2e -- endure --for 3m` runs it, and no run of the tests does. All the time, and at the end once more:
+//! `cargo test --workspace --test e2e -- endure --for 3m` runs it, and no run of the tests does.
+//! All the time, and at the end once more:
 //!
-//! - every acknowledged write is there, on every member; one without an answer is done or not (`writers.rs`);
-//! - every watch tells of every write once and in order, whichever members it goes through (`watchers.rs`);
+//! - every acknowledged write is there, on every member; one without an answer is done or not
+//!   (`writers.rs`);
+//! - every watch tells of every write once and in order, whichever members it goes through
+//!   (`watchers.rs`);
 //! - no read misses an object that exists (`readers.rs`);
 //! - no process grows (`figures.rs`), and none ends but when this program ends it (`members.rs`).
 
@@ -63,8 +67,14 @@ const HEALING: Duration = Duration::from_mins(1);
 /// The pause before the next try.
 const AGAIN: Duration = Duration::from_millis(200);
 /// The occurrences that a meaningful run must have.
-const HAPPENED: [&str; 6] =
-    ["writes acknowledged", "reads", "events of watches", "commands run", "lines of logs", "hostile requests refused"];
+const HAPPENED: [&str; 6] = [
+    "writes acknowledged",
+    "reads",
+    "events of watches",
+    "commands run",
+    "lines of logs",
+    "hostile requests refused",
+];
 
 /// Runs a cluster under load while things fail, and looks whether anything is lost, grows or ends.
 #[derive(Debug, Parser)]
@@ -85,7 +95,8 @@ struct Arguments {
     /// How long a client that writes rests after each write, on average, in milliseconds
     #[arg(long, value_name = "N", default_value_t = 50)]
     rest: u64,
-    /// The `coracle` to run, instead of the one that the tests are built with; a relative path starts at the workspace
+    /// The `coracle` to run, instead of the one that the tests are built with; a relative path
+    /// starts at the workspace
     #[arg(long, value_name = "FILE", default_value = env!("CARGO_BIN_EXE_coracle-under-test"), hide_default_value = true)]
     program: PathBuf,
 }
@@ -95,7 +106,10 @@ fn time(text: &str) -> Result<Duration, String> {
     let units = [("s", 1), ("m", 60), ("h", 3_600)];
     let time = units.iter().find_map(|(unit, seconds)| {
         let number: u64 = text.strip_suffix(unit)?.parse().ok()?;
-        number.checked_mul(*seconds).filter(|seconds| *seconds > 0).map(Duration::from_secs)
+        number
+            .checked_mul(*seconds)
+            .filter(|seconds| *seconds > 0)
+            .map(Duration::from_secs)
     });
     time.ok_or_else(|| "a time is a number and s, m or h, as in 3m".into())
 }
@@ -108,7 +122,11 @@ fn say(line: &str) {
 pub(crate) fn run() -> ExitCode {
     let arguments = Arguments::parse_from(std::env::args().skip(1));
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..));
-    say(&format!("{COMMAND} --members {} --for {}s --seed {seed}", arguments.members, arguments.time.as_secs()));
+    say(&format!(
+        "{COMMAND} --members {} --for {}s --seed {seed}",
+        arguments.members,
+        arguments.time.as_secs()
+    ));
     match endure(&arguments, seed) {
         Ok(()) => {
             say("Nothing broke.");
@@ -126,16 +144,34 @@ fn endure(arguments: &Arguments, seed: u64) -> Result<(), String> {
     if let Some(missing) = missing(&NEEDS) {
         return Err(missing);
     }
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
     let runtime = runtime.map_err(|error| format!("no thread can be started: {error}"))?;
-    // Cargo runs a test in the folder of its package. The copy keeps a later build from changing the program.
+    // Cargo runs a test in the folder of its package. The copy keeps a later build from changing
+    // the program.
     let original = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).join(&arguments.program);
     let folder = tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
     let program = folder.path().join("coracle");
-    std::fs::copy(&original, &program).map_err(|error| format!("{} cannot be copied: {error}", original.display()))?;
-    let mut members = Members::start(&program, if arguments.members == "1" { 1 } else { NAMES.len() })?;
-    let result = Run::begin(&runtime, &members).and_then(|run| run.go(arguments, seed, &mut members));
-    result.map_err(|why| format!("{why}; the files of the members are in {}", members.keep_files()))
+    std::fs::copy(&original, &program)
+        .map_err(|error| format!("{} cannot be copied: {error}", original.display()))?;
+    let mut members = Members::start(
+        &program,
+        if arguments.members == "1" {
+            1
+        } else {
+            NAMES.len()
+        },
+    )?;
+    let result =
+        Run::begin(&runtime, &members).and_then(|run| run.go(arguments, seed, &mut members));
+    result.map_err(|why| {
+        format!(
+            "{why}; the files of the members are in {}",
+            members.keep_files()
+        )
+    })
 }
 
 /// A run whose members are up.
@@ -156,15 +192,25 @@ impl<'a> Run<'a> {
             }
         }
         let servers = members.clusters().iter().map(|cluster| {
-            Server::new(cluster.address(), runtime.block_on(connect_without_retries(&cluster.kubeconfig())))
+            Server::new(
+                cluster.address(),
+                runtime.block_on(connect_without_retries(&cluster.kubeconfig())),
+            )
         });
-        let run = Self { runtime, shared: Arc::new(Shared::new(servers.collect())) };
+        let run = Self {
+            runtime,
+            shared: Arc::new(Shared::new(servers.collect())),
+        };
         let namespace = |name: &str| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-        let namespaces = [writers::NAMESPACE, hostile::NAMESPACE].map(|name| ("/api/v1/namespaces", namespace(name)));
+        let namespaces = [writers::NAMESPACE, hostile::NAMESPACE]
+            .map(|name| ("/api/v1/namespaces", namespace(name)));
         for (path, object) in namespaces.into_iter().chain(pods::manifests()) {
             run.create(path, &object)?;
         }
-        run.create(readers::COLLECTION, &json!({"metadata": {"name": readers::NAME}}))?;
+        run.create(
+            readers::COLLECTION,
+            &json!({"metadata": {"name": readers::NAME}}),
+        )?;
         for server in &run.shared.servers {
             runtime.block_on(present(server, readers::COLLECTION))?;
         }
@@ -174,15 +220,23 @@ impl<'a> Run<'a> {
     /// Creates an object, and gives its revision.
     fn create(&self, path: &str, object: &Value) -> Result<u64, String> {
         let body = object.to_string().into_bytes();
-        let answer = self.runtime.block_on(self.shared.servers[0].ask("POST", path, JSON, body))?;
+        let answer = self
+            .runtime
+            .block_on(self.shared.servers[0].ask("POST", path, JSON, body))?;
         let created: Value = serde_json::from_str(&answer.text).unwrap_or_default();
-        let revision = created["metadata"]["resourceVersion"].as_str().and_then(|revision| revision.parse().ok());
-        revision.filter(|_| answer.code == 201).ok_or_else(|| format!("{path} does not take an object: {answer:?}"))
+        let revision = created["metadata"]["resourceVersion"]
+            .as_str()
+            .and_then(|revision| revision.parse().ok());
+        revision
+            .filter(|_| answer.code == 201)
+            .ok_or_else(|| format!("{path} does not take an object: {answer:?}"))
     }
 
-    /// Writes behind all clients, and gives the revision. The election after the last fault may still be under way.
+    /// Writes behind all clients, and gives the revision. The election after the last fault may
+    /// still be under way.
     fn write_last(&self) -> Result<u64, String> {
-        let marker = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "last-"}});
+        let marker =
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "last-"}});
         let deadline = Instant::now() + HEALING;
         loop {
             match self.create(&collection(), &marker) {
@@ -198,7 +252,8 @@ impl<'a> Run<'a> {
         work: impl Future<Output = Result<T, String>> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
         let shared = Arc::clone(&self.shared);
-        self.runtime.spawn(async move { work.await.map_err(|why| shared.fail(&why)).ok() })
+        self.runtime
+            .spawn(async move { work.await.map_err(|why| shared.fail(&why)).ok() })
     }
 
     fn go(self, arguments: &Arguments, seed: u64, members: &mut Members) -> Result<(), String> {
@@ -207,13 +262,22 @@ impl<'a> Run<'a> {
         let shared = &self.shared;
         let runtime = self.runtime.handle();
         let rng = Rng::with_seed(seed);
-        let faults = Faults { members, shared, runtime, rng, time: arguments.time };
+        let faults = Faults {
+            members,
+            shared,
+            runtime,
+            rng,
+            time: arguments.time,
+        };
         if let Err(why) = faults.run() {
             shared.fail(&why);
         }
         let (table, grown) = members.figures().table();
         shared.enter(Phase::Resolve);
-        say(&format!("{}  nothing fails any more", shared::clock(shared.elapsed())));
+        say(&format!(
+            "{}  nothing fails any more",
+            shared::clock(shared.elapsed())
+        ));
         let compared = self.compare(writers, watchers, &last);
         shared.enter(Phase::End);
         say_figures(shared, &table);
@@ -249,13 +313,15 @@ impl<'a> Run<'a> {
         for _ in 0..arguments.clients {
             let (sender, written) = mpsc::unbounded_channel();
             told.push(sender);
-            watchers.push(self.spawn(Watcher::new(shared(), seeds.u64(..), written).run(last.clone())));
+            watchers
+                .push(self.spawn(Watcher::new(shared(), seeds.u64(..), written).run(last.clone())));
         }
         let rest = Duration::from_millis(arguments.rest);
         let writers = (0..arguments.clients)
             .map(|id| self.spawn(Writer::new(shared(), seeds.u64(..), id, told.clone()).run(rest)))
             .collect();
-        self.runtime.spawn(stores::report(shared(), members.figures().process_of(0)));
+        self.runtime
+            .spawn(stores::report(shared(), members.figures().process_of(0)));
         let home = members.clusters()[0].directory();
         self.spawn(readers::read(shared(), seeds.fork()));
         self.spawn(pods::change(shared(), seeds.fork()));
@@ -277,8 +343,10 @@ impl<'a> Run<'a> {
     ) -> Result<(), String> {
         let mut written = BTreeMap::new();
         for writer in writers {
-            let known =
-                self.runtime.block_on(writer).map_err(|defect| format!("a client that writes failed: {defect}"))?;
+            let known = self
+                .runtime
+                .block_on(writer)
+                .map_err(|defect| format!("a client that writes failed: {defect}"))?;
             written.extend(known.unwrap_or_default());
         }
         if self.shared.broken().is_some() {
@@ -286,12 +354,19 @@ impl<'a> Run<'a> {
         }
         last.send_replace(Some(self.write_last()?));
         for watcher in watchers {
-            let told =
-                self.runtime.block_on(watcher).map_err(|defect| format!("a client that watches failed: {defect}"))?;
+            let told = self
+                .runtime
+                .block_on(watcher)
+                .map_err(|defect| format!("a client that watches failed: {defect}"))?;
             let told = told.unwrap_or_default();
-            let differs = written.iter().find(|(name, written)| told.get(*name) != Some(&written.revision));
+            let differs = written
+                .iter()
+                .find(|(name, written)| told.get(*name) != Some(&written.revision));
             if let Some((name, written)) = differs.filter(|_| self.shared.broken().is_none()) {
-                return Err(format!("a watch left {name} at revision {:?}, and it is {written:?}", told.get(name)));
+                return Err(format!(
+                    "a watch left {name} at revision {:?}, and it is {written:?}",
+                    told.get(name)
+                ));
             }
         }
         self.runtime.block_on(async {
@@ -318,7 +393,10 @@ async fn check_server(server: &Server, written: &BTreeMap<String, Written>) -> R
         let object = present(server, &format!("{}/{name}", collection())).await?;
         if object.as_ref().and_then(read) != Some(*written) {
             let found = object.as_ref().and_then(read);
-            return Err(format!("{} has {name} as {found:?}, and acknowledged is {written:?}", server.address));
+            return Err(format!(
+                "{} has {name} as {found:?}, and acknowledged is {written:?}",
+                server.address
+            ));
         }
     }
     let list = present(server, &collection()).await?.unwrap_or_default();
@@ -330,7 +408,10 @@ async fn check_server(server: &Server, written: &BTreeMap<String, Written>) -> R
         .filter_map(|item| item["metadata"]["name"].as_str())
         .collect();
     match names.into_iter().find(|name| !written.contains_key(*name)) {
-        Some(name) => Err(format!("{} has {name}, whose deletion was acknowledged", server.address)),
+        Some(name) => Err(format!(
+            "{} has {name}, whose deletion was acknowledged",
+            server.address
+        )),
         None => Ok(()),
     }
 }
@@ -342,7 +423,9 @@ async fn present(server: &Server, path: &str) -> Result<Option<Value>, String> {
         let answer = server.get(path).await;
         match &answer {
             Ok(answer) if answer.code == 200 => {
-                return serde_json::from_str(&answer.text).map(Some).map_err(|error| format!("{path}: {error}"));
+                return serde_json::from_str(&answer.text)
+                    .map(Some)
+                    .map_err(|error| format!("{path}: {error}"));
             }
             Ok(answer) if answer.code == 404 => return Ok(None),
             _ if Instant::now() > deadline => {

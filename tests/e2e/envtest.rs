@@ -1,4 +1,5 @@
-//! The folder of `coracle envtest`, used as controller-runtime's envtest uses it: with its flags, certificates and health checks.
+//! The folder of `coracle envtest`, used as controller-runtime's envtest uses it: with its flags,
+//! certificates and health checks.
 
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
@@ -60,7 +61,10 @@ struct Suite {
 
 fn make_folder(home: &Path, options: &[&str]) -> Command {
     let mut command = program(home);
-    command.current_dir(home).args(["envtest", "it's assets"]).args(options);
+    command
+        .current_dir(home)
+        .args(["envtest", "it's assets"])
+        .args(options);
     command
 }
 
@@ -68,10 +72,20 @@ impl Suite {
     fn new(options: &[&str]) -> Self {
         let home = tempfile::tempdir().unwrap();
         let address = Address::claim();
-        let assets = finish(make_folder(home.path(), options)).ok().trim_end().into();
+        let assets = finish(make_folder(home.path(), options))
+            .ok()
+            .trim_end()
+            .into();
         let ports = [(); 2].map(|()| TcpListener::bind(address.any_port()).unwrap());
         let ports = ports.map(|listener| listener.local_addr().unwrap().port());
-        let suite = Self { home, assets, address, ports, servers: authority(), clients: authority() };
+        let suite = Self {
+            home,
+            assets,
+            address,
+            ports,
+            servers: authority(),
+            clients: authority(),
+        };
         let (certificate, key) = suite.serving_certificate();
         for (name, text) in [
             ("apiserver.crt", certificate.pem()),
@@ -87,7 +101,9 @@ impl Suite {
     fn serving_certificate(&self) -> (rcgen::Certificate, KeyPair) {
         let key = new_key();
         let mut params = CertificateParams::new([self.address.ip.to_string()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, "localhost");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "localhost");
         (params.signed_by(&key, &self.servers).unwrap(), key)
     }
 
@@ -121,14 +137,22 @@ impl Suite {
     /// Starts both programs, and returns them with the administrator's client.
     fn start(&self, flags: &[&str]) -> ([Process; 2], Http) {
         let mut etcd = Command::new(self.assets.join("etcd"));
-        let urls = ["advertise", "listen"].map(|what| format!("--{what}-client-urls=http://{}", self.etcd_address()));
+        let urls = ["advertise", "listen"]
+            .map(|what| format!("--{what}-client-urls=http://{}", self.etcd_address()));
         let etcd = Process(
-            etcd.args(urls).args(["--data-dir=none", "--listen-peer-urls=http://localhost:0"]).spawn().unwrap(),
+            etcd.args(urls)
+                .args(["--data-dir=none", "--listen-peer-urls=http://localhost:0"])
+                .spawn()
+                .unwrap(),
         );
-        eventually("etcd is healthy", || http_get(&self.etcd_address(), "/health"));
+        eventually("etcd is healthy", || {
+            http_get(&self.etcd_address(), "/health")
+        });
         let server = Process(self.api_server().args(flags).spawn().unwrap());
         let admin = self.client("system:masters");
-        let health = eventually("the server answers", || admin.send("GET", "/healthz", "", Vec::new()));
+        let health = eventually("the server answers", || {
+            admin.send("GET", "/healthz", "", Vec::new())
+        });
         assert_eq!(health.code, 200, "the first answer is a good one");
         ([etcd, server], admin)
     }
@@ -137,7 +161,9 @@ impl Suite {
         let key = new_key();
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "jane");
-        params.distinguished_name.push(DnType::OrganizationName, group);
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, group);
         let certificate = params.signed_by(&key, &self.clients).unwrap().pem();
         let user = json!({"client-certificate-data": STANDARD.encode(certificate), "client-key-data": STANDARD.encode(key.serialize_pem())});
         self.client_as(&user)
@@ -155,19 +181,38 @@ impl Suite {
     /// Serves a webhook that refuses everything, on the runtime.
     fn serve_webhook(&self, runtime: &tokio::runtime::Runtime) -> SocketAddr {
         let (certificate, key) = self.serving_certificate();
-        #[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
-        let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-        let config = config.with_single_cert(vec![certificate.der().clone()], key.serialize_der().try_into().unwrap());
+        #[expect(
+            deprecated,
+            reason = "ring stays the provider: see docs/design/dependencies.md"
+        )]
+        let config = rustls::ServerConfig::builder_with_provider(Arc::new(
+            rustls::crypto::ring::default_provider(),
+        ));
+        let config = config
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
+        let config = config.with_single_cert(
+            vec![certificate.der().clone()],
+            key.serialize_der().try_into().unwrap(),
+        );
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config.unwrap()));
-        let listener = runtime.block_on(tokio::net::TcpListener::bind(self.address.any_port())).unwrap();
+        let listener = runtime
+            .block_on(tokio::net::TcpListener::bind(self.address.any_port()))
+            .unwrap();
         let address = listener.local_addr().unwrap();
         let refuse = |request: hyper::Request<Incoming>| async {
-            let mut review: Value = serde_json::from_slice(&request.collect().await.unwrap().to_bytes()).unwrap();
+            let mut review: Value =
+                serde_json::from_slice(&request.collect().await.unwrap().to_bytes()).unwrap();
             let uid = review["request"].take()["uid"].take();
-            review["response"] = json!({"uid": uid, "allowed": false, "status": {"message": "no boats today"}});
+            review["response"] =
+                json!({"uid": uid, "allowed": false, "status": {"message": "no boats today"}});
             let response = hyper::Response::builder().header("content-type", "application/json");
-            Ok::<_, Infallible>(response.body(Full::new(Bytes::from(review.to_string()))).unwrap())
+            Ok::<_, Infallible>(
+                response
+                    .body(Full::new(Bytes::from(review.to_string())))
+                    .unwrap(),
+            )
         };
         runtime.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -193,15 +238,21 @@ fn deployment() -> Value {
         "template": {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "web"}]}}}})
 }
 
-/// Creates the definition of boats, and waits until a controller of the API server has established it.
+/// Creates the definition of boats, and waits until a controller of the API server has established
+/// it.
 fn define_boats(admin: &Http) {
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    let version =
-        json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+    let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
     let spec = json!({"group": "example.com", "scope": "Cluster", "names": {"kind": "Boat", "plural": "boats"}, "versions": [version]});
-    create(admin, path, &json!({"metadata": {"name": "boats.example.com"}, "spec": spec}));
+    create(
+        admin,
+        path,
+        &json!({"metadata": {"name": "boats.example.com"}, "spec": spec}),
+    );
     eventually("boats are served", || {
-        Some(admin.get("/apis/example.com/v1/boats")).filter(|list| list.code == 200).ok_or(())
+        Some(admin.get("/apis/example.com/v1/boats"))
+            .filter(|list| list.code == 200)
+            .ok_or(())
     });
 }
 
@@ -209,7 +260,12 @@ fn a_suite_gets_an_api_server_with_its_certificates_and_no_controllers() {
     let suite = Suite::new(&[]);
     let ([_etcd, mut server], admin) = suite.start(&[]);
     assert_eq!(suite.client("strangers").get(PODS).code, 403);
-    assert_eq!(admin.get("/api/v1/namespaces/default/services/kubernetes").json()["spec"]["clusterIP"], "10.0.0.1");
+    assert_eq!(
+        admin
+            .get("/api/v1/namespaces/default/services/kubernetes")
+            .json()["spec"]["clusterIP"],
+        "10.0.0.1"
+    );
 
     create(&admin, DEPLOYMENTS, &deployment());
     let owner = json!({"apiVersion": "v1", "kind": "Secret", "name": "absent", "uid": "1"});
@@ -221,7 +277,10 @@ fn a_suite_gets_an_api_server_with_its_certificates_and_no_controllers() {
     assert_eq!(node["spec"].get("podCIDR"), None);
     // The controllers and the scheduler share one loop, which has now seen the earlier objects.
     define_boats(&admin);
-    assert_eq!(admin.get(PODS).json()["items"][0]["metadata"], pod["metadata"]);
+    assert_eq!(
+        admin.get(PODS).json()["items"][0]["metadata"],
+        pod["metadata"]
+    );
     for path in [
         "/apis/apps/v1/replicasets",
         "/api/v1/serviceaccounts",
@@ -235,15 +294,43 @@ fn a_suite_gets_an_api_server_with_its_certificates_and_no_controllers() {
 
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     create(&admin, accounts, &json!({"metadata": {"name": "robot"}}));
-    let token = create(&admin, &format!("{accounts}/robot/token"), &json!({"spec": {}}))["status"]["token"].take();
-    let claims = URL_SAFE_NO_PAD.decode(token.as_str().unwrap().split('.').nth(1).unwrap()).unwrap();
-    assert_eq!(serde_json::from_slice::<Value>(&claims).unwrap()["iss"], suite.url());
+    let token = create(
+        &admin,
+        &format!("{accounts}/robot/token"),
+        &json!({"spec": {}}),
+    )["status"]["token"]
+        .take();
+    let claims = URL_SAFE_NO_PAD
+        .decode(token.as_str().unwrap().split('.').nth(1).unwrap())
+        .unwrap();
+    assert_eq!(
+        serde_json::from_slice::<Value>(&claims).unwrap()["iss"],
+        suite.url()
+    );
     let refusal = suite.client_as(&json!({"token": token})).get(PODS);
-    assert!(refusal.code == 403 && refusal.text.contains("system:serviceaccount:default:robot"), "{refusal:?}");
+    assert!(
+        refusal.code == 403 && refusal.text.contains("system:serviceaccount:default:robot"),
+        "{refusal:?}"
+    );
 
-    rustix::process::kill_process(rustix::process::Pid::from_child(&server.0), rustix::process::Signal::TERM).unwrap();
-    assert!(eventually("the server has ended", || server.0.try_wait().unwrap().ok_or(())).success());
-    assert!(finish(suite.api_server()).fails().contains("restart both programs"));
+    rustix::process::kill_process(
+        rustix::process::Pid::from_child(&server.0),
+        rustix::process::Signal::TERM,
+    )
+    .unwrap();
+    assert!(
+        eventually("the server has ended", || server
+            .0
+            .try_wait()
+            .unwrap()
+            .ok_or(()))
+        .success()
+    );
+    assert!(
+        finish(suite.api_server())
+            .fails()
+            .contains("restart both programs")
+    );
 }
 
 fn a_suite_installs_a_definition_and_its_own_webhook() {
@@ -256,19 +343,38 @@ fn a_suite_installs_a_definition_and_its_own_webhook() {
         "clientConfig": {"url": url, "caBundle": STANDARD.encode(suite.servers.pem())},
         "rules": [{"operations": ["CREATE"], "apiGroups": ["example.com"], "apiVersions": ["v1"], "resources": ["boats"]}]});
     let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
-    create(&admin, path, &json!({"metadata": {"name": "boats"}, "webhooks": [webhook]}));
+    create(
+        &admin,
+        path,
+        &json!({"metadata": {"name": "boats"}, "webhooks": [webhook]}),
+    );
     let boat = json!({"apiVersion": "example.com/v1", "kind": "Boat", "metadata": {"name": "ark"}});
-    let refusal = admin.json("POST", "/apis/example.com/v1/boats", &boat).status();
-    assert!(refusal.ends_with("denied the request: no boats today"), "{refusal}");
+    let refusal = admin
+        .json("POST", "/apis/example.com/v1/boats", &boat)
+        .status();
+    assert!(
+        refusal.ends_with("denied the request: no boats today"),
+        "{refusal}"
+    );
 }
 
 fn controllers_and_fake_nodes_run_when_the_folder_asks_for_them() {
-    let suite = Suite::new(&["--controllers", "--fake-nodes", "1", "--ignore-flag", "feature-gates"]);
+    let suite = Suite::new(&[
+        "--controllers",
+        "--fake-nodes",
+        "1",
+        "--ignore-flag",
+        "feature-gates",
+    ]);
     let (_programs, admin) = suite.start(&["--feature-gates=Anything=true"]);
     create(&admin, DEPLOYMENTS, &deployment());
     eventually("the Deployment is ready", || {
         let status = admin.get(&format!("{DEPLOYMENTS}/web")).json()["status"].take();
-        if status["readyReplicas"] == 1 { Ok(()) } else { Err(status) }
+        if status["readyReplicas"] == 1 {
+            Ok(())
+        } else {
+            Err(status)
+        }
     });
 }
 
@@ -278,13 +384,25 @@ fn an_unknown_flag_stops_the_start_and_the_suite_learns_why() {
     let mut server = suite.api_server();
     server.arg("--token-auth-file=tokens.csv");
     let said = finish(server).fails();
-    assert!(said.contains(reason) && said.contains("--ignore-flag token-auth-file"), "{said}");
+    assert!(
+        said.contains(reason) && said.contains("--ignore-flag token-auth-file"),
+        "{said}"
+    );
     if cfg!(target_os = "linux") {
         let mut discarding = Command::new("sh");
-        discarding.args(["-c", r#"("$0" --help && exec "$0" "$1" --token-auth-file=tokens.csv) 2>/dev/null; exit 3"#]);
-        discarding.arg(suite.assets.join("kube-apiserver")).arg("--cert-dir=.").current_dir(suite.home.path());
+        discarding.args([
+            "-c",
+            r#"("$0" --help && exec "$0" "$1" --token-auth-file=tokens.csv) 2>/dev/null; exit 3"#,
+        ]);
+        discarding
+            .arg(suite.assets.join("kube-apiserver"))
+            .arg("--cert-dir=.")
+            .current_dir(suite.home.path());
         let said = finish(discarding).fails();
-        assert!(said.starts_with(&format!("coracle envtest: {reason}")), "{said}");
+        assert!(
+            said.starts_with(&format!("coracle envtest: {reason}")),
+            "{said}"
+        );
     }
 }
 
@@ -293,6 +411,10 @@ fn the_folder_replaces_only_its_own_programs() {
     finish(make_folder(suite.home.path(), &["--controllers"])).ok();
     let etcd = suite.assets.join("etcd");
     std::fs::write(&etcd, "the real one").unwrap();
-    assert!(finish(make_folder(suite.home.path(), &[])).fails().contains("is another program"));
+    assert!(
+        finish(make_folder(suite.home.path(), &[]))
+            .fails()
+            .contains("is another program")
+    );
     assert_eq!(std::fs::read_to_string(etcd).unwrap(), "the real one");
 }

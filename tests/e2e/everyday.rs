@@ -1,4 +1,5 @@
-//! A day with the program alone: a cluster in the background, a served program, a failure and its explanation.
+//! A day with the program alone: a cluster in the background, a served program, a failure and its
+//! explanation.
 
 use std::process::Command;
 
@@ -26,28 +27,55 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
     let detached = Detached(Cluster::elsewhere());
     let user = &detached.0;
     let coracle = |line: &str| user.coracle(&line.split(' ').collect::<Vec<_>>());
-    let up = format!("up -d --data-dir data --docker off --host-network off --listen {}:0", user.ip());
-    assert!(coracle(&format!("{up} -f absent.yaml")).fails().starts_with("error: cannot read absent.yaml"));
+    let up = format!(
+        "up -d --data-dir data --docker off --host-network off --listen {}:0",
+        user.ip()
+    );
+    assert!(
+        coracle(&format!("{up} -f absent.yaml"))
+            .fails()
+            .starts_with("error: cannot read absent.yaml")
+    );
     assert!(coracle(&up).ok().contains("Coracle runs in the background"));
-    assert!(coracle(&up).ok().starts_with("The cluster is already running"));
+    assert!(
+        coracle(&up)
+            .ok()
+            .starts_with("The cluster is already running")
+    );
 
-    std::fs::write(user.path("web.wasm"), coracle_cli::BUILTIN_IMAGES[0].1).expect("a file is written");
+    std::fs::write(user.path("web.wasm"), coracle_cli::BUILTIN_IMAGES[0].1)
+        .expect("a file is written");
     let run = "run web.wasm --port 3000 --replicas 2 -e GREETING=Ahoy -e DB_HOST=db -e DB_USER=express -e DB_PASSWORD=correct-horse";
     assert!(coracle(&format!("{run} -o yaml")).ok().contains("\n---\n"));
     let ran = coracle(run).ok();
     assert!(ran.contains("deployment.apps/web created"), "{ran}");
-    let address = ran.lines().find_map(|line| line.strip_prefix("Service web: http://")).expect(&ran);
+    let address = ran
+        .lines()
+        .find_map(|line| line.strip_prefix("Service web: http://"))
+        .expect(&ran);
     assert!(eventually("the address answers", || http_get(address, "/")).contains("Ahoy"));
     assert!(coracle(run).ok().contains("deployment.apps/web unchanged"));
-    assert!(coracle("run web.wasm --name kubernetes").fails().contains("service/kubernetes exists"));
+    assert!(
+        coracle("run web.wasm --name kubernetes")
+            .fails()
+            .contains("service/kubernetes exists")
+    );
 
-    user.import("broken:1", &Guest::new().print("no database\n").exit(2).wat());
-    let pod = "---\n{apiVersion: v1, kind: Pod, metadata: {name: broken}, spec: {restartPolicy: Never,
+    user.import(
+        "broken:1",
+        &Guest::new().print("no database\n").exit(2).wat(),
+    );
+    let pod =
+        "---\n{apiVersion: v1, kind: Pod, metadata: {name: broken}, spec: {restartPolicy: Never,
         containers: [{name: c, image: 'broken:1'}]}}";
     user.apply(pod);
     eventually("the cause is the first line", || {
         let why = coracle("why pod/broken").ok();
-        if why.starts_with("Container c exits with code 2 after it prints: no database\n") { Ok(()) } else { Err(why) }
+        if why.starts_with("Container c exits with code 2 after it prints: no database\n") {
+            Ok(())
+        } else {
+            Err(why)
+        }
     });
     let status = coracle("status").ok();
     for part in [
@@ -64,19 +92,35 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
     let script = r#"coracle() { "$0" "$@"; }; eval "$(coracle completion bash)"
         COMP_LINE='coracle why deploy/w' COMP_POINT=20; _coracle coracle deploy/w why; echo "${COMPREPLY[@]}""#;
     let mut bash = Command::new("bash");
-    bash.args(["-c", script]).arg(program(user.directory()).get_program()).env("KUBECONFIG", user.kubeconfig());
+    bash.args(["-c", script])
+        .arg(program(user.directory()).get_program())
+        .env("KUBECONFIG", user.kubeconfig());
     assert_eq!(finish(bash).ok(), "deploy/web\n");
-    assert_eq!(coracle("down").ok(), "Coracle has stopped on this machine.\n");
+    assert_eq!(
+        coracle("down").ok(),
+        "Coracle has stopped on this machine.\n"
+    );
 }
 
 fn why_status_and_logs_find_the_crash_of_a_deployment() {
     let cluster = Cluster::up();
-    cluster.import("broken:1", &Guest::new().print("no database\n").exit(1).wat());
+    cluster.import(
+        "broken:1",
+        &Guest::new().print("no database\n").exit(1).wat(),
+    );
     cluster.create_deployment("hello", "broken:1");
     eventually("each command shows the line", || {
-        let ran =
-            [&["why", "hello"][..], &["status"], &["logs", "deployment/hello"]].map(|words| cluster.coracle(words));
-        if ran.iter().all(|ran| ran.stdout.contains("no database")) { Ok(()) } else { Err(format!("{ran:?}")) }
+        let ran = [
+            &["why", "hello"][..],
+            &["status"],
+            &["logs", "deployment/hello"],
+        ]
+        .map(|words| cluster.coracle(words));
+        if ran.iter().all(|ran| ran.stdout.contains("no database")) {
+            Ok(())
+        } else {
+            Err(format!("{ran:?}"))
+        }
     });
 }
 
@@ -84,11 +128,18 @@ fn the_status_gives_no_address_for_the_port_of_another_program() {
     let cluster = Cluster::up();
     let _other = std::net::TcpListener::bind((cluster.ip(), 30_123)).expect("the port is free");
     for (service, port) in [("service/held", 30_123), ("service/free", 30_124)] {
-        cluster.create(service, json!({"spec": {"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}}));
+        cluster.create(
+            service,
+            json!({"spec": {"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}}),
+        );
     }
     let status = eventually("the free port is open", || {
         let status = cluster.coracle(&["status"]).ok();
-        if status.contains(":30124") { Ok(status) } else { Err(status) }
+        if status.contains(":30124") {
+            Ok(status)
+        } else {
+            Err(status)
+        }
     });
     assert!(status.contains("has not opened port 30123"), "{status}");
 }

@@ -18,7 +18,9 @@ async fn server(context: Context) -> std::io::Result<()> {
     context.log("listening");
     loop {
         let (connection, _) = listener.accept().await?;
-        let answer = hyper::service::service_fn(async |_| http::Response::builder().body("hello".to_owned()));
+        let answer = hyper::service::service_fn(async |_| {
+            http::Response::builder().body("hello".to_owned())
+        });
         let serving = hyper::server::conn::http1::Builder::new()
             .serve_connection(hyper_util::rt::TokioIo::new(connection), answer);
         context.spawn(async move { drop(serving.await) });
@@ -31,13 +33,31 @@ fn kubectl_reads_execs_proxies_and_measures_a_function() {
     cluster.kubectl("wait --for=condition=Ready pod/web --timeout=120s");
     assert_eq!(cluster.kubectl("logs web"), "listening\n");
     assert_eq!(cluster.kubectl("exec web -- echo two words"), "two words");
-    assert_eq!(cluster.kubectl_fails("exec web -- sh"), "unknown command\ncommand terminated with exit code 1\n");
-    assert!(cluster.kubectl_fails("exec -i web -- echo").contains("leave out -i and -t"));
-    assert!(cluster.kubectl_fails("attach web").contains("use `kubectl logs -f`"));
-    assert_eq!(cluster.kubectl("get --raw /api/v1/namespaces/default/pods/web:80/proxy/"), "hello");
+    assert_eq!(
+        cluster.kubectl_fails("exec web -- sh"),
+        "unknown command\ncommand terminated with exit code 1\n"
+    );
+    assert!(
+        cluster
+            .kubectl_fails("exec -i web -- echo")
+            .contains("leave out -i and -t")
+    );
+    assert!(
+        cluster
+            .kubectl_fails("attach web")
+            .contains("use `kubectl logs -f`")
+    );
+    assert_eq!(
+        cluster.kubectl("get --raw /api/v1/namespaces/default/pods/web:80/proxy/"),
+        "hello"
+    );
     eventually("the function is measured", || {
         let top = cluster.run(&["top", "pod", "web"]);
-        if top.code == Some(0) { Ok(()) } else { Err(top.stderr) }
+        if top.code == Some(0) {
+            Ok(())
+        } else {
+            Err(top.stderr)
+        }
     });
     cluster.kubectl("delete pod web --timeout=20s");
 }

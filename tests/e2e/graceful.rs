@@ -1,5 +1,5 @@
-//! Planned changes lose no request on any route to the Service: an update, a scale-down, a drained and stopped machine. A dying machine
-//! loses only its open requests.
+//! Planned changes lose no request on any route to the Service: an update, a scale-down, a drained
+//! and stopped machine. A dying machine loses only its open requests.
 
 use serde_json::{Value, json};
 
@@ -45,7 +45,9 @@ fn what_is_planned_loses_no_request(runs: &Runs) {
     let all = [0, 1, 2];
     nothing_fails("an update", clients(runs, &machines, &all), || {
         let image = runs.image("v2");
-        kubectl(&format!("set image deployment/express-api-deployment express-api-container={image}"));
+        kubectl(&format!(
+            "set image deployment/express-api-deployment express-api-container={image}"
+        ));
         rolled_out();
     });
     kubectl("scale deployment express-api-deployment --replicas=6");
@@ -70,7 +72,9 @@ fn what_is_planned_loses_no_request(runs: &Runs) {
 
 fn a_machine_that_dies_takes_only_its_own_requests_with_it(runs: &Runs) {
     let mut machines = runs.machines();
-    machines[0].coracle(&["settings", "--node-grace", NODE_GRACE]).ok();
+    machines[0]
+        .coracle(&["settings", "--node-grace", NODE_GRACE])
+        .ok();
     // The worst to lose: nothing is decided until the others have elected one of them.
     let lost = leader(&machines, 0);
     let [one, other] = [(lost + 1) % 3, (lost + 2) % 3];
@@ -79,11 +83,15 @@ fn a_machine_that_dies_takes_only_its_own_requests_with_it(runs: &Runs) {
     runs.lose(&mut machines, lost);
     pods_are(&machines[one], 4, runs.node(lost));
     for answers in load.end("") {
-        assert!(answers.failures.len() <= 1, "more than what was asked at that moment: {answers:?}");
+        assert!(
+            answers.failures.len() <= 1,
+            "more than what was asked at that moment: {answers:?}"
+        );
     }
 }
 
-/// The examples' application with its Service, and a pod on a machine that asks it by its name (`/fetch?express-api`) with one, too.
+/// The examples' application with its Service, and a pod on a machine that asks it by its name
+/// (`/fetch?express-api`) with one, too.
 fn deploy(runs: &Runs, machines: &[Cluster; 3], asking: usize) {
     let cluster = &machines[asking];
     let deployment = DEPLOYMENT.replace("coracle.dev/examples/web:v1", &runs.image("v1"));
@@ -96,25 +104,52 @@ fn deploy(runs: &Runs, machines: &[Cluster; 3], asking: usize) {
         "nodeSelector": {"kubernetes.io/hostname": runs.node(asking)},
         "containers": [{"name": "asker", "image": Runs::Wasm.image("v1"), "ports": [{"containerPort": 3000}],
             "envFrom": [{"configMapRef": {"name": "express-api-config"}}]}]}});
-    let (service, asked) = (service("express-api", "express-api", PORTS[0]), service("asker", "asker", PORTS[1]));
-    cluster.apply(&[CONFIG, &deployment, &service.to_string(), &asked.to_string(), &asker.to_string()].join("\n---\n"));
+    let (service, asked) = (
+        service("express-api", "express-api", PORTS[0]),
+        service("asker", "asker", PORTS[1]),
+    );
+    cluster.apply(
+        &[
+            CONFIG,
+            &deployment,
+            &service.to_string(),
+            &asked.to_string(),
+            &asker.to_string(),
+        ]
+        .join("\n---\n"),
+    );
     cluster.until_ready("deployment/express-api-deployment");
     cluster.until_ready("pod/asker");
 }
 
-/// Clients of the node ports of the `asked` machines, and of slow requests. The first machine also calls the Service by its cluster name.
+/// Clients of the node ports of the `asked` machines, and of slow requests. The first machine also
+/// calls the Service by its cluster name.
 fn clients(runs: &Runs, machines: &[Cluster; 3], asked: &[usize]) -> Vec<Client> {
-    let kept = if matches!(runs, Runs::Wasm) { Connections::KeptAlive } else { Connections::MadeAnew };
+    let kept = if matches!(runs, Runs::Wasm) {
+        Connections::KeptAlive
+    } else {
+        Connections::MadeAnew
+    };
     let client = |machine: usize, port: u16, path: &'static str, connections: Connections| Client {
         address: format!("{}:{port}", machines[machine].ip()),
         path,
         connections,
     };
-    let mut clients = vec![client(asked[0], PORTS[1], "/fetch?express-api", Connections::OneARequest)];
+    let mut clients = vec![client(
+        asked[0],
+        PORTS[1],
+        "/fetch?express-api",
+        Connections::OneARequest,
+    )];
     for machine in asked {
         clients.push(client(*machine, PORTS[0], "/", Connections::OneARequest));
         clients.push(client(*machine, PORTS[0], "/", kept));
-        clients.push(client(*machine, PORTS[0], "/wait/200", Connections::OneARequest));
+        clients.push(client(
+            *machine,
+            PORTS[0],
+            "/wait/200",
+            Connections::OneARequest,
+        ));
         clients.push(client(*machine, PORTS[0], "/wait/200", kept));
     }
     clients
@@ -129,24 +164,38 @@ fn nothing_fails(what: &str, clients: Vec<Client>, planned: impl FnOnce()) {
 
 #[track_caller]
 fn none_failed(what: &str, answers: &[Answers]) {
-    let failures: Vec<_> = answers.iter().flat_map(|answers| &answers.failures).collect();
+    let failures: Vec<_> = answers
+        .iter()
+        .flat_map(|answers| &answers.failures)
+        .collect();
     let answered: u64 = answers.iter().map(|answers| answers.count).sum();
-    assert!(failures.is_empty(), "{what} failed {} requests beside {answered}: {failures:#?}", failures.len());
+    assert!(
+        failures.is_empty(),
+        "{what} failed {} requests beside {answered}: {failures:#?}",
+        failures.len()
+    );
 }
 
-/// Waits until there are `count` ready copies, none of them on this machine, and none on its way out on another.
+/// Waits until there are `count` ready copies, none of them on this machine, and none on its way
+/// out on another.
 #[track_caller]
 fn pods_are(cluster: &Cluster, count: usize, away_from: &str) {
     eventually("the pods are as they should", || {
         let list = cluster.get("/api/v1/namespaces/default/pods?labelSelector=app%3Dexpress-api");
         let pods = list["items"].as_array().expect("a list has items");
         // A lost machine's pods stay terminating until a user removes the machine.
-        let is_left =
-            |pod: &&Value| pod["spec"]["nodeName"] != away_from || pod["metadata"]["deletionTimestamp"].is_null();
+        let is_left = |pod: &&Value| {
+            pod["spec"]["nodeName"] != away_from || pod["metadata"]["deletionTimestamp"].is_null()
+        };
         let is_good = |pod: &Value| {
-            pod["status"]["containerStatuses"][0]["ready"] == true && pod["spec"]["nodeName"] != away_from
+            pod["status"]["containerStatuses"][0]["ready"] == true
+                && pod["spec"]["nodeName"] != away_from
         };
         let left: Vec<&Value> = pods.iter().filter(is_left).collect();
-        if left.len() == count && left.into_iter().all(is_good) { Ok(()) } else { Err(list.clone()) }
+        if left.len() == count && left.into_iter().all(is_good) {
+            Ok(())
+        } else {
+            Err(list.clone())
+        }
     });
 }

@@ -29,7 +29,10 @@ service Echo {
 fn grpcurl_calls_a_guest_through_a_node_port_a_service_and_the_ingress() {
     let guest = wasi3_service();
     let cluster = Embedded::with(|builder, ip| {
-        builder.image("example.com/echo:1", guest).ingress_http((ip, HTTP).into()).ingress_https((ip, HTTPS).into())
+        builder
+            .image("example.com/echo:1", guest)
+            .ingress_http((ip, HTTP).into())
+            .ingress_https((ip, HTTPS).into())
     });
     cluster.write("echo.proto", PROTO);
     cluster.apply(&format!(
@@ -85,13 +88,30 @@ endpoints: [{{addresses: ['{address}']}}]
     ] {
         let grpcurl = |data: &str, method: &str| {
             let mut command = Command::new("grpcurl");
-            command.current_dir(cluster.directory()).args([security, "-authority", host, "-proto", "echo.proto"]);
-            command.args(["-max-time", "60", "-d", data, &format!("{}:{port}", cluster.ip()), method]);
+            command.current_dir(cluster.directory()).args([
+                security,
+                "-authority",
+                host,
+                "-proto",
+                "echo.proto",
+            ]);
+            command.args([
+                "-max-time",
+                "60",
+                "-d",
+                data,
+                &format!("{}:{port}", cluster.ip()),
+                method,
+            ]);
             command
         };
         let said = eventually("a unary call is answered", || {
             let ran = finish(grpcurl(r#"{"text": "hello"}"#, "test.Echo/Once"));
-            if ran.code == Some(0) { Ok(ran.stdout) } else { Err(ran) }
+            if ran.code == Some(0) {
+                Ok(ran.stdout)
+            } else {
+                Err(ran)
+            }
         });
         assert_eq!(said.matches("hello").count(), 1, "{host}:{port}");
         let said = finish(grpcurl(r#"{"text": "hello"}"#, "test.Echo/Thrice")).ok();
@@ -101,11 +121,21 @@ endpoints: [{{addresses: ['{address}']}}]
 }
 
 fn each_message_is_answered_before_the_next(mut grpcurl: Command) {
-    let mut child = grpcurl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("grpcurl starts");
+    let mut child = grpcurl
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("grpcurl starts");
     let mut input = child.stdin.take().expect("it is piped");
-    let mut lines = BufReader::new(child.stdout.take().expect("it is piped")).lines().map_while(Result::ok);
-    let answered = ["first", "second"]
-        .map(|word| writeln!(input, r#"{{"text": "{word}"}}"#).is_ok() && lines.any(|line| line.contains(word)));
+    let mut lines = BufReader::new(child.stdout.take().expect("it is piped"))
+        .lines()
+        .map_while(Result::ok);
+    let answered = ["first", "second"].map(|word| {
+        writeln!(input, r#"{{"text": "{word}"}}"#).is_ok() && lines.any(|line| line.contains(word))
+    });
     drop(input);
-    assert!(child.wait().expect("grpcurl ends").success() && answered == [true; 2], "{grpcurl:?}");
+    assert!(
+        child.wait().expect("grpcurl ends").success() && answered == [true; 2],
+        "{grpcurl:?}"
+    );
 }

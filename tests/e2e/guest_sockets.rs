@@ -1,4 +1,5 @@
-//! Sockets of WebAssembly guests: to each other from one machine to another, over TCP and UDP, and to nothing that is the machine's own.
+//! Sockets of WebAssembly guests: to each other from one machine to another, over TCP and UDP, and
+//! to nothing that is the machine's own.
 
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
@@ -6,7 +7,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::harness::{
-    Cluster, Embedded, Hosts, Http, Options, Token, User, eventually, http_get, machines, sockets_program,
+    Cluster, Embedded, Hosts, Http, Options, Token, User, eventually, http_get, machines,
+    sockets_program,
 };
 use crate::tests;
 
@@ -45,27 +47,47 @@ spec:
 ";
 
 fn import(cluster: &User) {
-    std::fs::write(cluster.directory().join("sockets.wasm"), sockets_program()).expect("a file is written");
-    cluster.coracle(&["image", "import", "test/sockets:v1", "sockets.wasm"]).ok();
+    std::fs::write(cluster.directory().join("sockets.wasm"), sockets_program())
+        .expect("a file is written");
+    cluster
+        .coracle(&["image", "import", "test/sockets:v1", "sockets.wasm"])
+        .ok();
 }
 
 /// Runs the program in a pod to its end; returns each container's output.
 fn ask(cluster: &User, name: &str, node: &str, tasks: &[&[&str]]) -> Vec<String> {
     cluster.apply(&pod(name, node, "Never", tasks));
-    cluster.wait(&format!("{name} has ended"), &format!("{PODS}/{name}"), |pod| {
-        matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
-    });
-    (0..tasks.len()).map(|index| cluster.logs(&format!("{name} -c c{index}"))).collect()
+    cluster.wait(
+        &format!("{name} has ended"),
+        &format!("{PODS}/{name}"),
+        |pod| {
+            matches!(
+                pod["status"]["phase"].as_str(),
+                Some("Succeeded" | "Failed")
+            )
+        },
+    );
+    (0..tasks.len())
+        .map(|index| cluster.logs(&format!("{name} -c c{index}")))
+        .collect()
 }
 
 fn guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp() {
-    let first = Cluster::with(&Options { arguments: &["--name", "first"], ..Options::default() });
+    let first = Cluster::with(&Options {
+        arguments: &["--name", "first"],
+        ..Options::default()
+    });
     let second = first.joined(&machines::token(&first), &["--name", "second"]);
     for member in [&first, &second] {
         import(member);
     }
     first.apply(SERVICE);
-    first.apply(&pod("server", "second", "Always", &[&["serve", "0.0.0.0:7000"], &["udp-serve", "0.0.0.0:7001"]]));
+    first.apply(&pod(
+        "server",
+        "second",
+        "Always",
+        &[&["serve", "0.0.0.0:7000"], &["udp-serve", "0.0.0.0:7001"]],
+    ));
     first.until_ready("pod/server");
     let address = first.field("pod/server", "/status/podIP");
     let tcp = format!("{address}:7000");
@@ -78,18 +100,34 @@ fn guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp() {
     ];
     let said = ask(&first, "client", "first", &tasks);
     let own = first.field("pod/client", "/status/podIP");
-    for (said, how) in said.iter().zip(["by name", "by address", "by name", "by address"]) {
+    for (said, how) in said
+        .iter()
+        .zip(["by name", "by address", "by name", "by address"])
+    {
         assert!(said.contains(&format!("heard {how:?}")), "{said}");
-        assert!(said.contains(&format!("from {own}")), "who is asked knows who asks: {said}");
+        assert!(
+            said.contains(&format!("from {own}")),
+            "who is asked knows who asks: {said}"
+        );
     }
     let socket = UdpSocket::bind("127.0.0.1:0").expect("there is a free port");
-    socket.set_read_timeout(Some(Duration::from_millis(200))).expect("it is a time");
+    socket
+        .set_read_timeout(Some(Duration::from_millis(200)))
+        .expect("it is a time");
     eventually("a node port leads to a guest's datagrams", || {
         let mut buffer = [0; 100];
-        socket.send_to(b"from outside", (first.ip(), NODE_PORT)).map_err(|error| error.to_string())?;
-        let (length, _) = socket.recv_from(&mut buffer).map_err(|error| error.to_string())?;
+        socket
+            .send_to(b"from outside", (first.ip(), NODE_PORT))
+            .map_err(|error| error.to_string())?;
+        let (length, _) = socket
+            .recv_from(&mut buffer)
+            .map_err(|error| error.to_string())?;
         let answer = String::from_utf8_lossy(&buffer[..length]).into_owned();
-        if answer.starts_with("heard \"from outside\", 12 bytes") { Ok(()) } else { Err(answer) }
+        if answer.starts_with("heard \"from outside\", 12 bytes") {
+            Ok(())
+        } else {
+            Err(answer)
+        }
     });
 }
 
@@ -125,7 +163,15 @@ fn a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback() {
     let own = TcpListener::bind("127.0.0.1:0").expect("there is a free port");
     own.set_nonblocking(true).expect("it can be set");
     let port = own.local_addr().expect("it listens").port();
-    for host in ["127.0.0.1", "127.0.0.2", "localhost", "0.0.0.0", "[::1]", "[::]", "[::ffff:127.0.0.1]"] {
+    for host in [
+        "127.0.0.1",
+        "127.0.0.2",
+        "localhost",
+        "0.0.0.0",
+        "[::1]",
+        "[::]",
+        "[::ffff:127.0.0.1]",
+    ] {
         let refused = http_get(&page, &format!("/fetch?{host}:{port}")).expect_err(host);
         assert!(refused.starts_with("HTTP/1.1 502 "), "{host}: {refused}");
         assert!(own.accept().is_err(), "{host} led to the machine");
@@ -137,14 +183,22 @@ fn a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials() {
     let hosts = Hosts::new(1);
     let _server = hosts.serve_on_hub(80);
     hosts.give_hub(METADATA);
-    hosts.exec(0, &["ip", "route", "add", METADATA, "dev", "eth0"]).ok();
+    hosts
+        .exec(0, &["ip", "route", "add", METADATA, "dev", "eth0"])
+        .ok();
     let mut cluster = Cluster::elsewhere();
     let program = hosts.on(0, &crate::harness::program(cluster.directory()));
     cluster.run_program(program, &["up", "--listen", "0.0.0.0:6443"]);
     cluster.write("page.yaml", PAGE);
-    hosts.run_on(0, &cluster, &["apply", "-f", "page.yaml", "--wait"]).ok();
+    hosts
+        .run_on(0, &cluster, &["apply", "-f", "page.yaml", "--wait"])
+        .ok();
     let curl = |url: &str| hosts.exec(0, &["curl", "-s", "--max-time", "20", url]).ok();
-    assert_eq!(curl(&format!("http://{METADATA}/")), "outside\n", "the machine gets there");
+    assert_eq!(
+        curl(&format!("http://{METADATA}/")),
+        "outside\n",
+        "the machine gets there"
+    );
     let fetched = |address: &str| {
         let page = format!("http://127.0.0.1:31872/fetch?{address}");
         hosts.exec(0, &["curl", "-s", "--max-time", "20", &page])
@@ -152,11 +206,18 @@ fn a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials() {
     // A pod that has just become Ready may not be behind its Service yet.
     eventually("the guest gets outside", || {
         let page = fetched(Hosts::HUB);
-        if page.stdout.contains("outside") { Ok(()) } else { Err(page) }
+        if page.stdout.contains("outside") {
+            Ok(())
+        } else {
+            Err(page)
+        }
     });
     for address in [METADATA, "[::ffff:169.254.169.254]"] {
         let page = fetched(address).ok();
-        assert!(page.contains("cannot fetch") && !page.contains("outside"), "{address}: {page}");
+        assert!(
+            page.contains("cannot fetch") && !page.contains("outside"),
+            "{address}: {page}"
+        );
     }
 }
 
@@ -165,7 +226,12 @@ fn the_api_tells_a_guest_without_a_token_nothing() {
     import(&cluster);
     cluster.create("secret/hush", json!({"stringData": {"key": "hush-hush"}}));
     let request = "GET /api/v1/namespaces/default/secrets HTTP/1.1\r\nhost: kubernetes\r\nconnection: close\r\n\r\n";
-    let said = ask(&cluster, "curious", "here", &[&["ask", "kubernetes.default:443", request]]);
+    let said = ask(
+        &cluster,
+        "curious",
+        "here",
+        &[&["ask", "kubernetes.default:443", request]],
+    );
     assert!(!said[0].contains("hush"), "{said:?}");
     let path = "/api/v1/namespaces/default/secrets";
     let anonymous = Http::new(&cluster.kubeconfig(), Token::None).get(path);

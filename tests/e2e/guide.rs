@@ -1,4 +1,5 @@
-//! The beginner's walk: apply a Deployment, look at it, break it in the two most common ways, and heal it.
+//! The beginner's walk: apply a Deployment, look at it, break it in the two most common ways, and
+//! heal it.
 
 use std::process::Command;
 use std::time::Duration;
@@ -38,26 +39,45 @@ fn a_beginner_deploys_breaks_and_heals_an_application() {
 
 fn the_program_of_the_readme_answers_after_the_commands_of_the_readme() {
     let readme = include_str!("../../README.md");
-    let (_, section) = readme.split_once("### Bring your own program").expect("the README has the section");
+    let (_, section) = readme
+        .split_once("### Bring your own program")
+        .expect("the README has the section");
     let block = |language: &str| {
-        section.split("```").find_map(|block| block.strip_prefix(language)).expect("the section has the block")
+        section
+            .split("```")
+            .find_map(|block| block.strip_prefix(language))
+            .expect("the section has the block")
     };
     let cluster = Embedded::up();
     cluster.write("hello.rs", block("rust"));
     let mut printed = String::new();
     let mut page = String::new();
-    for command in block("console").lines().filter_map(|line| line.strip_prefix("$ ")) {
+    for command in block("console")
+        .lines()
+        .filter_map(|line| line.strip_prefix("$ "))
+    {
         match command.split_whitespace().collect::<Vec<_>>().as_slice() {
             ["rustc", arguments @ ..] => {
-                let status = Command::new("rustc").args(arguments).current_dir(cluster.directory()).status();
-                assert!(status.expect("rustc runs").success(), "the program does not build");
+                let status = Command::new("rustc")
+                    .args(arguments)
+                    .current_dir(cluster.directory())
+                    .status();
+                assert!(
+                    status.expect("rustc runs").success(),
+                    "the program does not build"
+                );
             }
             ["coracle", arguments @ ..] => printed = cluster.coracle(arguments).ok(),
             ["kubectl", arguments @ ..] => drop(cluster.run(arguments).ok()),
             ["curl", _] => {
-                // The cluster chooses the port, so the reader copies the address from the last output.
-                let address = printed.lines().find_map(|line| line.strip_prefix("Service hello: http://"));
-                page = eventually("the program answers", || http_get(address.expect(&printed), "/"));
+                // The cluster chooses the port, so the reader copies the address from the last
+                // output.
+                let address = printed
+                    .lines()
+                    .find_map(|line| line.strip_prefix("Service hello: http://"));
+                page = eventually("the program answers", || {
+                    http_get(address.expect(&printed), "/")
+                });
             }
             _ => panic!("the test cannot run `{command}`"),
         }
@@ -73,7 +93,10 @@ fn deploys(cluster: &User) {
     "]]
     .assert_eq(&cluster.kubectl_apply(&format!("{CONFIG}\n---\n{DEPLOYMENT}\n---\n{SERVICE}")));
     let status = cluster.kubectl("rollout status deployment express-api-deployment --timeout=60s");
-    assert!(status.ends_with("deployment \"express-api-deployment\" successfully rolled out\n"), "{status}");
+    assert!(
+        status.ends_with("deployment \"express-api-deployment\" successfully rolled out\n"),
+        "{status}"
+    );
 }
 
 fn columns_are_those_of_kubernetes(cluster: &User) {
@@ -162,7 +185,9 @@ fn events_tell_what_happened(cluster: &User) {
 
 fn an_image_that_is_not_there_backs_off_and_its_import_heals(cluster: &User) {
     const IMAGE: &str = "localhost:1/express-api:v2.1.1";
-    cluster.kubectl(&format!("set image deployment/express-api-deployment express-api-container={IMAGE}"));
+    cluster.kubectl(&format!(
+        "set image deployment/express-api-deployment express-api-container={IMAGE}"
+    ));
     let pod = waiting_pod(cluster, "ImagePullBackOff");
     expect![[r"
         NAME  READY  STATUS  RESTARTS  AGE
@@ -180,11 +205,14 @@ fn an_image_that_is_not_there_backs_off_and_its_import_heals(cluster: &User) {
         Warning  Failed  AGE  kubelet  spec.containers{express-api-container}: Error: ImagePullBackOff
     "#]]
     .assert_eq(&events(cluster, &format!("pod {pod}"), "Error: ImagePullBackOff"));
-    let status = cluster.kubectl_fails("rollout status deployment/express-api-deployment --timeout=1s");
+    let status =
+        cluster.kubectl_fails("rollout status deployment/express-api-deployment --timeout=1s");
     assert_eq!(status, "error: timed out waiting for the condition\n");
     let (_, bytes) = coracle_cli::BUILTIN_IMAGES[1];
     std::fs::write(cluster.directory().join("hotfix.wasm"), bytes).expect("a file is written");
-    cluster.coracle(&["image", "import", IMAGE, "hotfix.wasm"]).ok();
+    cluster
+        .coracle(&["image", "import", IMAGE, "hotfix.wasm"])
+        .ok();
     cluster.kubectl("rollout status deployment/express-api-deployment --timeout=60s");
     expect![[r"
         NAME  READY  UP-TO-DATE  AVAILABLE  AGE  CONTAINERS  IMAGES  SELECTOR
@@ -232,9 +260,23 @@ fn a_wrong_password_loops_and_the_right_one_heals(cluster: &User) {
         DatabaseConnectionError: db.example.internal: password authentication failed for user "express"
     "#]];
     log.assert_eq(&cluster.kubectl(&format!("logs {pod} --previous")));
-    log.assert_eq(&cluster.coracle(&["logs", &pod, "-c", "express-api-container", "--instance", "first"]).ok());
-    // The second restart comes ten seconds after the first failed, and the next only after twenty more.
-    cluster.wait("it was restarted again", &format!("{PODS}/{pod}"), |pod| restarts(pod) == 2 && is_waiting(pod));
+    log.assert_eq(
+        &cluster
+            .coracle(&[
+                "logs",
+                &pod,
+                "-c",
+                "express-api-container",
+                "--instance",
+                "first",
+            ])
+            .ok(),
+    );
+    // The second restart comes ten seconds after the first failed, and the next only after twenty
+    // more.
+    cluster.wait("it was restarted again", &format!("{PODS}/{pod}"), |pod| {
+        restarts(pod) == 2 && is_waiting(pod)
+    });
     cluster.kubectl_apply(CONFIG);
     cluster.kubectl("rollout restart deployment express-api-deployment");
     cluster.kubectl("rollout status deployment express-api-deployment --timeout=60s");
@@ -243,10 +285,18 @@ fn a_wrong_password_loops_and_the_right_one_heals(cluster: &User) {
         express-api-deployment  4/4  4  4  AGE
     "]]
     .assert_eq(&mask(cluster).apply(&cluster.kubectl("get deployment express-api-deployment")));
-    eventually_within(Duration::from_mins(1), "four pods are left, none restarted", || {
-        let pods = pods(cluster);
-        if pods.len() == 4 && pods.iter().all(|pod| restarts(pod) == 0) { Ok(()) } else { Err(pods.len()) }
-    });
+    eventually_within(
+        Duration::from_mins(1),
+        "four pods are left, none restarted",
+        || {
+            let pods = pods(cluster);
+            if pods.len() == 4 && pods.iter().all(|pod| restarts(pod) == 0) {
+                Ok(())
+            } else {
+                Err(pods.len())
+            }
+        },
+    );
 }
 
 /// Names that the server draws: pods, ReplicaSets, the node, and the pods' uids.
@@ -271,11 +321,15 @@ fn pods(cluster: &User) -> Vec<Value> {
 
 #[track_caller]
 fn name(object: &Value) -> &str {
-    object["metadata"]["name"].as_str().expect("an object has a name")
+    object["metadata"]["name"]
+        .as_str()
+        .expect("an object has a name")
 }
 
 fn restarts(pod: &Value) -> i64 {
-    pod["status"]["containerStatuses"][0]["restartCount"].as_i64().unwrap_or(0)
+    pod["status"]["containerStatuses"][0]["restartCount"]
+        .as_i64()
+        .unwrap_or(0)
 }
 
 fn is_waiting(pod: &Value) -> bool {
@@ -285,25 +339,44 @@ fn is_waiting(pod: &Value) -> bool {
 /// The pod that comes to wait for this reason.
 #[track_caller]
 fn waiting_pod(cluster: &User, reason: &str) -> String {
-    let waits = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == json!(reason);
-    eventually_within(Duration::from_mins(1), &format!("a pod waits: {reason}"), || {
-        let pods = pods(cluster);
-        pods.iter().find(|pod| waits(pod)).map(|pod| name(pod).to_owned()).ok_or(pods)
-    })
+    let waits = |pod: &Value| {
+        pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == json!(reason)
+    };
+    eventually_within(
+        Duration::from_mins(1),
+        &format!("a pod waits: {reason}"),
+        || {
+            let pods = pods(cluster);
+            pods.iter()
+                .find(|pod| waits(pod))
+                .map(|pod| name(pod).to_owned())
+                .ok_or(pods)
+        },
+    )
 }
 
-/// The Events in `describe` once `last` is among them, because Events lag. Omits early probe failures and scheduling
-/// failures, which depend on the machine.
+/// The Events in `describe` once `last` is among them, because Events lag. Omits early probe
+/// failures and scheduling failures, which depend on the machine.
 fn events(cluster: &User, what: &str, last: &str) -> String {
-    eventually_within(Duration::from_mins(1), &format!("the Events of {what} tell of {last}"), || {
-        let events = events_now(cluster, what);
-        if events.contains(last) { Ok(events) } else { Err(events) }
-    })
+    eventually_within(
+        Duration::from_mins(1),
+        &format!("the Events of {what} tell of {last}"),
+        || {
+            let events = events_now(cluster, what);
+            if events.contains(last) {
+                Ok(events)
+            } else {
+                Err(events)
+            }
+        },
+    )
 }
 
 fn events_now(cluster: &User, what: &str) -> String {
     let described = cluster.kubectl(&format!("describe {what}"));
-    let (_, events) = described.split_once("Events:\n").unwrap_or_else(|| panic!("no Events: {described}"));
+    let (_, events) = described
+        .split_once("Events:\n")
+        .unwrap_or_else(|| panic!("no Events: {described}"));
     mask(cluster)
         .apply(events)
         .lines()

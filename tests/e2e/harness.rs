@@ -1,4 +1,5 @@
-//! The tests' harness: their runner, clusters in this process and in others, kubectl, and waiting for conditions.
+//! The tests' harness: their runner, clusters in this process and in others, kubectl, and waiting
+//! for conditions.
 
 mod address;
 mod browser;

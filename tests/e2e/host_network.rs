@@ -1,7 +1,9 @@
-//! The host's network: a machine and its containers reach Services and pods by their addresses, through one table and two routes. The
-//! process restores them after a removal, and removes them when it ends.
+//! The host's network: a machine and its containers reach Services and pods by their addresses,
+//! through one table and two routes. The process restores them after a removal, and removes them
+//! when it ends.
 //!
-//! Hosts are network namespaces here, and a "container" is one more of them on a bridge of its host.
+//! Hosts are network namespaces here, and a "container" is one more of them on a bridge of its
+//! host.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -45,7 +47,8 @@ spec:
   ports: [{port: 80, targetPort: http}]
 ";
 
-/// A namespace on a bridge of a host, as Docker makes them: the first addresses of the node's range.
+/// A namespace on a bridge of a host, as Docker makes them: the first addresses of the node's
+/// range.
 struct Container {
     name: String,
 }
@@ -60,17 +63,69 @@ impl Container {
             finish(command).ok();
         };
         ip(&["netns", "add", &name]);
-        hosts.exec(host, &["ip", "link", "add", "br-test", "type", "bridge"]).ok();
         hosts
-            .exec(host, &["ip", "link", "add", "veth-test", "type", "veth", "peer", "name", "eth0", "netns", &name])
+            .exec(host, &["ip", "link", "add", "br-test", "type", "bridge"])
             .ok();
-        hosts.exec(host, &["ip", "link", "set", "veth-test", "master", "br-test", "up"]).ok();
-        hosts.exec(host, &["ip", "link", "set", "br-test", "up"]).ok();
-        hosts.exec(host, &["ip", "addr", "add", &format!("{base}.1/25"), "dev", "br-test"]).ok();
+        hosts
+            .exec(
+                host,
+                &[
+                    "ip",
+                    "link",
+                    "add",
+                    "veth-test",
+                    "type",
+                    "veth",
+                    "peer",
+                    "name",
+                    "eth0",
+                    "netns",
+                    &name,
+                ],
+            )
+            .ok();
+        hosts
+            .exec(
+                host,
+                &["ip", "link", "set", "veth-test", "master", "br-test", "up"],
+            )
+            .ok();
+        hosts
+            .exec(host, &["ip", "link", "set", "br-test", "up"])
+            .ok();
+        hosts
+            .exec(
+                host,
+                &[
+                    "ip",
+                    "addr",
+                    "add",
+                    &format!("{base}.1/25"),
+                    "dev",
+                    "br-test",
+                ],
+            )
+            .ok();
         ip(&["-n", &name, "link", "set", "lo", "up"]);
         ip(&["-n", &name, "link", "set", "eth0", "up"]);
-        ip(&["-n", &name, "addr", "add", &format!("{base}.2/25"), "dev", "eth0"]);
-        ip(&["-n", &name, "route", "add", "default", "via", &format!("{base}.1")]);
+        ip(&[
+            "-n",
+            &name,
+            "addr",
+            "add",
+            &format!("{base}.2/25"),
+            "dev",
+            "eth0",
+        ]);
+        ip(&[
+            "-n",
+            &name,
+            "route",
+            "add",
+            "default",
+            "via",
+            &format!("{base}.1"),
+        ]);
         resolver(&name, &format!("{base}.1"));
         Self { name }
     }
@@ -85,7 +140,10 @@ impl Container {
 impl Drop for Container {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(format!("/etc/netns/{}", self.name));
-        let _ = Command::new("ip").args(["netns", "delete", &self.name]).stderr(Stdio::null()).status();
+        let _ = Command::new("ip")
+            .args(["netns", "delete", &self.name])
+            .stderr(Stdio::null())
+            .status();
     }
 }
 
@@ -104,16 +162,32 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     let mut second = Cluster::elsewhere();
     let program = hosts.on(0, &crate::harness::program(first.directory()));
     hosts.exec(0, &["nft", "add", "table", "inet", "mine"]).ok();
-    let up = ["up", "--listen", "0.0.0.0:6443", "--name", "host-0", "--host-network", "auto"];
+    let up = [
+        "up",
+        "--listen",
+        "0.0.0.0:6443",
+        "--name",
+        "host-0",
+        "--host-network",
+        "auto",
+    ];
     first.run_program(program, &up);
     let output = first.output();
-    let invitation = output.lines().find(|line| line.trim().starts_with("coracle join")).expect("it says how to join");
+    let invitation = output
+        .lines()
+        .find(|line| line.trim().starts_with("coracle join"))
+        .expect("it says how to join");
     let mut join: Vec<&str> = invitation.split_whitespace().skip(1).collect();
     join.extend(["--name", "host-1", "--host-network", "auto"]);
-    second.run_program(hosts.on(1, &crate::harness::program(second.directory())), &join);
+    second.run_program(
+        hosts.on(1, &crate::harness::program(second.directory())),
+        &join,
+    );
     first.write("application.yaml", APPLICATION);
     let kubectl = |arguments: &str| {
-        let all: Vec<&str> = std::iter::once("kubectl").chain(arguments.split_whitespace()).collect();
+        let all: Vec<&str> = std::iter::once("kubectl")
+            .chain(arguments.split_whitespace())
+            .collect();
         hosts.run_on(0, &first, &all)
     };
     kubectl("apply -f application.yaml").ok();
@@ -121,58 +195,131 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     eventually("the node says that the host's network is held", || {
         let path = "jsonpath={.status.conditions[?(@.type==\"coracle.dev/HostNetwork\")].reason}";
         let reason = hosts.run_on(0, &first, &["kubectl", "get", "node", "host-0", "-o", path]);
-        if reason.stdout == "Held" { Ok(()) } else { Err(reason) }
+        if reason.stdout == "Held" {
+            Ok(())
+        } else {
+            Err(reason)
+        }
     });
     let service = kubectl("get service web -o jsonpath={.spec.clusterIP}").ok();
     let pod = kubectl("get pods -l app=web -o jsonpath={.items[0].status.podIP}").ok();
     let fetch = |run: &dyn Fn(&[&str]) -> Ran, url: &str| {
         eventually("the page comes", || {
             let ran = run(&["curl", "-s", "--max-time", "10", url]);
-            if ran.code == Some(0) && ran.stdout.contains("Hello from express-api v1") { Ok(()) } else { Err(ran) }
+            if ran.code == Some(0) && ran.stdout.contains("Hello from express-api v1") {
+                Ok(())
+            } else {
+                Err(ran)
+            }
         });
     };
-    let urls = [format!("http://{service}/"), format!("http://{pod}:3000/"), "http://198.51.100.7/".into()];
+    let urls = [
+        format!("http://{service}/"),
+        format!("http://{pod}:3000/"),
+        "http://198.51.100.7/".into(),
+    ];
     let host = |arguments: &[&str]| hosts.exec(0, arguments);
     // The external address has no way of its own on a host without a default route.
-    hosts.exec(0, &["ip", "route", "add", "default", "via", "10.77.0.254"]).ok();
+    hosts
+        .exec(0, &["ip", "route", "add", "default", "via", "10.77.0.254"])
+        .ok();
     for url in &urls {
         fetch(&host, url);
     }
-    let refused = host(&["curl", "-s", "--max-time", "10", &format!("http://{service}:81/")]);
-    assert_eq!(refused.code, Some(7), "a port that the Service lacks refuses the connect: {refused:?}");
+    let refused = host(&[
+        "curl",
+        "-s",
+        "--max-time",
+        "10",
+        &format!("http://{service}:81/"),
+    ]);
+    assert_eq!(
+        refused.code,
+        Some(7),
+        "a port that the Service lacks refuses the connect: {refused:?}"
+    );
     resolver(hosts.name(0), "10.43.0.10");
     fetch(&host, "http://web/");
 
     let range = kubectl("get node host-0 -o jsonpath={.spec.podCIDR}").ok();
     let container = Container::on(&hosts, 0, &range);
     let inside = |arguments: &[&str]| container.exec(arguments);
-    for url in urls.iter().map(String::as_str).chain(["http://web.default/", "http://web/"]) {
+    for url in urls
+        .iter()
+        .map(String::as_str)
+        .chain(["http://web.default/", "http://web/"])
+    {
         fetch(&inside, url);
     }
 
-    hosts.exec(0, &["nft", "delete", "table", "inet", "coracle"]).ok();
-    hosts.exec(0, &["ip", "route", "del", "local", "10.43.0.0/16", "dev", "lo", "table", "main"]).ok();
+    hosts
+        .exec(0, &["nft", "delete", "table", "inet", "coracle"])
+        .ok();
+    hosts
+        .exec(
+            0,
+            &[
+                "ip",
+                "route",
+                "del",
+                "local",
+                "10.43.0.0/16",
+                "dev",
+                "lo",
+                "table",
+                "main",
+            ],
+        )
+        .ok();
     fetch(&host, &urls[0]);
     eventually("the route is back", || {
         let routes = hosts.exec(0, &["ip", "route", "show", "table", "main"]);
-        if routes.stdout.contains("local 10.43.0.0/16 dev lo") { Ok(()) } else { Err(routes) }
+        if routes.stdout.contains("local 10.43.0.0/16 dev lo") {
+            Ok(())
+        } else {
+            Err(routes)
+        }
     });
 
     let mut other = Cluster::elsewhere();
     let program = hosts.on(0, &crate::harness::program(other.directory()));
-    other.run_program(program, &["up", "--listen", "0.0.0.0:7443", "--name", "other", "--host-network", "auto"]);
-    eventually("a second process on the host says that another has it", || {
-        let path = "jsonpath={.status.conditions[?(@.type==\"coracle.dev/HostNetwork\")].reason}";
-        let reason = hosts.run_on(0, &other, &["kubectl", "get", "node", "other", "-o", path]);
-        if reason.stdout == "HeldByAnotherProcess" { Ok(()) } else { Err(reason) }
-    });
+    other.run_program(
+        program,
+        &[
+            "up",
+            "--listen",
+            "0.0.0.0:7443",
+            "--name",
+            "other",
+            "--host-network",
+            "auto",
+        ],
+    );
+    eventually(
+        "a second process on the host says that another has it",
+        || {
+            let path =
+                "jsonpath={.status.conditions[?(@.type==\"coracle.dev/HostNetwork\")].reason}";
+            let reason = hosts.run_on(0, &other, &["kubectl", "get", "node", "other", "-o", path]);
+            if reason.stdout == "HeldByAnotherProcess" {
+                Ok(())
+            } else {
+                Err(reason)
+            }
+        },
+    );
     other.signal("INT");
     first.signal("INT");
     let tables = hosts.exec(0, &["nft", "list", "tables"]).ok();
-    assert!(tables.contains("inet mine") && !tables.contains("coracle"), "{tables}");
+    assert!(
+        tables.contains("inet mine") && !tables.contains("coracle"),
+        "{tables}"
+    );
     let rules = hosts.exec(0, &["iptables-nft", "-t", "mangle", "-S"]).ok();
     assert!(!rules.contains("NFQUEUE"), "{rules}");
-    let routes = hosts.exec(0, &["ip", "route", "show", "table", "main"]).ok();
+    let routes = hosts
+        .exec(0, &["ip", "route", "show", "table", "main"])
+        .ok();
     assert!(!routes.contains("dev lo"), "{routes}");
     let _ = fs::remove_dir_all(format!("/etc/netns/{}", hosts.name(0)));
 }

@@ -1,4 +1,5 @@
-//! Three machines with a network between them that fails: each member has a network namespace of its own.
+//! Three machines with a network between them that fails: each member has a network namespace of
+//! its own.
 
 use std::process::Stdio;
 
@@ -56,7 +57,10 @@ impl Machines {
     fn until_three_vote(&self) {
         eventually("all three vote", || {
             let table = self.table(0);
-            let voting = table.iter().filter(|row| matches!(row[2].as_str(), "leader" | "follower")).count();
+            let voting = table
+                .iter()
+                .filter(|row| matches!(row[2].as_str(), "leader" | "follower"))
+                .count();
             if voting == 3 { Ok(()) } else { Err(table) }
         });
     }
@@ -65,20 +69,44 @@ impl Machines {
     fn found(hosts: Hosts) -> (Self, String) {
         let mut first = Cluster::elsewhere();
         let program = hosts.on(0, &crate::harness::program(first.directory()));
-        first.run_program(program, &[&["up", "--listen", "0.0.0.0:6443", "--name", "host-0"][..], &IMPATIENT].concat());
+        first.run_program(
+            program,
+            &[
+                &["up", "--listen", "0.0.0.0:6443", "--name", "host-0"][..],
+                &IMPATIENT,
+            ]
+            .concat(),
+        );
         let output = first.output();
-        let invitation = output.lines().find(|line| line.trim().starts_with("coracle join"));
-        let invitation = invitation.unwrap_or_else(|| panic!("it says how to join: {output}")).trim().to_owned();
-        (Self { hosts, members: vec![first] }, invitation)
+        let invitation = output
+            .lines()
+            .find(|line| line.trim().starts_with("coracle join"));
+        let invitation = invitation
+            .unwrap_or_else(|| panic!("it says how to join: {output}"))
+            .trim()
+            .to_owned();
+        (
+            Self {
+                hosts,
+                members: vec![first],
+            },
+            invitation,
+        )
     }
 
     /// Runs the printed command on the next host, as a person would.
     fn join(&mut self, invitation: &str) {
         let host = self.members.len();
         let mut member = Cluster::elsewhere();
-        let program = self.hosts.on(host, &crate::harness::program(member.directory()));
+        let program = self
+            .hosts
+            .on(host, &crate::harness::program(member.directory()));
         let name = format!("host-{host}");
-        let arguments: Vec<&str> = invitation.split_whitespace().skip(1).chain(["--name", &name]).collect();
+        let arguments: Vec<&str> = invitation
+            .split_whitespace()
+            .skip(1)
+            .chain(["--name", &name])
+            .collect();
         member.run_program(program, &arguments);
         self.members.push(member);
     }
@@ -86,32 +114,52 @@ impl Machines {
     /// Stops a member, and begins its next start.
     fn restart(&mut self, host: usize) {
         self.members[host].signal("INT");
-        let program = self.hosts.on(host, &crate::harness::program(self.members[host].directory()));
+        let program = self.hosts.on(
+            host,
+            &crate::harness::program(self.members[host].directory()),
+        );
         self.members[host].begin(program, &["up"]);
     }
 
     /// Runs the example's Deployment and Service, and returns the name of a pod on each host.
     fn deploy(&self) -> [String; 3] {
         // Until then the pods of a silent machine are endpoints.
-        self.hosts.run_on(0, &self.members[0], &["settings", "--node-grace", "5m"]).ok();
-        self.on(0, |member| member.apply(&[CONFIG_MAP, DEPLOYMENT, SERVICE].join("\n---\n")));
+        self.hosts
+            .run_on(0, &self.members[0], &["settings", "--node-grace", "5m"])
+            .ok();
+        self.on(0, |member| {
+            member.apply(&[CONFIG_MAP, DEPLOYMENT, SERVICE].join("\n---\n"))
+        });
         self.on(0, |member| member.until_ready("deployments"));
         [0, 1, 2].map(|host| {
             let pods = self.json(0, &format!("pods?fieldSelector=spec.nodeName=host-{host}"));
-            pods["items"][0]["metadata"]["name"].as_str().expect("every machine runs pods").to_owned()
+            pods["items"][0]["metadata"]["name"]
+                .as_str()
+                .expect("every machine runs pods")
+                .to_owned()
         })
     }
 
     /// `coracle members` as a host sees them.
     fn table(&self, host: usize) -> Vec<Vec<String>> {
-        let table = self.hosts.run_on(host, &self.members[host], &["members"]).ok();
-        table.lines().skip(1).map(|line| line.split_whitespace().map(str::to_owned).collect()).collect()
+        let table = self
+            .hosts
+            .run_on(host, &self.members[host], &["members"])
+            .ok();
+        table
+            .lines()
+            .skip(1)
+            .map(|line| line.split_whitespace().map(str::to_owned).collect())
+            .collect()
     }
 
     fn leader(&self, asked: usize) -> usize {
         eventually("somebody leads", || {
             let table = self.table(asked);
-            let leader = table.iter().find(|row| row[2] == "leader").and_then(|row| row[0].parse::<usize>().ok());
+            let leader = table
+                .iter()
+                .find(|row| row[2] == "leader")
+                .and_then(|row| row[0].parse::<usize>().ok());
             leader.map(|id| id - 1).ok_or(table)
         })
     }
@@ -122,14 +170,24 @@ impl Machines {
     }
 
     fn try_write(&self, host: usize, name: &str) -> Answer {
-        self.on(host, |member| member.request("POST", "configmaps?timeout=5s", &json!({"metadata": {"name": name}})))
+        self.on(host, |member| {
+            member.request(
+                "POST",
+                "configmaps?timeout=5s",
+                &json!({"metadata": {"name": name}}),
+            )
+        })
     }
 
     /// Writes through a host until it is answered.
     fn write_through(&self, host: usize, name: &str) {
         eventually("a write is answered", || {
             let answer = self.try_write(host, name);
-            if matches!(answer.code, 201 | 409) { Ok(()) } else { Err(answer) }
+            if matches!(answer.code, 201 | 409) {
+                Ok(())
+            } else {
+                Err(answer)
+            }
         });
     }
 
@@ -142,7 +200,11 @@ impl Machines {
     fn json(&self, host: usize, what: &str) -> Value {
         eventually("the member has a majority and answers", || {
             let answer = self.on(host, |member| member.read(what));
-            if answer.code == 200 { Ok(answer.json()) } else { Err(answer) }
+            if answer.code == 200 {
+                Ok(answer.json())
+            } else {
+                Err(answer)
+            }
         })
     }
 }
@@ -158,10 +220,17 @@ fn a_machine_whose_cable_is_pulled_decides_nothing_and_follows_when_it_is_back()
     machines.hosts.plug(lost, true);
     eventually("it has heard of what it missed", || {
         let answer = machines.on(lost, |member| member.read("configmap/meanwhile"));
-        if answer.code == 200 { Ok(()) } else { Err(answer) }
+        if answer.code == 200 {
+            Ok(())
+        } else {
+            Err(answer)
+        }
     });
     for host in 0..3 {
-        assert!(!machines.has(host, "alone"), "what nobody acknowledged and no majority had is nowhere");
+        assert!(
+            !machines.has(host, "alone"),
+            "what nobody acknowledged and no majority had is nowhere"
+        );
     }
 }
 
@@ -175,7 +244,10 @@ fn a_machine_that_hears_nothing_from_the_leader_does_not_disturb_the_others() {
         machines.write_through(leader, &format!("round-{round}"));
     }
     let table = machines.table(leader);
-    assert_eq!(table[leader][2], "leader", "who cannot hear the leader does not take its place: {table:?}");
+    assert_eq!(
+        table[leader][2], "leader",
+        "who cannot hear the leader does not take its place: {table:?}"
+    );
     assert_eq!(table[leader][3], before, "and starts no terms");
 }
 
@@ -187,20 +259,33 @@ fn a_machine_that_gets_another_address_is_found_again() {
     eventually("the others know its new address", || {
         let table = machines.table(asked);
         let row = &table[moved];
-        if row[7] == "10.77.0.77:6443" && row[2] != "down" { Ok(()) } else { Err(table) }
+        if row[7] == "10.77.0.77:6443" && row[2] != "down" {
+            Ok(())
+        } else {
+            Err(table)
+        }
     });
     machines.write_through(moved, "from-elsewhere");
     assert!(machines.has(asked, "from-elsewhere"));
-    let chosen = machines.hosts.run(&machines.members[asked], &["kubeconfig", "--server", &format!("host-{moved}")]);
+    let chosen = machines.hosts.run(
+        &machines.members[asked],
+        &["kubeconfig", "--server", &format!("host-{moved}")],
+    );
     assert!(chosen.ok().contains("https://10.77.0.77:6443"));
     assert_eq!(
-        machines.json(asked, "nodes")["items"].as_array().map(Vec::len),
+        machines.json(asked, "nodes")["items"]
+            .as_array()
+            .map(Vec::len),
         Some(3),
         "the certificate has the new address"
     );
     eventually("its node says so, too", || {
         let node = machines.json(asked, &format!("node/host-{moved}"));
-        if node["status"]["addresses"][0]["address"] == "10.77.0.77" { Ok(()) } else { Err(node["status"].clone()) }
+        if node["status"]["addresses"][0]["address"] == "10.77.0.77" {
+            Ok(())
+        } else {
+            Err(node["status"].clone())
+        }
     });
 }
 
@@ -225,15 +310,23 @@ fn machines_that_are_carried_to_another_network_find_each_other() {
     machines.write_through(0, "while-one-slept");
     machines.members[2].tell("CONT");
     eventually("the one that slept has what it missed", || {
-        if machines.has(2, "while-one-slept") { Ok(()) } else { Err(machines.table(0)) }
+        if machines.has(2, "while-one-slept") {
+            Ok(())
+        } else {
+            Err(machines.table(0))
+        }
     });
     // All were shut down for the journey, and start somewhere else.
     for member in &mut machines.members {
         member.signal("INT");
     }
     for (host, member) in machines.members.iter_mut().enumerate() {
-        machines.hosts.move_to(host, &format!("10.99.0.{}", host + 1));
-        let program = machines.hosts.on(host, &crate::harness::program(member.directory()));
+        machines
+            .hosts
+            .move_to(host, &format!("10.99.0.{}", host + 1));
+        let program = machines
+            .hosts
+            .on(host, &crate::harness::program(member.directory()));
         member.begin(program, &[&["up"][..], &IMPATIENT].concat());
     }
     for member in &mut machines.members {
@@ -242,7 +335,10 @@ fn machines_that_are_carried_to_another_network_find_each_other() {
     machines.write_through(1, "at-the-end");
     eventually("all three are there", || {
         let table = machines.table(0);
-        let there = table.iter().filter(|row| matches!(row[2].as_str(), "leader" | "follower")).count();
+        let there = table
+            .iter()
+            .filter(|row| matches!(row[2].as_str(), "leader" | "follower"))
+            .count();
         if there == 3 { Ok(()) } else { Err(table) }
     });
 }
@@ -251,24 +347,54 @@ fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
     let machines = Machines::up();
     for host in 0..3 {
         // Many networks of offices and hotels carry no multicast.
-        machines.hosts.exec(host, &["iptables", "-A", "INPUT", "-p", "udp", "--dport", "5353", "-j", "DROP"]).ok();
+        machines
+            .hosts
+            .exec(
+                host,
+                &[
+                    "iptables", "-A", "INPUT", "-p", "udp", "--dport", "5353", "-j", "DROP",
+                ],
+            )
+            .ok();
         machines.hosts.move_to(host, &elsewhere(host));
     }
     let join = |host: usize, address: &str| {
-        machines.hosts.run_on(host, &machines.members[host], &["join", address, "--data-dir", "data"])
+        machines.hosts.run_on(
+            host,
+            &machines.members[host],
+            &["join", address, "--data-dir", "data"],
+        )
     };
     eventually("the others are missed", || {
         let ran = machines.hosts.run_on(0, &machines.members[0], &["members"]);
-        if ran.stdout.contains("The cluster has no leader") { Ok(()) } else { Err(ran) }
+        if ran.stdout.contains("The cluster has no leader") {
+            Ok(())
+        } else {
+            Err(ran)
+        }
     });
     let nobody = join(0, "10.88.0.99:6443");
-    assert!(nobody.fails().contains("no other member is found at"), "an address where nobody is");
-    assert!(join(0, &format!("{}:6443", elsewhere(1))).ok().contains("host-1"));
+    assert!(
+        nobody.fails().contains("no other member is found at"),
+        "an address where nobody is"
+    );
+    assert!(
+        join(0, &format!("{}:6443", elsewhere(1)))
+            .ok()
+            .contains("host-1")
+    );
     machines.write_through(0, "two-are-enough");
-    assert!(join(2, &format!("{}:6443", elsewhere(0))).ok().contains("host-0"));
+    assert!(
+        join(2, &format!("{}:6443", elsewhere(0)))
+            .ok()
+            .contains("host-0")
+    );
     eventually("the third hears of the second from the first", || {
         let table = machines.table(2);
-        let there = table.iter().filter(|row| matches!(row[2].as_str(), "leader" | "follower")).count();
+        let there = table
+            .iter()
+            .filter(|row| matches!(row[2].as_str(), "leader" | "follower"))
+            .count();
         if there == 3 { Ok(()) } else { Err(table) }
     });
 }
@@ -276,41 +402,95 @@ fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
 fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() {
     let mut machines = Machines::up();
     let here = json!({"nodeName": "host-2", "restartPolicy": "Never"});
-    machines.on(2, |member| member.create_pod("here", "coracle.dev/examples/web:v1", here));
+    machines.on(2, |member| {
+        member.create_pod("here", "coracle.dev/examples/web:v1", here)
+    });
     let has_log = |machines: &Machines| {
         eventually("the log of a pod of this machine is shown", || {
-            let ran = machines.hosts.run_on(2, &machines.members[2], &["logs", "here"]);
-            if ran.stdout.contains("express-api v1 is starting") { Ok(()) } else { Err(ran) }
+            let ran = machines
+                .hosts
+                .run_on(2, &machines.members[2], &["logs", "here"]);
+            if ran.stdout.contains("express-api v1 is starting") {
+                Ok(())
+            } else {
+                Err(ran)
+            }
         });
     };
     has_log(&machines);
     machines.write_through(0, "known");
-    // A member writes the commit index with the next entry. Only then does a start without the others show the write.
+    // A member writes the commit index with the next entry. Only then does a start without the
+    // others show the write.
     machines.write_through(0, "next");
-    eventually("the writes are everywhere", || if machines.has(2, "next") { Ok(()) } else { Err(()) });
-    let run = |machines: &Machines, command: &[&str]| machines.hosts.run_on(2, &machines.members[2], command);
-    let look = ["kubectl", "get", "configmap", "known", "--request-timeout=5s"];
-    let change = ["kubectl", "create", "configmap", "alone", "--from-literal=a=b", "--request-timeout=5s"];
+    eventually("the writes are everywhere", || {
+        if machines.has(2, "next") {
+            Ok(())
+        } else {
+            Err(())
+        }
+    });
+    let run = |machines: &Machines, command: &[&str]| {
+        machines.hosts.run_on(2, &machines.members[2], command)
+    };
+    let look = [
+        "kubectl",
+        "get",
+        "configmap",
+        "known",
+        "--request-timeout=5s",
+    ];
+    let change = [
+        "kubectl",
+        "create",
+        "configmap",
+        "alone",
+        "--from-literal=a=b",
+        "--request-timeout=5s",
+    ];
     let check = |machines: &Machines| {
         eventually("what is known is shown, and marked as old", || {
             let ran = run(machines, &look);
-            let marked = ran.stderr.contains("last known state: no majority of the members is there: host-0, host-1");
-            if ran.code == Some(0) && marked { Ok(()) } else { Err(ran) }
+            let marked = ran
+                .stderr
+                .contains("last known state: no majority of the members is there: host-0, host-1");
+            if ran.code == Some(0) && marked {
+                Ok(())
+            } else {
+                Err(ran)
+            }
         });
         let refused = run(machines, &change);
-        assert!(refused.fails().contains("host-0, host-1 do not answer"), "the rest is refused with a reason");
-        assert!(run(machines, &["kubectl", "get", "--raw", "/readyz"]).fails().contains("quorum failed"));
-        assert_eq!(run(machines, &["kubectl", "get", "--raw", "/livez"]).ok(), "ok");
+        assert!(
+            refused.fails().contains("host-0, host-1 do not answer"),
+            "the rest is refused with a reason"
+        );
+        assert!(
+            run(machines, &["kubectl", "get", "--raw", "/readyz"])
+                .fails()
+                .contains("quorum failed")
+        );
+        assert_eq!(
+            run(machines, &["kubectl", "get", "--raw", "/livez"]).ok(),
+            "ok"
+        );
     };
     machines.hosts.plug(2, false);
     check(&machines);
     has_log(&machines);
-    assert!(run(&machines, &["token", "create"]).fails().contains("host-0, host-1 do not answer"));
+    assert!(
+        run(&machines, &["token", "create"])
+            .fails()
+            .contains("host-0, host-1 do not answer")
+    );
     // A start in this state goes on to wait for the others, and answers all the same.
     machines.restart(2);
     eventually("it says whom it waits for", || {
         let output = machines.members[2].output();
-        if output.contains("host-0 (10.77.0.1:6443), host-1 (10.77.0.2:6443)") { Ok(()) } else { Err(output) }
+        if output.contains("host-0 (10.77.0.1:6443), host-1 (10.77.0.2:6443)") {
+            Ok(())
+        } else {
+            Err(output)
+        }
     });
     check(&machines);
     machines.hosts.plug(2, true);
@@ -328,7 +508,9 @@ fn a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing() {
     }
     for host in 0..3 {
         eventually("every machine has everything", || {
-            let found = (0..10).filter(|round| machines.has(host, &format!("lossy-{round}"))).count();
+            let found = (0..10)
+                .filter(|round| machines.has(host, &format!("lossy-{round}")))
+                .count();
             if found == 10 { Ok(()) } else { Err(found) }
         });
     }
@@ -337,41 +519,85 @@ fn a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing() {
 fn pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again() {
     let machines = Machines::up();
     // Pods that stop at once would hide a node that does not wait for them.
-    let manifest =
-        format!("{CONFIG_MAP}\n---\n{DEPLOYMENT}        lifecycle: {{preStop: {{sleep: {{seconds: 2}}}}}}\n");
+    let manifest = format!(
+        "{CONFIG_MAP}\n---\n{DEPLOYMENT}        lifecycle: {{preStop: {{sleep: {{seconds: 2}}}}}}\n"
+    );
     machines.on(0, |member| member.apply(&manifest));
     let ready = |asked: usize| {
         let deployment = machines.json(asked, "deployment/express-api-deployment");
         deployment["status"]["readyReplicas"] == 4 && deployment["status"]["replicas"] == 4
     };
-    eventually("four pods are ready", || if ready(0) { Ok(()) } else { Err(machines.json(0, "pods")) });
+    eventually("four pods are ready", || {
+        if ready(0) {
+            Ok(())
+        } else {
+            Err(machines.json(0, "pods"))
+        }
+    });
     let lost = 2;
     let on_lost = |asked: usize| -> Vec<Value> {
         let pods = machines.json(asked, "pods");
         let pods = pods["items"].as_array().cloned().unwrap_or_default();
-        pods.into_iter().filter(|pod| pod["spec"]["nodeName"] == format!("host-{lost}")).collect()
+        pods.into_iter()
+            .filter(|pod| pod["spec"]["nodeName"] == format!("host-{lost}"))
+            .collect()
     };
-    let before: Vec<Value> = on_lost(0).into_iter().map(|pod| pod["metadata"]["uid"].clone()).collect();
+    let before: Vec<Value> = on_lost(0)
+        .into_iter()
+        .map(|pod| pod["metadata"]["uid"].clone())
+        .collect();
     assert!(!before.is_empty(), "every machine runs pods");
     machines.hosts.plug(lost, false);
     eventually("what it ran is replaced", || {
         let deployment = machines.json(0, "deployment/express-api-deployment");
-        let leaving = on_lost(0).iter().all(|pod| !pod["metadata"]["deletionTimestamp"].is_null());
-        if leaving && deployment["status"]["readyReplicas"] == 4 { Ok(()) } else { Err(deployment) }
+        let leaving = on_lost(0)
+            .iter()
+            .all(|pod| !pod["metadata"]["deletionTimestamp"].is_null());
+        if leaving && deployment["status"]["readyReplicas"] == 4 {
+            Ok(())
+        } else {
+            Err(deployment)
+        }
     });
     let taints = machines.json(0, "node/host-2")["spec"]["taints"].clone();
-    let keys: Vec<&str> = taints.as_array().into_iter().flatten().filter_map(|taint| taint["key"].as_str()).collect();
+    let keys: Vec<&str> = taints
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|taint| taint["key"].as_str())
+        .collect();
     assert!(keys.contains(&"node.kubernetes.io/unreachable"), "{taints}");
     machines.hosts.plug(lost, true);
     let at_once = eventually("the machine's node is ready again", || {
         let node = machines.json(0, "node/host-2");
-        let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        let ready = conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-        if ready { Ok(on_lost(0)) } else { Err(conditions) }
+        let conditions = node["status"]["conditions"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        let ready = conditions
+            .iter()
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+        if ready {
+            Ok(on_lost(0))
+        } else {
+            Err(conditions)
+        }
     });
-    let stayed: Vec<&Value> = at_once.iter().filter(|pod| before.contains(&pod["metadata"]["uid"])).collect();
-    assert!(stayed.is_empty(), "what no longer belongs to it was gone before it was ready: {stayed:?}");
-    eventually("four pods are ready", || if ready(0) { Ok(()) } else { Err(machines.json(0, "pods")) });
+    let stayed: Vec<&Value> = at_once
+        .iter()
+        .filter(|pod| before.contains(&pod["metadata"]["uid"]))
+        .collect();
+    assert!(
+        stayed.is_empty(),
+        "what no longer belongs to it was gone before it was ready: {stayed:?}"
+    );
+    eventually("four pods are ready", || {
+        if ready(0) {
+            Ok(())
+        } else {
+            Err(machines.json(0, "pods"))
+        }
+    });
 }
 
 fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
@@ -380,29 +606,79 @@ fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
     let path = format!("/api/v1/namespaces/default/pods/{name}:3000/proxy/wait/600000");
     let waiting = machines.members[0].kubectl_command(&["get", "--raw", &path]);
     let mut waiting = machines.hosts.on(0, &waiting);
-    let mut waiting = waiting.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("kubectl starts");
+    let mut waiting = waiting
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("kubectl starts");
     eventually("the pod is asked", || {
-        let sockets = machines.hosts.exec(2, &["ss", "-Htn", "state", "established", "src", "10.77.0.3:6443"]).ok();
-        if sockets.lines().count() > 2 { Ok(()) } else { Err(sockets) }
+        let sockets = machines
+            .hosts
+            .exec(
+                2,
+                &[
+                    "ss",
+                    "-Htn",
+                    "state",
+                    "established",
+                    "src",
+                    "10.77.0.3:6443",
+                ],
+            )
+            .ok();
+        if sockets.lines().count() > 2 {
+            Ok(())
+        } else {
+            Err(sockets)
+        }
     });
     machines.hosts.plug(2, false);
-    let why = machines.hosts.run_on(0, &machines.members[0], &["why", "deployment/express-api-deployment"]).stdout;
-    assert!(why.contains("Node host-2 is lost") && !why.contains("4 available"), "{why}");
+    let why = machines
+        .hosts
+        .run_on(
+            0,
+            &machines.members[0],
+            &["why", "deployment/express-api-deployment"],
+        )
+        .stdout;
+    assert!(
+        why.contains("Node host-2 is lost") && !why.contains("4 available"),
+        "{why}"
+    );
     let ask = || {
-        let curl = ["curl", "-s", "--max-time", "10", "-o", "/dev/null", "-w", "%{http_code} %{time_total}"];
-        let asked = machines.hosts.exec(0, &[&curl[..], &["http://127.0.0.1:30080/"]].concat()).ok();
+        let curl = [
+            "curl",
+            "-s",
+            "--max-time",
+            "10",
+            "-o",
+            "/dev/null",
+            "-w",
+            "%{http_code} %{time_total}",
+        ];
+        let asked = machines
+            .hosts
+            .exec(0, &[&curl[..], &["http://127.0.0.1:30080/"]].concat())
+            .ok();
         let (code, seconds) = asked.split_once(' ').expect("two words");
         assert_eq!(code, "200", "nobody is refused for a machine that is gone");
         seconds.parse::<f64>().expect("a number")
     };
     eventually("the machine that is silent is tried last", || {
         let seconds: Vec<f64> = (0..12).map(|_| ask()).collect();
-        if seconds.iter().all(|seconds| *seconds < 1.0) { Ok(()) } else { Err(seconds) }
+        if seconds.iter().all(|seconds| *seconds < 1.0) {
+            Ok(())
+        } else {
+            Err(seconds)
+        }
     });
-    eventually("who waits for its answer hears that none will come", || match waiting.try_wait() {
-        Ok(Some(ended)) if !ended.success() => Ok(()),
-        other => Err(other),
-    });
+    eventually(
+        "who waits for its answer hears that none will come",
+        || match waiting.try_wait() {
+            Ok(Some(ended)) if !ended.success() => Ok(()),
+            other => Err(other),
+        },
+    );
 }
 
 fn machines_behind_nat_and_a_firewall_are_full_members() {
@@ -413,11 +689,27 @@ fn machines_behind_nat_and_a_firewall_are_full_members() {
     let pods = machines.deploy();
     for (host, pod) in (0..3).flat_map(|host| pods.iter().map(move |pod| (host, pod))) {
         eventually("each member shows the log of each pod", || {
-            let ran = machines.hosts.run_on(host, &machines.members[host], &["logs", pod]);
-            if ran.stdout.contains("express-api v1 is starting") { Ok(()) } else { Err(ran) }
+            let ran = machines
+                .hosts
+                .run_on(host, &machines.members[host], &["logs", pod]);
+            if ran.stdout.contains("express-api v1 is starting") {
+                Ok(())
+            } else {
+                Err(ran)
+            }
         });
-        machines.on(host, |member| member.read(&format!("pod/{pod}:3000/proxy/"))).ok();
-        machines.hosts.exec(host, &["curl", "-sf", "--max-time", "20", "http://127.0.0.1:30080/"]).ok();
+        machines
+            .on(host, |member| {
+                member.read(&format!("pod/{pod}:3000/proxy/"))
+            })
+            .ok();
+        machines
+            .hosts
+            .exec(
+                host,
+                &["curl", "-sf", "--max-time", "20", "http://127.0.0.1:30080/"],
+            )
+            .ok();
     }
     machines.members[0].signal("INT");
     eventually("the status names the address that has no path", || {
@@ -446,14 +738,25 @@ fn workers_behind_firewalls_reach_each_other_and_start_alone() {
     machines.on(0, |member| member.until_ready("nodes"));
     let until_served = |machines: &Machines, host, pod: &str| {
         eventually("the node port leads to the pod", || {
-            let ran = machines.hosts.exec(host, &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"]);
-            if ran.stdout.contains(pod) { Ok(()) } else { Err(ran) }
+            let ran = machines.hosts.exec(
+                host,
+                &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"],
+            );
+            if ran.stdout.contains(pod) {
+                Ok(())
+            } else {
+                Err(ran)
+            }
         });
     };
     let pods = machines.deploy();
     for pod in &pods {
         (0..3).for_each(|host| until_served(&machines, host, pod));
-        assert!(machines.on(0, |member| member.logs(pod)).contains("express-api v1 is starting"));
+        assert!(
+            machines
+                .on(0, |member| member.logs(pod))
+                .contains("express-api v1 is starting")
+        );
     }
     machines.hosts.plug(2, false);
     machines.restart(2);
@@ -467,16 +770,29 @@ fn a_machine_joins_at_a_forwarded_port_and_remembers_it() {
     let hosts = Hosts::new(2);
     hosts.put_behind_nat(0, Some(7443));
     hosts.close_firewall(1);
-    hosts.exec(1, &["ip", "route", "add", "default", "via", Hosts::HUB]).ok();
+    hosts
+        .exec(1, &["ip", "route", "add", "default", "via", Hosts::HUB])
+        .ok();
     let (mut machines, invitation) = Machines::found(hosts);
     let command: Vec<&str> = invitation.split_whitespace().skip(1).collect();
-    let refused = machines.hosts.run_on(1, &Cluster::elsewhere(), &[&command[..], &["--data-dir", "data"]].concat());
-    assert!(refused.fails().contains("cannot reach the cluster at 192.168.0.2:6443 from 10.77.0.2: no answer in time"));
+    let refused = machines.hosts.run_on(
+        1,
+        &Cluster::elsewhere(),
+        &[&command[..], &["--data-dir", "data"]].concat(),
+    );
+    assert!(refused.fails().contains(
+        "cannot reach the cluster at 192.168.0.2:6443 from 10.77.0.2: no answer in time"
+    ));
     let forwarded = format!("{}:7443", Hosts::HUB);
     machines.join(&invitation.replace("192.168.0.2:6443", &forwarded));
     eventually("the member keeps the address", || {
-        let file = std::fs::read_to_string(machines.members[1].data_dir().join("member.json")).unwrap_or_default();
-        if file.contains(&forwarded) { Ok(()) } else { Err(file) }
+        let file = std::fs::read_to_string(machines.members[1].data_dir().join("member.json"))
+            .unwrap_or_default();
+        if file.contains(&forwarded) {
+            Ok(())
+        } else {
+            Err(file)
+        }
     });
     machines.restart(1);
     machines.members[1].until_up();
@@ -487,8 +803,15 @@ fn a_machine_that_starts_alone_runs_its_pods_until_it_hears_of_their_deletion() 
     let mut machines = Machines::up();
     let [_, _, pod] = machines.deploy();
     eventually("the pod is an endpoint", || {
-        let ran = machines.hosts.exec(2, &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"]);
-        if ran.stdout.contains(&pod) { Ok(()) } else { Err(ran) }
+        let ran = machines.hosts.exec(
+            2,
+            &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"],
+        );
+        if ran.stdout.contains(&pod) {
+            Ok(())
+        } else {
+            Err(ran)
+        }
     });
     // A member writes the commit index with the next entry.
     for name in ["first", "second"] {
@@ -497,10 +820,19 @@ fn a_machine_that_starts_alone_runs_its_pods_until_it_hears_of_their_deletion() 
     machines.hosts.plug(2, false);
     machines.restart(2);
     let is_served = |machines: &Machines, wanted| {
-        let ran = machines.hosts.exec(2, &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"]);
-        if (ran.code == Some(0)) == wanted { Ok(()) } else { Err(ran) }
+        let ran = machines.hosts.exec(
+            2,
+            &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"],
+        );
+        if (ran.code == Some(0)) == wanted {
+            Ok(())
+        } else {
+            Err(ran)
+        }
     };
-    eventually("its own pod answers at the node port", || is_served(&machines, true));
+    eventually("its own pod answers at the node port", || {
+        is_served(&machines, true)
+    });
     machines.write_through(0, "the-others-go-on");
     machines.on(0, |member| member.delete("deployments"));
     machines.hosts.plug(2, true);
@@ -517,24 +849,51 @@ fn a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it() {
         machines.members[2].run_program(machines.hosts.on(2, &program), &["up"]);
         machines.write_through(2, &offset[1..]);
         eventually("the status names the clock", || {
-            let status = machines.hosts.run_on(0, &machines.members[0], &["status"]).stdout;
-            if status.contains("The clock of host-2 is") && status.contains(words) { Ok(()) } else { Err(status) }
+            let status = machines
+                .hosts
+                .run_on(0, &machines.members[0], &["status"])
+                .stdout;
+            if status.contains("The clock of host-2 is") && status.contains(words) {
+                Ok(())
+            } else {
+                Err(status)
+            }
         });
     }
 }
 
 fn a_machine_that_lost_its_data_joins_again_and_takes_its_old_vote() {
     let mut machines = Machines::up();
-    machines.members.pop().expect("there are three").signal("KILL");
+    machines
+        .members
+        .pop()
+        .expect("there are three")
+        .signal("KILL");
     machines.write_through(0, "two-are-left");
-    let token = machines.hosts.run_on(0, &machines.members[0], &["token", "create"]).ok();
-    let token = token.split_whitespace().find(|word| word.contains("::")).expect("it prints the token");
+    let token = machines
+        .hosts
+        .run_on(0, &machines.members[0], &["token", "create"])
+        .ok();
+    let token = token
+        .split_whitespace()
+        .find(|word| word.contains("::"))
+        .expect("it prints the token");
     machines.join(&format!("coracle join 10.77.0.1:6443 --token {token}"));
     eventually("the status offers to replace the old member", || {
-        let status = machines.hosts.run_on(2, &machines.members[2], &["status"]).stdout;
-        if status.contains("coracle members remove 3") { Ok(()) } else { Err(status) }
+        let status = machines
+            .hosts
+            .run_on(2, &machines.members[2], &["status"])
+            .stdout;
+        if status.contains("coracle members remove 3") {
+            Ok(())
+        } else {
+            Err(status)
+        }
     });
-    machines.hosts.run_on(2, &machines.members[2], &["members", "remove", "3"]).ok();
+    machines
+        .hosts
+        .run_on(2, &machines.members[2], &["members", "remove", "3"])
+        .ok();
     machines.until_three_vote();
     machines.hosts.plug(0, false);
     machines.write_through(2, "one-more-may-go");

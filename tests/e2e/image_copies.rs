@@ -4,7 +4,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Docker, Engine, Guest, Options, Registry, eventually, machines, unique};
+use crate::harness::{
+    Cluster, Docker, Engine, Guest, Options, Registry, eventually, machines, unique,
+};
 use crate::tests;
 
 tests! {
@@ -29,12 +31,17 @@ fn path(pod: &str) -> String {
 fn start(cluster: &Cluster, name: &str, image: &str, mut spec: Value) {
     spec["restartPolicy"] = "Never".into();
     spec["containers"] = json!([{"name": "main", "image": image}]);
-    cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    cluster.apply(
+        &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
+            .to_string(),
+    );
 }
 
 #[track_caller]
 fn exit_code(cluster: &Cluster, pod: &str) -> i64 {
-    let code = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_i64();
+    let code = |pod: &Value| {
+        pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_i64()
+    };
     code(&cluster.wait("the pod has ended", &path(pod), |pod| code(pod).is_some())).unwrap()
 }
 
@@ -49,48 +56,77 @@ fn run_on(cluster: &Cluster, node: &str, image: &str) -> i64 {
 /// The nodes that have an image.
 fn holders(cluster: &Cluster, image: &str) -> Value {
     let list = cluster.get("/coracle/v1/images");
-    let found = list["images"].as_array().unwrap().iter().find(|found| found["name"] == image);
-    found.map(|found| found["nodes"].clone()).unwrap_or_default()
+    let found = list["images"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|found| found["name"] == image);
+    found
+        .map(|found| found["nodes"].clone())
+        .unwrap_or_default()
 }
 
 #[track_caller]
 fn until_held(cluster: &Cluster, image: &str, nodes: &Value) {
     eventually("these nodes have the image", || {
-        Some(holders(cluster, image)).filter(|found| found != nodes).map_or(Ok(()), Err)
+        Some(holders(cluster, image))
+            .filter(|found| found != nodes)
+            .map_or(Ok(()), Err)
     });
 }
 
 #[track_caller]
 fn until_ready(cluster: &Cluster, nodes: usize) {
-    cluster
-        .wait("the nodes are ready", "/api/v1/nodes", |list| list.to_string().matches("KubeletReady").count() == nodes);
+    cluster.wait("the nodes are ready", "/api/v1/nodes", |list| {
+        list.to_string().matches("KubeletReady").count() == nodes
+    });
 }
 
 fn programs(cluster: &Cluster) -> Vec<std::path::PathBuf> {
-    fs::read_dir(cluster.data_dir().join("wasm/images/blobs")).unwrap().map(|entry| entry.unwrap().path()).collect()
+    fs::read_dir(cluster.data_dir().join("wasm/images/blobs"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect()
 }
 
 fn an_imported_image_survives_its_machine_and_reaches_one_that_joins_later() {
     let [mut a, b, c] = machines::three(NAMES);
     until_ready(&a, 3);
     a.import(IMAGE, &Guest::new().exit(7).wat());
-    assert_eq!(holders(&a, IMAGE), json!(["a", "b"]), "the import waits for the second copy");
+    assert_eq!(
+        holders(&a, IMAGE),
+        json!(["a", "b"]),
+        "the import waits for the second copy"
+    );
     a.kill();
     let token = eventually("the others have a leader", || {
         let made = b.coracle(&["token", "create"]);
-        if made.code == Some(0) { Ok(made.stdout) } else { Err(made.stderr) }
+        if made.code == Some(0) {
+            Ok(made.stdout)
+        } else {
+            Err(made.stderr)
+        }
     });
     let d = b.joined(token.trim(), &["--name", "d"]);
     assert_eq!(run_on(&b, "d", IMAGE), 7);
 
     c.import(IMAGE, &Guest::new().exit(8).wat());
-    assert_eq!(run_on(&b, "d", IMAGE), 8, "a new import replaces the copies");
+    assert_eq!(
+        run_on(&b, "d", IMAGE),
+        8,
+        "a new import replaces the copies"
+    );
     d.coracle(&["image", "rm", IMAGE]).ok();
     a.start(&[]);
     for member in [&a, &b, &c, &d] {
-        eventually("each copy is gone, also on the machine that was away", || {
-            Some(programs(member)).filter(|left| !left.is_empty()).map_or(Ok(()), Err)
-        });
+        eventually(
+            "each copy is gone, also on the machine that was away",
+            || {
+                Some(programs(member))
+                    .filter(|left| !left.is_empty())
+                    .map_or(Ok(()), Err)
+            },
+        );
     }
     until_held(&a, IMAGE, &Value::Null);
 }
@@ -103,9 +139,14 @@ fn a_damaged_copy_is_refused_and_why_names_the_node_that_has_it() {
         fs::write(file, b"\0asm\x01\0\0\0").unwrap();
     }
     start(&a, "waits", IMAGE, json!({"nodeName": "c"}));
-    a.wait("the pull fails", &path("waits"), |pod| pod.to_string().contains("does not have the digest"));
+    a.wait("the pull fails", &path("waits"), |pod| {
+        pod.to_string().contains("does not have the digest")
+    });
     let why = a.coracle(&["why", "pod/waits"]).stdout;
-    assert!(why.contains("on another node, which cannot send it") && why.contains("node \"b\""), "{why}");
+    assert!(
+        why.contains("on another node, which cannot send it") && why.contains("node \"b\""),
+        "{why}"
+    );
     assert!(!why.contains("registry"), "{why}");
     b.import(IMAGE, &Guest::new().exit(9).wat());
     assert_eq!(exit_code(&a, "waits"), 9);
@@ -116,7 +157,10 @@ fn damage_programs(cluster: &Cluster) {
     for file in programs(cluster) {
         let mut program = fs::read(&file).unwrap();
         // `i32.const 7`, and then `call`.
-        let exit = program.windows(3).rposition(|code| code == [0x41, 7, 0x10]).unwrap();
+        let exit = program
+            .windows(3)
+            .rposition(|code| code == [0x41, 7, 0x10])
+            .unwrap();
         program[exit + 1] ^= 1;
         fs::write(file, program).unwrap();
     }
@@ -132,13 +176,19 @@ fn a_damaged_copy_never_runs_and_another_node_replaces_it() {
     b.kill();
     damage_programs(&b);
     b.start(&[]);
-    eventually("a start replaces the copy, although no pod needs it", || {
-        if programs(&b).iter().all(|file| fs::read(file).is_ok_and(|found| found == good)) {
-            Ok(())
-        } else {
-            Err("damaged")
-        }
-    });
+    eventually(
+        "a start replaces the copy, although no pod needs it",
+        || {
+            if programs(&b)
+                .iter()
+                .all(|file| fs::read(file).is_ok_and(|found| found == good))
+            {
+                Ok(())
+            } else {
+                Err("damaged")
+            }
+        },
+    );
 
     damage_programs(&a);
     assert_eq!(run_on(&a, "a", IMAGE), 7);
@@ -164,7 +214,8 @@ fn a_damaged_only_copy_never_runs_and_why_says_to_import_it_again() {
 fn a_built_image_reaches_the_other_engine_and_a_backup() {
     let engines = [Engine::new(None), Engine::new(None)];
     let [one, two] = engines.each_ref().map(|engine| Docker::at(&engine.host()));
-    let with = |docker: &Docker| ["--name", &docker.node, "--docker", docker.socket()].map(str::to_owned);
+    let with =
+        |docker: &Docker| ["--name", &docker.node, "--docker", docker.socket()].map(str::to_owned);
     let first = with(&one);
     let second = with(&two);
     let first = first.each_ref().map(String::as_str);
@@ -180,23 +231,43 @@ fn a_built_image_reaches_the_other_engine_and_a_backup() {
     );
     one.image("next", "exit 8");
     one.run(&["tag", "next", "myapp"]).ok();
-    assert_eq!(run_on(&a, &two.node, "myapp"), 8, "a new build replaces the copy");
+    assert_eq!(
+        run_on(&a, &two.node, "myapp"),
+        8,
+        "a new build replaces the copy"
+    );
 
-    start(&a, "nowhere", "myapp", json!({"nodeSelector": {"kubernetes.io/hostname": "plain"}}));
+    start(
+        &a,
+        "nowhere",
+        "myapp",
+        json!({"nodeSelector": {"kubernetes.io/hostname": "plain"}}),
+    );
     a.wait("the scheduler says why", &path("nowhere"), |pod| {
-        pod.to_string().contains("1 node(s) didn't have the runtime docker")
+        pod.to_string()
+            .contains("1 node(s) didn't have the runtime docker")
     });
     a.delete("pods");
 
     a.coracle(&["snapshot", "save", "a.backup"]).ok();
     a.coracle(&["image", "rm", "myapp"]).ok();
     eventually("the copy is gone", || {
-        two.run(&["image", "inspect", "myapp"]).code.filter(|code| *code != 0).ok_or("it is there")
+        two.run(&["image", "inspect", "myapp"])
+            .code
+            .filter(|code| *code != 0)
+            .ok_or("it is there")
     });
     one.run(&["image", "inspect", "myapp"]).ok();
 
     let mut restored = Cluster::elsewhere();
-    a.coracle(&["snapshot", "restore", "a.backup", "--data-dir", restored.data_dir().to_str().unwrap()]).ok();
+    a.coracle(&[
+        "snapshot",
+        "restore",
+        "a.backup",
+        "--data-dir",
+        restored.data_dir().to_str().unwrap(),
+    ])
+    .ok();
     b.signal("INT");
     c.kill();
     restored.start(&[&second[..], &["--listen", &format!("{}:0", restored.ip())]].concat());
@@ -206,22 +277,43 @@ fn a_built_image_reaches_the_other_engine_and_a_backup() {
 fn a_worker_runs_a_built_image_and_cannot_replace_it() {
     let engines = [Engine::new(None), Engine::new(None)];
     let [one, two] = engines.each_ref().map(|engine| Docker::at(&engine.host()));
-    let a =
-        Cluster::with(&Options { arguments: &["--name", &one.node, "--docker", one.socket()], ..Options::default() });
-    let _worker = a.joined(&machines::token(&a), &["--name", &two.node, "--docker", two.socket(), "--worker"]);
+    let a = Cluster::with(&Options {
+        arguments: &["--name", &one.node, "--docker", one.socket()],
+        ..Options::default()
+    });
+    let _worker = a.joined(
+        &machines::token(&a),
+        &["--name", &two.node, "--docker", two.socket(), "--worker"],
+    );
     until_ready(&a, 2);
     one.image("myapp", "exit 7");
     assert_eq!(run_on(&a, &two.node, "myapp"), 7);
-    let copy = format!("/coracle/v1/images/contents?node={}&name=docker.io/library/myapp:latest", two.node);
-    assert!(a.read(&copy).status().contains("only full members send container images"));
+    let copy = format!(
+        "/coracle/v1/images/contents?node={}&name=docker.io/library/myapp:latest",
+        two.node
+    );
+    assert!(
+        a.read(&copy)
+            .status()
+            .contains("only full members send container images")
+    );
     two.image("forged", "exit 8");
     two.run(&["tag", "forged", "myapp"]).ok();
-    assert_eq!([&two.node, &one.node].map(|node| run_on(&a, node, "myapp")), [7, 7]);
-    assert_eq!((run_on(&a, &two.node, "forged"), holders(&a, "forged")), (8, Value::Null));
+    assert_eq!(
+        [&two.node, &one.node].map(|node| run_on(&a, node, "myapp")),
+        [7, 7]
+    );
+    assert_eq!(
+        (run_on(&a, &two.node, "forged"), holders(&a, "forged")),
+        (8, Value::Null)
+    );
     a.delete("pods");
     a.coracle(&["image", "rm", "myapp"]).ok();
     eventually("the copy is gone", || {
-        two.run(&["image", "inspect", "myapp"]).code.filter(|code| *code != 0).ok_or("it is there")
+        two.run(&["image", "inspect", "myapp"])
+            .code
+            .filter(|code| *code != 0)
+            .ok_or("it is there")
     });
 }
 
@@ -230,7 +322,10 @@ fn replicas_of_a_container_image_leave_the_node_without_docker() {
     let registry = Registry::open();
     let image = format!("{}/sleeps:1", registry.host);
     registry.push_container(&docker, "sleeps:1", crate::harness::IMAGE);
-    let plain = Cluster::with(&Options { arguments: &["--name", "plain"], ..Options::default() });
+    let plain = Cluster::with(&Options {
+        arguments: &["--name", "plain"],
+        ..Options::default()
+    });
     let labels = json!({"app": "sleeps"});
     let pod = json!({"terminationGracePeriodSeconds": 0, "containers": [{"name": "main", "image": image}]});
     let spec = json!({"replicas": 2, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
@@ -238,16 +333,29 @@ fn replicas_of_a_container_image_leave_the_node_without_docker() {
         &json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "sleeps"}, "spec": spec})
             .to_string(),
     );
-    plain
-        .wait("the only node finds a container image", "/api/v1/nodes/plain", |node| node.to_string().contains(&image));
+    plain.wait(
+        "the only node finds a container image",
+        "/api/v1/nodes/plain",
+        |node| node.to_string().contains(&image),
+    );
 
-    let mut other = plain.joined(&machines::token(&plain), &["--name", &docker.node, "--docker", docker.socket()]);
+    let mut other = plain.joined(
+        &machines::token(&plain),
+        &["--name", &docker.node, "--docker", docker.socket()],
+    );
     let deployment = "/apis/apps/v1/namespaces/default/deployments/sleeps";
-    plain.wait("both replicas run", deployment, |found| found["status"]["readyReplicas"] == 2);
+    plain.wait("both replicas run", deployment, |found| {
+        found["status"]["readyReplicas"] == 2
+    });
     for name in ["bare-1", "bare-2", "bare-3", "bare-4"] {
         start(&plain, name, IMAGE, json!({}));
-        let pod = plain.wait("the pod has a node", &path(name), |pod| pod["spec"]["nodeName"].is_string());
-        assert_eq!(pod["spec"]["nodeName"], docker.node, "nothing would replace it, and its image is unknown");
+        let pod = plain.wait("the pod has a node", &path(name), |pod| {
+            pod["spec"]["nodeName"].is_string()
+        });
+        assert_eq!(
+            pod["spec"]["nodeName"], docker.node,
+            "nothing would replace it, and its image is unknown"
+        );
     }
     other.signal("INT");
 }

@@ -1,4 +1,5 @@
-//! The guests' key-value store: one suite on both backends, a failing server, scopes, and `coracle kv`.
+//! The guests' key-value store: one suite on both backends, a failing server, scopes, and
+//! `coracle kv`.
 
 use expect_test::expect;
 use serde_json::{Value, json};
@@ -31,14 +32,18 @@ fn start(cluster: &User, annotations: &Value, words: &str) -> String {
     let name = format!("keys-{}", unique());
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "annotations": annotations},
         "spec": {"restartPolicy": "Never", "containers": containers(words)}});
-    let created = cluster.http().json("POST", "/api/v1/namespaces/default/pods", &pod);
+    let created = cluster
+        .http()
+        .json("POST", "/api/v1/namespaces/default/pods", &pod);
     assert_eq!(created.code, 201, "{created:?}");
     name
 }
 
 fn output(cluster: &User, name: &str) -> String {
     let path = format!("/api/v1/namespaces/default/pods/{name}");
-    cluster.wait("the pod ends", &path, |pod| pod["status"]["phase"] == "Succeeded");
+    cluster.wait("the pod ends", &path, |pod| {
+        pod["status"]["phase"] == "Succeeded"
+    });
     cluster.http().get(&format!("{path}/log")).text
 }
 
@@ -76,7 +81,10 @@ fn suite(cluster: &User, annotations: &Value) {
     "#]]
     .assert_eq(&call(cluster, annotations, words));
     assert_eq!(call(cluster, annotations, "sto keys"), "keys Ok([])\n");
-    assert_eq!(call(cluster, annotations, "st* keys"), "open Error::NoSuchStore\n");
+    assert_eq!(
+        call(cluster, annotations, "st* keys"),
+        "open Error::NoSuchStore\n"
+    );
     let mut scoped = annotations.clone();
     scoped["coracle.dev/key-value-scope"] = "other".into();
     assert_eq!(call(cluster, &scoped, "stock keys"), "keys Ok([])\n");
@@ -85,15 +93,33 @@ fn suite(cluster: &User, annotations: &Value) {
     for name in counters {
         output(cluster, &name);
     }
-    assert_eq!(call(cluster, annotations, "stock get n"), "get n Ok(Some(\"120\"))\n");
+    assert_eq!(
+        call(cluster, annotations, "stock get n"),
+        "get n Ok(Some(\"120\"))\n"
+    );
 
-    let pairs = |keys: std::ops::Range<u32>| keys.map(|key| format!("k{key}=")).collect::<Vec<_>>().join(" ");
+    let pairs = |keys: std::ops::Range<u32>| {
+        keys.map(|key| format!("k{key}="))
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
     let said = call(
         cluster,
         annotations,
-        &format!("pages set-many {} -- set-many {} -- keys", pairs(0..900), pairs(900..1800)),
+        &format!(
+            "pages set-many {} -- set-many {} -- keys",
+            pairs(0..900),
+            pairs(900..1800)
+        ),
     );
-    assert_eq!(said.lines().last().expect("it lists").matches("\"k").count(), 1800);
+    assert_eq!(
+        said.lines()
+            .last()
+            .expect("it lists")
+            .matches("\"k")
+            .count(),
+        1800
+    );
 }
 
 fn the_replicated_store_passes_the_suite() {
@@ -106,34 +132,73 @@ fn a_redis_server_passes_the_suite_and_holds_more() {
     let plain = json!({SERVER: "plain"});
     suite(&cluster, &plain);
     assert_eq!(redis.ask(&["GET", "default/default/stock/n"]), "120\n");
-    assert_eq!(cluster.coracle(&["kv", "list"]).ok(), "", "the replicated store has none of these keys");
+    assert_eq!(
+        cluster.coracle(&["kv", "list"]).ok(),
+        "",
+        "the replicated store has none of these keys"
+    );
 
-    let fill = (0..9).map(|key| format!("set-bytes {key} 1048576")).collect::<Vec<_>>().join(" -- ");
-    let said = call(&cluster, &plain, &format!("large {fill} -- get-many 0 1 2 3 4 5 6 7 8 -- exists 8"));
+    let fill = (0..9)
+        .map(|key| format!("set-bytes {key} 1048576"))
+        .collect::<Vec<_>>()
+        .join(" -- ");
+    let said = call(
+        &cluster,
+        &plain,
+        &format!("large {fill} -- get-many 0 1 2 3 4 5 6 7 8 -- exists 8"),
+    );
     assert_eq!(said.matches(" Ok(())\n").count(), 9, "{said}");
-    assert!(said.contains("more than 8388608 bytes together") && said.ends_with("exists 8 Ok(true)\n"), "{said}");
+    assert!(
+        said.contains("more than 8388608 bytes together") && said.ends_with("exists 8 Ok(true)\n"),
+        "{said}"
+    );
 
     let said = call(&cluster, &json!({SERVER: "secure"}), "stock get n");
-    assert!(said.starts_with("open Error::Other") && said.contains("certificate"), "{said}");
+    assert!(
+        said.starts_with("open Error::Other") && said.contains("certificate"),
+        "{said}"
+    );
     let trusting = json!({SERVER: "secure", "coracle.dev/tls-authorities": "configmap/redis"});
-    assert_eq!(call(&cluster, &trusting, "stock get n"), "get n Ok(Some(\"120\"))\n");
+    assert_eq!(
+        call(&cluster, &trusting, "stock get n"),
+        "get n Ok(Some(\"120\"))\n"
+    );
 }
 
 fn a_server_that_is_down_gives_an_error_and_an_event_until_it_is_back() {
     let mut redis = Redis::start();
     let cluster = redis.cluster(with_keys);
-    let name = start(&cluster, &json!({SERVER: "plain"}), "stock set ready yes -- wait never -- retry back");
-    eventually("the guest writes", || (redis.ask(&["DBSIZE"]) == "1\n").then_some(()).ok_or(()));
+    let name = start(
+        &cluster,
+        &json!({SERVER: "plain"}),
+        "stock set ready yes -- wait never -- retry back",
+    );
+    eventually("the guest writes", || {
+        (redis.ask(&["DBSIZE"]) == "1\n").then_some(()).ok_or(())
+    });
     redis.kill();
     let path = "/api/v1/namespaces/default/events?fieldSelector=reason=FailedKeyValueCall";
-    let event = &cluster.wait("the pod has an Event", path, |list| list["items"][0].is_object())["items"][0];
+    let event = &cluster.wait("the pod has an Event", path, |list| {
+        list["items"][0].is_object()
+    })["items"][0];
     let message = "the key-value server of Secret \"plain\" cannot be used: ";
-    assert!(event["message"].as_str().is_some_and(|text| text.starts_with(message)), "{event}");
-    assert_eq!((&event["type"], &event["involvedObject"]["name"]), (&json!("Warning"), &json!(name)));
+    assert!(
+        event["message"]
+            .as_str()
+            .is_some_and(|text| text.starts_with(message)),
+        "{event}"
+    );
+    assert_eq!(
+        (&event["type"], &event["involvedObject"]["name"]),
+        (&json!("Warning"), &json!(name))
+    );
     redis.resume();
     redis.ask(&["SET", "default/default/stock/back", "again"]);
     let said = output(&cluster, &name);
-    assert!(said.contains("wait never Err(Error::Other(\"the key-value server of"), "{said}");
+    assert!(
+        said.contains("wait never Err(Error::Other(\"the key-value server of"),
+        "{said}"
+    );
     assert!(said.ends_with("retry back again\n"), "{said}");
 }
 
@@ -142,7 +207,10 @@ fn a_secret_leads_only_where_its_pod_may_go() {
     let cluster = redis.cluster(with_keys);
     let refusal = |annotations: Value, cause: &str| {
         let said = call(&cluster, &annotations, "stock keys");
-        assert!(said.contains(cause) && said.contains("cannot be used") && !said.contains("hush"), "{said}");
+        assert!(
+            said.contains(cause) && said.contains("cannot be used") && !said.contains("hush"),
+            "{said}"
+        );
     };
     refusal(json!({SERVER: "absent"}), "the Secret does not exist");
     let machine = std::net::TcpListener::bind("127.0.0.1:0").expect("there is a free port");
@@ -153,23 +221,39 @@ fn a_secret_leads_only_where_its_pod_may_go() {
         ("wrong", "redis://:hush@redis", "WRONGPASS"),
         ("silent", "redis://redis", "Authentication required"),
     ] {
-        cluster.create(&format!("secret/{name}"), json!({"stringData": {"url": url}}));
+        cluster.create(
+            &format!("secret/{name}"),
+            json!({"stringData": {"url": url}}),
+        );
         refusal(json!({SERVER: name}), cause);
     }
     let allowing = |hosts: &str| json!({SERVER: "plain", "coracle.dev/allowed-hosts": hosts});
-    refusal(allowing("https://*"), "coracle.dev/allowed-hosts does not allow redis:6379");
-    assert_eq!(call(&cluster, &allowing("redis:6379"), "stock keys"), "keys Ok([])\n");
+    refusal(
+        allowing("https://*"),
+        "coracle.dev/allowed-hosts does not allow redis:6379",
+    );
+    assert_eq!(
+        call(&cluster, &allowing("redis:6379"), "stock keys"),
+        "keys Ok([])\n"
+    );
     cluster.apply("{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed}, spec: {podSelector: {}, policyTypes: [Egress]}}");
     refusal(json!({SERVER: "plain"}), "connection refused");
     let patch = json!({"metadata": {"annotations": {SERVER: "plain"}}});
-    assert!(cluster.request("PATCH", "pod/redis", &patch).status().contains("may not be added"));
+    assert!(
+        cluster
+            .request("PATCH", "pod/redis", &patch)
+            .status()
+            .contains("may not be added")
+    );
 }
 
 fn deployments_under_the_default_account_share_keys_only_by_choice() {
     let cluster = Embedded::with(|builder, _| with_keys(builder));
-    for (name, annotations) in
-        [("a", json!({})), ("b", json!({})), ("c", json!({"coracle.dev/key-value-scope": "deployment.a"}))]
-    {
+    for (name, annotations) in [
+        ("a", json!({})),
+        ("b", json!({})),
+        ("c", json!({"coracle.dev/key-value-scope": "deployment.a"})),
+    ] {
         let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
             "spec": {"replicas": 2, "selector": {"matchLabels": {"app": name}}, "template": {
                 "metadata": {"labels": {"app": name}, "annotations": annotations},
@@ -179,19 +263,37 @@ fn deployments_under_the_default_account_share_keys_only_by_choice() {
     eventually("each pod has counted", || {
         let starts = ["deployment.a:default", "deployment.b:default"]
             .map(|bucket| cluster.coracle(&["kv", "get", bucket, "starts"]).stdout);
-        if starts == ["4", "2"] { Ok(()) } else { Err(starts) }
+        if starts == ["4", "2"] {
+            Ok(())
+        } else {
+            Err(starts)
+        }
     });
 }
 
 fn a_user_lists_reads_writes_and_clears_keys_as_roles_allow() {
     let cluster = Embedded::without_nodes();
     cluster.kubectl("create serviceaccount till");
-    let kv = |words: &str| cluster.coracle(&["kv"].into_iter().chain(words.split(' ')).collect::<Vec<_>>());
+    let kv = |words: &str| {
+        cluster.coracle(
+            &["kv"]
+                .into_iter()
+                .chain(words.split(' '))
+                .collect::<Vec<_>>(),
+        )
+    };
     cluster.write("value", "two\nlines\0");
-    for words in ["set call /a+b&c=%2F -1", "set call b -f value", "set carts:call x 1 --service-account till"] {
+    for words in [
+        "set call /a+b&c=%2F -1",
+        "set call b -f value",
+        "set carts:call x 1 --service-account till",
+    ] {
         kv(words).ok();
     }
-    assert_eq!((kv("get call /a+b&c=%2F").ok(), kv("get call b").ok()), ("-1".into(), "two\nlines\0".into()));
+    assert_eq!(
+        (kv("get call /a+b&c=%2F").ok(), kv("get call b").ok()),
+        ("-1".into(), "two\nlines\0".into())
+    );
     assert_eq!(kv("list call").ok(), "/a+b&c=%2F\nb\n");
     expect![[r"
         SERVICEACCOUNT   BUCKET       KEYS   BYTES
@@ -200,7 +302,11 @@ fn a_user_lists_reads_writes_and_clears_keys_as_roles_allow() {
     "]]
     .assert_eq(&kv("list").ok());
     assert!(kv("get call x").fails().contains("has no key \"x\""));
-    assert!(kv("set call x 1 --service-account absent").fails().contains("\"absent\" not found"));
+    assert!(
+        kv("set call x 1 --service-account absent")
+            .fails()
+            .contains("\"absent\" not found")
+    );
     cluster.write("value", &"x".repeat(65_537));
     assert!(kv("set call x -f value").fails().contains("65536"));
     let dry = cluster.http().json(
@@ -214,7 +320,10 @@ fn a_user_lists_reads_writes_and_clears_keys_as_roles_allow() {
     let requests = [
         ("get", format!("get --raw {own}/value?key=x")),
         ("list", format!("get --raw {own}/keys")),
-        ("update", format!("replace --validate=false --raw {own}/value?key=y -f kubeconfig")),
+        (
+            "update",
+            format!("replace --validate=false --raw {own}/value?key=y -f kubeconfig"),
+        ),
         ("delete", format!("delete --raw {own}/value?key=x")),
         ("deletecollection", format!("delete --raw {own}/keys")),
     ];
@@ -222,14 +331,26 @@ fn a_user_lists_reads_writes_and_clears_keys_as_roles_allow() {
         let rule = json!({"apiGroups": ["coracle.dev"], "resources": ["keyvalues"], "resourceNames": ["till"], "verbs": [verb]});
         let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": verb}, "rules": [rule]});
         let request = format!("{request} --as jane");
-        assert!(cluster.kubectl_fails(&request).contains(&format!("cannot {verb} resource \"keyvalues\"")));
+        assert!(
+            cluster
+                .kubectl_fails(&request)
+                .contains(&format!("cannot {verb} resource \"keyvalues\""))
+        );
         cluster.apply(&role.to_string());
-        cluster.kubectl(&format!("create rolebinding {verb} --role={verb} --user=jane"));
+        cluster.kubectl(&format!(
+            "create rolebinding {verb} --role={verb} --user=jane"
+        ));
         cluster.kubectl(&request);
-        assert!(cluster.kubectl_fails(&request.replace("/till/", "/default/")).contains("Forbidden"));
+        assert!(
+            cluster
+                .kubectl_fails(&request.replace("/till/", "/default/"))
+                .contains("Forbidden")
+        );
     }
     assert!(
-        cluster.kubectl_fails("get --raw /coracle/v1/namespaces/default/keyvalues --as jane").contains("Forbidden")
+        cluster
+            .kubectl_fails("get --raw /coracle/v1/namespaces/default/keyvalues --as jane")
+            .contains("Forbidden")
     );
     kv("delete call b").ok();
     assert_eq!(kv("clear call").ok(), "Keys deleted: 1\n");

@@ -1,4 +1,5 @@
-//! Killed at random moments under load: every write that was answered is there, and so is every pod, once.
+//! Killed at random moments under load: every write that was answered is there, and so is every
+//! pod, once.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -29,10 +30,15 @@ pub(crate) const EXAMPLE: &str = concat!(
 );
 
 fn a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod() {
-    let seed =
-        std::env::var("CORACLE_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(|| fastrand::u64(..));
+    let seed = std::env::var("CORACLE_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or_else(|| fastrand::u64(..));
     let mut cluster = Cluster::up();
-    let _ = writeln!(std::io::stderr(), "CORACLE_SEED={seed} chooses these moments again");
+    let _ = writeln!(
+        std::io::stderr(),
+        "CORACLE_SEED={seed} chooses these moments again"
+    );
     let mut rng = Rng::with_seed(seed);
     let address = cluster.address();
     cluster.apply(EXAMPLE);
@@ -51,14 +57,25 @@ fn a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod()
             cluster.start(&["--listen", &address]);
         }
         drop(stopping);
-        writers.into_iter().flat_map(|writer| writer.join().expect("a writer does not panic")).collect()
+        writers
+            .into_iter()
+            .flat_map(|writer| writer.join().expect("a writer does not panic"))
+            .collect()
     });
-    assert!(answered.len() > KILLS, "there was load: {} writes", answered.len());
+    assert!(
+        answered.len() > KILLS,
+        "there was load: {} writes",
+        answered.len()
+    );
     let list = cluster.get(CONFIG_MAPS);
     let items = list["items"].as_array().expect("a list has items");
     let there: BTreeSet<String> = items.iter().filter(|item| whole(item)).map(name).collect();
     let lost: Vec<_> = answered.difference(&there).collect();
-    assert!(lost.is_empty(), "of {} answered writes these are lost: {lost:?}", answered.len());
+    assert!(
+        lost.is_empty(),
+        "of {} answered writes these are lost: {lost:?}",
+        answered.len()
+    );
     pods_are_there_once(&cluster);
 }
 
@@ -70,13 +87,19 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Creates objects one after the other until told to stop; returns the names of those that were answered.
+/// Creates objects one after the other until told to stop; returns the names of those that were
+/// answered.
 pub(crate) fn write(http: &Http, number: &AtomicU64, stop: &AtomicBool) -> Vec<String> {
     let mut answered = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let name = format!("write-{}", number.fetch_add(1, Ordering::Relaxed));
         let body = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}, "data": {"name": name}});
-        match http.send("POST", CONFIG_MAPS, "application/json", body.to_string().into_bytes()) {
+        match http.send(
+            "POST",
+            CONFIG_MAPS,
+            "application/json",
+            body.to_string().into_bytes(),
+        ) {
             Ok(answer) if answer.code == 201 => answered.push(name),
             Ok(_) => {}
             // The server is down and may be back soon.
@@ -87,7 +110,10 @@ pub(crate) fn write(http: &Http, number: &AtomicU64, stop: &AtomicBool) -> Vec<S
 }
 
 pub(crate) fn name(object: &Value) -> String {
-    object["metadata"]["name"].as_str().expect("an object has a name").to_owned()
+    object["metadata"]["name"]
+        .as_str()
+        .expect("an object has a name")
+        .to_owned()
 }
 
 pub(crate) fn whole(object: &Value) -> bool {
@@ -102,8 +128,15 @@ fn pods_are_there_once(cluster: &User) {
     eventually("there are four pods, with an address each", || {
         let list = cluster.get("/api/v1/namespaces/default/pods");
         let pods = list["items"].as_array().expect("a list has items").clone();
-        let addresses: BTreeSet<String> = pods.iter().map(|pod| pod["status"]["podIP"].to_string()).collect();
-        if pods.len() == 4 && addresses.len() == 4 { Ok(()) } else { Err(pods) }
+        let addresses: BTreeSet<String> = pods
+            .iter()
+            .map(|pod| pod["status"]["podIP"].to_string())
+            .collect();
+        if pods.len() == 4 && addresses.len() == 4 {
+            Ok(())
+        } else {
+            Err(pods)
+        }
     });
     let sets = cluster.get("/apis/apps/v1/namespaces/default/replicasets");
     assert_eq!(sets["items"].as_array().map(Vec::len), Some(1), "{sets}");

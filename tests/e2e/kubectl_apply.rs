@@ -1,4 +1,5 @@
-//! The same files go through `kubectl apply` in one cluster and through `POST /coracle/v1/apply` in another. The stored objects must agree.
+//! The same files go through `kubectl apply` in one cluster and through `POST /coracle/v1/apply` in
+//! another. The stored objects must agree.
 
 use coracle_api::json::items;
 use serde_json::Value;
@@ -92,7 +93,10 @@ struct Pair {
 
 impl Pair {
     fn new() -> Self {
-        let pair = Self { applied: Embedded::without_nodes(), posted: Embedded::without_nodes() };
+        let pair = Self {
+            applied: Embedded::without_nodes(),
+            posted: Embedded::without_nodes(),
+        };
         for cluster in pair.both() {
             cluster.write("first.yaml", FIRST);
             cluster.write("second.yaml", SECOND);
@@ -107,13 +111,19 @@ impl Pair {
     /// Takes the steps in a new namespace, and compares the clusters after each file.
     fn compare(&self, namespace: &str, steps: &[Step]) {
         for cluster in self.both() {
-            cluster.apply(&format!("{{apiVersion: v1, kind: Namespace, metadata: {{name: {namespace}}}}}"));
+            cluster.apply(&format!(
+                "{{apiVersion: v1, kind: Namespace, metadata: {{name: {namespace}}}}}"
+            ));
         }
         for (number, step) in steps.iter().enumerate() {
             self.take(namespace, *step);
             if matches!(step, Apply(_) | Refused(_)) {
                 let posted = stored(&self.posted, namespace);
-                assert_eq!(posted, stored(&self.applied, namespace), "{namespace}: step {number}, {step:?}");
+                assert_eq!(
+                    posted,
+                    stored(&self.applied, namespace),
+                    "{namespace}: step {number}, {step:?}"
+                );
             }
         }
     }
@@ -126,7 +136,11 @@ impl Pair {
                 assert_eq!(applied.code == Some(0), succeeds, "{applied:?}");
                 let path = format!("/coracle/v1/apply?namespace={namespace}");
                 let body = std::fs::read(self.posted.path(file)).expect("the file exists");
-                let answer = self.posted.http().send("POST", &path, "application/yaml", body).expect("it answers");
+                let answer = self
+                    .posted
+                    .http()
+                    .send("POST", &path, "application/yaml", body)
+                    .expect("it answers");
                 assert_eq!(answer.code == 200, succeeds, "{namespace}: {}", answer.text);
             }
             Kubectl(arguments) => {
@@ -136,7 +150,8 @@ impl Pair {
             }
             Export(objects) => {
                 for cluster in self.both() {
-                    let arguments = format!("-n {namespace} get {objects} -o yaml --show-managed-fields");
+                    let arguments =
+                        format!("-n {namespace} get {objects} -o yaml --show-managed-fields");
                     cluster.write("export.yaml", &cluster.kubectl(&arguments));
                 }
             }
@@ -147,18 +162,40 @@ impl Pair {
 /// The objects with the label `app=web`, without the fields that differ between any two clusters.
 fn stored(cluster: &User, namespace: &str) -> Vec<Value> {
     let mut objects = Vec::new();
-    for (root, plural) in
-        [("api/v1", "configmaps"), ("api/v1", "secrets"), ("api/v1", "services"), ("apis/apps/v1", "deployments")]
-    {
-        let list = cluster.get(&format!("/{root}/namespaces/{namespace}/{plural}?labelSelector=app%3Dweb"));
+    for (root, plural) in [
+        ("api/v1", "configmaps"),
+        ("api/v1", "secrets"),
+        ("api/v1", "services"),
+        ("apis/apps/v1", "deployments"),
+    ] {
+        let list = cluster.get(&format!(
+            "/{root}/namespaces/{namespace}/{plural}?labelSelector=app%3Dweb"
+        ));
         objects.extend(items(&list, "items").iter().cloned());
     }
     for object in &mut objects {
         remove(object, "", &["status"]);
         remove(object, "/spec", &["clusterIP", "clusterIPs"]);
-        remove(object, "/metadata", &["uid", "resourceVersion", "creationTimestamp", "generation", "managedFields"]);
-        remove(object, "/metadata/annotations", &[LAST_APPLIED, "deployment.kubernetes.io/revision"]);
-        if object["metadata"]["annotations"].as_object().is_some_and(serde_json::Map::is_empty) {
+        remove(
+            object,
+            "/metadata",
+            &[
+                "uid",
+                "resourceVersion",
+                "creationTimestamp",
+                "generation",
+                "managedFields",
+            ],
+        );
+        remove(
+            object,
+            "/metadata/annotations",
+            &[LAST_APPLIED, "deployment.kubernetes.io/revision"],
+        );
+        if object["metadata"]["annotations"]
+            .as_object()
+            .is_some_and(serde_json::Map::is_empty)
+        {
             remove(object, "/metadata", &["annotations"]);
         }
     }
@@ -180,7 +217,15 @@ fn posted_files_end_where_kubectl_apply_ends() {
     // Without a record of an earlier file, kubectl removes nothing at first.
     pair.compare("created", &[Kubectl("create -f first.yaml"), second]);
     pair.compare("adopted", &[Kubectl("create -f first.yaml"), first, second]);
-    pair.compare("returned", &[Kubectl("apply -f second.yaml"), first, Kubectl("apply -f second.yaml"), second]);
+    pair.compare(
+        "returned",
+        &[
+            Kubectl("apply -f second.yaml"),
+            first,
+            Kubectl("apply -f second.yaml"),
+            second,
+        ],
+    );
     let edits = [
         Kubectl("scale deployment web --replicas 5"),
         Kubectl("set image deployment/web main=web:9"),
@@ -194,7 +239,9 @@ fn posted_files_end_where_kubectl_apply_ends() {
     assert_eq!(pair.posted.apply(FIRST).matches(" unchanged\n").count(), 4);
     pair.posted.apply(SECOND);
     pair.applied.kubectl("apply -f second.yaml");
-    let record = |cluster: &User| cluster.read("deployment/web").json()["metadata"]["annotations"][LAST_APPLIED].take();
+    let record = |cluster: &User| {
+        cluster.read("deployment/web").json()["metadata"]["annotations"][LAST_APPLIED].take()
+    };
     assert_eq!(record(&pair.posted), record(&pair.applied));
 }
 
@@ -203,18 +250,49 @@ fn posted_exports_end_where_kubectl_apply_ends() {
     let installed = Kubectl("apply -f first.yaml");
     let export = Apply("export.yaml");
     let all = "configmap/web secret/web service/web deployment/web";
-    pair.compare("restored", &[installed, Export(all), Kubectl("delete -f first.yaml"), export, Apply("second.yaml")]);
+    pair.compare(
+        "restored",
+        &[
+            installed,
+            Export(all),
+            Kubectl("delete -f first.yaml"),
+            export,
+            Apply("second.yaml"),
+        ],
+    );
     pair.compare("current", &[installed, Export("configmap/web"), export]);
-    // An outdated export must not undo a later change, and must not keep the other objects from coming back.
-    let outdated = [Kubectl("label configmap web later=yes"), Kubectl("delete secret web"), Refused("export.yaml")];
-    pair.compare("outdated", &[&[installed, Export("configmap/web secret/web")][..], &outdated].concat());
+    // An outdated export must not undo a later change, and must not keep the other objects from
+    // coming back.
+    let outdated = [
+        Kubectl("label configmap web later=yes"),
+        Kubectl("delete secret web"),
+        Refused("export.yaml"),
+    ];
+    pair.compare(
+        "outdated",
+        &[
+            &[installed, Export("configmap/web secret/web")][..],
+            &outdated,
+        ]
+        .concat(),
+    );
 }
 
 fn kubectl_and_coracle_prune_each_others_objects() {
     let cluster = Embedded::without_nodes();
-    let object =
-        |kind: &str, name: &str| format!("---\n{{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}}}\n");
-    let arguments = ["apply", "-n", "default", "--prune", "--applyset", "shop", "-f", "shop.yaml"];
+    let object = |kind: &str, name: &str| {
+        format!("---\n{{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}}}\n")
+    };
+    let arguments = [
+        "apply",
+        "-n",
+        "default",
+        "--prune",
+        "--applyset",
+        "shop",
+        "-f",
+        "shop.yaml",
+    ];
     let with_kubectl = |file: String| {
         cluster.write("shop.yaml", &file);
         let ran = cluster.run_with(&arguments, &[("KUBECTL_APPLYSET", "true")], None);
@@ -229,8 +307,17 @@ fn kubectl_and_coracle_prune_each_others_objects() {
 
     with_coracle(kept.clone() + &object("ServiceAccount", "first"));
     let printed = with_kubectl(kept.clone() + &object("Secret", "second"));
-    assert!(printed.ends_with("serviceaccount/first pruned\n"), "{printed}");
+    assert!(
+        printed.ends_with("serviceaccount/first pruned\n"),
+        "{printed}"
+    );
     let printed = with_coracle(kept.clone() + &object("ServiceAccount", "third"));
-    assert_eq!(printed, "configmap/kept unchanged\nserviceaccount/third created\nsecret/second pruned\n");
-    assert_eq!(with_kubectl(kept), "configmap/kept unchanged\nserviceaccount/third pruned\n");
+    assert_eq!(
+        printed,
+        "configmap/kept unchanged\nserviceaccount/third created\nsecret/second pruned\n"
+    );
+    assert_eq!(
+        with_kubectl(kept),
+        "configmap/kept unchanged\nserviceaccount/third pruned\n"
+    );
 }

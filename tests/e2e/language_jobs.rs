@@ -1,4 +1,5 @@
-//! Guests in C, Python, Go and Rust that run to their end: arguments, variables, files, exit codes, and what `why` says about their crashes.
+//! Guests in C, Python, Go and Rust that run to their end: arguments, variables, files, exit codes,
+//! and what `why` says about their crashes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -45,7 +46,8 @@ class Run(exports.Run):
             print(line.strip())
 "#;
 
-/// Its stack is longer than the part of a log that `why` shows, and the names in it look like errors.
+/// Its stack is longer than the part of a log that `why` shows, and the names in it look like
+/// errors.
 const GO: &str = r#"
 package main
 
@@ -70,8 +72,16 @@ fn main() {
 
 #[track_caller]
 fn build(folder: &Path, arguments: &[&str]) {
-    let built = Command::new("python3").args(arguments).current_dir(folder).output().expect("python3 runs");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    let built = Command::new("python3")
+        .args(arguments)
+        .current_dir(folder)
+        .output()
+        .expect("python3 runs");
+    assert!(
+        built.status.success(),
+        "{}",
+        String::from_utf8_lossy(&built.stderr)
+    );
 }
 
 /// WASI's interfaces, from the crate that implements them.
@@ -81,18 +91,35 @@ fn interfaces() -> PathBuf {
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .expect("cargo runs");
-    assert!(metadata.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&metadata.stderr));
+    assert!(
+        metadata.status.success(),
+        "cargo metadata: {}",
+        String::from_utf8_lossy(&metadata.stderr)
+    );
     let metadata: Value = serde_json::from_slice(&metadata.stdout).expect("cargo answers in JSON");
     let packages = metadata["packages"].as_array().expect("there are packages");
-    let wasi =
-        packages.iter().find(|package| package["name"] == "wasmtime-wasi").expect("it is built on wasmtime-wasi");
-    let manifest = Path::new(wasi["manifest_path"].as_str().expect("a package has a manifest"));
+    let wasi = packages
+        .iter()
+        .find(|package| package["name"] == "wasmtime-wasi")
+        .expect("it is built on wasmtime-wasi");
+    let manifest = Path::new(
+        wasi["manifest_path"]
+            .as_str()
+            .expect("a package has a manifest"),
+    );
     manifest.with_file_name("src").join("p2/wit")
 }
 
 /// Runs an image to its end; its pod.
 fn run(cluster: &User, name: &str, phase: &str) -> Value {
-    cluster.coracle(&["image", "import", &format!("test/{name}:v1"), &format!("{name}.wasm")]).ok();
+    cluster
+        .coracle(&[
+            "image",
+            "import",
+            &format!("test/{name}:v1"),
+            &format!("{name}.wasm"),
+        ])
+        .ok();
     cluster.apply(
         &json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
@@ -109,13 +136,21 @@ fn run(cluster: &User, name: &str, phase: &str) -> Value {
         })
         .to_string(),
     );
-    cluster.wait(&format!("{name} ends"), &format!("{PODS}/{name}"), |pod| pod["status"]["phase"] == phase)
+    cluster.wait(&format!("{name} ends"), &format!("{PODS}/{name}"), |pod| {
+        pod["status"]["phase"] == phase
+    })
 }
 
 /// Runs an imported image without variables, and returns what `coracle why` says about its crash.
 fn why_it_crashes(cluster: &User, name: &str) -> String {
-    cluster.create_pod("crash", &format!("test/{name}:v1"), json!({"restartPolicy": "Never"}));
-    cluster.wait("it crashes", &format!("{PODS}/crash"), |pod| pod["status"]["phase"] == "Failed");
+    cluster.create_pod(
+        "crash",
+        &format!("test/{name}:v1"),
+        json!({"restartPolicy": "Never"}),
+    );
+    cluster.wait("it crashes", &format!("{PODS}/crash"), |pod| {
+        pod["status"]["phase"] == "Failed"
+    });
     cluster.coracle(&["why", "pod/crash"]).stdout
 }
 
@@ -123,8 +158,13 @@ fn why_it_crashes(cluster: &User, name: &str) -> String {
 #[track_caller]
 fn check_explanation(explanation: &str, quote: &str, logged: &str) {
     let cause = explanation.lines().next().unwrap_or_default();
-    assert!(cause.ends_with(&format!("after it prints: {quote}")), "{explanation}");
-    let (_, log) = explanation.split_once("Last lines of container").expect("it shows the log");
+    assert!(
+        cause.ends_with(&format!("after it prints: {quote}")),
+        "{explanation}"
+    );
+    let (_, log) = explanation
+        .split_once("Last lines of container")
+        .expect("it shows the log");
     assert!(log.contains(logged), "{explanation}");
 }
 
@@ -138,9 +178,25 @@ fn cluster() -> Cluster {
 fn a_program_in_c_is_a_pod() {
     let cluster = cluster();
     cluster.write("c.c", C);
-    build(cluster.directory(), &["-m", "ziglang", "cc", "-target", "wasm32-wasi", "-Os", "-o", "c.wasm", "c.c"]);
+    build(
+        cluster.directory(),
+        &[
+            "-m",
+            "ziglang",
+            "cc",
+            "-target",
+            "wasm32-wasi",
+            "-Os",
+            "-o",
+            "c.wasm",
+            "c.c",
+        ],
+    );
     let pod = run(&cluster, "c", "Failed");
-    assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 4);
+    assert_eq!(
+        pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"],
+        4
+    );
     assert_eq!(cluster.logs("c"), "C says hello to you\n");
     let assertion = r#"Assertion failed: getenv("WORD") != NULL (c.c: main: 8)"#;
     check_explanation(&why_it_crashes(&cluster, "c"), assertion, assertion);
@@ -151,21 +207,45 @@ fn a_program_in_python_is_a_pod() {
     cluster.write("app.py", PYTHON);
     let interfaces = interfaces();
     let main = "import sys; from componentize_py import script; sys.exit(script())";
-    let world = ["-d", interfaces.to_str().expect("a path is UTF-8"), "-w", "wasi:cli/command@0.2.12"];
+    let world = [
+        "-d",
+        interfaces.to_str().expect("a path is UTF-8"),
+        "-w",
+        "wasi:cli/command@0.2.12",
+    ];
     let rest = ["componentize", "app", "-o", "python.wasm"];
     let arguments = [&["-c", main][..], &world, &rest].concat();
     // The path of the interfaces names their version.
     let inputs = format!("{arguments:?}{PYTHON}");
-    python_component("job", &inputs, &cluster.path("python.wasm"), || build(cluster.directory(), &arguments));
+    python_component("job", &inputs, &cluster.path("python.wasm"), || {
+        build(cluster.directory(), &arguments)
+    });
     run(&cluster, "python", "Succeeded");
-    assert_eq!(cluster.logs("python"), "Python says hello to you\ngood morning\n");
-    check_explanation(&why_it_crashes(&cluster, "python"), "KeyError: 'WORD'", "KeyError: 'WORD'");
+    assert_eq!(
+        cluster.logs("python"),
+        "Python says hello to you\ngood morning\n"
+    );
+    check_explanation(
+        &why_it_crashes(&cluster, "python"),
+        "KeyError: 'WORD'",
+        "KeyError: 'WORD'",
+    );
 }
 
 fn a_program_in_go_starts_in_a_writable_root() {
     let cluster = cluster();
-    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/guests/hello/build"));
-    assert!(script.arg("go-job").arg(cluster.path("go.wasm")).status().expect("the script runs").success());
+    let mut script = Command::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../examples/guests/hello/build"
+    ));
+    assert!(
+        script
+            .arg("go-job")
+            .arg(cluster.path("go.wasm"))
+            .status()
+            .expect("the script runs")
+            .success()
+    );
     run(&cluster, "go", "Succeeded");
     assert_eq!(cluster.logs("go"), "starting in /\n");
 }
@@ -174,10 +254,22 @@ fn why_quotes_a_panic_in_go() {
     let cluster = Cluster::up();
     cluster.write("main.go", GO);
     let mut go = Command::new("go");
-    go.args(["build", "-o", "go.wasm", "main.go"]).envs([("GOOS", "wasip1"), ("GOARCH", "wasm")]);
-    assert!(go.current_dir(cluster.directory()).status().expect("go runs").success());
-    cluster.coracle(&["image", "import", "test/go:v1", "go.wasm"]).ok();
-    check_explanation(&why_it_crashes(&cluster, "go"), "panic: DB_URL is not set", "panic: DB_URL is not set");
+    go.args(["build", "-o", "go.wasm", "main.go"])
+        .envs([("GOOS", "wasip1"), ("GOARCH", "wasm")]);
+    assert!(
+        go.current_dir(cluster.directory())
+            .status()
+            .expect("go runs")
+            .success()
+    );
+    cluster
+        .coracle(&["image", "import", "test/go:v1", "go.wasm"])
+        .ok();
+    check_explanation(
+        &why_it_crashes(&cluster, "go"),
+        "panic: DB_URL is not set",
+        "panic: DB_URL is not set",
+    );
 }
 
 fn why_quotes_a_panic_in_rust() {
@@ -185,24 +277,50 @@ fn why_quotes_a_panic_in_rust() {
     cluster.write("main.rs", RUST);
     let mut rustc = Command::new("rustc");
     // The toolchain is the one of the working directory, so the source is named by its whole path.
-    rustc.args(["--target", "wasm32-wasip2"]).arg(cluster.path("main.rs")).arg("-o").arg(cluster.path("rust.wasm"));
-    rustc.arg(format!("--remap-path-prefix={}=src", cluster.directory().display()));
+    rustc
+        .args(["--target", "wasm32-wasip2"])
+        .arg(cluster.path("main.rs"))
+        .arg("-o")
+        .arg(cluster.path("rust.wasm"));
+    rustc.arg(format!(
+        "--remap-path-prefix={}=src",
+        cluster.directory().display()
+    ));
     assert!(rustc.status().expect("rustc runs").success());
-    cluster.coracle(&["image", "import", "test/rust:v1", "rust.wasm"]).ok();
+    cluster
+        .coracle(&["image", "import", "test/rust:v1", "rust.wasm"])
+        .ok();
     let quote = "DB_URL is not set: NotPresent (a panic at src/main.rs:4:44)";
-    check_explanation(&why_it_crashes(&cluster, "rust"), quote, "DB_URL is not set: NotPresent");
+    check_explanation(
+        &why_it_crashes(&cluster, "rust"),
+        quote,
+        "DB_URL is not set: NotPresent",
+    );
 }
 
 fn why_quotes_a_panic_of_a_handler() {
     let cluster = Embedded::up();
     std::fs::write(cluster.path("service.wasm"), wasi3_service()).expect("a file is written");
-    cluster.coracle(&["image", "import", "test/service:v1", "service.wasm"]).ok();
+    cluster
+        .coracle(&["image", "import", "test/service:v1", "service.wasm"])
+        .ok();
     cluster.create_pod("web", "test/service:v1", json!({}));
     cluster.until_ready("pod/web");
-    assert_eq!(cluster.http().get(&format!("{PODS}/web:8080/proxy/trap")).code, 500);
-    let cause = "The handler of container web fails after it prints: asked to (a panic at service.rs:";
+    assert_eq!(
+        cluster
+            .http()
+            .get(&format!("{PODS}/web:8080/proxy/trap"))
+            .code,
+        500
+    );
+    let cause =
+        "The handler of container web fails after it prints: asked to (a panic at service.rs:";
     eventually("`why` quotes the panic", || {
         let explanation = cluster.coracle(&["why", "pod/web"]).stdout;
-        if explanation.starts_with(cause) { Ok(()) } else { Err(explanation) }
+        if explanation.starts_with(cause) {
+            Ok(())
+        } else {
+            Err(explanation)
+        }
     });
 }

@@ -24,34 +24,75 @@ const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/web");
 fn build(example: &str, file: &Path) {
     let mut script = Command::new(format!("{TOP}/examples/guests/hello/build"));
     script
-        .env("CARGO_TARGET_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/hello"))
+        .env(
+            "CARGO_TARGET_DIR",
+            concat!(env!("CARGO_TARGET_TMPDIR"), "/hello"),
+        )
         .env_remove("CARGO_ENCODED_RUSTFLAGS");
-    let built = script.arg(example).arg(file).output().expect("the script runs");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    let built = script
+        .arg(example)
+        .arg(file)
+        .output()
+        .expect("the script runs");
+    assert!(
+        built.status.success(),
+        "{}",
+        String::from_utf8_lossy(&built.stderr)
+    );
 }
 
 fn the_built_in_module_is_a_build_of_its_source() {
     let cargo = |command: &[&str], flags: &[String]| {
         let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(command).arg("--locked").current_dir(format!("{TOP}/examples/guests"));
-        cargo.env("CARGO_TARGET_DIR", TARGET).env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
-        let output = cargo.env_remove("CARGO_INCREMENTAL").output().expect("cargo runs");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        cargo
+            .args(command)
+            .arg("--locked")
+            .current_dir(format!("{TOP}/examples/guests"));
+        cargo
+            .env("CARGO_TARGET_DIR", TARGET)
+            .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+        let output = cargo
+            .env_remove("CARGO_INCREMENTAL")
+            .output()
+            .expect("cargo runs");
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         output.stdout
     };
     // Panic messages name source files, whose folders differ between machines.
-    let metadata: Value = serde_json::from_slice(&cargo(&["metadata", "--format-version=1"], &[])).expect("JSON");
-    let fetched = metadata["packages"].as_array().into_iter().flatten().filter(|package| !package["source"].is_null());
-    let folders = fetched.filter_map(|package| Path::new(package["manifest_path"].as_str()?).parent()?.parent());
-    let mut flags: Vec<_> = folders.map(|folder| format!("--remap-path-prefix={}=crates", folder.display())).collect();
+    let metadata: Value =
+        serde_json::from_slice(&cargo(&["metadata", "--format-version=1"], &[])).expect("JSON");
+    let fetched = metadata["packages"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|package| !package["source"].is_null());
+    let folders = fetched.filter_map(|package| {
+        Path::new(package["manifest_path"].as_str()?)
+            .parent()?
+            .parent()
+    });
+    let mut flags: Vec<_> = folders
+        .map(|folder| format!("--remap-path-prefix={}=crates", folder.display()))
+        .collect();
     let sysroot = rustc_prints(&["--print", "sysroot"]);
     let version = rustc_prints(&["-vV"]);
-    let commit = version.lines().find_map(|line| line.strip_prefix("commit-hash: ")).expect("rustc names its commit");
-    flags.push(format!("--remap-path-prefix={sysroot}/lib/rustlib/src/rust=/rustc/{commit}"));
+    let commit = version
+        .lines()
+        .find_map(|line| line.strip_prefix("commit-hash: "))
+        .expect("rustc names its commit");
+    flags.push(format!(
+        "--remap-path-prefix={sysroot}/lib/rustlib/src/rust=/rustc/{commit}"
+    ));
     cargo(&["build", "--release", "--target", "wasm32-wasip2"], &flags);
-    let built = std::fs::read(format!("{TARGET}/wasm32-wasip2/release/web.wasm")).expect("the module is built");
+    let built = std::fs::read(format!("{TARGET}/wasm32-wasip2/release/web.wasm"))
+        .expect("the module is built");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
-        return std::fs::write(format!("{TOP}/crates/cli/images/web.wasm"), built).expect("the module is written");
+        return std::fs::write(format!("{TOP}/crates/cli/images/web.wasm"), built)
+            .expect("the module is written");
     }
     assert!(
         built == coracle_cli::BUILTIN_IMAGES[0].1,
@@ -63,21 +104,25 @@ fn the_built_in_module_is_a_build_of_its_source() {
 fn launch(cluster: &User, page: &str, source: &str) {
     let read = |path: String| std::fs::read_to_string(path).expect("the file is in the repository");
     let shown = read(format!("{TOP}/docs/reference/guests/{page}.md"));
-    assert!(shown.contains(&read(format!("{TOP}/examples/guests/hello/{source}"))), "{page}.md differs from {source}");
+    assert!(
+        shown.contains(&read(format!("{TOP}/examples/guests/hello/{source}"))),
+        "{page}.md differs from {source}"
+    );
     let (name, _) = source.split_once('/').expect("an example has a folder");
     let file = cluster.path("hello.wasm");
     if name == "python" {
-        let inputs =
-            ["build", source, "python/app.wit"].map(|input| read(format!("{TOP}/examples/guests/hello/{input}")));
+        let inputs = ["build", source, "python/app.wit"]
+            .map(|input| read(format!("{TOP}/examples/guests/hello/{input}")));
         python_component("hello", &inputs.concat(), &file, || build(name, &file));
     } else {
         build(name, &file);
     }
     let image = format!("test/{name}:v1");
-    cluster.coracle(&["image", "import", &image, "hello.wasm"]).ok();
+    cluster
+        .coracle(&["image", "import", &image, "hello.wasm"])
+        .ok();
     let container = json!({"name": "main", "image": image, "ports": [{"containerPort": 8080}]});
-    let pod =
-        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"containers": [container]}});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"containers": [container]}});
     assert_eq!(cluster.http().json("POST", PODS, &pod).code, 201);
 }
 
@@ -86,9 +131,17 @@ fn check_served(cluster: &User, name: &str, language: &str) {
     let greeting = format!("Hello from {language}\n");
     eventually("the pod answers", || {
         let answer = cluster.http().get(&path);
-        if answer.text == greeting { Ok(()) } else { Err(answer) }
+        if answer.text == greeting {
+            Ok(())
+        } else {
+            Err(answer)
+        }
     });
-    assert_eq!(cluster.http().get(&path).text, greeting, "it takes a second connection");
+    assert_eq!(
+        cluster.http().get(&path).text,
+        greeting,
+        "it takes a second connection"
+    );
 }
 
 fn a_program_in_c_is_served() {
@@ -121,11 +174,23 @@ fn a_program_in_go_is_served() {
 fn a_program_in_python_says_that_it_compiles_and_is_served() {
     let cluster = Cluster::up();
     launch(&cluster, "python", "python/app.py");
-    let waits = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "Compiling";
-    cluster.wait("the pod says why it waits", &format!("{PODS}/python"), waits);
-    let why = cluster.read("/coracle/v1/why?kind=pod&name=python").ok().text;
+    let waits = |pod: &Value| {
+        pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "Compiling"
+    };
+    cluster.wait(
+        "the pod says why it waits",
+        &format!("{PODS}/python"),
+        waits,
+    );
+    let why = cluster
+        .read("/coracle/v1/why?kind=pod&name=python")
+        .ok()
+        .text;
     assert!(!why.contains("The cause is unknown"), "{why}");
     check_served(&cluster, "python", "Python");
     let events = cluster.events("reason=Compiling");
-    assert!(events.starts_with("Compiling image \"test/python:v1\" ("), "{events}");
+    assert!(
+        events.starts_with("Compiling image \"test/python:v1\" ("),
+        "{events}"
+    );
 }

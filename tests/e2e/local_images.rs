@@ -14,7 +14,11 @@ tests! {
 #[track_caller]
 fn up(docker: &Docker) -> Cluster {
     let arguments = ["--name", &docker.node, "--docker", docker.socket()];
-    Cluster::with(&Options { arguments: &arguments, memory: true, ..Options::default() })
+    Cluster::with(&Options {
+        arguments: &arguments,
+        memory: true,
+        ..Options::default()
+    })
 }
 
 /// An image of the Engine, for as long as this is there.
@@ -44,12 +48,27 @@ fn an_image_that_was_built_on_the_node_runs_by_its_name_alone() {
     let never = json!({"restartPolicy": "Never"});
     let of = |image: &str| json!({"image": image, "command": null});
     create(&cluster, &pod("built", "", &never, &of(&image.name)));
-    let built = wait(&cluster, "built", "has succeeded", |status| phase(status, "Succeeded"));
-    assert_eq!(built["spec"]["containers"][0]["imagePullPolicy"], "Always", "as Kubernetes has it without a tag");
+    let built = wait(&cluster, "built", "has succeeded", |status| {
+        phase(status, "Succeeded")
+    });
+    assert_eq!(
+        built["spec"]["containers"][0]["imagePullPolicy"], "Always",
+        "as Kubernetes has it without a tag"
+    );
     logs(&cluster, "built", |text| text == "built here\n");
-    event(&cluster, "built", &format!("Container image \"{}\" already present on machine", image.name));
+    event(
+        &cluster,
+        "built",
+        &format!(
+            "Container image \"{}\" already present on machine",
+            image.name
+        ),
+    );
 
-    create(&cluster, &pod("absent", "", &never, &of("localhost:1/absent")));
+    create(
+        &cluster,
+        &pod("absent", "", &never, &of("localhost:1/absent")),
+    );
     wait(&cluster, "absent", "has no image", |status| {
         container(status)["state"]["waiting"]["reason"] == "ImagePullBackOff"
     });
@@ -63,9 +82,17 @@ fn what_docker_saved_is_an_image_once_it_is_imported() {
     let file = cluster.path("saved.tar").to_string_lossy().into_owned();
     docker.run(&["save", "-o", &file, &saved.name]).ok();
     docker.run(&["image", "rm", "-f", &saved.name]).ok();
-    let imported = Image { docker: &docker, name: format!("example.com/{}:v2", saved.name) };
-    let told = cluster.coracle(&["image", "import", &imported.name, &file]).ok();
-    assert!(told.starts_with(&format!("image {} imported (sha256:", imported.name)), "{told}");
+    let imported = Image {
+        docker: &docker,
+        name: format!("example.com/{}:v2", saved.name),
+    };
+    let told = cluster
+        .coracle(&["image", "import", &imported.name, &file])
+        .ok();
+    assert!(
+        told.starts_with(&format!("image {} imported (sha256:", imported.name)),
+        "{told}"
+    );
     create(
         &cluster,
         &pod(
@@ -75,11 +102,15 @@ fn what_docker_saved_is_an_image_once_it_is_imported() {
             &json!({"image": imported.name, "imagePullPolicy": "Always", "command": null}),
         ),
     );
-    wait(&cluster, "imported", "has succeeded", |status| phase(status, "Succeeded"));
+    wait(&cluster, "imported", "has succeeded", |status| {
+        phase(status, "Succeeded")
+    });
     logs(&cluster, "imported", |text| text == "built here\n");
 
     let name = "example.com/damaged:v1";
     cluster.write("damaged.tar", &format!("{:257}ustar{:250}", "", ""));
-    let why = cluster.coracle(&["image", "import", name, "damaged.tar"]).fails();
+    let why = cluster
+        .coracle(&["image", "import", name, "damaged.tar"])
+        .fails();
     assert!(why.contains("cannot import damaged.tar: "), "{why}");
 }

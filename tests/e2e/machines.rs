@@ -1,4 +1,5 @@
-//! Three processes that are one cluster, as three machines would be: joining, losing any of them, and going on.
+//! Three processes that are one cluster, as three machines would be: joining, losing any of them,
+//! and going on.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Lines};
@@ -40,9 +41,15 @@ pub(crate) fn three() -> [Cluster; 3] {
 
 /// Writes through a member until it is answered.
 fn write_through(cluster: &Cluster, name: &str) {
-    let body = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}}).to_string();
+    let body =
+        json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}}).to_string();
     eventually("a write is answered", || {
-        match cluster.http().send("POST", CONFIG_MAPS, "application/json", body.clone().into_bytes()) {
+        match cluster.http().send(
+            "POST",
+            CONFIG_MAPS,
+            "application/json",
+            body.clone().into_bytes(),
+        ) {
             // An unanswered request may have been written.
             Ok(answer) if matches!(answer.code, 201 | 409) => Ok(()),
             other => Err(other),
@@ -52,17 +59,27 @@ fn write_through(cluster: &Cluster, name: &str) {
 
 fn config_maps(cluster: &Cluster) -> BTreeSet<String> {
     let list = cluster.get(CONFIG_MAPS);
-    list["items"].as_array().into_iter().flatten().map(name).collect()
+    list["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(name)
+        .collect()
 }
 
 fn any_of_three_machines_serves_the_cluster_and_any_may_be_lost() {
     let mut members = three();
     members[2].apply(EXAMPLE);
     for cluster in &members {
-        cluster.wait("the Deployment is ready", DEPLOYMENT, |deployment| deployment["status"]["readyReplicas"] == 4);
+        cluster.wait("the Deployment is ready", DEPLOYMENT, |deployment| {
+            deployment["status"]["readyReplicas"] == 4
+        });
     }
     let pods = members[0].get("/api/v1/namespaces/default/pods");
-    let nodes: BTreeSet<String> = items(&pods).iter().map(|pod| pod["spec"]["nodeName"].to_string()).collect();
+    let nodes: BTreeSet<String> = items(&pods)
+        .iter()
+        .map(|pod| pod["spec"]["nodeName"].to_string())
+        .collect();
     assert_eq!(nodes.len(), 3, "every machine runs pods: {pods}");
     for pod in items(&pods) {
         for cluster in &members {
@@ -70,7 +87,10 @@ fn any_of_three_machines_serves_the_cluster_and_any_may_be_lost() {
             assert!(logs.contains("express-api v1 is starting"), "{logs}");
             let path = format!("/api/v1/namespaces/default/pods/{}:3000/proxy/", name(pod));
             let answer = cluster.http().get(&path);
-            assert!(answer.text.contains(&name(pod)), "any machine reaches any pod: {answer:?}");
+            assert!(
+                answer.text.contains(&name(pod)),
+                "any machine reaches any pod: {answer:?}"
+            );
         }
     }
     for round in 0..3 {
@@ -78,22 +98,39 @@ fn any_of_three_machines_serves_the_cluster_and_any_may_be_lost() {
         let [one, other] = [(lost + 1) % 3, (lost + 2) % 3];
         let mut watch = Watching::begin(&members[other]);
         members[lost].signal("KILL");
-        let written: Vec<String> = (0..5).map(|number| format!("lost-{round}-{number}")).collect();
+        let written: Vec<String> = (0..5)
+            .map(|number| format!("lost-{round}-{number}"))
+            .collect();
         for name in &written {
             write_through(&members[one], name);
-            assert!(config_maps(&members[other]).contains(name), "the other one knows at once");
+            assert!(
+                config_maps(&members[other]).contains(name),
+                "the other one knows at once"
+            );
         }
-        assert_eq!(watch.until(&format!("lost-{round}-4")), written, "a watch of a survivor goes on, without a gap");
+        assert_eq!(
+            watch.until(&format!("lost-{round}-4")),
+            written,
+            "a watch of a survivor goes on, without a gap"
+        );
         assert_eq!(row(&members[one], lost as u64 + 1)[2], "down");
         members[lost].start(&[]);
-        assert!(config_maps(&members[lost]).contains(&written[4]), "who comes back has caught up");
-        members[0].wait("the Deployment is ready", DEPLOYMENT, |deployment| deployment["status"]["readyReplicas"] == 4);
+        assert!(
+            config_maps(&members[lost]).contains(&written[4]),
+            "who comes back has caught up"
+        );
+        members[0].wait("the Deployment is ready", DEPLOYMENT, |deployment| {
+            deployment["status"]["readyReplicas"] == 4
+        });
     }
-    let chosen = members[0].coracle(&["kubeconfig", "--server", "third"]).ok();
+    let chosen = members[0]
+        .coracle(&["kubeconfig", "--server", "third"])
+        .ok();
     assert!(chosen.contains(&members[2].address()), "{chosen}");
 }
 
-pub(crate) const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/default/deployments/express-api-deployment";
+pub(crate) const DEPLOYMENT: &str =
+    "/apis/apps/v1/namespaces/default/deployments/express-api-deployment";
 
 fn items(list: &Value) -> &Vec<Value> {
     list["items"].as_array().expect("a list has items")
@@ -108,7 +145,10 @@ struct Watching {
 impl Watching {
     fn begin(cluster: &Cluster) -> Self {
         let mut kubectl = cluster.kubectl_command(&["get", "configmaps", "--watch", "-o", "name"]);
-        let mut kubectl = kubectl.stdout(Stdio::piped()).spawn().expect("kubectl starts");
+        let mut kubectl = kubectl
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("kubectl starts");
         let lines = BufReader::new(kubectl.stdout.take().expect("it is piped")).lines();
         let mut watch = Self { kubectl, lines };
         // The existing objects come first.
@@ -119,7 +159,10 @@ impl Watching {
     /// The received names that share the prefix of `last`, up to `last`.
     fn until(&mut self, last: &str) -> Vec<String> {
         let (beginning, _) = last.rsplit_once('-').expect("a name has a dash");
-        let names = self.lines.by_ref().map(|line| line.expect("the watch goes on").replace("configmap/", ""));
+        let names = self
+            .lines
+            .by_ref()
+            .map(|line| line.expect("the watch goes on").replace("configmap/", ""));
         let mut seen = Vec::new();
         for name in names.filter(|name| name.starts_with(beginning)) {
             seen.push(name);
@@ -151,12 +194,19 @@ fn a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on() {
     assert!(config_maps(&members[stopped]).contains("meanwhile"));
     eventually("it follows", || {
         let row = row(&members[one], stopped as u64 + 1);
-        if row[2] == "follower" { Ok(()) } else { Err(row) }
+        if row[2] == "follower" {
+            Ok(())
+        } else {
+            Err(row)
+        }
     });
     let id = (stopped + 1).to_string();
     let asked = one;
     members[asked].coracle(&["members", "stop", &id]).ok();
-    assert!(members[stopped].ended().success(), "a member of another machine is stopped in good order");
+    assert!(
+        members[stopped].ended().success(),
+        "a member of another machine is stopped in good order"
+    );
     assert_eq!(row(&members[asked], stopped as u64 + 1)[2], "down");
     write_through(&members[other], "two-of-three");
     members[stopped].start(&[]);
@@ -173,20 +223,33 @@ fn three_machines_killed_at_once_lose_no_answered_write_and_make_up_none() {
         let number = &number;
         let writers: Vec<_> = kubeconfigs
             .into_iter()
-            .map(|kubeconfig| scope.spawn(move || write(&Http::new(&kubeconfig, Token::Admin), number, stop)))
+            .map(|kubeconfig| {
+                scope.spawn(move || write(&Http::new(&kubeconfig, Token::Admin), number, stop))
+            })
             .collect();
         let stopping = StopOnDrop(stop);
         eventually("there is load", || {
             let written = number.load(Ordering::Relaxed);
-            if written > WRITES as u64 { Ok(()) } else { Err(written) }
+            if written > WRITES as u64 {
+                Ok(())
+            } else {
+                Err(written)
+            }
         });
         for member in &mut members {
             member.signal("KILL");
         }
         drop(stopping);
-        writers.into_iter().flat_map(|writer| writer.join().expect("a writer does not panic")).collect()
+        writers
+            .into_iter()
+            .flat_map(|writer| writer.join().expect("a writer does not panic"))
+            .collect()
     });
-    assert!(answered.len() >= WRITES / 2, "{} of {number:?} writes were answered", answered.len());
+    assert!(
+        answered.len() >= WRITES / 2,
+        "{} of {number:?} writes were answered",
+        answered.len()
+    );
     for member in &mut members {
         let program = crate::harness::program(member.directory());
         member.begin(program, &["up"]);
@@ -196,15 +259,26 @@ fn three_machines_killed_at_once_lose_no_answered_write_and_make_up_none() {
     }
     for member in &members {
         let list = member.get(CONFIG_MAPS);
-        let there: BTreeSet<String> = items(&list).iter().filter(|item| whole(item)).map(name).collect();
+        let there: BTreeSet<String> = items(&list)
+            .iter()
+            .filter(|item| whole(item))
+            .map(name)
+            .collect();
         let lost: Vec<_> = answered.difference(&there).collect();
-        assert!(lost.is_empty(), "of {} answered writes these are lost: {lost:?}", answered.len());
+        assert!(
+            lost.is_empty(),
+            "of {} answered writes these are lost: {lost:?}",
+            answered.len()
+        );
         let asked = |name: &&String| {
             name.strip_prefix("write-")
                 .and_then(|n| n.parse().ok())
                 .is_some_and(|n: u64| n < number.load(Ordering::Relaxed))
         };
-        let made_up: Vec<_> = there.iter().filter(|name| name.starts_with("write-") && !asked(name)).collect();
+        let made_up: Vec<_> = there
+            .iter()
+            .filter(|name| name.starts_with("write-") && !asked(name))
+            .collect();
         assert!(made_up.is_empty(), "nobody asked for these: {made_up:?}");
     }
 }
@@ -212,17 +286,30 @@ fn three_machines_killed_at_once_lose_no_answered_write_and_make_up_none() {
 fn a_member_that_is_removed_stops_and_what_it_ran_is_replaced() {
     let mut members = three();
     members[0].apply(EXAMPLE);
-    members[0].wait("the Deployment is ready", DEPLOYMENT, |deployment| deployment["status"]["readyReplicas"] == 4);
+    members[0].wait("the Deployment is ready", DEPLOYMENT, |deployment| {
+        deployment["status"]["readyReplicas"] == 4
+    });
     let removed = members[0].coracle(&["members", "remove", "3"]).ok();
     assert_eq!(removed, "Member 3 is removed.\n");
     assert!(!members[2].ended().success());
     let output = members[2].output();
-    assert!(output.contains("this member was removed from the cluster"), "{output}");
+    assert!(
+        output.contains("this member was removed from the cluster"),
+        "{output}"
+    );
     assert_eq!(table(&members[0]).len(), 2);
-    members[1].wait("its pods are gone", "/api/v1/namespaces/default/pods", |pods| {
-        items(pods).iter().all(|pod| pod["spec"]["nodeName"] != "third")
+    members[1].wait(
+        "its pods are gone",
+        "/api/v1/namespaces/default/pods",
+        |pods| {
+            items(pods)
+                .iter()
+                .all(|pod| pod["spec"]["nodeName"] != "third")
+        },
+    );
+    members[0].wait("they are replaced", DEPLOYMENT, |deployment| {
+        deployment["status"]["readyReplicas"] == 4
     });
-    members[0].wait("they are replaced", DEPLOYMENT, |deployment| deployment["status"]["readyReplicas"] == 4);
     let anew = members[2].coracle(&[
         "up",
         "--data-dir",
@@ -230,20 +317,33 @@ fn a_member_that_is_removed_stops_and_what_it_ran_is_replaced() {
         "--kubeconfig",
         "other-kubeconfig",
     ]);
-    assert!(anew.fails().contains("was removed from the cluster"), "it does not come back");
+    assert!(
+        anew.fails().contains("was removed from the cluster"),
+        "it does not come back"
+    );
     let again = members[0].joined(&token(&members[1]), &["--name", "third"]);
     let row = row(&again, 4);
-    assert_eq!((row[1].as_str(), row[2].as_str()), ("third", "learner"), "an id is never given twice");
+    assert_eq!(
+        (row[1].as_str(), row[2].as_str()),
+        ("third", "learner"),
+        "an id is never given twice"
+    );
 }
 
 fn members_are_removed_until_one_is_left_and_it_goes_on() {
     let mut members = three();
     // The last two voters decide together that one of them goes.
     for gone in [2, 1] {
-        members[0].coracle(&["members", "remove", &(gone + 1).to_string()]).ok();
+        members[0]
+            .coracle(&["members", "remove", &(gone + 1).to_string()])
+            .ok();
         assert!(!members[gone].ended().success());
         write_through(&members[0], &format!("without-{gone}"));
-        assert_eq!(members[0].names("nodes").len(), gone, "the member did not register its Node again");
+        assert_eq!(
+            members[0].names("nodes").len(),
+            gone,
+            "the member did not register its Node again"
+        );
     }
     assert_eq!(table(&members[0]).len(), 1);
 }
@@ -251,14 +351,34 @@ fn members_are_removed_until_one_is_left_and_it_goes_on() {
 fn a_voter_that_stays_silent_gives_its_vote_to_a_spare() {
     let mut members = three();
     let spare = members[0].joined(&token(&members[0]), &["--name", "fourth"]);
-    assert_eq!(row(&members[0], 4)[2], "learner", "the fourth machine runs pods");
-    let settings = members[0].coracle(&["settings", "--voter-silence", "5s", "--node-grace", "8s"]).ok();
+    assert_eq!(
+        row(&members[0], 4)[2],
+        "learner",
+        "the fourth machine runs pods"
+    );
+    let settings = members[0]
+        .coracle(&["settings", "--voter-silence", "5s", "--node-grace", "8s"])
+        .ok();
     let settings: Vec<&str> = settings.split_whitespace().collect();
-    assert_eq!(settings[..6], ["node-grace", "8s", "pod-toleration", "300s", "voter-silence", "5s"]);
+    assert_eq!(
+        settings[..6],
+        [
+            "node-grace",
+            "8s",
+            "pod-toleration",
+            "300s",
+            "voter-silence",
+            "5s"
+        ]
+    );
     members[2].signal("KILL");
     eventually("the spare votes", || {
         let row = row(&members[0], 4);
-        if row[2] == "follower" { Ok(()) } else { Err(row) }
+        if row[2] == "follower" {
+            Ok(())
+        } else {
+            Err(row)
+        }
     });
     // The three that run vote now: the loss of one more is survived.
     members[1].signal("KILL");
@@ -272,33 +392,69 @@ fn a_token_that_does_not_hold_lets_nobody_in_and_says_why() {
     let join = |token: &str| {
         let address = cluster.address();
         let data = cluster.directory().join("joining");
-        let arguments = ["join", &address, "--token", token, "--listen", "127.0.0.1:0", "--data-dir"];
-        let refused = cluster.coracle(&[&arguments[..], &[&data.to_string_lossy()]].concat()).fails();
+        let arguments = [
+            "join",
+            &address,
+            "--token",
+            token,
+            "--listen",
+            "127.0.0.1:0",
+            "--data-dir",
+        ];
+        let refused = cluster
+            .coracle(&[&arguments[..], &[&data.to_string_lossy()]].concat())
+            .fails();
         let _ = std::fs::remove_dir_all(&data);
         assert_eq!(refused.trim_end().lines().count(), 1, "one line: {refused}");
         refused
     };
     let good = token(&cluster);
     assert!(join("secret").contains("the join token is malformed"));
-    assert!(join(&token(&other)).contains("is not the token's cluster"), "nothing is sent to another");
+    assert!(
+        join(&token(&other)).contains("is not the token's cluster"),
+        "nothing is sent to another"
+    );
     let (head, _) = good.rsplit_once('.').expect("a token has a dot");
     assert!(join(&format!("{head}.0000000000000000")).contains("it is unknown"));
-    let short = cluster.coracle(&["token", "create", "--ttl", "1s"]).ok().trim().to_owned();
+    let short = cluster
+        .coracle(&["token", "create", "--ttl", "1s"])
+        .ok()
+        .trim()
+        .to_owned();
     eventually("the token expires", || {
         let list = cluster.coracle(&["token", "list"]).ok();
-        if list.contains("(expired)") { Ok(()) } else { Err(list) }
+        if list.contains("(expired)") {
+            Ok(())
+        } else {
+            Err(list)
+        }
     });
     assert!(join(&short).contains("it expired at"));
-    let once = cluster.coracle(&["token", "create", "--uses", "1", "--description", "for one"]).ok().trim().to_owned();
+    let once = cluster
+        .coracle(&["token", "create", "--uses", "1", "--description", "for one"])
+        .ok()
+        .trim()
+        .to_owned();
     let member = cluster.joined(&once, &[]);
     assert!(join(&once).contains("it has no uses left"));
-    assert!(!cluster.coracle(&["token", "list"]).ok().contains(&once), "no secret is shown");
+    assert!(
+        !cluster.coracle(&["token", "list"]).ok().contains(&once),
+        "no secret is shown"
+    );
     cluster.coracle(&["token", "revoke", &good]).ok();
     assert!(join(&good).contains("it is unknown"));
     drop(member);
     // A join token gives no access to data, neither as a bearer token nor through its Secret.
     let (_, credential) = good.rsplit_once("::").expect("a token has two parts");
-    let asked = cluster.run(&["get", "secrets", "-A", "--token", credential, "--kubeconfig", "/dev/null"]);
+    let asked = cluster.run(&[
+        "get",
+        "secrets",
+        "-A",
+        "--token",
+        credential,
+        "--kubeconfig",
+        "/dev/null",
+    ]);
     assert!(asked.code != Some(0), "{asked:?}");
 }
 
@@ -311,16 +467,28 @@ fn a_machine_without_the_others_waits_for_them_and_says_so() {
     members[0].begin(program, &["up"]);
     eventually("it says that it waits", || {
         let output = members[0].output();
-        if output.contains("Waiting for the other members") { Ok(()) } else { Err(output) }
+        if output.contains("Waiting for the other members") {
+            Ok(())
+        } else {
+            Err(output)
+        }
     });
     members[1].start(&[]);
     members[0].until_up();
     write_through(&members[0], "two-of-three");
     let stopped = members[1].signal("INT");
     assert!(stopped.success(), "{}", members[1].output());
-    let refused = members[0].try_create("configmap/one-of-three", json!({})).status();
-    assert!(refused.contains("no majority of the members is there"), "one of three decides nothing: {refused}");
-    assert!(members[0].signal("INT").success(), "a member that decides nothing can be stopped");
+    let refused = members[0]
+        .try_create("configmap/one-of-three", json!({}))
+        .status();
+    assert!(
+        refused.contains("no majority of the members is there"),
+        "one of three decides nothing: {refused}"
+    );
+    assert!(
+        members[0].signal("INT").success(),
+        "a member that decides nothing can be stopped"
+    );
 }
 
 fn the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps() {
@@ -328,11 +496,21 @@ fn the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps() {
     // It has no vote: two voters survive no more than one.
     let second = first.joined(&token(&first), &["--name", "second"]);
     write_through(&first, "known");
-    eventually("the write is on both", || if config_maps(&second).contains("known") { Ok(()) } else { Err(()) });
+    eventually("the write is on both", || {
+        if config_maps(&second).contains("known") {
+            Ok(())
+        } else {
+            Err(())
+        }
+    });
     first.tell("STOP");
     eventually("what is known is shown, and marked as old", || {
         let ran = second.run(&["get", "configmap", "known", "--request-timeout=5s"]);
-        if ran.code == Some(0) && ran.stderr.contains("last known state") { Ok(()) } else { Err(ran) }
+        if ran.code == Some(0) && ran.stderr.contains("last known state") {
+            Ok(())
+        } else {
+            Err(ran)
+        }
     });
     first.tell("CONT");
     write_through(&second, "together-again");
@@ -342,7 +520,8 @@ fn another_scheduler_binds_a_pod_to_a_node_that_is_no_member_and_has_no_logs() {
     let cluster = Cluster::up();
     cluster.apply("apiVersion: v1\nkind: Node\nmetadata: {name: far}");
     cluster.kubectl(r#"run p --image=i --overrides={"spec":{"schedulerName":"other"}}"#);
-    cluster.kubectl(r#"patch pod p --subresource=status -p {"status":{"nominatedNodeName":"far"}}"#);
+    cluster
+        .kubectl(r#"patch pod p --subresource=status -p {"status":{"nominatedNodeName":"far"}}"#);
     let bind = |label: &str| {
         cluster.write(
             "binding.yaml",
@@ -355,11 +534,19 @@ fn another_scheduler_binds_a_pod_to_a_node_that_is_no_member_and_has_no_logs() {
     assert!(bind("two words").fails().contains("metadata.labels"));
     bind("word").ok();
     assert_eq!(cluster.field("pod/p", "/status/nominatedNodeName"), "");
-    assert_eq!(cluster.kubectl("get pods -o name --field-selector status.nominatedNodeName=far"), "");
+    assert_eq!(
+        cluster.kubectl("get pods -o name --field-selector status.nominatedNodeName=far"),
+        ""
+    );
     cluster.kubectl(
         r#"patch pod p --subresource=status -p {"status":{"containerStatuses":[{"name":"p","state":{"running":{}}}]}}"#,
     );
-    assert!(cluster.run(&["logs", "p"]).fails().contains(r#"no running member has the logs of node "far""#));
+    assert!(
+        cluster
+            .run(&["logs", "p"])
+            .fails()
+            .contains(r#"no running member has the logs of node "far""#)
+    );
 }
 
 fn a_pod_with_an_unknown_handler_gets_a_node_that_reports_it() {
@@ -370,6 +557,10 @@ fn a_pod_with_an_unknown_handler_gets_a_node_that_reports_it() {
     first.create_pod("p", "i", json!({"runtimeClassName": "other"}));
     eventually("its node names the handler", || {
         let events = first.events("involvedObject.name=p");
-        if events.contains(r#"no runtime for "other""#) { Ok(()) } else { Err(events) }
+        if events.contains(r#"no runtime for "other""#) {
+            Ok(())
+        } else {
+            Err(events)
+        }
     });
 }

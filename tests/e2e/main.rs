@@ -1,9 +1,12 @@
-//! End to end: the real kubectl and real WebAssembly guests, against the binary or a cluster in this process.
+//! End to end: the real kubectl and real WebAssembly guests, against the binary or a cluster in
+//! this process.
 //!
-//! The tests have a runner of their own (`harness/suite.rs`), which takes libtest's arguments. Each module declares its tests in a table, with
-//! their requirements. `tests/README.md` says how to write one.
+//! The tests have a runner of their own (`harness/suite.rs`), which takes libtest's arguments. Each
+//! module declares its tests in a table, with their requirements. `tests/README.md` says how to
+//! write one.
 //!
-//! With the first argument `endure` the program runs no test, but an hour under everything (`endurance.rs`).
+//! With the first argument `endure` the program runs no test, but an hour under everything
+//! (`endurance.rs`).
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! Whole files: with curl and with `coracle apply`. The YAML reader and writer are compared with kubectl's.
+//! Whole files: with curl and with `coracle apply`. The YAML reader and writer are compared with
+//! kubectl's.
 
 use std::process::Command;
 
@@ -23,50 +24,101 @@ const HEAD: &str = "apiVersion: example.com/v1\nkind: Sample\nmetadata: {name: a
 
 fn the_curl_lines_of_the_readme_apply_and_delete_a_file() {
     let cluster = Embedded::up();
-    cluster.write("web.yaml", &format!("{CONFIG}---\n{DEPLOYMENT}").replace("express-api", "shop"));
-    let block = include_str!("../../README.md").split("```").find(|block| block.contains("/coracle/v1/apply?"));
+    cluster.write(
+        "web.yaml",
+        &format!("{CONFIG}---\n{DEPLOYMENT}").replace("express-api", "shop"),
+    );
+    let block = include_str!("../../README.md")
+        .split("```")
+        .find(|block| block.contains("/coracle/v1/apply?"));
     let lines = block.expect("the README has the lines").lines().skip(1);
-    let (commands, printed): (Vec<&str>, Vec<&str>) = lines.partition(|line| line.starts_with(['$', ' ']));
-    let script = commands.iter().map(|line| line.trim_start_matches("$ ")).collect::<Vec<_>>().join("\n");
+    let (commands, printed): (Vec<&str>, Vec<&str>) =
+        lines.partition(|line| line.starts_with(['$', ' ']));
+    let script = commands
+        .iter()
+        .map(|line| line.trim_start_matches("$ "))
+        .collect::<Vec<_>>()
+        .join("\n");
     let shell = |script: &str| {
         let mut bash = Command::new("bash");
         let coracle = program(cluster.directory());
-        bash.args(["-ec", &format!("coracle() {{ \"$0\" \"$@\"; }}\n{script}")]).arg(coracle.get_program());
-        bash.envs(coracle.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        bash.env("KUBECONFIG", cluster.kubeconfig()).env("no_proxy", "*").current_dir(cluster.directory());
+        bash.args(["-ec", &format!("coracle() {{ \"$0\" \"$@\"; }}\n{script}")])
+            .arg(coracle.get_program());
+        bash.envs(
+            coracle
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
+        bash.env("KUBECONFIG", cluster.kubeconfig())
+            .env("no_proxy", "*")
+            .current_dir(cluster.directory());
         finish(bash).ok()
     };
     assert_eq!(shell(&script).lines().collect::<Vec<_>>(), printed);
     let deployment = cluster.get("/apis/apps/v1/namespaces/default/deployments/shop-deployment");
     assert_eq!(deployment["status"]["availableReplicas"], 4);
-    assert_eq!(shell(&script.replace("v1/apply", "v1/delete")).matches(" deleted\n").count(), 2);
-    let powerless = shell(&script.replace("credentials", "credentials --service-account default/default"));
-    assert_eq!(powerless.matches("User \"system:serviceaccount:default:default\" cannot patch").count(), 2);
+    assert_eq!(
+        shell(&script.replace("v1/apply", "v1/delete"))
+            .matches(" deleted\n")
+            .count(),
+        2
+    );
+    let powerless = shell(&script.replace(
+        "credentials",
+        "credentials --service-account default/default",
+    ));
+    assert_eq!(
+        powerless
+            .matches("User \"system:serviceaccount:default:default\" cannot patch")
+            .count(),
+        2
+    );
     let anonymous = shell(&script.replace("Authorization", "X-Nothing"));
-    assert!(anonymous.contains("\"code\":403") && anonymous.contains("cannot post path"), "{anonymous}");
+    assert!(
+        anonymous.contains("\"code\":403") && anonymous.contains("cannot post path"),
+        "{anonymous}"
+    );
 }
 
 fn apply_and_delete_name_the_file_of_a_mistake() {
     let cluster = Cluster::up();
     let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
-    cluster.write("a.yaml", "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n");
-    cluster.write("b.yaml", "# Prices\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: prices}\ndata:\n  tea: 3\n");
+    cluster.write(
+        "a.yaml",
+        "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n",
+    );
+    cluster.write(
+        "b.yaml",
+        "# Prices\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: prices}\ndata:\n  tea: 3\n",
+    );
     let refused = coracle("apply -f b.yaml -f a.yaml -n shop");
     expect![[r"
         namespace/shop skipped
         configmap/prices refused: b.yaml, document 1, line 6, column 3: failed to create typed patch object (/prices; /v1, Kind=ConfigMap): .data.tea: expected string, got &{3}
     "]]
     .assert_eq(&refused.stdout);
-    assert_eq!(refused.fails(), "error: the API server refused 1 of 2 objects; nothing was changed\n");
-    cluster.write("b.yaml", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: prices}\ndata: {tea: a, tea: b}\n");
+    assert_eq!(
+        refused.fails(),
+        "error: the API server refused 1 of 2 objects; nothing was changed\n"
+    );
+    cluster.write(
+        "b.yaml",
+        "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: prices}\ndata: {tea: a, tea: b}\n",
+    );
     expect![[r#"
         namespace/shop created
         configmap/prices created
           warning: b.yaml, document 1, line 4, column 16: the key "tea" replaces an earlier one
     "#]]
     .assert_eq(&coracle("apply -f b.yaml -f a.yaml -n shop --wait").ok());
-    assert_eq!(coracle("delete -f a.yaml --dry-run").ok(), "namespace/shop deleted (dry run)\n");
-    assert_eq!(coracle("delete -f a.yaml --wait 1m").ok(), "namespace/shop deleted\n");
+    assert_eq!(
+        coracle("delete -f a.yaml --dry-run").ok(),
+        "namespace/shop deleted (dry run)\n"
+    );
+    assert_eq!(
+        coracle("delete -f a.yaml --wait 1m").ok(),
+        "namespace/shop deleted\n"
+    );
     assert_eq!(cluster.http().get("/api/v1/namespaces/shop").code, 404);
 }
 
@@ -74,12 +126,17 @@ fn apply_and_delete_name_the_file_of_a_mistake() {
 fn read_by_kubectl(user: &User, text: &str) -> Vec<Value> {
     user.write("sample.yaml", text);
     let json = user.kubectl("patch --local -f sample.yaml --type merge -p {} -o json");
-    serde_json::Deserializer::from_str(&json).into_iter().map(|object| object.expect("kubectl prints JSON")).collect()
+    serde_json::Deserializer::from_str(&json)
+        .into_iter()
+        .map(|object| object.expect("kubectl prints JSON"))
+        .collect()
 }
 
 fn assert_same(ours: &[Value], theirs: &[Value]) {
     assert_eq!(ours.len(), theirs.len());
-    ours.iter().zip(theirs).for_each(|(ours, theirs)| assert_eq!(ours, theirs));
+    ours.iter()
+        .zip(theirs)
+        .for_each(|(ours, theirs)| assert_eq!(ours, theirs));
 }
 
 fn the_reader_gives_what_kubectl_gives() {
@@ -99,8 +156,10 @@ fn the_reader_gives_what_kubectl_gives() {
         "v: \"a\"# comment\nw: [a,# comment\n  b]\nx: |# comment\n  a\nz: \"it\\'s \\\\'\"",
         "v:\tb\nw: {a: 1,\nb: 2}\nx: >\n  a\n  b\n\n   c\nz: |+\r\n  a\r\n\r\n",
     ];
-    let documents =
-        samples.into_iter().chain(std::iter::repeat_n("v: 1", 1_100)).map(|sample| format!("{HEAD}{sample}\n"));
+    let documents = samples
+        .into_iter()
+        .chain(std::iter::repeat_n("v: 1", 1_100))
+        .map(|sample| format!("{HEAD}{sample}\n"));
     let text = documents.collect::<Vec<_>>().join("--- # next\n");
     let ours = yaml::parse_documents(text.as_bytes()).expect("the reader takes what kubectl takes");
     assert_same(&ours, &read_by_kubectl(&User::new(), &text));
@@ -152,13 +211,27 @@ fn kubectl_reads_what_the_writer_writes() {
         "a line that is long enough for the writer to fold it, when it stands twice in a text",
     ];
     let mut random = fastrand::Rng::with_seed(1);
-    let mut text = || (0..random.usize(..6)).map(|_| pieces[random.usize(..pieces.len())]).collect::<String>();
+    let mut text = || {
+        (0..random.usize(..6))
+            .map(|_| pieces[random.usize(..pieces.len())])
+            .collect::<String>()
+    };
     let object = |v| json!({"apiVersion": "example.com/v1", "kind": "Sample", "metadata": {"name": "a"}, "v": v});
-    let mut objects =
-        vec![object(json!({"Makefile": "\tcc a.c\n\tld a.o\n", "numbers": [1.5, -1, 1e-9, null, [], {}]}))];
-    objects.extend((0..3_000).map(|_| object(json!({text(): text(), "list": [text(), {"a": text()}]}))));
-    let written = objects.iter().map(yaml::to_string).collect::<Vec<_>>().join("---\n");
-    assert_same(&objects, &yaml::parse_documents(written.as_bytes()).expect("the reader takes it"));
+    let mut objects = vec![object(
+        json!({"Makefile": "\tcc a.c\n\tld a.o\n", "numbers": [1.5, -1, 1e-9, null, [], {}]}),
+    )];
+    objects.extend(
+        (0..3_000).map(|_| object(json!({text(): text(), "list": [text(), {"a": text()}]}))),
+    );
+    let written = objects
+        .iter()
+        .map(yaml::to_string)
+        .collect::<Vec<_>>()
+        .join("---\n");
+    assert_same(
+        &objects,
+        &yaml::parse_documents(written.as_bytes()).expect("the reader takes it"),
+    );
     assert_same(&objects, &read_by_kubectl(&User::new(), &written));
 }
 
@@ -168,10 +241,15 @@ fn real_manifests_are_read_and_written_as_by_kubectl() {
     let user = User::new();
     let folder = std::env::var("CORACLE_MANIFESTS").unwrap_or_else(|_| own.into());
     for file in std::fs::read_dir(folder).expect("the folder can be listed") {
-        let text = std::fs::read_to_string(file.expect("it is there").path()).expect("the file is text");
+        let text =
+            std::fs::read_to_string(file.expect("it is there").path()).expect("the file is text");
         let ours = yaml::parse_documents(text.as_bytes()).expect("the reader takes it");
         assert_same(&ours, &read_by_kubectl(&user, &text));
-        let written = ours.iter().map(yaml::to_string).collect::<Vec<_>>().join("---\n");
+        let written = ours
+            .iter()
+            .map(yaml::to_string)
+            .collect::<Vec<_>>()
+            .join("---\n");
         assert_same(&ours, &read_by_kubectl(&user, &written));
     }
 }

@@ -11,74 +11,141 @@ tests! {
 }
 
 fn any_member_answers_and_any_of_them_may_lead() {
-    let options = Options { arguments: &["--members", "3"], ..Options::default() };
+    let options = Options {
+        arguments: &["--members", "3"],
+        ..Options::default()
+    };
     let cluster = Cluster::with(&options);
     let servers = servers(&cluster);
     for (id, server) in (1..).zip(&servers) {
-        let moved = cluster.coracle(&["members", "transfer-leader", &id.to_string()]).ok();
+        let moved = cluster
+            .coracle(&["members", "transfer-leader", &id.to_string()])
+            .ok();
         assert_eq!(moved, format!("Member {id} leads.\n"));
         let row = row(&cluster, id);
         assert_eq!((row[2].as_str(), &row[7]), ("leader", server), "{row:?}");
-        cluster.kubectl(&format!("create configmap through-{id} --from-literal=a=b --server=https://{server}"));
+        cluster.kubectl(&format!(
+            "create configmap through-{id} --from-literal=a=b --server=https://{server}"
+        ));
     }
     for server in &servers {
         let maps = cluster.kubectl(&format!("get configmaps -o name --server=https://{server}"));
-        let through = maps.lines().filter(|line| line.starts_with("configmap/through-")).count();
+        let through = maps
+            .lines()
+            .filter(|line| line.starts_with("configmap/through-"))
+            .count();
         assert_eq!(through, 3, "every member knows what each was told: {maps}");
     }
     eventually("every member has a node that is Ready", || {
         let nodes = cluster.kubectl("get nodes --no-headers");
-        if nodes.lines().filter(|line| line.contains(" Ready ")).count() == 3 { Ok(()) } else { Err(nodes) }
+        if nodes
+            .lines()
+            .filter(|line| line.contains(" Ready "))
+            .count()
+            == 3
+        {
+            Ok(())
+        } else {
+            Err(nodes)
+        }
     });
-    let stopped = if row(&cluster, 3)[2] == "leader" { 2 } else { 3 };
+    let stopped = if row(&cluster, 3)[2] == "leader" {
+        2
+    } else {
+        3
+    };
     assert_eq!(
-        cluster.coracle(&["members", "stop", &stopped.to_string()]).ok(),
+        cluster
+            .coracle(&["members", "stop", &stopped.to_string()])
+            .ok(),
         format!("Member {stopped} is stopped.\n")
     );
     let name = row(&cluster, stopped).swap_remove(1);
     let announced = |news: &str| {
         let line = format!("Member {name} is {news}.");
-        eventually(&line, || if cluster.output().contains(&line) { Ok(()) } else { Err(cluster.output()) });
+        eventually(&line, || {
+            if cluster.output().contains(&line) {
+                Ok(())
+            } else {
+                Err(cluster.output())
+            }
+        });
     };
     announced("lost");
     cluster.kubectl("create configmap without-one --from-literal=a=b");
-    assert_eq!(cluster.coracle(&["members", "start", &name]).ok(), format!("Member {stopped} runs.\n"));
-    let maps = cluster.kubectl(&format!("get configmaps -o name --server=https://{}", servers[stopped - 1]));
+    assert_eq!(
+        cluster.coracle(&["members", "start", &name]).ok(),
+        format!("Member {stopped} runs.\n")
+    );
+    let maps = cluster.kubectl(&format!(
+        "get configmaps -o name --server=https://{}",
+        servers[stopped - 1]
+    ));
     assert!(maps.contains("configmap/without-one"), "{maps}");
     announced("back");
-    let unknown = cluster.coracle(&["members", "transfer-leader", "9"]).fails();
-    assert_eq!(unknown, "error: there is no such member; `coracle members` lists them\n");
+    let unknown = cluster
+        .coracle(&["members", "transfer-leader", "9"])
+        .fails();
+    assert_eq!(
+        unknown,
+        "error: there is no such member; `coracle members` lists them\n"
+    );
 }
 
 fn stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another() {
-    let cluster = Cluster::with(&Options { arguments: &["--members", "3"], ..Options::default() });
+    let cluster = Cluster::with(&Options {
+        arguments: &["--members", "3"],
+        ..Options::default()
+    });
     cluster.coracle(&["members", "transfer-leader", "1"]).ok();
     cluster.coracle(&["kubeconfig", "--server", "2"]).ok();
     let stopped = cluster.coracle(&["members", "stop", "2"]);
-    assert!(stopped.stderr.contains("`coracle kubeconfig --server 1` switches"), "{stopped:?}");
+    assert!(
+        stopped
+            .stderr
+            .contains("`coracle kubeconfig --server 1` switches"),
+        "{stopped:?}"
+    );
     cluster.coracle(&["kubeconfig", "--server", "1"]).ok();
     cluster.read("namespaces").ok();
 }
 
 fn up_and_down_find_a_process_whose_first_member_is_stopped() {
-    let mut cluster = Cluster::with(&Options { arguments: &["--members", "3"], ..Options::default() });
+    let mut cluster = Cluster::with(&Options {
+        arguments: &["--members", "3"],
+        ..Options::default()
+    });
     cluster.coracle(&["members", "stop", "1"]).ok();
     let again = cluster.coracle(&["up", "--data-dir", "data"]).ok();
     assert!(
-        again.starts_with(&format!("The cluster is already running at https://{}.", servers(&cluster)[1])),
+        again.starts_with(&format!(
+            "The cluster is already running at https://{}.",
+            servers(&cluster)[1]
+        )),
         "{again}"
     );
-    assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "Coracle has stopped on this machine.\n");
+    assert_eq!(
+        cluster.coracle(&["down", "--data-dir", "data"]).ok(),
+        "Coracle has stopped on this machine.\n"
+    );
     assert!(cluster.ended().success());
 }
 
 fn the_last_running_member_of_a_process_cannot_be_stopped() {
-    let mut cluster = Cluster::with(&Options { arguments: &["--members", "3"], ..Options::default() });
+    let mut cluster = Cluster::with(&Options {
+        arguments: &["--members", "3"],
+        ..Options::default()
+    });
     let stop = |id| cluster.coracle(&["members", "stop", id, "--data-dir", "data"]);
     stop("1").ok();
     stop("2").ok();
-    assert_eq!(stop("3").fails(), "error: member 3 is the last one that runs; `coracle down` stops it\n");
-    cluster.coracle(&["down", "--kubeconfig", "kubeconfig"]).ok();
+    assert_eq!(
+        stop("3").fails(),
+        "error: member 3 is the last one that runs; `coracle down` stops it\n"
+    );
+    cluster
+        .coracle(&["down", "--kubeconfig", "kubeconfig"])
+        .ok();
     assert!(cluster.ended().success());
 }
 
@@ -97,7 +164,15 @@ fn servers(cluster: &Cluster) -> Vec<String> {
 /// The cells of a member's line in `coracle members`.
 fn row(cluster: &Cluster, id: usize) -> Vec<String> {
     let table = cluster.coracle(&["members"]).ok();
-    let cells = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-    let found = table.lines().skip(1).map(cells).find(|cells| cells[0] == id.to_string());
+    let cells = |line: &str| {
+        line.split_whitespace()
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+    };
+    let found = table
+        .lines()
+        .skip(1)
+        .map(cells)
+        .find(|cells| cells[0] == id.to_string());
     found.unwrap_or_else(|| panic!("member {id} is not in the list:\n{table}"))
 }

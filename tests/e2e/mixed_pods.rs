@@ -1,9 +1,12 @@
-//! Pods that are partly WebAssembly and partly containers: one address, one loopback, the same volumes.
+//! Pods that are partly WebAssembly and partly containers: one address, one loopback, the same
+//! volumes.
 
 use serde_json::{Value, json};
 
 use crate::containers::{PODS, create, event, phase, wait};
-use crate::harness::{Cluster, Docker, Embedded, Guest, Options, User, eventually, http_get, sockets_program};
+use crate::harness::{
+    Cluster, Docker, Embedded, Guest, Options, User, eventually, http_get, sockets_program,
+};
 use crate::network::Forward;
 use crate::tests;
 
@@ -15,7 +18,8 @@ tests! {
 
 /// An image with a program that talks in datagrams.
 const IMAGE: &str = "coracle.test/datagrams:1";
-/// The Docker container's script. It reads a guest's file, calls two guests, and answers two others on the pod's loopback.
+/// The Docker container's script. It reads a guest's file, calls two guests, and answers two others
+/// on the pod's loopback.
 const SIDE: &str = "until test -s /shared/note; do sleep 0.1; done; cat /shared/note
     until echo tcp | busybox nc 127.0.0.1 7000; do sleep 0.1; done
     until datagrams ask 127.0.0.1:7001 udp; do sleep 0.1; done
@@ -23,14 +27,17 @@ const SIDE: &str = "until test -s /shared/note; do sleep 0.1; done; cat /shared/
     mkdir /www; echo from the container > /www/index.html; exec httpd -f -p 127.0.0.1:8080 -h /www";
 
 fn pod() -> Value {
-    let sockets = |name: &str, args: &[&str]| json!({"name": name, "image": "test/sockets:v1", "args": args});
+    let sockets =
+        |name: &str, args: &[&str]| json!({"name": name, "image": "test/sockets:v1", "args": args});
     let mount = |volume: &str| json!({"name": volume, "mountPath": format!("/{volume}")});
     let mut app = sockets("app", &["serve", "0.0.0.0:7000"]);
     app["readinessProbe"] = json!({"tcpSocket": {"port": 7000}, "periodSeconds": 1});
     let files = json!({"name": "files", "image": "test/files:v1", "volumeMounts": [mount("given"), mount("shared")]});
-    let side =
-        json!({"name": "side", "image": IMAGE, "command": ["/bin/sh", "-c", SIDE], "volumeMounts": [mount("shared")]});
-    let asker = sockets("asker", &["insist", "127.0.0.1:8080", "GET / HTTP/1.0\r\n\r\n"]);
+    let side = json!({"name": "side", "image": IMAGE, "command": ["/bin/sh", "-c", SIDE], "volumeMounts": [mount("shared")]});
+    let asker = sockets(
+        "asker",
+        &["insist", "127.0.0.1:8080", "GET / HTTP/1.0\r\n\r\n"],
+    );
     let datagram = sockets("datagram", &["udp-insist", "127.0.0.1:7002", "hi"]);
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "mixed", "labels": {"app": "mixed"}}, "spec": {
         "restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 1,
@@ -39,67 +46,123 @@ fn pod() -> Value {
 }
 
 fn import(cluster: &User) {
-    std::fs::write(cluster.directory().join("sockets.wasm"), sockets_program()).expect("a file is written");
-    cluster.coracle(&["image", "import", "test/sockets:v1", "sockets.wasm"]).ok();
-    let files = Guest::new().cat("word").write("note", "from a guest\n").exit(0);
+    std::fs::write(cluster.directory().join("sockets.wasm"), sockets_program())
+        .expect("a file is written");
+    cluster
+        .coracle(&["image", "import", "test/sockets:v1", "sockets.wasm"])
+        .ok();
+    let files = Guest::new()
+        .cat("word")
+        .write("note", "from a guest\n")
+        .exit(0);
     cluster.import("test/files:v1", &files.wat());
 }
 
 #[track_caller]
 fn prints(cluster: &User, container: &str, expected: &[&str]) {
     eventually(&format!("{container} has printed {expected:?}"), || {
-        let log = cluster.http().get(&format!("{PODS}/mixed/log?container={container}")).text;
-        if expected.iter().all(|expected| log.contains(expected)) { Ok(()) } else { Err(log) }
+        let log = cluster
+            .http()
+            .get(&format!("{PODS}/mixed/log?container={container}"))
+            .text;
+        if expected.iter().all(|expected| log.contains(expected)) {
+            Ok(())
+        } else {
+            Err(log)
+        }
     });
 }
 
 /// Waits until these containers are ready with these restart counts, and returns the pod.
 #[track_caller]
 fn ready(cluster: &User, containers: &[(&str, u32)]) -> Value {
-    wait(cluster, "mixed", &format!("has {containers:?} ready"), |status| {
-        let all = status["containerStatuses"].as_array().map(Vec::as_slice).unwrap_or_default();
-        containers.iter().all(|(name, restarts)| {
-            all.iter().any(|told| told["name"] == *name && told["ready"] == true && told["restartCount"] == *restarts)
-        })
-    })
+    wait(
+        cluster,
+        "mixed",
+        &format!("has {containers:?} ready"),
+        |status| {
+            let all = status["containerStatuses"]
+                .as_array()
+                .map(Vec::as_slice)
+                .unwrap_or_default();
+            containers.iter().all(|(name, restarts)| {
+                all.iter().any(|told| {
+                    told["name"] == *name
+                        && told["ready"] == true
+                        && told["restartCount"] == *restarts
+                })
+            })
+        },
+    )
 }
 
 /// Has another pod ask the guest that listens, at the pod's address.
 #[track_caller]
 fn answers(cluster: &User, asker: &str, address: &str) {
-    let ask =
-        json!({"name": "main", "image": "test/sockets:v1", "args": ["insist", format!("{address}:7000"), "hello"]});
+    let ask = json!({"name": "main", "image": "test/sockets:v1", "args": ["insist", format!("{address}:7000"), "hello"]});
     let spec = json!({"restartPolicy": "Never", "containers": [ask]});
-    create(cluster, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": asker}, "spec": spec}));
-    wait(cluster, asker, "has asked", |status| phase(status, "Succeeded"));
+    create(
+        cluster,
+        &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": asker}, "spec": spec}),
+    );
+    wait(cluster, asker, "has asked", |status| {
+        phase(status, "Succeeded")
+    });
     let log = cluster.logs(asker);
-    assert!(log.contains("mixed heard \"hello\""), "{asker} printed {log:?}");
+    assert!(
+        log.contains("mixed heard \"hello\""),
+        "{asker} printed {log:?}"
+    );
 }
 
 fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_volumes() {
     let docker = Docker::new();
     let arguments = ["--name", &docker.node, "--docker", "/var/run/docker.sock"];
-    let mut cluster = Cluster::with(&Options { arguments: &arguments, ..Options::default() });
+    let mut cluster = Cluster::with(&Options {
+        arguments: &arguments,
+        ..Options::default()
+    });
     import(&cluster);
     docker.tool(IMAGE, env!("CARGO_BIN_EXE_datagrams"));
     cluster.create("configmap/words", json!({"data": {"word": "given"}}));
     create(&cluster, &pod());
     let mixed = ready(&cluster, &[("app", 0), ("datagrams", 0), ("side", 0)]);
     prints(&cluster, "files", &["given"]);
-    let asked = ["from a guest", "mixed heard \"tcp\" from 127.0.0.1", "heard \"udp\", 3 bytes, from 127.0.0.1:"];
+    let asked = [
+        "from a guest",
+        "mixed heard \"tcp\" from 127.0.0.1",
+        "heard \"udp\", 3 bytes, from 127.0.0.1:",
+    ];
     prints(&cluster, "side", &asked);
     prints(&cluster, "asker", &["from the container"]);
     prints(&cluster, "datagram", &["mixed: hi"]);
     for (container, scheme) in [("app", "wasmtime://"), ("side", "docker://")] {
-        let all = mixed["status"]["containerStatuses"].as_array().expect("there are some");
-        let told = all.iter().find(|told| told["name"] == *container).expect("it is there");
-        assert!(told["containerID"].as_str().is_some_and(|id| id.starts_with(scheme)), "{told}");
+        let all = mixed["status"]["containerStatuses"]
+            .as_array()
+            .expect("there are some");
+        let told = all
+            .iter()
+            .find(|told| told["name"] == *container)
+            .expect("it is there");
+        assert!(
+            told["containerID"]
+                .as_str()
+                .is_some_and(|id| id.starts_with(scheme)),
+            "{told}"
+        );
     }
-    let address = mixed["status"]["podIP"].as_str().expect("it has an address");
+    let address = mixed["status"]["podIP"]
+        .as_str()
+        .expect("it has an address");
     answers(&cluster, "first", address);
-    assert!(cluster.kubectl("exec mixed -c side -- cat /shared/note").contains("from a guest"));
+    assert!(
+        cluster
+            .kubectl("exec mixed -c side -- cat /shared/note")
+            .contains("from a guest")
+    );
     let forward = Forward::to(&cluster, "pod/mixed", "8080");
-    let page = http_get(&forward.address, "/").expect("what listens at the pod's loopback is reached from inside");
+    let page = http_get(&forward.address, "/")
+        .expect("what listens at the pod's loopback is reached from inside");
     assert!(page.ends_with("\r\n\r\nfrom the container\n"), "{page}");
     drop(forward);
 
@@ -110,7 +173,9 @@ fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_
     answers(&cluster, "second", address);
 
     // With its sandbox all of the pod loses the network, and begins again.
-    docker.run(&["kill", &docker.containers("coracle.dev/sandbox").remove(0)]).ok();
+    docker
+        .run(&["kill", &docker.containers("coracle.dev/sandbox").remove(0)])
+        .ok();
     ready(&cluster, &[("app", 2), ("side", 1)]);
     prints(&cluster, "side", &asked);
     cluster.delete("pod/mixed");
@@ -122,24 +187,41 @@ fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_
 
 fn a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket() {
     let cluster = Embedded::up();
-    let files = Guest::new().cat("word").write("note", "from a guest\n").exit(0);
+    let files = Guest::new()
+        .cat("word")
+        .write("note", "from a guest\n")
+        .exit(0);
     cluster.import("test/files:v1", &files.wat());
     let folder = tempfile::tempdir().expect("there is room for a temporary directory");
     std::fs::write(folder.path().join("word"), "of the node").expect("a file is written");
     let pod = |name: &str, host_path: Value| {
-        let container =
-            json!({"name": "main", "image": "test/files:v1", "volumeMounts": [{"name": "host", "mountPath": "/host"}]});
+        let container = json!({"name": "main", "image": "test/files:v1", "volumeMounts": [{"name": "host", "mountPath": "/host"}]});
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"restartPolicy": "Never",
             "volumes": [{"name": "host", "hostPath": host_path}], "containers": [container]}})
     };
-    create(&cluster, &pod("reads", json!({"path": folder.path(), "type": "Directory"})));
-    wait(&cluster, "reads", "has succeeded", |status| phase(status, "Succeeded"));
+    create(
+        &cluster,
+        &pod("reads", json!({"path": folder.path(), "type": "Directory"})),
+    );
+    wait(&cluster, "reads", "has succeeded", |status| {
+        phase(status, "Succeeded")
+    });
     assert_eq!(cluster.logs("reads"), "of the node");
     cluster.delete("pod/reads");
     let left = std::fs::read_to_string(folder.path().join("note")).expect("it is still there");
     assert_eq!(left, "from a guest\n");
-    create(&cluster, &pod("socket", json!({"path": folder.path().join("word"), "type": "Socket"})));
-    event(&cluster, "socket", "WebAssembly sees only files and folders");
+    create(
+        &cluster,
+        &pod(
+            "socket",
+            json!({"path": folder.path().join("word"), "type": "Socket"}),
+        ),
+    );
+    event(
+        &cluster,
+        "socket",
+        "WebAssembly sees only files and folders",
+    );
 }
 
 /// Names each file that it can read, renames a folder above the data, and writes to a claim's file.
@@ -149,10 +231,18 @@ const LOOKS: &str = r#"cd "/host$0"; for file in note "$1/admin.token" "$2"; do 
 fn no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work() {
     let docker = Docker::new();
     let arguments = ["--name", &docker.node, "--docker", "/var/run/docker.sock"];
-    let cluster = Cluster::with(&Options { arguments: &arguments, ..Options::default() });
+    let cluster = Cluster::with(&Options {
+        arguments: &arguments,
+        ..Options::default()
+    });
     let data = cluster.data_dir();
     let home = cluster.path("");
-    let text = |path: &std::path::Path| path.to_str().expect("it is text").trim_end_matches('/').to_owned();
+    let text = |path: &std::path::Path| {
+        path.to_str()
+            .expect("it is text")
+            .trim_end_matches('/')
+            .to_owned()
+    };
     std::fs::write(home.join("note"), "harmless").expect("a file is written");
     cluster.import("test/files:v1", &Guest::new().cat("note").exit(0).wat());
     cluster.apply(&format!(
@@ -177,23 +267,42 @@ fn no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work() {
         ("kubeconfig", host(&cluster.kubeconfig())),
         ("volume", claim("data")),
     ];
-    for (runtime, image) in [("guest", "test/files:v1"), ("container", crate::harness::IMAGE)] {
+    for (runtime, image) in [
+        ("guest", "test/files:v1"),
+        ("container", crate::harness::IMAGE),
+    ] {
         for (name, volume) in &refused {
             let name = format!("{runtime}-{name}");
             let container = json!({"image": image, "volumeMounts": mounts});
-            create(&cluster, &crate::containers::pod(&name, "true", &json!({"volumes": [volume]}), &container));
+            create(
+                &cluster,
+                &crate::containers::pod(&name, "true", &json!({"volumes": [volume]}), &container),
+            );
             event(&cluster, &name, "the node hides its data");
         }
     }
-    let [seen_data, seen_kubeconfig] = [&data, &cluster.kubeconfig()].map(|path| format!("/host{}", text(path)));
-    let command = json!(["/bin/sh", "-c", LOOKS, text(&home), seen_data, seen_kubeconfig]);
+    let [seen_data, seen_kubeconfig] =
+        [&data, &cluster.kubeconfig()].map(|path| format!("/host{}", text(path)));
+    let command = json!([
+        "/bin/sh",
+        "-c",
+        LOOKS,
+        text(&home),
+        seen_data,
+        seen_kubeconfig
+    ]);
     let parts = json!([{"name": "root", "mountPath": "/host"}, {"name": "v", "mountPath": "/db", "subPath": "db"}]);
     let script = |name: &str, script: &str| json!({"name": name, "image": crate::harness::IMAGE, "command": ["/bin/sh", "-c", script], "volumeMounts": mounts});
     let looks = json!({"name": "looks", "image": crate::harness::IMAGE, "command": command, "volumeMounts": parts});
     let spec = json!({"restartPolicy": "Never", "volumes": [claim("own"), {"name": "root", "hostPath": {"path": "/"}}],
         "initContainers": [script("makes", "echo first >/v/db"), looks], "containers": [script("reads", "cat /v/db")]});
-    create(&cluster, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "looks"}, "spec": spec}));
-    wait(&cluster, "looks", "has succeeded", |status| phase(status, "Succeeded"));
+    create(
+        &cluster,
+        &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "looks"}, "spec": spec}),
+    );
+    wait(&cluster, "looks", "has succeeded", |status| {
+        phase(status, "Succeeded")
+    });
     assert_eq!(cluster.logs("looks -c looks").trim(), "sees note");
     assert_eq!(cluster.logs("looks -c reads").trim(), "first\nline");
 }

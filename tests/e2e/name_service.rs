@@ -1,4 +1,5 @@
-//! Outside names through a real resolver, and Services and Ingresses that are invalid or lead nowhere.
+//! Outside names through a real resolver, and Services and Ingresses that are invalid or lead
+//! nowhere.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -23,8 +24,8 @@ const SERVFAIL: u8 = 2;
 const NXDOMAIN: u8 = 3;
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 53);
 
-/// A resolver of the test's own. `NAME.example` has an address, `silent.NAME.example` is never answered, `garbage.example` with bytes that
-/// are no answer, and all else is not there.
+/// A resolver of the test's own. `NAME.example` has an address, `silent.NAME.example` is never
+/// answered, `garbage.example` with bytes that are no answer, and all else is not there.
 struct Resolver {
     address: SocketAddr,
     asked: Arc<Mutex<BTreeMap<String, usize>>>,
@@ -35,7 +36,9 @@ struct Resolver {
 impl Resolver {
     fn start() -> Self {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket");
-        socket.set_read_timeout(Some(Duration::from_millis(50))).expect("a timeout can be set");
+        socket
+            .set_read_timeout(Some(Duration::from_millis(50)))
+            .expect("a timeout can be set");
         let address = socket.local_addr().expect("it has an address");
         let asked = Arc::<Mutex<BTreeMap<_, _>>>::default();
         let stopped = Arc::new(AtomicBool::new(false));
@@ -44,29 +47,52 @@ impl Resolver {
         let thread = std::thread::spawn(move || {
             let mut buffer = [0; 2048];
             while !ends.load(Ordering::Acquire) {
-                let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };
+                let Ok((length, from)) = socket.recv_from(&mut buffer) else {
+                    continue;
+                };
                 let question = &buffer[..length];
                 let name = name_in(question);
-                *counts.lock().expect("nothing panics with it").entry(name.clone()).or_default() += 1;
+                *counts
+                    .lock()
+                    .expect("nothing panics with it")
+                    .entry(name.clone())
+                    .or_default() += 1;
                 let answer = match name.as_str() {
                     name if name.starts_with("silent.") => continue,
-                    name if name.starts_with("garbage.") => b"\x00\x01garbage that is no answer".to_vec(),
+                    name if name.starts_with("garbage.") => {
+                        b"\x00\x01garbage that is no answer".to_vec()
+                    }
                     name => answer_to(question, name.ends_with(".example")),
                 };
                 let _ = socket.send_to(&answer, from);
             }
         });
-        Self { address, asked, stopped, thread: Some(thread) }
+        Self {
+            address,
+            asked,
+            stopped,
+            thread: Some(thread),
+        }
     }
 
     /// How often it was asked for a name.
     fn asked(&self, name: &str) -> usize {
-        self.asked.lock().expect("nothing panics with it").get(name).copied().unwrap_or_default()
+        self.asked
+            .lock()
+            .expect("nothing panics with it")
+            .get(name)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// How many names that begin so it was asked for.
     fn names(&self, prefix: &str) -> usize {
-        self.asked.lock().expect("nothing panics with it").keys().filter(|name| name.starts_with(prefix)).count()
+        self.asked
+            .lock()
+            .expect("nothing panics with it")
+            .keys()
+            .filter(|name| name.starts_with(prefix))
+            .count()
     }
 }
 
@@ -99,7 +125,20 @@ fn answer_to(question: &[u8], is_there: bool) -> Vec<u8> {
     }
     let is_a = question.get(end + 1..end + 3) == Some(&[0, 1]);
     let has = u8::from(is_there && is_a);
-    let mut answer = vec![question[0], question[1], 0x81, if is_there { 0x80 } else { 0x83 }, 0, 1, 0, has, 0, 0, 0, 0];
+    let mut answer = vec![
+        question[0],
+        question[1],
+        0x81,
+        if is_there { 0x80 } else { 0x83 },
+        0,
+        1,
+        0,
+        has,
+        0,
+        0,
+        0,
+        0,
+    ];
     answer.extend_from_slice(&question[12..end + 5]);
     if has == 1 {
         answer.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
@@ -122,7 +161,9 @@ fn question(id: u16, name: &str) -> Vec<u8> {
 
 fn socket() -> UdpSocket {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket");
-    socket.set_read_timeout(Some(Duration::from_secs(15))).expect("a timeout can be set");
+    socket
+        .set_read_timeout(Some(Duration::from_secs(15)))
+        .expect("a timeout can be set");
     socket
 }
 
@@ -133,58 +174,98 @@ fn ask(server: SocketAddr, name: &str) -> (u8, Option<Ipv4Addr>) {
     eventually(&format!("the DNS answers for {name}"), || {
         socket.send_to(&question(7, name), server)?;
         let mut buffer = [0; 2048];
-        socket.recv(&mut buffer).map(|length| read(&buffer[..length]))
+        socket
+            .recv(&mut buffer)
+            .map(|length| read(&buffer[..length]))
     })
 }
 
 fn read(packet: &[u8]) -> (u8, Option<Ipv4Addr>) {
     let last: Option<[u8; 4]> = packet[packet.len() - 4..].try_into().ok();
-    (packet[3] & 0x0f, last.filter(|_| packet[7] > 0).map(Ipv4Addr::from))
+    (
+        packet[3] & 0x0f,
+        last.filter(|_| packet[7] > 0).map(Ipv4Addr::from),
+    )
 }
 
 fn names_from_outside_are_asked_for_once_and_a_resolver_that_is_gone_harms_nobody() {
     let resolver = Resolver::start();
-    let cluster = Embedded::with(|builder, ip| builder.dns_address((ip, 0).into()).dns_upstream(resolver.address));
+    let cluster = Embedded::with(|builder, ip| {
+        builder
+            .dns_address((ip, 0).into())
+            .dns_upstream(resolver.address)
+    });
     let server = cluster.cluster().dns_address().expect("it is served");
     let inside = || assert_eq!(ask(server, "kubernetes.default.svc.cluster.local").0, 0);
 
     assert_eq!(ask(server, "www.example"), (0, Some(OUTSIDE)));
     assert_eq!(ask(server, "WWW.example"), (0, Some(OUTSIDE)));
-    assert_eq!(resolver.asked("www.example"), 1, "what was answered is kept");
+    assert_eq!(
+        resolver.asked("www.example"),
+        1,
+        "what was answered is kept"
+    );
     assert_eq!(ask(server, "nobody.invalid-zone"), (NXDOMAIN, None));
-    assert_eq!(ask(server, "gone.default.svc.cluster.local"), (NXDOMAIN, None));
-    assert_eq!(resolver.names("gone.default"), 0, "the cluster's own names are never asked for outside");
+    assert_eq!(
+        ask(server, "gone.default.svc.cluster.local"),
+        (NXDOMAIN, None)
+    );
+    assert_eq!(
+        resolver.names("gone.default"),
+        0,
+        "the cluster's own names are never asked for outside"
+    );
     assert_eq!(ask(server, "garbage.example"), (SERVFAIL, None));
     inside();
-    // More unanswered queries than the bound allows: each fails, most at once, and names of the cluster are answered.
+    // More unanswered queries than the bound allows: each fails, most at once, and names of the
+    // cluster are answered.
     let asking = socket();
     for number in 0..800_u16 {
-        asking.send_to(&question(number, &format!("silent.n{number}.example")), server).expect("it is sent");
+        asking
+            .send_to(
+                &question(number, &format!("silent.n{number}.example")),
+                server,
+            )
+            .expect("it is sent");
         if number % 100 == 99 {
             inside();
         }
     }
     inside();
     let mut buffer = [0; 2048];
-    let length = asking.recv(&mut buffer).expect("questions beyond the bound fail at once");
+    let length = asking
+        .recv(&mut buffer)
+        .expect("questions beyond the bound fail at once");
     assert_eq!(read(&buffer[..length]).0, SERVFAIL);
-    assert!(resolver.names("silent.") <= 512, "{} questions were asked outside", resolver.names("silent."));
+    assert!(
+        resolver.names("silent.") <= 512,
+        "{} questions were asked outside",
+        resolver.names("silent.")
+    );
     // Silent or garbled connections block no other client.
-    let silent: Vec<TcpStream> = (0..300).filter_map(|_| TcpStream::connect(server).ok()).collect();
+    let silent: Vec<TcpStream> = (0..300)
+        .filter_map(|_| TcpStream::connect(server).ok())
+        .collect();
     for (index, mut stream) in silent.iter().enumerate() {
-        let _ = stream.write_all(&[0, 2, 0xff, u8::try_from(index % 256).unwrap_or(0)][..index % 5]);
+        let _ =
+            stream.write_all(&[0, 2, 0xff, u8::try_from(index % 256).unwrap_or(0)][..index % 5]);
     }
     inside();
     drop(silent);
 
-    eventually("names from outside are found again when the unanswered questions have been given up", || {
-        match ask(server, "kept.example") {
+    eventually(
+        "names from outside are found again when the unanswered questions have been given up",
+        || match ask(server, "kept.example") {
             (0, Some(OUTSIDE)) => Ok(()),
             other => Err(other),
-        }
-    });
+        },
+    );
     drop(resolver);
-    assert_eq!(ask(server, "kept.example"), (0, Some(OUTSIDE)), "what was kept is still answered");
+    assert_eq!(
+        ask(server, "kept.example"),
+        (0, Some(OUTSIDE)),
+        "what was kept is still answered"
+    );
     assert_eq!(ask(server, "other.example"), (SERVFAIL, None));
     inside();
     assert_eq!(panics_of_clusters(), Vec::<String>::new());
@@ -203,23 +284,36 @@ fn refused(cluster: &User, path: &str, body: &Value, expected: Expect) {
     let answer = cluster.http().json("POST", path, body);
     assert_eq!(answer.code, 422, "{answer:?}");
     let status = answer.json();
-    let causes = status["details"]["causes"].as_array().cloned().unwrap_or_default();
+    let causes = status["details"]["causes"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default();
     let line = |cause: &Value| {
         let text = |field: &str| cause[field].as_str().unwrap_or_default().to_owned();
-        format!("{} {}: {}\n", text("reason"), text("field"), text("message"))
+        format!(
+            "{} {}: {}\n",
+            text("reason"),
+            text("field"),
+            text("message")
+        )
     };
     expected.assert_eq(&causes.iter().map(line).collect::<String>());
 }
 
 fn services_and_ingresses_that_cannot_be_are_refused_by_field_and_those_that_lead_nowhere_say_so() {
-    let cluster = Embedded::with(|builder, ip| builder.ingress_http((ip, 0).into()).ingress_https((ip, 0).into()));
+    let cluster = Embedded::with(|builder, ip| {
+        builder
+            .ingress_http((ip, 0).into())
+            .ingress_https((ip, 0).into())
+    });
     services_that_cannot_be(&cluster);
     ingresses_that_cannot_be(&cluster);
     a_service_without_endpoints_refuses(&cluster);
 }
 
 fn services_that_cannot_be(cluster: &User) {
-    let node_port = |port: u64| json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]});
+    let node_port =
+        |port: u64| json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]});
     let first = service(
         "first",
         json!({"type": "NodePort", "clusterIP": "10.43.7.7", "ports": [{"port": 80, "nodePort": 31777}]}),
@@ -244,7 +338,10 @@ fn services_that_cannot_be(cluster: &User) {
     refused(
         cluster,
         SERVICES,
-        &service("s", json!({"clusterIP": "10.43.7.7", "ports": [{"port": 80}]})),
+        &service(
+            "s",
+            json!({"clusterIP": "10.43.7.7", "ports": [{"port": 80}]}),
+        ),
         expect![[r#"
             FieldValueInvalid spec.clusterIPs: Invalid value: ["10.43.7.7"]: failed to allocate IP 10.43.7.7: provided IP is already allocated
         "#]],
@@ -252,7 +349,10 @@ fn services_that_cannot_be(cluster: &User) {
     refused(
         cluster,
         SERVICES,
-        &service("s", json!({"clusterIP": "192.168.1.1", "ports": [{"port": 80}]})),
+        &service(
+            "s",
+            json!({"clusterIP": "192.168.1.1", "ports": [{"port": 80}]}),
+        ),
         expect![[r#"
             FieldValueInvalid spec.clusterIPs: Invalid value: ["192.168.1.1"]: failed to allocate IP 192.168.1.1: the provided network does not match the current range
         "#]],
@@ -260,7 +360,10 @@ fn services_that_cannot_be(cluster: &User) {
     refused(
         cluster,
         SERVICES,
-        &service("s", json!({"clusterIP": "not-an-ip", "ports": [{"port": 80}]})),
+        &service(
+            "s",
+            json!({"clusterIP": "not-an-ip", "ports": [{"port": 80}]}),
+        ),
         expect![[r#"
             FieldValueInvalid spec.clusterIPs[0]: Invalid value: "not-an-ip": must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)
         "#]],
@@ -275,9 +378,19 @@ fn services_that_cannot_be(cluster: &User) {
             FieldValueDuplicate spec.ports[1].nodePort: Duplicate value: 31778
         "]],
     );
-    assert_eq!(cluster.http().get(&format!("{SERVICES}/s")).code, 404, "nothing was written");
+    assert_eq!(
+        cluster.http().get(&format!("{SERVICES}/s")).code,
+        404,
+        "nothing was written"
+    );
     // The port of a refused Service stays free.
-    assert_eq!(cluster.http().json("POST", SERVICES, &service("second", node_port(31778))).code, 201);
+    assert_eq!(
+        cluster
+            .http()
+            .json("POST", SERVICES, &service("second", node_port(31778)))
+            .code,
+        201
+    );
 }
 
 fn ingress(spec: Value) -> Value {
@@ -287,7 +400,9 @@ fn ingress(spec: Value) -> Value {
 fn ingresses_that_cannot_be(cluster: &User) {
     let rule = |path: &str, kind: Value| {
         let backend = json!({"service": {"name": "first", "port": {"number": 80}}});
-        ingress(json!({"rules": [{"http": {"paths": [{"path": path, "pathType": kind, "backend": backend}]}}]}))
+        ingress(
+            json!({"rules": [{"http": {"paths": [{"path": path, "pathType": kind, "backend": backend}]}}]}),
+        )
     };
     refused(
         cluster,
@@ -323,10 +438,17 @@ fn ingresses_that_cannot_be(cluster: &User) {
     );
     // A regular expression where others take one is a prefix here, and its Ingress is told so.
     let expression = rule("/(a|b", json!("ImplementationSpecific"));
-    assert_eq!(cluster.http().json("POST", INGRESSES, &expression).code, 201);
+    assert_eq!(
+        cluster.http().json("POST", INGRESSES, &expression).code,
+        201
+    );
     eventually("the Ingress is told what its path is", || {
         let events = cluster.events("involvedObject.name=i");
-        if events.contains("/(a|b") { Ok(()) } else { Err(events) }
+        if events.contains("/(a|b") {
+            Ok(())
+        } else {
+            Err(events)
+        }
     });
 }
 
@@ -336,9 +458,11 @@ fn a_service_without_endpoints_refuses(cluster: &Embedded) {
         json!({"type": "NodePort", "selector": {"app": "nobody"}, "ports": [{"port": 80, "nodePort": 31779}]}),
     );
     assert_eq!(cluster.http().json("POST", SERVICES, &nothing).code, 201);
-    cluster.wait("it has no endpoints", "/api/v1/namespaces/default/endpoints/nothing", |found| {
-        found["subsets"].is_null()
-    });
+    cluster.wait(
+        "it has no endpoints",
+        "/api/v1/namespaces/default/endpoints/nothing",
+        |found| found["subsets"].is_null(),
+    );
     let page = format!("http://{}:31779/", cluster.ip());
     eventually("its port is open and ends at once", || {
         let mut curl = std::process::Command::new("curl");
@@ -347,8 +471,15 @@ fn a_service_without_endpoints_refuses(cluster: &Embedded) {
             curl
         });
         // 7, 52 and 56: not connected, no answer, reset; 28 would be silence.
-        if matches!(ran.code, Some(7 | 52 | 56)) { Ok(()) } else { Err(ran) }
+        if matches!(ran.code, Some(7 | 52 | 56)) {
+            Ok(())
+        } else {
+            Err(ran)
+        }
     });
     let proxied = cluster.read("service/nothing/proxy/").status();
-    assert!(proxied.contains("no endpoints available for service \"nothing\""), "{proxied}");
+    assert!(
+        proxied.contains("no endpoints available for service \"nothing\""),
+        "{proxied}"
+    );
 }

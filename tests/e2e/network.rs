@@ -1,4 +1,5 @@
-//! The ways to a pod: a Service by its name from inside other pods, and `kubectl port-forward` from the machine.
+//! The ways to a pod: a Service by its name from inside other pods, and `kubectl port-forward` from
+//! the machine.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Stdio};
@@ -13,7 +14,8 @@ tests! {
 }
 
 const NODE_PORT: u16 = 30983;
-/// Two pods that are Ready behind `web`, a third that never is, and a page that asks others through a node port.
+/// Two pods that are Ready behind `web`, a third that never is, and a page that asks others through
+/// a node port.
 const APPLICATION: &str = "
 apiVersion: v1
 kind: ConfigMap
@@ -69,9 +71,14 @@ fn pods_are_reached_by_name_from_pods_and_through_port_forward_from_the_machine(
     let cluster = Embedded::up();
     cluster.apply(APPLICATION);
     cluster.kubectl("rollout status deployment web --timeout=60s");
-    cluster.wait("the third runs and is not ready", "/api/v1/namespaces/default/pods/unready", |pod| {
-        pod["status"]["phase"] == "Running" && pod["status"]["containerStatuses"][0]["ready"] == json!(false)
-    });
+    cluster.wait(
+        "the third runs and is not ready",
+        "/api/v1/namespaces/default/pods/unready",
+        |pod| {
+            pod["status"]["phase"] == "Running"
+                && pod["status"]["containerStatuses"][0]["ready"] == json!(false)
+        },
+    );
     names_lead_to_ready_pods(&cluster);
     port_forward_leads_to_a_pod(&cluster);
 }
@@ -82,24 +89,46 @@ fn names_lead_to_ready_pods(cluster: &Embedded) {
     let fetched = |name: &str| http_get(&front, &format!("/fetch?{name}"));
     let address = cluster.kubectl("get service web -o jsonpath={.spec.clusterIP}");
     eventually("the node port answers", || http_get(&front, "/"));
-    for name in ["web", "web.default", "web.default.svc", "web.default.svc.cluster.local", &address] {
+    for name in [
+        "web",
+        "web.default",
+        "web.default.svc",
+        "web.default.svc.cluster.local",
+        &address,
+    ] {
         let page = fetched(name).unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert!(page.contains("Hello from express-api v1, served by web-"), "{name}: {page}");
+        assert!(
+            page.contains("Hello from express-api v1, served by web-"),
+            "{name}: {page}"
+        );
     }
     let mut servers = std::collections::BTreeSet::new();
     for _ in 0..20 {
         let page = fetched("web").expect("every request is answered");
-        let (_, server) = page.split_once("served by ").expect("the page says who served it");
-        servers.insert(server.split_whitespace().next().unwrap_or_default().to_owned());
+        let (_, server) = page
+            .split_once("served by ")
+            .expect("the page says who served it");
+        servers.insert(
+            server
+                .split_whitespace()
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
+        );
     }
-    let ready = cluster.kubectl("get pods -l ready=yes -o name").replace("pod/", "");
+    let ready = cluster
+        .kubectl("get pods -l ready=yes -o name")
+        .replace("pod/", "");
     assert_eq!(
         servers.into_iter().collect::<Vec<_>>().join("\n") + "\n",
         sorted(&ready),
         "all that are ready, no other"
     );
     let unknown = fetched("nobody").expect_err("there is no such name");
-    assert!(unknown.starts_with("HTTP/1.1 502 ") && unknown.contains("cannot fetch http://nobody/: "), "{unknown}");
+    assert!(
+        unknown.starts_with("HTTP/1.1 502 ") && unknown.contains("cannot fetch http://nobody/: "),
+        "{unknown}"
+    );
 }
 
 fn sorted(lines: &str) -> String {
@@ -119,9 +148,15 @@ impl Forward {
         let mut command = cluster.kubectl_command(&["port-forward", what, &format!(":{port}")]);
         let mut process = command.stdout(Stdio::piped()).spawn().expect("it starts");
         let mut line = String::new();
-        BufReader::new(process.stdout.as_mut().expect("it is piped")).read_line(&mut line).expect("it can be read");
-        let address = line.strip_prefix("Forwarding from ").and_then(|rest| rest.split(' ').next());
-        let address = address.unwrap_or_else(|| panic!("it does not listen: {line}")).to_owned();
+        BufReader::new(process.stdout.as_mut().expect("it is piped"))
+            .read_line(&mut line)
+            .expect("it can be read");
+        let address = line
+            .strip_prefix("Forwarding from ")
+            .and_then(|rest| rest.split(' ').next());
+        let address = address
+            .unwrap_or_else(|| panic!("it does not listen: {line}"))
+            .to_owned();
         Self { process, address }
     }
 }
@@ -134,14 +169,23 @@ impl Drop for Forward {
 }
 
 fn port_forward_leads_to_a_pod(cluster: &User) {
-    for (what, port) in [("pod/unready", "3000"), ("deployment/web", "3000"), ("service/web", "80")] {
+    for (what, port) in [
+        ("pod/unready", "3000"),
+        ("deployment/web", "3000"),
+        ("service/web", "80"),
+    ] {
         let forward = Forward::to(cluster, what, port);
         for _ in 0..3 {
-            let page = http_get(&forward.address, "/").unwrap_or_else(|error| panic!("{what}: {error}"));
-            assert!(page.contains("Hello from express-api v1, served by "), "{what}: {page}");
+            let page =
+                http_get(&forward.address, "/").unwrap_or_else(|error| panic!("{what}: {error}"));
+            assert!(
+                page.contains("Hello from express-api v1, served by "),
+                "{what}: {page}"
+            );
         }
     }
     let unready = Forward::to(cluster, "pod/unready", "3000");
-    let page = http_get(&unready.address, "/").expect("a pod that is not ready is reached by its own name");
+    let page = http_get(&unready.address, "/")
+        .expect("a pod that is not ready is reached by its own name");
     assert!(page.contains("served by unready"), "{page}");
 }

@@ -1,4 +1,5 @@
-//! Pods of every kind of life: those that end, those that wait for each other, those that cannot start, and why.
+//! Pods of every kind of life: those that end, those that wait for each other, those that cannot
+//! start, and why.
 
 use expect_test::expect;
 use serde_json::{Value, json};
@@ -57,18 +58,23 @@ fn container(pod: &Value) -> &Value {
 fn logs(cluster: &User, pod: &str, holds: impl Fn(&str) -> bool) -> String {
     eventually(&format!("{pod} has printed what it should"), || {
         let answer = cluster.http().get(&format!("{PODS}/{pod}/log"));
-        if answer.code == 200 && holds(&answer.text) { Ok(answer.text) } else { Err(answer) }
+        if answer.code == 200 && holds(&answer.text) {
+            Ok(answer.text)
+        } else {
+            Err(answer)
+        }
     })
 }
 
 fn a_node_runs_as_many_pods_as_it_is_told() {
     let cluster = Embedded::with(|builder, _| builder.max_pods(2));
     cluster.import("example.com/stays:1", &Guest::new().sleep(3_600_000).wat());
-    let spec =
-        json!({"containers": [{"name": "main", "image": "example.com/stays:1"}], "terminationGracePeriodSeconds": 0});
+    let spec = json!({"containers": [{"name": "main", "image": "example.com/stays:1"}], "terminationGracePeriodSeconds": 0});
     for name in ["one", "two", "three"] {
-        cluster
-            .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+        cluster.apply(
+            &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
+                .to_string(),
+        );
         if name != "three" {
             cluster.until_ready(&format!("pod/{name}"));
         }
@@ -76,8 +82,13 @@ fn a_node_runs_as_many_pods_as_it_is_told() {
     let waits = cluster.wait("the third has no place", &format!("{PODS}/three"), |pod| {
         pod["status"]["conditions"][0]["reason"] == "Unschedulable"
     });
-    let why = waits["status"]["conditions"][0]["message"].as_str().unwrap_or_default();
-    assert!(why.starts_with("0/1 nodes are available: 1 Too many pods."), "{why}");
+    let why = waits["status"]["conditions"][0]["message"]
+        .as_str()
+        .unwrap_or_default();
+    assert!(
+        why.starts_with("0/1 nodes are available: 1 Too many pods."),
+        "{why}"
+    );
     assert_eq!(cluster.field("nodes", "/status/capacity/pods"), "2");
 }
 
@@ -90,12 +101,18 @@ fn row(cluster: &User, pod: &str) -> String {
 /// The Events of a pod, with their reasons and messages, a line each.
 #[track_caller]
 fn events(cluster: &User, pod: &str) -> String {
-    let list = cluster.get(&format!("/api/v1/namespaces/default/events?fieldSelector=involvedObject.name%3D{pod}"));
+    let list = cluster.get(&format!(
+        "/api/v1/namespaces/default/events?fieldSelector=involvedObject.name%3D{pod}"
+    ));
     let line = |event: &Value| {
         let text = |field: &str| event[field].as_str().unwrap_or_default().to_owned();
         format!("{} {}: {}\n", text("type"), text("reason"), text("message"))
     };
-    let mut events: Vec<&Value> = list["items"].as_array().expect("a list has items").iter().collect();
+    let mut events: Vec<&Value> = list["items"]
+        .as_array()
+        .expect("a list has items")
+        .iter()
+        .collect();
     // The scheduler and the node write independently, so only the node's Events have an order.
     events.sort_by_key(|event| event["reason"] != "Scheduled");
     events.into_iter().map(line).collect()
@@ -116,7 +133,10 @@ fn events_until(cluster: &User, pod: &str, text: &str) -> String {
 
 fn pods_end_wait_and_are_told_things_as_in_kubernetes() {
     // In a process of its own, whose memory is looked at.
-    let cluster = Cluster::with(&Options { memory: true, ..Options::default() });
+    let cluster = Cluster::with(&Options {
+        memory: true,
+        ..Options::default()
+    });
     cluster.apply(CONFIGURATION);
     commands_end(&cluster);
     init_containers_run_first(&cluster);
@@ -127,21 +147,43 @@ fn pods_end_wait_and_are_told_things_as_in_kubernetes() {
 }
 
 fn commands_end(cluster: &User) {
-    let once_more = Guest::new().exit_if_there("tried", 0).write("tried", "").exit(3);
+    let once_more = Guest::new()
+        .exit_if_there("tried", 0)
+        .write("tried", "")
+        .exit(3);
     cluster.import("test/once-more:v1", &once_more.wat());
-    cluster.import("test/failing:v1", &Guest::new().print("three\n").exit(3).wat());
+    cluster.import(
+        "test/failing:v1",
+        &Guest::new().print("three\n").exit(3).wat(),
+    );
     let scratch = json!({"volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}]});
     let volumes = json!([{"name": "scratch", "emptyDir": {}}]);
     let on_failure = json!({"restartPolicy": "OnFailure", "volumes": volumes});
-    create(cluster, &pod("on-failure", "test/once-more:v1", &on_failure, &scratch));
-    create(cluster, &pod("never", "test/failing:v1", &json!({"restartPolicy": "Never"}), &json!({})));
+    create(
+        cluster,
+        &pod("on-failure", "test/once-more:v1", &on_failure, &scratch),
+    );
+    create(
+        cluster,
+        &pod(
+            "never",
+            "test/failing:v1",
+            &json!({"restartPolicy": "Never"}),
+            &json!({}),
+        ),
+    );
     let done = |name: &str, phase: &'static str| {
-        cluster.wait(&format!("{name} ends"), &format!("{PODS}/{name}"), |pod| pod["status"]["phase"] == phase)
+        cluster.wait(&format!("{name} ends"), &format!("{PODS}/{name}"), |pod| {
+            pod["status"]["phase"] == phase
+        })
     };
     let pod = done("on-failure", "Succeeded");
     assert_eq!(container(&pod)["restartCount"], 1, "it failed once: {pod}");
     assert_eq!(container(&pod)["lastState"]["terminated"]["exitCode"], 3);
-    assert_eq!(row(cluster, "on-failure"), "on-failure  0/1  Completed  1 (AGE ago)  AGE\n");
+    assert_eq!(
+        row(cluster, "on-failure"),
+        "on-failure  0/1  Completed  1 (AGE ago)  AGE\n"
+    );
     let pod = done("never", "Failed");
     assert_eq!(container(&pod)["state"]["terminated"]["exitCode"], 3);
     assert_eq!(row(cluster, "never"), "never  0/1  Error  0  AGE\n");
@@ -149,24 +191,50 @@ fn commands_end(cluster: &User) {
 }
 
 fn init_containers_run_first(cluster: &User) {
-    cluster.import("test/writer:v1", &Guest::new().write("note", "from the first\n").exit(0).wat());
+    cluster.import(
+        "test/writer:v1",
+        &Guest::new().write("note", "from the first\n").exit(0).wat(),
+    );
     cluster.import("test/reader:v1", &Guest::new().cat("note").exit(0).wat());
     let mounts = json!([{"name": "shared", "mountPath": "/shared"}]);
-    let init = |image: &str| json!([{"name": "first", "image": image, "volumeMounts": mounts.clone()}]);
+    let init =
+        |image: &str| json!([{"name": "first", "image": image, "volumeMounts": mounts.clone()}]);
     let spec = |image: &str| json!({"restartPolicy": "Never", "initContainers": init(image), "volumes": [{"name": "shared", "emptyDir": {}}]});
     let main = json!({"volumeMounts": mounts});
-    create(cluster, &pod("init", "test/reader:v1", &spec("test/writer:v1"), &main));
-    create(cluster, &pod("init-fails", "test/reader:v1", &spec("test/failing:v1"), &main));
-    assert_eq!(logs(cluster, "init", |text| !text.is_empty()), "from the first\n");
-    cluster.wait("the failed init container fails the pod", &format!("{PODS}/init-fails"), |pod| {
-        pod["status"]["phase"] == "Failed"
-    });
-    assert_eq!(row(cluster, "init-fails"), "init-fails  0/1  Init:Error  0  AGE\n");
+    create(
+        cluster,
+        &pod("init", "test/reader:v1", &spec("test/writer:v1"), &main),
+    );
+    create(
+        cluster,
+        &pod(
+            "init-fails",
+            "test/reader:v1",
+            &spec("test/failing:v1"),
+            &main,
+        ),
+    );
+    assert_eq!(
+        logs(cluster, "init", |text| !text.is_empty()),
+        "from the first\n"
+    );
+    cluster.wait(
+        "the failed init container fails the pod",
+        &format!("{PODS}/init-fails"),
+        |pod| pod["status"]["phase"] == "Failed",
+    );
+    assert_eq!(
+        row(cluster, "init-fails"),
+        "init-fails  0/1  Init:Error  0  AGE\n"
+    );
     assert_eq!(cluster.logs("init-fails -c first"), "three\n");
 }
 
 fn the_environment_comes_from_everywhere(cluster: &User) {
-    cluster.import("test/environment:v1", &Guest::new().environment().exit(0).wat());
+    cluster.import(
+        "test/environment:v1",
+        &Guest::new().environment().exit(0).wat(),
+    );
     let env = json!([
         {"name": "A_LITERAL", "value": "yes"},
         {"name": "AN_EXPANDED", "value": "$(A_LITERAL) and $$(A_LITERAL) and $(NO_SUCH)"},
@@ -179,7 +247,15 @@ fn the_environment_comes_from_everywhere(cluster: &User) {
     ]);
     let from = json!([{"prefix": "A_", "configMapRef": {"name": "settings"}}]);
     let main = json!({"env": env, "envFrom": from, "resources": {"limits": {"memory": "64Mi"}}});
-    create(cluster, &pod("environment", "test/environment:v1", &json!({"restartPolicy": "Never"}), &main));
+    create(
+        cluster,
+        &pod(
+            "environment",
+            "test/environment:v1",
+            &json!({"restartPolicy": "Never"}),
+            &main,
+        ),
+    );
     let text = logs(cluster, "environment", |text| text.contains("A_"));
     let mut lines: Vec<&str> = text.lines().filter(|line| line.starts_with('A')).collect();
     lines.sort_unstable();
@@ -195,18 +271,37 @@ fn the_environment_comes_from_everywhere(cluster: &User) {
         A_color=blue"]]
     .assert_eq(&lines.join("\n"));
     let missing = json!({"env": [{"name": "X", "valueFrom": {"secretKeyRef": {"name": "nothing", "key": "x"}}}]});
-    create(cluster, &pod("unconfigured", "test/environment:v1", &json!({}), &missing));
-    let pod = cluster.wait("it waits for its Secret", &format!("{PODS}/unconfigured"), |pod| {
-        container(pod)["state"]["waiting"]["reason"] == "CreateContainerConfigError"
-    });
-    assert_eq!(container(&pod)["state"]["waiting"]["message"], "secret \"nothing\" not found");
+    create(
+        cluster,
+        &pod("unconfigured", "test/environment:v1", &json!({}), &missing),
+    );
+    let pod = cluster.wait(
+        "it waits for its Secret",
+        &format!("{PODS}/unconfigured"),
+        |pod| container(pod)["state"]["waiting"]["reason"] == "CreateContainerConfigError",
+    );
+    assert_eq!(
+        container(&pod)["state"]["waiting"]["message"],
+        "secret \"nothing\" not found"
+    );
 }
 
 fn volumes_hold_files(cluster: &User) {
-    let guest = Guest::new().cat("color").print(" ").cat("key").print(" ").cat("tier").print(" ").cat("renamed");
-    cluster.import("test/files:v1", &guest.print("\n").sleep(100).for_ever().wat());
+    let guest = Guest::new()
+        .cat("color")
+        .print(" ")
+        .cat("key")
+        .print(" ")
+        .cat("tier")
+        .print(" ")
+        .cat("renamed");
+    cluster.import(
+        "test/files:v1",
+        &guest.print("\n").sleep(100).for_ever().wat(),
+    );
     let labels = json!([{"path": "tier", "fieldRef": {"fieldPath": "metadata.labels['tier']"}}]);
-    let projected = json!([{"configMap": {"name": "settings", "items": [{"key": "SIZE", "path": "renamed"}]}}]);
+    let projected =
+        json!([{"configMap": {"name": "settings", "items": [{"key": "SIZE", "path": "renamed"}]}}]);
     let volumes = json!([
         {"name": "config", "configMap": {"name": "settings"}},
         {"name": "secret", "secret": {"secretName": "keys"}},
@@ -215,27 +310,65 @@ fn volumes_hold_files(cluster: &User) {
     ]);
     let mount = |name: &str| json!({"name": name, "mountPath": format!("/{name}")});
     let mounts = json!(["config", "secret", "downward", "projected"].map(mount));
-    create(cluster, &pod("files", "test/files:v1", &json!({"volumes": volumes}), &json!({"volumeMounts": mounts})));
-    logs(cluster, "files", |text| text.starts_with("blue hush test large\n"));
+    create(
+        cluster,
+        &pod(
+            "files",
+            "test/files:v1",
+            &json!({"volumes": volumes}),
+            &json!({"volumeMounts": mounts}),
+        ),
+    );
+    logs(cluster, "files", |text| {
+        text.starts_with("blue hush test large\n")
+    });
     cluster.patch("configmap/settings", json!({"data": {"color": "green"}}));
-    logs(cluster, "files", |text| text.contains("green hush test large\n"));
-    let access = Guest::new().cat("namespace").print(" ").cat("token").print("\n").sleep(60_000).for_ever();
+    logs(cluster, "files", |text| {
+        text.contains("green hush test large\n")
+    });
+    let access = Guest::new()
+        .cat("namespace")
+        .print(" ")
+        .cat("token")
+        .print("\n")
+        .sleep(60_000)
+        .for_ever();
     cluster.import("test/access:v1", &access.wat());
-    create(cluster, &pod("access", "test/access:v1", &json!({}), &json!({})));
+    create(
+        cluster,
+        &pod("access", "test/access:v1", &json!({}), &json!({})),
+    );
     let text = logs(cluster, "access", |text| text.ends_with('\n'));
-    let token = text.trim().strip_prefix("default ").unwrap_or_else(|| panic!("it reads what it is given: {text}"));
+    let token = text
+        .trim()
+        .strip_prefix("default ")
+        .unwrap_or_else(|| panic!("it reads what it is given: {text}"));
     let review = json!({"spec": {"token": token}});
-    let review = cluster.http().json("POST", "/apis/authentication.k8s.io/v1/tokenreviews", &review).json();
-    assert_eq!(review["status"]["user"]["extra"]["authentication.kubernetes.io/pod-name"], json!(["access"]));
+    let review = cluster
+        .http()
+        .json(
+            "POST",
+            "/apis/authentication.k8s.io/v1/tokenreviews",
+            &review,
+        )
+        .json();
+    assert_eq!(
+        review["status"]["user"]["extra"]["authentication.kubernetes.io/pod-name"],
+        json!(["access"])
+    );
     cluster.delete("pod/access?gracePeriodSeconds=0");
-    let foreign = json!({"volumes": [{"name": "disk", "nfs": {"server": "files.example", "path": "/"}}]});
+    let foreign =
+        json!({"volumes": [{"name": "disk", "nfs": {"server": "files.example", "path": "/"}}]});
     let main = json!({"volumeMounts": [{"name": "disk", "mountPath": "/disk"}]});
     create(cluster, &pod("foreign", "test/files:v1", &foreign, &main));
     expect![[r#"
         Normal Scheduled: Successfully assigned default/foreign to coracle
         Warning FailedMount: MountVolume.SetUp failed for volume "disk" : volumes of type nfs are not supported by this node
     "#]].assert_eq(&events_until(cluster, "foreign", "FailedMount"));
-    assert_eq!(row(cluster, "foreign"), "foreign  0/1  ContainerCreating  0  AGE\n");
+    assert_eq!(
+        row(cluster, "foreign"),
+        "foreign  0/1  ContainerCreating  0  AGE\n"
+    );
     cluster.delete("pod/files");
     cluster.delete("pod/foreign");
 }
@@ -243,11 +376,22 @@ fn volumes_hold_files(cluster: &User) {
 fn memory_is_limited(cluster: &Cluster) {
     cluster.import("test/growing:v1", &Guest::new().grow_for_ever().wat());
     let limits = json!({"resources": {"limits": {"memory": "16Mi"}}});
-    create(cluster, &pod("growing", "test/growing:v1", &json!({"restartPolicy": "Never"}), &limits));
+    create(
+        cluster,
+        &pod(
+            "growing",
+            "test/growing:v1",
+            &json!({"restartPolicy": "Never"}),
+            &limits,
+        ),
+    );
     let ended = |pod: &Value| !container(pod)["state"]["terminated"].is_null();
     let pod = cluster.wait("it ends", &format!("{PODS}/growing"), ended);
     let state = &container(&pod)["state"]["terminated"];
-    assert_eq!((&state["reason"], &state["exitCode"]), (&json!("OOMKilled"), &json!(137)));
+    assert_eq!(
+        (&state["reason"], &state["exitCode"]),
+        (&json!("OOMKilled"), &json!(137))
+    );
     assert_eq!(row(cluster, "growing"), "growing  0/1  OOMKilled  0  AGE\n");
     let printed = cluster.logs("growing");
     assert_eq!(
@@ -262,19 +406,35 @@ fn a_guest_just_under_its_limit_runs_on() {
     // The process is new, so no earlier pod returns memory during the measurement.
     let cluster = &Cluster::up();
     let before = cluster.resident_memory();
-    cluster.import("test/large:v1", &Guest::new().grow_and_touch(14).print("large\n").sleep(60_000).for_ever().wat());
+    cluster.import(
+        "test/large:v1",
+        &Guest::new()
+            .grow_and_touch(14)
+            .print("large\n")
+            .sleep(60_000)
+            .for_ever()
+            .wat(),
+    );
     let limits = json!({"resources": {"limits": {"memory": "16Mi"}}});
     create(cluster, &pod("large", "test/large:v1", &json!({}), &limits));
     logs(cluster, "large", |text| text == "large\n");
     cluster.until_ready("pod/large");
     assert_eq!(row(cluster, "large"), "large  1/1  Running  0  AGE\n");
     if let (Some(before), Some(now)) = (before, cluster.resident_memory()) {
-        assert!(now >= before + (14 << 20), "what the guest wrote to counts as the process's: {before} and then {now}");
+        assert!(
+            now >= before + (14 << 20),
+            "what the guest wrote to counts as the process's: {before} and then {now}"
+        );
         // The first compilation also takes memory, so the guest's own mapping must show the pages.
-        let maps = std::fs::read_to_string(format!("/proc/{}/smaps", cluster.pid())).expect("the process runs");
-        let mut dirty = maps
-            .lines()
-            .filter_map(|line| line.strip_prefix("Anonymous:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+        let maps = std::fs::read_to_string(format!("/proc/{}/smaps", cluster.pid()))
+            .expect("the process runs");
+        let mut dirty = maps.lines().filter_map(|line| {
+            line.strip_prefix("Anonymous:")?
+                .trim()
+                .strip_suffix(" kB")?
+                .parse::<u64>()
+                .ok()
+        });
         assert!(
             dirty.any(|kibibytes| (14 << 10..=(14 << 10) + 64).contains(&kibibytes)),
             "no mapping has the guest's pages"
@@ -294,13 +454,23 @@ fn probes_decide(cluster: &User) {
     let web = |name: &str, probes: Value| {
         let mut main = json!({"env": env});
         merge(&mut main, &probes);
-        create(cluster, &pod(name, "coracle.dev/examples/web:v1", &json!({}), &main));
+        create(
+            cluster,
+            &pod(name, "coracle.dev/examples/web:v1", &json!({}), &main),
+        );
     };
-    web("probed", json!({"startupProbe": tcp, "readinessProbe": get("/healthz"), "livenessProbe": get("/healthz")}));
+    web(
+        "probed",
+        json!({"startupProbe": tcp, "readinessProbe": get("/healthz"), "livenessProbe": get("/healthz")}),
+    );
     web("unready", json!({"readinessProbe": get("/nothing")}));
     web("unhealthy", json!({"livenessProbe": get("/nothing")}));
     let restarted = |pod: &Value| container(pod)["restartCount"].as_i64() >= Some(1);
-    cluster.wait("the failing liveness probe restarts it", &format!("{PODS}/unhealthy"), restarted);
+    cluster.wait(
+        "the failing liveness probe restarts it",
+        &format!("{PODS}/unhealthy"),
+        restarted,
+    );
     let seen = events_until(cluster, "unhealthy", "Killing");
     for event in [
         "Warning Unhealthy: Liveness probe failed: HTTP probe failed with statuscode: 404",
@@ -308,49 +478,122 @@ fn probes_decide(cluster: &User) {
     ] {
         assert!(seen.contains(event), "{event} is not in\n{seen}");
     }
-    cluster.wait("it is ready", &format!("{PODS}/probed"), |pod| container(pod)["ready"] == true);
+    cluster.wait("it is ready", &format!("{PODS}/probed"), |pod| {
+        container(pod)["ready"] == true
+    });
     assert_eq!(row(cluster, "probed"), "probed  1/1  Running  0  AGE\n");
     assert_eq!(row(cluster, "unready"), "unready  0/1  Running  0  AGE\n");
-    events_until(cluster, "unready", "Readiness probe failed: HTTP probe failed with statuscode: 404");
+    events_until(
+        cluster,
+        "unready",
+        "Readiness probe failed: HTTP probe failed with statuscode: 404",
+    );
     cluster.delete("pod/unhealthy?gracePeriodSeconds=0");
     cluster.delete("pod/unready?gracePeriodSeconds=0");
 }
 
 fn a_pod_runs_despite_missing_imports_which_the_commands_and_one_event_list() {
     let cluster = Embedded::up();
-    let names: Vec<String> = (0..41).map(|n| format!("a_module_of_another_platform::function{n:02}")).collect();
+    let names: Vec<String> = (0..41)
+        .map(|n| format!("a_module_of_another_platform::function{n:02}"))
+        .collect();
     let import = |name: &String| format!(r#"(import "{}" (func))"#, name.replace("::", "\" \""));
-    let module = format!(r#"(module {} (func (export "_start")))"#, names.iter().map(import).collect::<String>());
+    let module = format!(
+        r#"(module {} (func (export "_start")))"#,
+        names.iter().map(import).collect::<String>()
+    );
     std::fs::write(cluster.directory().join("lacking.wat"), module).expect("a file is written");
-    let imported = cluster.coracle(&["image", "import", "lacking:1", "lacking.wat"]).ok();
+    let imported = cluster
+        .coracle(&["image", "import", "lacking:1", "lacking.wat"])
+        .ok();
     assert!(imported.contains(&names.join("\n  ")), "{imported}");
     let inspected = cluster.coracle(&["image", "inspect", "lacking:1"]).ok();
-    assert!(inspected.contains(&format!("Missing imports: {}", names[0])), "{inspected}");
-    create(&cluster, &pod("lacking", "lacking:1", &json!({"restartPolicy": "Never"}), &json!({})));
-    cluster.wait("it succeeds", &format!("{PODS}/lacking"), |pod| pod["status"]["phase"] == "Succeeded");
+    assert!(
+        inspected.contains(&format!("Missing imports: {}", names[0])),
+        "{inspected}"
+    );
+    create(
+        &cluster,
+        &pod(
+            "lacking",
+            "lacking:1",
+            &json!({"restartPolicy": "Never"}),
+            &json!({}),
+        ),
+    );
+    cluster.wait("it succeeds", &format!("{PODS}/lacking"), |pod| {
+        pod["status"]["phase"] == "Succeeded"
+    });
     let seen = events_until(&cluster, "lacking", "Started");
-    assert!(seen.matches("Warning MissingImports").count() == 1 && seen.contains(&names.join(", ")), "{seen}");
+    assert!(
+        seen.matches("Warning MissingImports").count() == 1 && seen.contains(&names.join(", ")),
+        "{seen}"
+    );
 }
 
 fn pods_that_cannot_start_say_why() {
     let cluster = Embedded::up();
-    cluster.import("test/importing:v1", r#"(module (import "js" "memory" (memory 1)) (func (export "_start")))"#);
-    std::fs::write(cluster.directory().join("broken.wasm"), b"\0asm\x01\0\0\0\xff\xff\xff").expect("a file is written");
-    cluster.coracle(&["image", "import", "test/broken:v1", "broken.wasm"]).ok();
-    create(&cluster, &pod("importing", "test/importing:v1", &json!({}), &json!({})));
-    create(&cluster, &pod("broken", "test/broken:v1", &json!({}), &json!({})));
-    create(&cluster, &pod("absent", "localhost:1/absent:v1", &json!({}), &json!({})));
-    create(&cluster, &pod("never-pulled", "localhost:1/absent:v1", &json!({}), &json!({"imagePullPolicy": "Never"})));
-    create(&cluster, &pod("misnamed", "Test/UPPER:v1", &json!({}), &json!({})));
+    cluster.import(
+        "test/importing:v1",
+        r#"(module (import "js" "memory" (memory 1)) (func (export "_start")))"#,
+    );
+    std::fs::write(
+        cluster.directory().join("broken.wasm"),
+        b"\0asm\x01\0\0\0\xff\xff\xff",
+    )
+    .expect("a file is written");
+    cluster
+        .coracle(&["image", "import", "test/broken:v1", "broken.wasm"])
+        .ok();
     create(
         &cluster,
-        &pod("misplaced", "localhost:1/absent:v1", &json!({"nodeSelector": {"disk": "fast"}}), &json!({})),
+        &pod("importing", "test/importing:v1", &json!({}), &json!({})),
+    );
+    create(
+        &cluster,
+        &pod("broken", "test/broken:v1", &json!({}), &json!({})),
+    );
+    create(
+        &cluster,
+        &pod("absent", "localhost:1/absent:v1", &json!({}), &json!({})),
+    );
+    create(
+        &cluster,
+        &pod(
+            "never-pulled",
+            "localhost:1/absent:v1",
+            &json!({}),
+            &json!({"imagePullPolicy": "Never"}),
+        ),
+    );
+    create(
+        &cluster,
+        &pod("misnamed", "Test/UPPER:v1", &json!({}), &json!({})),
+    );
+    create(
+        &cluster,
+        &pod(
+            "misplaced",
+            "localhost:1/absent:v1",
+            &json!({"nodeSelector": {"disk": "fast"}}),
+            &json!({}),
+        ),
     );
     let said = |name: &str, reason: &str, last: &str| {
         let waiting = |pod: &Value| container(pod)["state"]["waiting"]["reason"] == reason;
-        let pod = cluster.wait(&format!("{name}: {reason}"), &format!("{PODS}/{name}"), waiting);
-        let message = container(&pod)["state"]["waiting"]["message"].as_str().unwrap_or_default().to_owned();
-        format!("{reason}: {message}\n{}", events_until(&cluster, name, last))
+        let pod = cluster.wait(
+            &format!("{name}: {reason}"),
+            &format!("{PODS}/{name}"),
+            waiting,
+        );
+        let message = container(&pod)["state"]["waiting"]["message"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
+        format!(
+            "{reason}: {message}\n{}",
+            events_until(&cluster, name, last)
+        )
     };
     expect![[r#"
         CreateContainerError: image "test/importing:v1": it imports js::memory, which is no function: this node offers only the standard functions of wasi_snapshot_preview1
@@ -393,7 +636,9 @@ fn pods_that_cannot_start_say_why() {
         Warning FailedScheduling: 0/1 nodes are available: 1 node(s) didn't match Pod's node affinity/selector. preemption: 0/1 nodes are available: 1 Preemption is not helpful for scheduling.
     "]].assert_eq(&events_until(&cluster, "misplaced", "FailedScheduling"));
     let table = cluster.kubectl("get pods --no-headers");
-    let statuses = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()[..3].join(" ") + "\n");
+    let statuses = table
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>()[..3].join(" ") + "\n");
     expect![[r"
         absent 0/1 ImagePullBackOff
         broken 0/1 CreateContainerError

@@ -23,7 +23,8 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 fn pod(name: &str, image: &str, resources: &Value) -> String {
     let mounts = json!([{"name": "v", "mountPath": "/v"}]);
-    let container = json!({"name": "c", "image": image, "resources": resources, "volumeMounts": mounts});
+    let container =
+        json!({"name": "c", "image": image, "resources": resources, "volumeMounts": mounts});
     let spec = json!({"containers": [container], "volumes": [{"name": "v", "emptyDir": {}}]});
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string()
 }
@@ -33,44 +34,75 @@ fn workload(kind: &str, name: &str) -> String {
     let labels = json!({"app": name});
     let spec = json!({"containers": [{"name": "c", "image": name}]});
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": spec}});
-    json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string()
+    json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
+        .to_string()
 }
 
 fn until_running(cluster: &Cluster, name: &str) {
-    cluster.wait("the pod runs", &format!("{PODS}/{name}"), |pod| pod["status"]["phase"] == "Running");
+    cluster.wait("the pod runs", &format!("{PODS}/{name}"), |pod| {
+        pod["status"]["phase"] == "Running"
+    });
 }
 
 fn until_tainted(cluster: &Cluster, pressure: &str) {
     let key = format!("node.kubernetes.io/{pressure}");
-    cluster.wait("the node is tainted", NODE, |node| items(&node["spec"]["taints"]).any(|taint| taint["key"] == *key));
+    cluster.wait("the node is tainted", NODE, |node| {
+        items(&node["spec"]["taints"]).any(|taint| taint["key"] == *key)
+    });
 }
 
 fn a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory() {
     let cgroup = MemoryCgroup::new(1 << 30).expect("the test's requirements are met");
     let mut cluster = Cluster::elsewhere();
     let listen = format!("{}:0", cluster.ip());
-    cluster.run_program(cgroup.around(&program(cluster.directory())), &["up", "--name", "small", "--listen", &listen]);
-    cluster.import("honest", &Guest::new().grow_and_touch(30).sleep(AN_HOUR).wat());
-    cluster.import("hog", &Guest::new().grow_and_touch(1_200).sleep(AN_HOUR).wat());
-    cluster.apply(&pod("modest", "honest", &json!({"requests": {"memory": "40Mi"}})));
+    cluster.run_program(
+        cgroup.around(&program(cluster.directory())),
+        &["up", "--name", "small", "--listen", &listen],
+    );
+    cluster.import(
+        "honest",
+        &Guest::new().grow_and_touch(30).sleep(AN_HOUR).wat(),
+    );
+    cluster.import(
+        "hog",
+        &Guest::new().grow_and_touch(1_200).sleep(AN_HOUR).wat(),
+    );
+    cluster.apply(&pod(
+        "modest",
+        "honest",
+        &json!({"requests": {"memory": "40Mi"}}),
+    ));
     until_running(&cluster, "modest");
 
     cluster.apply(&workload("DaemonSet", "hog"));
     cluster.wait("the guest without a limit ends", PODS, |pods| {
-        let mut ends =
-            items(&pods["items"]).map(|pod| &pod["status"]["containerStatuses"][0]["lastState"]["terminated"]);
+        let mut ends = items(&pods["items"])
+            .map(|pod| &pod["status"]["containerStatuses"][0]["lastState"]["terminated"]);
         ends.any(|end| end["reason"] == "OOMKilled")
     });
     let status = &cluster.get(NODE)["status"];
-    assert_eq!([&status["capacity"]["memory"], &status["allocatable"]["memory"]], ["1Gi", "668Mi"]);
+    assert_eq!(
+        [
+            &status["capacity"]["memory"],
+            &status["allocatable"]["memory"]
+        ],
+        ["1Gi", "668Mi"]
+    );
 
     cluster.apply(&workload("Deployment", "honest"));
     cluster.scale("deployment/honest", 40);
     until_tainted(&cluster, "memory-pressure");
-    cluster
-        .wait("a pod is evicted", PODS, |pods| items(&pods["items"]).any(|pod| pod["status"]["reason"] == "Evicted"));
+    cluster.wait("a pod is evicted", PODS, |pods| {
+        items(&pods["items"]).any(|pod| pod["status"]["reason"] == "Evicted")
+    });
     let status = &cluster.get(&format!("{PODS}/modest"))["status"];
-    assert_eq!((&status["phase"], &status["containerStatuses"][0]["restartCount"]), (&json!("Running"), &json!(0)));
+    assert_eq!(
+        (
+            &status["phase"],
+            &status["containerStatuses"][0]["restartCount"]
+        ),
+        (&json!("Running"), &json!(0))
+    );
     assert_eq!(cluster.has_ended(), None);
 }
 
@@ -78,14 +110,29 @@ fn a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile() {
     let cgroup = MemoryCgroup::new(256 << 20).expect("the test's requirements are met");
     let mut cluster = Cluster::elsewhere();
     let listen = format!("{}:0", cluster.ip());
-    cluster.run_program(cgroup.around(&program(cluster.directory())), &["up", "--name", "small", "--listen", &listen]);
+    cluster.run_program(
+        cgroup.around(&program(cluster.directory())),
+        &["up", "--name", "small", "--listen", &listen],
+    );
     // The binary has only 200 kB, but the compiler needs several kilobytes for each function.
-    cluster.import("many", &format!(r#"(module (func (export "_start")) {})"#, "(func)".repeat(50_000)));
+    cluster.import(
+        "many",
+        &format!(
+            r#"(module (func (export "_start")) {})"#,
+            "(func)".repeat(50_000)
+        ),
+    );
     cluster.apply(&pod("many", "many:latest", &json!({})));
-    cluster.wait("the pod says what it lacks", &format!("{PODS}/many"), |pod| {
-        let message = &pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"];
-        message.as_str().is_some_and(|message| message.contains("run it on a node with more memory"))
-    });
+    cluster.wait(
+        "the pod says what it lacks",
+        &format!("{PODS}/many"),
+        |pod| {
+            let message = &pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"];
+            message
+                .as_str()
+                .is_some_and(|message| message.contains("run it on a node with more memory"))
+        },
+    );
 
     cluster.import("idle", &Guest::new().sleep(AN_HOUR).wat());
     cluster.apply(&pod("idle", "idle", &json!({})));
@@ -93,7 +140,8 @@ fn a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile() {
     assert_eq!(cluster.has_ended(), None);
 }
 
-/// Those comparisons kept dozens of threads busy, and the heap of each grew with the number of images.
+/// Those comparisons kept dozens of threads busy, and the heap of each grew with the number of
+/// images.
 fn an_import_does_not_make_the_node_look_at_all_its_other_images() {
     const IMPORTS: u32 = 30;
     let cluster = Cluster::up();
@@ -101,16 +149,23 @@ fn an_import_does_not_make_the_node_look_at_all_its_other_images() {
         cluster.import(&format!("tiny-{number}"), &Guest::new().exit(number).wat());
     }
     let metrics = cluster.http().get("/metrics").text;
-    let line = metrics.lines().find(|line| line.starts_with("workqueue_adds_total") && line.contains("image-copies"));
+    let line = metrics
+        .lines()
+        .find(|line| line.starts_with("workqueue_adds_total") && line.contains("image-copies"));
     let count = line.and_then(|line| line.rsplit(' ').next()?.parse::<u32>().ok());
     assert!(count.is_some_and(|count| count <= 5 * IMPORTS), "{line:?}");
 }
 
 fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so() {
-    let mut cluster = Cluster::with(&Options { arguments: &["--name", "small"], ..Options::default() });
+    let mut cluster = Cluster::with(&Options {
+        arguments: &["--name", "small"],
+        ..Options::default()
+    });
     cluster.import("idle", &Guest::new().sleep(AN_HOUR).wat());
     cluster.import("unused", &Guest::new().print("unused").sleep(AN_HOUR).wat());
-    let writes = (0..300).fold(Guest::new(), |guest, number| guest.write(&number.to_string(), "a block"));
+    let writes = (0..300).fold(Guest::new(), |guest, number| {
+        guest.write(&number.to_string(), "a block")
+    });
     cluster.import("writer", &writes.sleep(AN_HOUR).wat());
     for name in ["idle", "unused", "writer"] {
         cluster.apply(&pod(name, name, &json!({})));
@@ -122,14 +177,30 @@ fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so(
     cluster.start(&["--eviction-hard", "nodefs.available<1Ei,pid.available<1E"]);
     until_tainted(&cluster, "disk-pressure");
     until_tainted(&cluster, "pid-pressure");
-    let writer = cluster.wait("it is evicted", &format!("{PODS}/writer"), |pod| pod["status"]["reason"] == "Evicted");
-    assert!(writer["status"]["message"].to_string().contains("low on resource: ephemeral-storage"), "{writer}");
+    let writer = cluster.wait("it is evicted", &format!("{PODS}/writer"), |pod| {
+        pod["status"]["reason"] == "Evicted"
+    });
+    assert!(
+        writer["status"]["message"]
+            .to_string()
+            .contains("low on resource: ephemeral-storage"),
+        "{writer}"
+    );
     // A node that still starts its pods keeps all images, so the first round may remove none.
     eventually("the unused image has lost its compiled code", || {
         let details = cluster.coracle(&["image", "inspect", "unused"]).ok();
-        if details.contains("Compiled:        not yet") { Ok(()) } else { Err(details) }
+        if details.contains("Compiled:        not yet") {
+            Ok(())
+        } else {
+            Err(details)
+        }
     });
-    assert!(!cluster.coracle(&["image", "inspect", "idle"]).ok().contains("not yet"));
+    assert!(
+        !cluster
+            .coracle(&["image", "inspect", "idle"])
+            .ok()
+            .contains("not yet")
+    );
     until_running(&cluster, "idle");
 
     let cause = "Node small reports DiskPressure: kubelet has disk pressure; and PIDPressure";
@@ -137,21 +208,37 @@ fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so(
     cluster.apply(&pod("new", "idle", &json!({})));
     eventually("the pending pod's cause is the node's pressure", || {
         let why = cluster.coracle(&["why", "pod/new"]).ok();
-        if why.starts_with(cause) && why.contains("Free space") { Ok(()) } else { Err(why) }
+        if why.starts_with(cause) && why.contains("Free space") {
+            Ok(())
+        } else {
+            Err(why)
+        }
     });
 }
 
 fn a_changed_file_that_is_run_again_leaves_only_the_last_revisions() {
     let cluster = Cluster::up();
     let run = |version: u32| {
-        cluster.write("job.wat", &Guest::new().print(&version.to_string()).sleep(AN_HOUR).wat());
+        cluster.write(
+            "job.wat",
+            &Guest::new()
+                .print(&version.to_string())
+                .sleep(AN_HOUR)
+                .wat(),
+        );
         cluster.coracle(&["run", "job.wat", "--no-service"]).ok();
     };
     (1..=5).for_each(run);
-    cluster.wait("the controller has removed old revisions", "/apis/apps/v1/replicasets", |sets| {
-        items(&sets["items"]).count() <= 3
-    });
+    cluster.wait(
+        "the controller has removed old revisions",
+        "/apis/apps/v1/replicasets",
+        |sets| items(&sets["items"]).count() <= 3,
+    );
     run(5);
-    let files = |folder: &str| std::fs::read_dir(cluster.data_dir().join("wasm").join(folder)).unwrap().count();
+    let files = |folder: &str| {
+        std::fs::read_dir(cluster.data_dir().join("wasm").join(folder))
+            .unwrap()
+            .count()
+    };
     assert_eq!((files("images/blobs"), files("compiled")), (3, 3));
 }

@@ -1,4 +1,5 @@
-//! Images of registries, open and private: the guide's new version that the cluster may not pull at first.
+//! Images of registries, open and private: the guide's new version that the cluster may not pull at
+//! first.
 
 use coracle::Registries;
 use serde_json::json;
@@ -15,7 +16,10 @@ tests! {
 
 /// A program that says its version and stays.
 fn version(version: &str) -> String {
-    Guest::new().print(&format!("express {version} runs\n")).sleep(3_600_000).wat()
+    Guest::new()
+        .print(&format!("express {version} runs\n"))
+        .sleep(3_600_000)
+        .wat()
 }
 
 fn deployment(image: &str) -> String {
@@ -36,7 +40,11 @@ fn a_private_version_rolls_out_once_its_secret_is_there() {
     let pushed = open.push("express:v2.1.0", &version("v2.1.0")).ok();
     assert!(pushed.contains("pushed (sha256:"), "{pushed}");
     let pushed = private.push("express:v2.1.1", &version("v2.1.1")).ok();
-    let digest = pushed.split(['(', ')']).nth(1).expect("the digest of what was pushed is told").to_owned();
+    let digest = pushed
+        .split(['(', ')'])
+        .nth(1)
+        .expect("the digest of what was pushed is told")
+        .to_owned();
 
     cluster.apply(&deployment(&old));
     cluster.until_ready("deployment/express");
@@ -46,62 +54,100 @@ fn a_private_version_rolls_out_once_its_secret_is_there() {
     let waiting = |reason: &'static str| {
         cluster.wait(reason, "/api/v1/namespaces/default/pods", |pods| {
             let pods = pods["items"].as_array().into_iter().flatten();
-            let mut statuses = pods.flat_map(|pod| pod["status"]["containerStatuses"].as_array().into_iter().flatten());
+            let mut statuses = pods.flat_map(|pod| {
+                pod["status"]["containerStatuses"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+            });
             statuses.any(|status| status["state"]["waiting"]["reason"] == reason)
         })
     };
     waiting("ImagePullBackOff");
     let events = cluster.events("reason=Failed");
     let denied = format!("pull access denied for {}/express", private.host);
-    assert!(events.contains(&denied) && events.contains("unauthorized"), "{events}");
+    assert!(
+        events.contains(&denied) && events.contains("unauthorized"),
+        "{events}"
+    );
     assert!(events.contains("Error: ErrImagePull"), "{events}");
 
     create_pull_secret(&cluster, &private.host);
-    let patch = json!({"spec": {"template": {"spec": {"imagePullSecrets": [{"name": "registry"}]}}}});
+    let patch =
+        json!({"spec": {"template": {"spec": {"imagePullSecrets": [{"name": "registry"}]}}}});
     cluster.patch("deployment/express", patch);
     cluster.until_ready("deployment/express");
-    let ids = cluster.fields("pods?labelSelector=app=express", "/status/containerStatuses/0/imageID");
+    let ids = cluster.fields(
+        "pods?labelSelector=app=express",
+        "/status/containerStatuses/0/imageID",
+    );
     let expected = format!("{}/express@{digest}", private.host);
     assert!(ids.contains(&expected), "{ids:?} has no {expected}");
-    assert!(cluster.logs("deployment/express").contains("express v2.1.1 runs"));
+    assert!(
+        cluster
+            .logs("deployment/express")
+            .contains("express v2.1.1 runs")
+    );
 }
 
 fn create_pull_secret(cluster: &User, server: &str) {
-    let data =
-        json!({".dockerconfigjson": json!({"auths": {server: {"username": USER, "password": PASSWORD}}}).to_string()});
-    cluster.create("secret/registry", json!({"type": "kubernetes.io/dockerconfigjson", "stringData": data}));
+    let data = json!({".dockerconfigjson": json!({"auths": {server: {"username": USER, "password": PASSWORD}}}).to_string()});
+    cluster.create(
+        "secret/registry",
+        json!({"type": "kubernetes.io/dockerconfigjson", "stringData": data}),
+    );
 }
 
 fn the_events_tell_of_the_pull(cluster: &User, image: &str) {
     let of = |reason: &str| cluster.events(&format!("reason={reason}"));
     assert!(of("Pulling").contains(&format!("Pulling image \"{image}\"")));
     let pulled = of("Pulled");
-    assert!(pulled.contains(&format!("Successfully pulled image \"{image}\" in ")), "{pulled}");
-    assert!(pulled.contains("including waiting). Image size: "), "{pulled}");
+    assert!(
+        pulled.contains(&format!("Successfully pulled image \"{image}\" in ")),
+        "{pulled}"
+    );
+    assert!(
+        pulled.contains("including waiting). Image size: "),
+        "{pulled}"
+    );
     let images = cluster.coracle(&["image", "ls"]).ok();
     assert!(images.contains(image), "{images}");
     let found = cluster.coracle(&["image", "inspect", image]).ok();
-    assert!(found.contains("a WASI 0.1 command") && found.contains("wasi_snapshot_preview1.fd_write"), "{found}");
+    assert!(
+        found.contains("a WASI 0.1 command") && found.contains("wasi_snapshot_preview1.fd_write"),
+        "{found}"
+    );
     assert!(found.contains("Manifest:        sha256:"), "{found}");
 }
 
 fn a_service_accounts_secret_opens_a_registry_and_a_missing_one_is_named() {
     let private = Registry::private();
     let cluster = Embedded::up();
-    private.push("tool:1", &Guest::new().print("it runs\n").wat()).ok();
+    private
+        .push("tool:1", &Guest::new().print("it runs\n").wat())
+        .ok();
     let image = format!("{}/tool:1", private.host);
     let run = |name: &str| cluster.create_pod(name, &image, json!({"restartPolicy": "Never"}));
-    cluster.patch("serviceaccount/default", json!({"imagePullSecrets": [{"name": "registry"}]}));
+    cluster.patch(
+        "serviceaccount/default",
+        json!({"imagePullSecrets": [{"name": "registry"}]}),
+    );
     run("before");
     eventually("the missing secret is named", || {
         let events = cluster.events("reason=FailedToRetrieveImagePullSecret");
-        if events.contains("Unable to retrieve some image pull secrets (registry)") { Ok(()) } else { Err(events) }
+        if events.contains("Unable to retrieve some image pull secrets (registry)") {
+            Ok(())
+        } else {
+            Err(events)
+        }
     });
     create_pull_secret(&cluster, &format!("http://{}", private.host));
     run("after");
     for pod in ["before", "after"] {
         let path = format!("/api/v1/namespaces/default/pods/{pod}");
-        cluster.wait("the pod has run", &path, |pod| pod["status"]["phase"] == "Succeeded");
+        cluster.wait("the pod has run", &path, |pod| {
+            pod["status"]["phase"] == "Succeeded"
+        });
     }
 }
 
@@ -113,13 +159,24 @@ fn mirrors_of_the_registries_file_are_asked_first() {
         open.host
     );
     std::fs::write(file.path(), mirrors).expect("a file is written");
-    let registries = Registries::read(file.path()).expect("the file says how registries are reached");
+    let registries =
+        Registries::read(file.path()).expect("the file says how registries are reached");
     let cluster = Embedded::with(|builder, _| builder.registries(registries));
-    open.push("mirrored/tool:1", &Guest::new().print("it runs\n").wat()).ok();
-    cluster.create_pod("tool", "r.example.com/team/tool:1", json!({"restartPolicy": "Never"}));
+    open.push("mirrored/tool:1", &Guest::new().print("it runs\n").wat())
+        .ok();
+    cluster.create_pod(
+        "tool",
+        "r.example.com/team/tool:1",
+        json!({"restartPolicy": "Never"}),
+    );
     let path = "/api/v1/namespaces/default/pods/tool";
-    let pod = cluster.wait("the pod has run", path, |pod| pod["status"]["phase"] == "Succeeded");
-    let id = pod["status"]["containerStatuses"][0]["imageID"].as_str().unwrap_or_default().to_owned();
+    let pod = cluster.wait("the pod has run", path, |pod| {
+        pod["status"]["phase"] == "Succeeded"
+    });
+    let id = pod["status"]["containerStatuses"][0]["imageID"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
     assert!(id.starts_with("r.example.com/team/tool@sha256:"), "{id}");
 }
 
@@ -127,11 +184,18 @@ fn an_image_that_is_not_there_is_not_found() {
     let open = Registry::open();
     let cluster = Embedded::up();
     open.push("tool:1", &Guest::new().wat()).ok();
-    cluster.create_pod("tool", &format!("{}/tool:2", open.host), json!({"restartPolicy": "Never"}));
+    cluster.create_pod(
+        "tool",
+        &format!("{}/tool:2", open.host),
+        json!({"restartPolicy": "Never"}),
+    );
     let path = "/api/v1/namespaces/default/pods/tool";
     let pod = cluster.wait("the pull failed", path, |pod| {
         pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"].is_string()
     });
     let message = pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"].to_string();
-    assert!(message.contains(&format!("{}/tool:2: not found", open.host)), "{message}");
+    assert!(
+        message.contains(&format!("{}/tool:2: not found", open.host)),
+        "{message}"
+    );
 }

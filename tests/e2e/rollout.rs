@@ -1,4 +1,5 @@
-//! Rolling updates: a Service's clients do not notice one, and `kubectl rollout` drives those of each kind.
+//! Rolling updates: a Service's clients do not notice one, and `kubectl rollout` drives those of
+//! each kind.
 
 use crate::harness::{Client, Connections, Embedded, Load};
 use crate::tests;
@@ -24,10 +25,20 @@ fn rolling_from_one_release_to_the_next_under_load_loses_no_request() {
     let cluster = Embedded::up();
     cluster.apply(&format!("{CONFIG}\n---\n{DEPLOYMENT}\n---\n{SERVICE}"));
     cluster.until_ready("deployment/express-api-deployment");
-    let client = |connections| Client { address: format!("{}:30982", cluster.ip()), path: "/", connections };
-    let clients = [Connections::OneARequest, Connections::KeptAlive].into_iter().flat_map(|kind| vec![client(kind); 3]);
+    let client = |connections| Client {
+        address: format!("{}:30982", cluster.ip()),
+        path: "/",
+        connections,
+    };
+    let clients = [Connections::OneARequest, Connections::KeptAlive]
+        .into_iter()
+        .flat_map(|kind| vec![client(kind); 3]);
     let load = Load::begin(clients);
-    cluster.set_image("deployment/express-api-deployment", "express-api-container", "coracle.dev/examples/web:v2");
+    cluster.set_image(
+        "deployment/express-api-deployment",
+        "express-api-container",
+        "coracle.dev/examples/web:v2",
+    );
     cluster.until_ready("deployment/express-api-deployment");
     for answers in load.end(" v2, ") {
         assert!(answers.failures.is_empty(), "{answers:?}");
@@ -58,7 +69,10 @@ fn kubectl_restarts_lists_and_undoes_the_revisions_of_a_set() {
         }
         rollout("status --timeout=60s");
         let history = rollout("history");
-        let revisions = history.lines().filter_map(|line| line.strip_suffix("the first release")).map(str::trim);
+        let revisions = history
+            .lines()
+            .filter_map(|line| line.strip_suffix("the first release"))
+            .map(str::trim);
         assert!(revisions.eq(["2", "3"]), "{history}");
         // kubectl compares the bytes of the revision with its own encoding of the template.
         assert!(rollout("undo --to-revision=3").contains("skipped rollback"));

@@ -34,11 +34,17 @@ spec: {type: NodePort, selector: {app: web}, ports: [{port: 3000, nodePort: 3008
 ";
 
 fn clients_of_any_machine_start_a_deployment_and_keep_it_running() {
-    let members = machines::three([&["--name", "first"], &["--name", "second"], &["--name", "third"]]);
+    let members = machines::three([
+        &["--name", "first"],
+        &["--name", "second"],
+        &["--name", "third"],
+    ]);
     let follower = &members[(machines::leader(&members, 0) + 1) % 3];
     let node_port = format!("{}:30080", follower.ip());
     let stops = || {
-        follower.wait("it stops", WEB, |web| web["spec"]["replicas"] == 0 && web["status"]["replicas"].is_null());
+        follower.wait("it stops", WEB, |web| {
+            web["spec"]["replicas"] == 0 && web["status"]["replicas"].is_null()
+        });
     };
     follower.apply(MANIFEST);
     eventually("the image is compiled", || http_get(&node_port, "/"));
@@ -46,16 +52,30 @@ fn clients_of_any_machine_start_a_deployment_and_keep_it_running() {
     follower.annotate("deployment/web", "coracle.dev/scale-to-zero", "1s");
 
     // The witness has a longer idle time and no client.
-    follower.apply(&MANIFEST.replace(": web", ": witness").replace("30080", "30081"));
+    follower.apply(
+        &MANIFEST
+            .replace(": web", ": witness")
+            .replace("30080", "30081"),
+    );
     follower.annotate("deployment/witness", "coracle.dev/scale-to-zero", "2s");
-    follower.wait("the witness stops", &WEB.replace("web", "witness"), |witness| witness["spec"]["replicas"] == 0);
+    follower.wait(
+        "the witness stops",
+        &WEB.replace("web", "witness"),
+        |witness| witness["spec"]["replicas"] == 0,
+    );
     assert_eq!(follower.get(WEB)["spec"]["replicas"], 1);
     drop(open);
 
     stops();
     http_get(&node_port, "/").expect("the first request is answered");
     stops();
-    assert!(follower.read("/api/v1/namespaces/default/services/web:3000/proxy/").ok().text.contains("Hello"));
+    assert!(
+        follower
+            .read("/api/v1/namespaces/default/services/web:3000/proxy/")
+            .ok()
+            .text
+            .contains("Hello")
+    );
 }
 
 const INGRESS: &str = "
@@ -69,8 +89,11 @@ spec:
 const INGRESS_PORT: u16 = 20_082;
 
 fn a_request_to_an_ingress_starts_a_stopped_deployment() {
-    let cluster =
-        Embedded::with(|builder, ip| builder.ingress_http((ip, INGRESS_PORT).into()).ingress_https((ip, 0).into()));
+    let cluster = Embedded::with(|builder, ip| {
+        builder
+            .ingress_http((ip, INGRESS_PORT).into())
+            .ingress_https((ip, 0).into())
+    });
     let ingress = format!("{}:{INGRESS_PORT}", cluster.ip());
     cluster.apply(&MANIFEST.replace("      nodeName: first\n", ""));
     cluster.apply(INGRESS);
@@ -78,7 +101,13 @@ fn a_request_to_an_ingress_starts_a_stopped_deployment() {
     cluster.annotate("deployment/web", "coracle.dev/scale-to-zero", "1s");
     // The second round shows that the Ingress keeps no connection open.
     for _ in 0..2 {
-        cluster.wait("it stops", WEB, |web| web["spec"]["replicas"] == 0 && web["status"]["replicas"].is_null());
-        assert!(http_get(&ingress, "/").expect("the first request is answered").contains("Hello"));
+        cluster.wait("it stops", WEB, |web| {
+            web["spec"]["replicas"] == 0 && web["status"]["replicas"].is_null()
+        });
+        assert!(
+            http_get(&ingress, "/")
+                .expect("the first request is answered")
+                .contains("Hello")
+        );
     }
 }

@@ -14,7 +14,8 @@ tests! {
     probes_and_hooks_may_be_commands: [Kubectl],
 }
 
-/// A program that keeps running without arguments, and otherwise prints them. As `cat` it copies its input, and as `fail` it exits with 3.
+/// A program that keeps running without arguments, and otherwise prints them. As `cat` it copies
+/// its input, and as `fail` it exits with 3.
 pub(crate) const PROGRAM: &str = r#"
 (module
   (import "wasi_snapshot_preview1" "fd_write" (func $fd_write (param i32 i32 i32 i32) (result i32)))
@@ -84,18 +85,34 @@ fn running() -> Embedded {
 
 fn a_command_runs_in_a_container_with_its_input_its_output_and_its_exit_code() {
     let cluster = running();
-    assert_eq!(cluster.kubectl("exec web -- say hello world"), "say\nhello\nworld\n");
+    assert_eq!(
+        cluster.kubectl("exec web -- say hello world"),
+        "say\nhello\nworld\n"
+    );
     let input = "line\n".repeat(40_000);
-    let copied = cluster.run_with(&["exec", "-i", "web", "--", "cat"], &[], Some(&input)).ok();
-    assert!(copied == input, "{} of {} bytes came back", copied.len(), input.len());
+    let copied = cluster
+        .run_with(&["exec", "-i", "web", "--", "cat"], &[], Some(&input))
+        .ok();
+    assert!(
+        copied == input,
+        "{} of {} bytes came back",
+        copied.len(),
+        input.len()
+    );
     let failed = cluster.run(&["exec", "web", "--", "fail"]);
     assert_eq!(failed.code, Some(3), "{failed:?}");
-    assert!(failed.stderr.contains("fail") && failed.stderr.contains("exit code 3"), "{failed:?}");
+    assert!(
+        failed.stderr.contains("fail") && failed.stderr.contains("exit code 3"),
+        "{failed:?}"
+    );
     let shell = cluster.run(&["exec", "web", "--", "sh", "-c", "ls"]);
     assert_eq!(shell.code, Some(127), "{shell:?}");
     assert!(shell.stderr.contains("no shell"), "{shell:?}");
     let missing = cluster.kubectl_fails("exec web -c other -- say");
-    assert!(missing.contains("container other is not valid for pod web"), "{missing}");
+    assert!(
+        missing.contains("container other is not valid for pod web"),
+        "{missing}"
+    );
     over_spdy(&cluster);
     cluster.kubectl("create clusterrolebinding viewers --clusterrole=view --user=viewer");
     let refused = cluster.kubectl_fails("exec web --as=viewer -- say");
@@ -105,7 +122,11 @@ fn a_command_runs_in_a_container_with_its_input_its_output_and_its_exit_code() {
 /// As kubectl did before 1.31.
 fn over_spdy(cluster: &User) {
     let environment = [("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", "false")];
-    let said = cluster.run_with(&["exec", "-i", "web", "--", "cat"], &environment, Some("hello"));
+    let said = cluster.run_with(
+        &["exec", "-i", "web", "--", "cat"],
+        &environment,
+        Some("hello"),
+    );
     assert_eq!(said.ok(), "hello");
     let failed = cluster.run_with(&["exec", "web", "--", "fail"], &environment, None);
     assert_eq!(failed.code, Some(3), "{failed:?}");
@@ -115,11 +136,17 @@ fn who_is_attached_reads_what_the_container_writes() {
     let cluster = running();
     let mut attached = cluster.kubectl_command(&["attach", "web"]);
     let out = cluster.directory().join("attached");
-    attached.stdout(std::fs::File::create(&out).expect("a file is made")).stderr(std::process::Stdio::null());
+    attached
+        .stdout(std::fs::File::create(&out).expect("a file is made"))
+        .stderr(std::process::Stdio::null());
     let mut attached = attached.spawn().expect("kubectl starts");
     eventually("the output comes", || {
         let text = std::fs::read_to_string(&out).unwrap_or_default();
-        if text.contains("it stays\nit stays\n") { Ok(()) } else { Err(text) }
+        if text.contains("it stays\nit stays\n") {
+            Ok(())
+        } else {
+            Err(text)
+        }
     });
     let _ = attached.kill();
     let _ = attached.wait();
@@ -131,36 +158,55 @@ fn who_is_attached_writes_what_the_container_reads() {
         let main = json!({"name": "main", "image": "example.com/program:1", "imagePullPolicy": "IfNotPresent",
             "command": ["cat"], "stdin": true, "stdinOnce": once});
         let spec = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 0, "containers": [main]});
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
+        let pod =
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
         cluster.apply(&pod.to_string());
-        cluster.kubectl(&format!("wait --for=condition=Ready pod/{name} --timeout=30s"));
+        cluster.kubectl(&format!(
+            "wait --for=condition=Ready pod/{name} --timeout=30s"
+        ));
     }
     // With `stdinOnce`, the program's input ends with its first client's.
     let attached = cluster.run_with(&["attach", "-i", "once"], &[], Some("hello\n"));
     assert!(attached.ok().contains("hello"));
-    cluster.wait("the program has ended", "/api/v1/namespaces/default/pods/once", |pod| {
-        pod["status"]["phase"] == "Succeeded"
-    });
+    cluster.wait(
+        "the program has ended",
+        "/api/v1/namespaces/default/pods/once",
+        |pod| pod["status"]["phase"] == "Succeeded",
+    );
     // This one waits for the next.
     for (said, all) in [("one\n", "one\n"), ("two\n", "one\ntwo\n")] {
-        cluster.run_with(&["attach", "-i", "open"], &[], Some(said)).ok();
+        cluster
+            .run_with(&["attach", "-i", "open"], &[], Some(said))
+            .ok();
         eventually("the program has read it", || {
             let log = cluster.kubectl("logs open");
             if log == all { Ok(()) } else { Err(log) }
         });
     }
-    assert_eq!(cluster.get("/api/v1/namespaces/default/pods/open")["status"]["phase"], "Running");
+    assert_eq!(
+        cluster.get("/api/v1/namespaces/default/pods/open")["status"]["phase"],
+        "Running"
+    );
 }
 
 fn a_pod_is_debugged_by_a_program_beside_its_own() {
     let cluster = running();
-    cluster.kubectl("debug web --image=example.com/program:1 --container=helper --target=web -- say hello");
-    let pod = cluster.wait("it has ended", "/api/v1/namespaces/default/pods/web", |pod| {
-        pod["status"]["ephemeralContainerStatuses"][0]["state"]["terminated"]["exitCode"] == 0
-    });
+    cluster.kubectl(
+        "debug web --image=example.com/program:1 --container=helper --target=web -- say hello",
+    );
+    let pod = cluster.wait(
+        "it has ended",
+        "/api/v1/namespaces/default/pods/web",
+        |pod| {
+            pod["status"]["ephemeralContainerStatuses"][0]["state"]["terminated"]["exitCode"] == 0
+        },
+    );
     assert_eq!(cluster.kubectl("logs web -c helper"), "say\nhello\n");
     assert_eq!(
-        (&pod["status"]["phase"], &pod["status"]["containerStatuses"][0]["ready"]),
+        (
+            &pod["status"]["phase"],
+            &pod["status"]["containerStatuses"][0]["ready"]
+        ),
         (&"Running".into(), &true.into())
     );
 }
@@ -173,12 +219,22 @@ fn files_are_copied_into_a_volume_and_out_of_it() {
     cluster.write("site/css/a.css", "a {}");
     cluster.kubectl("cp site web:/data/site");
     cluster.kubectl("cp web:/data/site back");
-    let back = |name: &str| std::fs::read_to_string(cluster.directory().join("back").join(name)).unwrap_or_default();
+    let back = |name: &str| {
+        std::fs::read_to_string(cluster.directory().join("back").join(name)).unwrap_or_default()
+    };
     assert!(back("index.html") == large);
     assert_eq!(back("css/a.css"), "a {}");
     assert_eq!(cluster.kubectl("exec web -- ls"), "data\ndev\ntmp\nvar\n");
-    assert_eq!(cluster.kubectl("exec web -- cat data/site/css/a.css"), "a {}");
-    assert!(cluster.kubectl("exec web -- tar cf - /").contains("data/site/css/a.css"), "a copy enters volumes");
+    assert_eq!(
+        cluster.kubectl("exec web -- cat data/site/css/a.css"),
+        "a {}"
+    );
+    assert!(
+        cluster
+            .kubectl("exec web -- tar cf - /")
+            .contains("data/site/css/a.css"),
+        "a copy enters volumes"
+    );
     let outside = cluster.run(&["cp", "web:/etc/passwd", "passwd"]);
     assert_ne!(outside.code, Some(0), "{outside:?}");
 }
@@ -198,7 +254,13 @@ fn probes_and_hooks_may_be_commands() {
     cluster.kubectl("wait pod/well --for=condition=Ready --timeout=60s");
     cluster.apply(&pod("ill", "fail"));
     eventually("the probe fails with what the command printed", || {
-        let events = cluster.kubectl("get events --field-selector reason=Unhealthy -o jsonpath={.items[*].message}");
-        if events.contains("Readiness probe failed: fail") { Ok(()) } else { Err(events) }
+        let events = cluster.kubectl(
+            "get events --field-selector reason=Unhealthy -o jsonpath={.items[*].message}",
+        );
+        if events.contains("Readiness probe failed: fail") {
+            Ok(())
+        } else {
+            Err(events)
+        }
     });
 }

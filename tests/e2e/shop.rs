@@ -32,11 +32,28 @@ fn source(name: &str) -> String {
 fn rust_rule(name: &str) -> Vec<u8> {
     let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-guests");
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--locked", "--release", "--examples", "--target", "wasm32-wasip2"]);
-    cargo.current_dir(format!("{SHOP}/rules")).env("CARGO_TARGET_DIR", target).env_remove("CARGO_ENCODED_RUSTFLAGS");
+    cargo.args([
+        "build",
+        "--locked",
+        "--release",
+        "--examples",
+        "--target",
+        "wasm32-wasip2",
+    ]);
+    cargo
+        .current_dir(format!("{SHOP}/rules"))
+        .env("CARGO_TARGET_DIR", target)
+        .env_remove("CARGO_ENCODED_RUSTFLAGS");
     let built = cargo.output().expect("cargo runs");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    fs::read(format!("{target}/wasm32-wasip2/release/examples/{name}.wasm")).expect("the rule is built")
+    assert!(
+        built.status.success(),
+        "{}",
+        String::from_utf8_lossy(&built.stderr)
+    );
+    fs::read(format!(
+        "{target}/wasm32-wasip2/release/examples/{name}.wasm"
+    ))
+    .expect("the rule is built")
 }
 
 fn python_rule() -> Vec<u8> {
@@ -48,10 +65,25 @@ fn python_rule() -> Vec<u8> {
         user.write("shop.wit", &wit);
         user.write("scarce.py", &rule);
         let mut python = Command::new("python3");
-        python.args(["-c", "import componentize_py; componentize_py.script()"]).current_dir(user.directory());
-        python.args(["-d", "shop.wit", "-w", "rule", "componentize", "scarce", "-o", "scarce.wasm"]);
+        python
+            .args(["-c", "import componentize_py; componentize_py.script()"])
+            .current_dir(user.directory());
+        python.args([
+            "-d",
+            "shop.wit",
+            "-w",
+            "rule",
+            "componentize",
+            "scarce",
+            "-o",
+            "scarce.wasm",
+        ]);
         let built = python.output().expect("Python runs");
-        assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+        assert!(
+            built.status.success(),
+            "{}",
+            String::from_utf8_lossy(&built.stderr)
+        );
     });
     fs::read(file).expect("the rule is built")
 }
@@ -63,18 +95,33 @@ impl Shop {
     fn open() -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_shop-under-test"));
         let folder = tempfile::tempdir().expect("a folder is made");
-        command.arg("127.0.0.1:0").env("TMPDIR", folder.path()).stdout(Stdio::piped());
-        let mut shop = Self(command.spawn().expect("the shop starts"), String::new(), folder);
+        command
+            .arg("127.0.0.1:0")
+            .env("TMPDIR", folder.path())
+            .stdout(Stdio::piped());
+        let mut shop = Self(
+            command.spawn().expect("the shop starts"),
+            String::new(),
+            folder,
+        );
         let mut line = String::new();
-        BufReader::new(shop.0.stdout.as_mut().expect("it is piped")).read_line(&mut line).expect("the shop prints");
-        line.trim().split_once("http://").expect("the shop names its address").1.clone_into(&mut shop.1);
+        BufReader::new(shop.0.stdout.as_mut().expect("it is piped"))
+            .read_line(&mut line)
+            .expect("the shop prints");
+        line.trim()
+            .split_once("http://")
+            .expect("the shop names its address")
+            .1
+            .clone_into(&mut shop.1);
         shop
     }
 
     /// Uploads a rule, and returns the name of its image.
     fn install(&self, name: &str, rule: &[u8]) -> String {
         let answer = self.ask(&format!("PUT /rules/{name}"), rule);
-        let image = answer.strip_prefix("200 ").and_then(|rest| rest.strip_suffix(" answers"));
+        let image = answer
+            .strip_prefix("200 ")
+            .and_then(|rest| rest.strip_suffix(" answers"));
         image.unwrap_or_else(|| panic!("{answer}")).to_owned()
     }
 
@@ -82,11 +129,25 @@ impl Shop {
     fn ask(&self, request: &str, body: &[u8]) -> String {
         let mut stream = TcpStream::connect(&self.1).expect("the shop listens");
         let mut answer = String::new();
-        let head =
-            format!("{request} HTTP/1.1\r\nHost: shop\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
-        stream.write_all(&[head.as_bytes(), body].concat()).expect("the shop reads");
-        stream.read_to_string(&mut answer).expect("the shop answers");
-        format!("{} {}", &answer[9..12], answer.split_once("\r\n\r\n").expect("the head ends").1.trim())
+        let head = format!(
+            "{request} HTTP/1.1\r\nHost: shop\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
+        stream
+            .write_all(&[head.as_bytes(), body].concat())
+            .expect("the shop reads");
+        stream
+            .read_to_string(&mut answer)
+            .expect("the shop answers");
+        format!(
+            "{} {}",
+            &answer[9..12],
+            answer
+                .split_once("\r\n\r\n")
+                .expect("the head ends")
+                .1
+                .trim()
+        )
     }
 }
 
@@ -101,8 +162,14 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
     let endless = rust_rule("endless");
     let scarce = python_rule();
     let shop = Shop::open();
-    assert_eq!(shop.install("price", &bulk), format!("rules/price:{:x}", Sha256::digest(&bulk)));
-    assert_eq!(shop.install("broken", &endless), format!("rules/broken:{:x}", Sha256::digest(&endless)));
+    assert_eq!(
+        shop.install("price", &bulk),
+        format!("rules/price:{:x}", Sha256::digest(&bulk))
+    );
+    assert_eq!(
+        shop.install("broken", &endless),
+        format!("rules/broken:{:x}", Sha256::digest(&endless))
+    );
     assert_eq!(shop.ask("GET /quote/price/B2/4", b""), "409 not in stock");
     let of_rust = "200 5400 cents: bulk discount";
     let of_python = "200 7200 cents: last pieces";
@@ -126,12 +193,26 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
         let loads = [price, price, ("GET /quote/broken/A7/1", 2)].map(load);
         let update = shop.ask("PUT /rules/price", &scarce);
         is_over.store(true, Ordering::SeqCst);
-        (update, loads.map(|load| load.join().expect("the load ends")))
+        (
+            update,
+            loads.map(|load| load.join().expect("the load ends")),
+        )
     });
-    assert_eq!(update, format!("200 rules/price:{:x} answers", Sha256::digest(&scarce)));
+    assert_eq!(
+        update,
+        format!("200 rules/price:{:x} answers", Sha256::digest(&scarce))
+    );
     let [one, other, broken] = loads;
-    assert!(one.iter().chain(&other).all(|answer| answer == of_rust || answer == of_python), "{one:?} {other:?}");
-    assert!(one[0] == of_rust && broken[0].starts_with("502 the call exceeded its time of 2s"), "{one:?} {broken:?}");
+    assert!(
+        one.iter()
+            .chain(&other)
+            .all(|answer| answer == of_rust || answer == of_python),
+        "{one:?} {other:?}"
+    );
+    assert!(
+        one[0] == of_rust && broken[0].starts_with("502 the call exceeded its time of 2s"),
+        "{one:?} {broken:?}"
+    );
     for _replica in 0..3 {
         assert_eq!(shop.ask("GET /quote/price/A7/40", b""), of_python);
         assert_eq!(shop.ask("GET /quote/price/B2/4", b""), "409 not in stock");
@@ -141,43 +222,79 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
 fn a_shop_that_starts_again_repeats_an_image_name_only_for_the_same_rule() {
     let before = Shop::open().install("price", MATHS.as_bytes());
     let shop = Shop::open();
-    assert_ne!(shop.install("price", MATHS.replace("div_u", "rem_u").as_bytes()), before);
+    assert_ne!(
+        shop.install("price", MATHS.replace("div_u", "rem_u").as_bytes()),
+        before
+    );
     assert_eq!(shop.install("price", MATHS.as_bytes()), before);
 }
 
 fn the_embedding_guide_shows_the_files_of_the_shop() {
     let guide = source("../../docs/guides/embedding.md");
-    for file in ["shop.wit", "main.rs", "rules/Cargo.toml", "rules/bulk.rs", "rules/endless.rs", "rules/scarce.py"] {
+    for file in [
+        "shop.wit",
+        "main.rs",
+        "rules/Cargo.toml",
+        "rules/bulk.rs",
+        "rules/endless.rs",
+        "rules/scarce.py",
+    ] {
         let text = source(file).replace("../examples/shop/shop.wit", "shop.wit");
         let code = text
             .lines()
-            .skip_while(|line| line.starts_with("//!") || line.starts_with("#![") || line.is_empty())
+            .skip_while(|line| {
+                line.starts_with("//!") || line.starts_with("#![") || line.is_empty()
+            })
             .collect::<Vec<_>>()
             .join("\n");
         // The guide explains the parts of a file between them.
-        let missing: Vec<&str> = code.split("\n\n").filter(|part| !guide.contains(part)).collect();
-        assert!(missing.is_empty(), "the guide lacks these parts of {file}: {missing:#?}");
+        let missing: Vec<&str> = code
+            .split("\n\n")
+            .filter(|part| !guide.contains(part))
+            .collect();
+        assert!(
+            missing.is_empty(),
+            "the guide lacks these parts of {file}: {missing:#?}"
+        );
     }
 }
 
 fn a_shell_calls_a_function_in_wave() {
     let cluster = Embedded::up();
     cluster.import("maths:1", MATHS);
-    let template =
-        json!({"metadata": {"labels": {"app": "maths"}}, "spec": {"containers": [{"name": "c", "image": "maths:1"}]}});
+    let template = json!({"metadata": {"labels": {"app": "maths"}}, "spec": {"containers": [{"name": "c", "image": "maths:1"}]}});
     let spec = json!({"selector": {"matchLabels": {"app": "maths"}}, "template": template});
     let deployments = "/apis/apps/v1/namespaces/default/deployments";
     assert_eq!(
-        cluster.http().json("POST", deployments, &json!({"metadata": {"name": "maths"}, "spec": spec})).code,
+        cluster
+            .http()
+            .json(
+                "POST",
+                deployments,
+                &json!({"metadata": {"name": "maths"}, "spec": spec})
+            )
+            .code,
         201
     );
-    cluster.wait("the pod is ready", &format!("{deployments}/maths"), |maths| maths["status"]["readyReplicas"] == 1);
+    cluster.wait(
+        "the pod is ready",
+        &format!("{deployments}/maths"),
+        |maths| maths["status"]["readyReplicas"] == 1,
+    );
     let call = |target, call| cluster.coracle(&["call", target, call]);
     assert_eq!(call("deployment/maths", "divide(84, 2)").ok().trim(), "42");
     for (target, text, words) in [
         ("deployment/maths", "divide(1, 0)", "integer divide by zero"),
-        ("deployment/maths", "divide(1)", "the function is divide(a: u32, b: u32)"),
-        ("service/maths", "divide(1, 1)", "services \"maths\" not found"),
+        (
+            "deployment/maths",
+            "divide(1)",
+            "the function is divide(a: u32, b: u32)",
+        ),
+        (
+            "service/maths",
+            "divide(1, 1)",
+            "services \"maths\" not found",
+        ),
     ] {
         let error = call(target, text).fails();
         assert!(error.contains(words), "{error}");

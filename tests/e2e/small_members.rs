@@ -17,7 +17,10 @@ fn a_small_member_lowers_the_storage_limits_only_as_a_voter_and_is_named() {
     desk.until_ready("deployment/web");
     // A member with 512 MiB has room for namespaces of 16 MiB.
     for number in 0..18 {
-        desk.create(&format!("configmap/large-{number}"), json!({"data": {"k": "x".repeat(1_000_000)}}));
+        desk.create(
+            &format!("configmap/large-{number}"),
+            json!({"data": {"k": "x".repeat(1_000_000)}}),
+        );
     }
 
     let cgroup = MemoryCgroup::new(512 << 20).expect("the test needs cgroups");
@@ -25,19 +28,34 @@ fn a_small_member_lowers_the_storage_limits_only_as_a_voter_and_is_named() {
     let address = desk.address();
     let token = token(&desk);
     let listen = format!("{}:0", tiny.ip());
-    let arguments = ["join", &address, "--token", &token, "--listen", &listen, "--name", "tiny", "--nodes", "0"];
+    let arguments = [
+        "join", &address, "--token", &token, "--listen", &listen, "--name", "tiny", "--nodes", "0",
+    ];
     tiny.run_program(cgroup.around(&program(tiny.directory())), &arguments);
-    assert!(tiny.output().contains("Member tiny has only 512 MiB of memory"), "{}", tiny.output());
+    assert!(
+        tiny.output()
+            .contains("Member tiny has only 512 MiB of memory"),
+        "{}",
+        tiny.output()
+    );
     eventually("the other members know the memory", || {
         let status = desk.coracle(&["status"]).stdout;
-        if status.contains("Member tiny has only 512 MiB of memory") { Ok(()) } else { Err(status) }
+        if status.contains("Member tiny has only 512 MiB of memory") {
+            Ok(())
+        } else {
+            Err(status)
+        }
     });
 
     let first = desk.names("pods").remove(0);
     desk.delete(&format!("pod/{first}"));
     eventually("the pod is replaced", || {
         let pods = desk.names("pods");
-        if pods.iter().any(|pod| *pod != first) { Ok(()) } else { Err(pods) }
+        if pods.iter().any(|pod| *pod != first) {
+            Ok(())
+        } else {
+            Err(pods)
+        }
     });
     tiny.create("configmap/through-tiny", json!({}));
 
@@ -49,7 +67,11 @@ fn a_small_member_lowers_the_storage_limits_only_as_a_voter_and_is_named() {
             &json!({"metadata": {"name": "more"}}),
         );
         let names_cause = answer.text.contains("512 MiB of memory of member tiny");
-        if names_cause && answer.text.contains("coracle settings --store-quota") { Ok(()) } else { Err(answer) }
+        if names_cause && answer.text.contains("coracle settings --store-quota") {
+            Ok(())
+        } else {
+            Err(answer)
+        }
     });
     desk.coracle(&["settings", "--store-quota", "100Mi"]).ok();
     desk.create("configmap/more", json!({}));

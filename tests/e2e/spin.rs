@@ -1,4 +1,5 @@
-//! The crate `coracle-spin`: whole applications, and its interfaces as a guest of Spin's own SDK calls them.
+//! The crate `coracle-spin`: whole applications, and its interfaces as a guest of Spin's own SDK
+//! calls them.
 
 use std::process::Command;
 use std::time::Duration;
@@ -7,8 +8,8 @@ use expect_test::expect;
 use serde_json::json;
 
 use crate::harness::{
-    Cluster, Embedded, Redis, Registry, User, digest, eventually, eventually_within, python_component, test_guest,
-    wasi3_service,
+    Cluster, Embedded, Redis, Registry, User, digest, eventually, eventually_within,
+    python_component, test_guest, wasi3_service,
 };
 use crate::tests;
 
@@ -29,9 +30,25 @@ fn component() -> Vec<u8> {
         let build = "import componentize_py, os, spin_sdk, sys; \
             sys.argv += ['-p', '.', '-p', os.path.dirname(spin_sdk.__path__[0])]; componentize_py.script()";
         let mut python = Command::new("python3");
-        python.args(["-c", build, "-w", "spin:up/http-trigger@4.1.0", "componentize", "app", "-o", "app.wasm"]);
-        let built = python.current_dir(user.directory()).output().expect("Python runs");
-        assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+        python.args([
+            "-c",
+            build,
+            "-w",
+            "spin:up/http-trigger@4.1.0",
+            "componentize",
+            "app",
+            "-o",
+            "app.wasm",
+        ]);
+        let built = python
+            .current_dir(user.directory())
+            .output()
+            .expect("Python runs");
+        assert!(
+            built.status.success(),
+            "{}",
+            String::from_utf8_lossy(&built.stderr)
+        );
     });
     std::fs::read(file).expect("the guest is built")
 }
@@ -40,19 +57,32 @@ fn a_guest_of_spins_sdk_has_keys_and_variables_under_each_name_on_both_backends(
     let redis = Redis::start();
     let component = component();
     let cluster = redis.cluster(|builder| {
-        coracle_spin::interfaces().into_iter().fold(builder.image("app", component), coracle::ClusterBuilder::interface)
+        coracle_spin::interfaces().into_iter().fold(
+            builder.image("app", component),
+            coracle::ClusterBuilder::interface,
+        )
     });
-    for (name, annotations) in [("replicated", json!({})), ("server", json!({"coracle.dev/key-value-server": "plain"}))]
-    {
+    for (name, annotations) in [
+        ("replicated", json!({})),
+        ("server", json!({"coracle.dev/key-value-server": "plain"})),
+    ] {
         let env = json!([{"name": "SPIN_VARIABLE_DB_URL", "value": "db"}]);
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "annotations": annotations},
             "spec": {"containers": [{"name": "main", "image": "app", "env": env, "ports": [{"containerPort": 8080}]}]}});
         cluster.apply(&pod.to_string());
         let path = format!("/api/v1/namespaces/default/pods/{name}");
-        eventually_within(Duration::from_mins(5), "the guest is compiled and ready", || {
-            let status = cluster.get(&path)["status"]["containerStatuses"][0].clone();
-            if status["ready"] == true { Ok(()) } else { Err(status) }
-        });
+        eventually_within(
+            Duration::from_mins(5),
+            "the guest is compiled and ready",
+            || {
+                let status = cluster.get(&path)["status"]["containerStatuses"][0].clone();
+                if status["ready"] == true {
+                    Ok(())
+                } else {
+                    Err(status)
+                }
+            },
+        );
         let answer = cluster.http().get(&format!("{path}:8080/proxy/"));
         assert_eq!(answer.code, 200, "{}", cluster.logs(name));
         expect![[r#"
@@ -104,13 +134,22 @@ allowed_outbound_hosts = ["http://self"]
 
 /// A line for each path, with the answer of a Service through the API's proxy.
 fn answers(cluster: &User, service: &str, paths: &[&str]) -> String {
-    let get = |path: &str| cluster.http().get(&format!("/api/v1/namespaces/default/services/{service}/proxy{path}"));
+    let get = |path: &str| {
+        cluster.http().get(&format!(
+            "/api/v1/namespaces/default/services/{service}/proxy{path}"
+        ))
+    };
     eventually("the Service has an endpoint", || {
-        Some(get("/.well-known/spin/health").text).filter(|text| text == "OK").ok_or(())
+        Some(get("/.well-known/spin/health").text)
+            .filter(|text| text == "OK")
+            .ok_or(())
     });
     let line = |path: &&str| {
         let answer = get(path);
-        format!("{path} {} {}", answer.code, answer.text).trim_end().to_owned() + "\n"
+        format!("{path} {} {}", answer.code, answer.text)
+            .trim_end()
+            .to_owned()
+            + "\n"
     };
     paths.iter().map(line).collect()
 }
@@ -120,11 +159,19 @@ fn each_component_of_a_manifest_has_its_own_routes_files_variables_stores_and_ho
     std::fs::create_dir(cluster.path("web")).expect("a folder is made");
     cluster.write("web/index.html", "page");
     cluster.write("spin.toml", MANIFEST);
-    for (name, bytes) in [("component.wasm", test_guest("component")), ("service.wasm", wasi3_service())] {
+    for (name, bytes) in [
+        ("component.wasm", test_guest("component")),
+        ("service.wasm", wasi3_service()),
+    ] {
         std::fs::write(cluster.path(name), bytes).expect("a file is written");
     }
     let ran = cluster.coracle(&["run", "spin.toml", "--env", "SPIN_VARIABLE_WHO=world"]);
-    assert!(ran.stderr.contains("never fire, because Coracle runs only http: redis"), "{}", ran.stderr);
+    assert!(
+        ran.stderr
+            .contains("never fire, because Coracle runs only http: redis"),
+        "{}",
+        ran.stderr
+    );
     ran.ok();
     let paths = [
         "/?env",
@@ -180,7 +227,12 @@ fn each_component_of_a_manifest_has_its_own_routes_files_variables_stores_and_ho
     "#]]
     .assert_eq(&answers(&cluster, "my-shop:8080", &paths));
     let log = cluster.logs("deployment/my-shop");
-    assert!(log.contains("allowed_outbound_hosts of the component back does not allow http://localhost:8080"), "{log}");
+    assert!(
+        log.contains(
+            "allowed_outbound_hosts of the component back does not allow http://localhost:8080"
+        ),
+        "{log}"
+    );
 }
 
 fn a_pushed_application_runs_as_spins_operator_deploys_it() {
@@ -188,10 +240,8 @@ fn a_pushed_application_runs_as_spins_operator_deploys_it() {
     let program = test_guest("component");
     let page = b"from a layer";
     let files = json!([{"path": "a/layer", "digest": digest(page)}, {"path": "small", "digest": digest(b"tiny"), "inline": "dGlueQ"}]);
-    let component =
-        |id| json!({"id": id, "source": {"digest": digest(&program)}, "files": files, "config": {"key": "{{ key }}"}});
-    let trigger =
-        |id| json!({"id": id, "trigger_type": "http", "trigger_config": {"component": id, "route": format!("/{id}")}});
+    let component = |id| json!({"id": id, "source": {"digest": digest(&program)}, "files": files, "config": {"key": "{{ key }}"}});
+    let trigger = |id| json!({"id": id, "trigger_type": "http", "trigger_config": {"component": id, "route": format!("/{id}")}});
     let locked = json!({"spin_lock_version": 0, "variables": {"key": {"secret": true}},
         "triggers": [trigger("kept"), trigger("other")], "components": [component("kept"), component("other")]});
     let locked = locked.to_string();
@@ -200,7 +250,10 @@ fn a_pushed_application_runs_as_spins_operator_deploys_it() {
         &[
             ("application/vnd.wasm.content.layer.v1+wasm", &program),
             ("application/vnd.wasm.content.layer.v1+data", page),
-            ("application/vnd.fermyon.spin.application.v1+config", locked.as_bytes()),
+            (
+                "application/vnd.fermyon.spin.application.v1+config",
+                locked.as_bytes(),
+            ),
         ],
     );
     let cluster = Embedded::with(|builder, _| builder.application_format(coracle_spin::Spin));
@@ -239,10 +292,22 @@ fn a_pushed_application_runs_as_spins_operator_deploys_it() {
         /other 404
     "#]]
     .assert_eq(&answers(&cluster, "shop:80", &paths));
-    cluster.wait("an Event names the ignored store", "/api/v1/events?fieldSelector=reason=SettingIgnored", |events| {
-        events.to_string().contains("key_value_store in /runtime-config.toml has no effect")
-    });
-    cluster.wait("the pod names the missing variable", "/api/v1/namespaces/default/pods/unset", |pod| {
-        pod["status"].to_string().contains("its variable key is required; set SPIN_VARIABLE_KEY")
-    });
+    cluster.wait(
+        "an Event names the ignored store",
+        "/api/v1/events?fieldSelector=reason=SettingIgnored",
+        |events| {
+            events
+                .to_string()
+                .contains("key_value_store in /runtime-config.toml has no effect")
+        },
+    );
+    cluster.wait(
+        "the pod names the missing variable",
+        "/api/v1/namespaces/default/pods/unset",
+        |pod| {
+            pod["status"]
+                .to_string()
+                .contains("its variable key is required; set SPIN_VARIABLE_KEY")
+        },
+    );
 }

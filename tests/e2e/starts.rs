@@ -33,8 +33,12 @@ tests! {
     a_pull_without_a_configuration_of_docker_warns_of_nothing: [],
 }
 
-const NODE_ADDRESS: [&str; 4] =
-    ["kubectl", "get", "nodes", "-ojsonpath={.items[0].status.addresses[?(@.type==\"InternalIP\")].address}"];
+const NODE_ADDRESS: [&str; 4] = [
+    "kubectl",
+    "get",
+    "nodes",
+    "-ojsonpath={.items[0].status.addresses[?(@.type==\"InternalIP\")].address}",
+];
 const SERVICE: &str = include_str!("../../examples/web/service.yaml");
 
 /// Runs `coracle up` on the first host.
@@ -46,7 +50,11 @@ fn up_on(hosts: &Hosts, cluster: &mut Cluster, arguments: &[&str]) {
 fn node_address(hosts: &Hosts, cluster: &Cluster) -> String {
     eventually("the node has an address", || {
         let ran = hosts.run_on(0, cluster, &NODE_ADDRESS);
-        if ran.code == Some(0) && !ran.stdout.is_empty() { Ok(ran.stdout) } else { Err(ran) }
+        if ran.code == Some(0) && !ran.stdout.is_empty() {
+            Ok(ran.stdout)
+        } else {
+            Err(ran)
+        }
     })
 }
 
@@ -54,9 +62,18 @@ fn a_cluster_that_began_on_loopback_names_its_new_address() {
     let hosts = Hosts::new(1);
     let mut cluster = Cluster::elsewhere();
     up_on(&hosts, &mut cluster, &[]);
-    assert!(!cluster.output().contains("coracle join"), "{}", cluster.output());
+    assert!(
+        !cluster.output().contains("coracle join"),
+        "{}",
+        cluster.output()
+    );
     let created = hosts.run_on(0, &cluster, &["token", "create"]);
-    assert!(created.stderr.contains("no other machine reaches this cluster yet"), "{created:?}");
+    assert!(
+        created
+            .stderr
+            .contains("no other machine reaches this cluster yet"),
+        "{created:?}"
+    );
     cluster.signal("INT");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
     let advice = "joins at 10.77.0.1:6443, with a token from `coracle token create`";
@@ -72,39 +89,86 @@ fn only_the_first_start_makes_a_join_token() {
         cluster.signal("INT");
         up_on(&hosts, cluster, &[]);
     };
-    let invitation =
-        |cluster: &Cluster| cluster.output().lines().find(|line| line.contains("--token")).map(str::to_owned);
+    let invitation = |cluster: &Cluster| {
+        cluster
+            .output()
+            .lines()
+            .find(|line| line.contains("--token"))
+            .map(str::to_owned)
+    };
     up_on(&hosts, &mut first, &["--listen", "0.0.0.0:6443"]);
     let printed = invitation(&first).expect("the first start prints a token");
     restart(&mut first);
-    assert_eq!(invitation(&first).as_ref(), Some(&printed), "a start prints the valid token again");
+    assert_eq!(
+        invitation(&first).as_ref(),
+        Some(&printed),
+        "a start prints the valid token again"
+    );
     let join: Vec<&str> = printed.split_whitespace().skip(1).collect();
     second.run_program(hosts.on(1, &program(second.directory())), &join);
     hosts.run_on(0, &first, &["token", "revoke", join[3]]).ok();
     restart(&mut first);
     assert_eq!((invitation(&first), invitation(&second)), (None, None));
-    assert_eq!(hosts.run_on(0, &first, &["token", "list"]).ok().lines().count(), 1, "only the heading");
+    assert_eq!(
+        hosts
+            .run_on(0, &first, &["token", "list"])
+            .ok()
+            .lines()
+            .count(),
+        1,
+        "only the heading"
+    );
 }
 
 fn a_node_has_the_address_of_its_node_ports_wherever_the_cluster_listens() {
     let hosts = Hosts::new(1);
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/web");
-    for (listen, expected) in [("127.0.0.1", "127.0.0.1"), ("10.77.0.1", "10.77.0.1"), ("0.0.0.0", "10.77.0.1")] {
+    for (listen, expected) in [
+        ("127.0.0.1", "127.0.0.1"),
+        ("10.77.0.1", "10.77.0.1"),
+        ("0.0.0.0", "10.77.0.1"),
+    ] {
         let mut cluster = Cluster::elsewhere().in_memory();
-        up_on(&hosts, &mut cluster, &["--listen", &format!("{listen}:6443"), "-f", example]);
+        up_on(
+            &hosts,
+            &mut cluster,
+            &["--listen", &format!("{listen}:6443"), "-f", example],
+        );
         assert_eq!(node_address(&hosts, &cluster), expected, "at {listen}");
         eventually("the node port answers", || {
-            let ran = hosts.exec(0, &["curl", "-sm5", "--noproxy", "*", &format!("http://{expected}:30080")]);
-            if ran.stdout.contains("Hello from express-api") { Ok(()) } else { Err(ran) }
+            let ran = hosts.exec(
+                0,
+                &[
+                    "curl",
+                    "-sm5",
+                    "--noproxy",
+                    "*",
+                    &format!("http://{expected}:30080"),
+                ],
+            );
+            if ran.stdout.contains("Hello from express-api") {
+                Ok(())
+            } else {
+                Err(ran)
+            }
         });
-        let endpoints = hosts.run_on(0, &cluster, &["kubectl", "get", "endpoints", "kubernetes"]).ok();
-        assert!(endpoints.contains("10.43.0.1:443"), "at {listen}: {endpoints}");
+        let endpoints = hosts
+            .run_on(0, &cluster, &["kubectl", "get", "endpoints", "kubernetes"])
+            .ok();
+        assert!(
+            endpoints.contains("10.43.0.1:443"),
+            "at {listen}: {endpoints}"
+        );
     }
 }
 
 fn a_node_does_not_take_the_address_of_a_bridge_of_containers() {
     let hosts = Hosts::new(1);
-    let ip = |arguments: &str| hosts.exec(0, &arguments.split(' ').collect::<Vec<_>>()).ok();
+    let ip = |arguments: &str| {
+        hosts
+            .exec(0, &arguments.split(' ').collect::<Vec<_>>())
+            .ok()
+    };
     ip("ip link add coracle0a2a0000 up type bridge");
     ip("ip addr add 10.42.0.129/25 dev coracle0a2a0000");
     for expected in ["10.77.0.1", "127.0.0.1"] {
@@ -123,18 +187,41 @@ fn a_node_port_of_another_program_is_not_shown_as_the_address_of_a_service() {
     let listen = format!("{}:0", cluster.ip());
     let manifest = cluster.path("service.yaml");
     cluster.start(&["--listen", &listen, "-f", &manifest.to_string_lossy()]);
-    assert!(cluster.output().contains("node port 30080 is not open here"), "{}", cluster.output());
+    assert!(
+        cluster
+            .output()
+            .contains("node port 30080 is not open here"),
+        "{}",
+        cluster.output()
+    );
     drop(other);
     cluster.signal("INT");
     cluster.start(&[]);
-    assert!(cluster.output().contains(&format!("http://{}:30080", cluster.ip())), "{}", cluster.output());
+    assert!(
+        cluster
+            .output()
+            .contains(&format!("http://{}:30080", cluster.ip())),
+        "{}",
+        cluster.output()
+    );
 }
 
 fn a_new_toleration_comes_with_a_note_about_the_pods_that_exist() {
     const NOTE: &str = "pods that exist keep the toleration";
-    let mut cluster = Cluster::with(&Options { arguments: &["--pod-toleration", "9s"], ..Options::default() });
-    assert!(!cluster.output().contains(NOTE), "a new cluster has no pods");
-    assert!(cluster.coracle(&["settings", "--pod-toleration", "8s"]).stderr.contains(NOTE));
+    let mut cluster = Cluster::with(&Options {
+        arguments: &["--pod-toleration", "9s"],
+        ..Options::default()
+    });
+    assert!(
+        !cluster.output().contains(NOTE),
+        "a new cluster has no pods"
+    );
+    assert!(
+        cluster
+            .coracle(&["settings", "--pod-toleration", "8s"])
+            .stderr
+            .contains(NOTE)
+    );
     cluster.signal("INT");
     cluster.start(&["--pod-toleration", "7s"]);
     assert!(cluster.output().contains(NOTE), "{}", cluster.output());
@@ -146,33 +233,56 @@ fn commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone() {
     use_by_default(&cluster, &cluster);
     cluster.write("kubeconfig", "apiVersion: v1\nkind: Config\n");
     assert!(cluster.coracle(&["members"]).ok().contains("leader"));
-    assert_eq!(cluster.coracle(&["down"]).ok(), "Coracle has stopped on this machine.\n");
+    assert_eq!(
+        cluster.coracle(&["down"]).ok(),
+        "Coracle has stopped on this machine.\n"
+    );
     assert!(cluster.ended().success());
 }
 
 fn up_and_down_work_with_any_server_file_that_a_power_cut_leaves() {
-    let mut cluster = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    let mut cluster = Cluster::with(&Options {
+        arguments: &["--nodes", "0"],
+        ..Options::default()
+    });
     for remains in ["", &"\0".repeat(300), r#"{"server":"https://127."#] {
         cluster.signal("KILL");
         cluster.write("data/server.json", remains);
-        assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "No cluster was running.\n");
+        assert_eq!(
+            cluster.coracle(&["down", "--data-dir", "data"]).ok(),
+            "No cluster was running.\n"
+        );
         cluster.write("data/server.json", remains);
         cluster.start(&["--nodes", "0"]);
     }
-    assert_eq!(cluster.coracle(&["down", "--data-dir", "data"]).ok(), "Coracle has stopped on this machine.\n");
+    assert_eq!(
+        cluster.coracle(&["down", "--data-dir", "data"]).ok(),
+        "Coracle has stopped on this machine.\n"
+    );
     assert!(cluster.ended().success());
 }
 
 fn a_second_cluster_prints_the_command_that_stops_it_and_a_bare_down_stops_neither() {
-    let mut main = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    let mut main = Cluster::with(&Options {
+        arguments: &["--nodes", "0"],
+        ..Options::default()
+    });
     use_by_default(&main, &main);
     let mut second = Cluster::elsewhere().in_memory();
     std::os::unix::fs::symlink(main.kubeconfig(), second.kubeconfig()).expect("a link is made");
     let listen = format!("{}:0", second.ip());
-    second.begin(program(second.directory()), &["up", "--unattended", "--nodes", "0", "--listen", &listen]);
+    second.begin(
+        program(second.directory()),
+        &["up", "--unattended", "--nodes", "0", "--listen", &listen],
+    );
     let command = stop_command(&second);
-    assert!(main.coracle(&["down"]).fails().starts_with("error: 2 clusters run on this machine"));
-    main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>()).ok();
+    assert!(
+        main.coracle(&["down"])
+            .fails()
+            .starts_with("error: 2 clusters run on this machine")
+    );
+    main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>())
+        .ok();
     assert!(second.ended().success() && main.has_ended().is_none());
 }
 
@@ -180,71 +290,132 @@ fn stop_command(cluster: &Cluster) -> String {
     eventually("it names the command", || {
         let output = cluster.output();
         let line = output.lines().find(|line| line.ends_with("` stops it."));
-        line.and_then(|line| line.split('`').nth(1)).map(str::to_owned).ok_or(output.clone())
+        line.and_then(|line| line.split('`').nth(1))
+            .map(str::to_owned)
+            .ok_or(output.clone())
     })
 }
 
-/// Starts `up` under its own `$KUBECONFIG`; an empty one means `~/.kube/config`. The shell drops the harness's `--kubeconfig` and `--data-dir`.
+/// Starts `up` under its own `$KUBECONFIG`; an empty one means `~/.kube/config`. The shell drops
+/// the harness's `--kubeconfig` and `--data-dir`.
 fn up_in_a_shell(kubeconfig: &str, options: &str) -> Cluster {
     let mut cluster = Cluster::elsewhere();
     let mut shell = Command::new("sh");
-    let script = format!("exec \"$0\" up --unattended --nodes 0 --listen {}:0 {options}", cluster.ip());
+    let script = format!(
+        "exec \"$0\" up --unattended --nodes 0 --listen {}:0 {options}",
+        cluster.ip()
+    );
     shell.args(["-c", &format!("{script} --docker off --host-network off")]);
-    shell.arg(program(cluster.directory()).get_program()).current_dir(cluster.directory());
-    shell.env("HOME", cluster.directory()).env("KUBECONFIG", kubeconfig).env_remove("XDG_DATA_HOME");
+    shell
+        .arg(program(cluster.directory()).get_program())
+        .current_dir(cluster.directory());
+    shell
+        .env("HOME", cluster.directory())
+        .env("KUBECONFIG", kubeconfig)
+        .env_remove("XDG_DATA_HOME");
     cluster.begin(shell, &[]);
     cluster
 }
 
 fn a_pasted_stop_command_does_not_depend_on_the_environment_of_the_start() {
-    let mut main = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    let mut main = Cluster::with(&Options {
+        arguments: &["--nodes", "0"],
+        ..Options::default()
+    });
     for (kubeconfig, options) in [("own", "--memory"), ("own", ""), ("", "--memory"), ("", "")] {
         let mut second = up_in_a_shell(kubeconfig, options);
         let command = stop_command(&second);
-        main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>()).ok();
-        assert!(main.has_ended().is_none() && second.ended().success(), "{command}");
+        main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>())
+            .ok();
+        assert!(
+            main.has_ended().is_none() && second.ended().success(),
+            "{command}"
+        );
     }
 }
 
 fn the_suggested_kubectl_command_quotes_its_kubeconfig() {
     let cluster = up_in_a_shell("", "--memory --kubeconfig 'my file'");
     stop_command(&cluster);
-    assert!(cluster.output().contains("Use it: kubectl --kubeconfig 'my file' get pods"), "{}", cluster.output());
+    assert!(
+        cluster
+            .output()
+            .contains("Use it: kubectl --kubeconfig 'my file' get pods"),
+        "{}",
+        cluster.output()
+    );
 }
 
 fn a_data_directory_whose_path_is_not_utf_8_is_refused_before_it_is_made() {
     let mut cluster = up_in_a_shell("", r"--data-dir $(printf 'caf\351')");
     assert_eq!(cluster.ended().code(), Some(1), "{}", cluster.output());
-    assert!(!cluster.directory().join(OsStr::from_bytes(b"caf\xe9")).exists());
+    assert!(
+        !cluster
+            .directory()
+            .join(OsStr::from_bytes(b"caf\xe9"))
+            .exists()
+    );
 }
 
 fn a_backup_is_not_restored_to_a_path_that_up_would_refuse() {
-    let cluster = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    let cluster = Cluster::with(&Options {
+        arguments: &["--nodes", "0"],
+        ..Options::default()
+    });
     cluster.coracle(&["snapshot", "save", "backup"]).ok();
     let directory = cluster.directory().join(OsStr::from_bytes(b"caf\xe9"));
     let mut restore = program(cluster.directory());
-    restore.args(["snapshot", "restore", "backup", "--data-dir"]).arg(&directory).current_dir(cluster.directory());
+    restore
+        .args(["snapshot", "restore", "backup", "--data-dir"])
+        .arg(&directory)
+        .current_dir(cluster.directory());
     let output = restore.output().expect("the program starts");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("is not UTF-8") && !directory.exists(), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("is not UTF-8") && !directory.exists(),
+        "{output:?}"
+    );
 }
 
 fn down_does_not_stop_the_machine_of_a_copied_kubeconfig() {
     let hosts = Hosts::new(2);
     let mut server = Cluster::elsewhere().in_memory();
     let laptop = Cluster::elsewhere();
-    up_on(&hosts, &mut server, &["--nodes", "0", "--listen", "10.77.0.1:6443"]);
+    up_on(
+        &hosts,
+        &mut server,
+        &["--nodes", "0", "--listen", "10.77.0.1:6443"],
+    );
     std::fs::copy(server.kubeconfig(), laptop.kubeconfig()).expect("the file is copied");
-    assert_eq!(hosts.run_on(1, &laptop, &["down"]).ok(), "No cluster was running.\n");
-    let named = hosts.run_on(1, &laptop, &["down", "--context", "coracle"]).fails();
-    assert!(named.contains("which no process of this machine serves"), "{named}");
+    assert_eq!(
+        hosts.run_on(1, &laptop, &["down"]).ok(),
+        "No cluster was running.\n"
+    );
+    let named = hosts
+        .run_on(1, &laptop, &["down", "--context", "coracle"])
+        .fails();
+    assert!(
+        named.contains("which no process of this machine serves"),
+        "{named}"
+    );
     assert!(server.has_ended().is_none());
 }
 
 fn down_deletes_no_data_of_another_running_cluster() {
     let kept = Cluster::up();
-    let mut named = Cluster::with(&Options { memory: true, ..Options::default() });
+    let mut named = Cluster::with(&Options {
+        memory: true,
+        ..Options::default()
+    });
     use_by_default(&named, &kept);
-    let down = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).ok();
+    let down = named
+        .coracle(&[
+            "down",
+            "--kubeconfig",
+            "kubeconfig",
+            "--delete-data",
+            "--yes",
+        ])
+        .ok();
     assert_eq!(down, "Coracle has stopped on this machine.\n");
     kept.get("/api/v1/namespaces");
     assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
@@ -255,20 +426,48 @@ fn down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped
     let mut named = Cluster::up();
     use_by_default(&named, &kept);
     named.signal("INT");
-    let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
-    assert!(refused.starts_with("error: the cluster has its data in "), "{refused}");
-    assert_eq!(named.coracle(&["down", "--kubeconfig", "kubeconfig"]).ok(), "No cluster was running.\n");
+    let refused = named
+        .coracle(&[
+            "down",
+            "--kubeconfig",
+            "kubeconfig",
+            "--delete-data",
+            "--yes",
+        ])
+        .fails();
+    assert!(
+        refused.starts_with("error: the cluster has its data in "),
+        "{refused}"
+    );
+    assert_eq!(
+        named.coracle(&["down", "--kubeconfig", "kubeconfig"]).ok(),
+        "No cluster was running.\n"
+    );
     named.write("empty", "apiVersion: v1\nkind: Config\n");
-    assert_eq!(named.coracle(&["down", "--kubeconfig", "empty"]).ok(), "No cluster was running.\n");
+    assert_eq!(
+        named.coracle(&["down", "--kubeconfig", "empty"]).ok(),
+        "No cluster was running.\n"
+    );
     assert!(kept.has_ended().is_none() && kept.data_dir().join("ca.crt").exists());
 }
 
 fn down_deletes_no_data_of_another_stopped_cluster() {
     let mut kept = Cluster::up();
-    let mut named = Cluster::with(&Options { memory: true, ..Options::default() });
+    let mut named = Cluster::with(&Options {
+        memory: true,
+        ..Options::default()
+    });
     use_by_default(&named, &kept);
     kept.signal("INT");
-    let down = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).ok();
+    let down = named
+        .coracle(&[
+            "down",
+            "--kubeconfig",
+            "kubeconfig",
+            "--delete-data",
+            "--yes",
+        ])
+        .ok();
     assert_eq!(down, "Coracle has stopped on this machine.\n");
     assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
 }
@@ -283,18 +482,25 @@ fn use_by_default(user: &Cluster, owner: &Cluster) {
 fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {
     let cluster = Cluster::up();
     cluster.create_pod("tool", &format!("{}:1/tool:1", cluster.ip()), json!({}));
-    cluster.wait("the pull failed", "/api/v1/namespaces/default/pods/tool", |pod| {
-        pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"].is_string()
-    });
+    cluster.wait(
+        "the pull failed",
+        "/api/v1/namespaces/default/pods/tool",
+        |pod| pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"].is_string(),
+    );
     assert!(!cluster.output().contains("docker"), "{}", cluster.output());
 }
 
 fn a_member_outlives_a_failed_invitation() {
     let hosts = Hosts::new(1);
     let mut cluster = Cluster::elsewhere();
-    std::fs::create_dir_all(cluster.data_dir().join("invitation.token")).expect("a folder takes the file's place");
+    std::fs::create_dir_all(cluster.data_dir().join("invitation.token"))
+        .expect("a folder takes the file's place");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
-    assert!(cluster.output().contains("No join token was created"), "{}", cluster.output());
+    assert!(
+        cluster.output().contains("No join token was created"),
+        "{}",
+        cluster.output()
+    );
 }
 
 fn a_service_prints_no_token() {
@@ -304,7 +510,11 @@ fn a_service_prints_no_token() {
     cluster.begin(program, &["up", "--unattended", "--listen", "0.0.0.0:6443"]);
     let output = eventually("the member is up", || {
         let output = cluster.output();
-        if output.contains("Use it:") { Ok(output) } else { Err(output) }
+        if output.contains("Use it:") {
+            Ok(output)
+        } else {
+            Err(output)
+        }
     });
     assert!(!output.contains("--token"), "{output}");
 }

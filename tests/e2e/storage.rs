@@ -48,7 +48,9 @@ fn folder(cluster: &Cluster) -> PathBuf {
 
 #[track_caller]
 fn until_event(cluster: &Cluster, sentence: &str) {
-    cluster.wait(sentence, "/api/v1/namespaces/default/events", |events| events.to_string().contains(sentence));
+    cluster.wait(sentence, "/api/v1/namespaces/default/events", |events| {
+        events.to_string().contains(sentence)
+    });
 }
 
 fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
@@ -58,16 +60,21 @@ fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
     let start = |cluster: &Cluster, name: &str, read_only| {
         let mut spec = mounting("coracle.test/marker:1", read_only);
         spec["restartPolicy"] = "Never".into();
-        cluster
-            .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+        cluster.apply(
+            &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
+                .to_string(),
+        );
     };
-    let exit_code =
-        |cluster: &Cluster, name: &str| {
-            let code = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_i64();
-            code(&cluster.wait("the guest has ended", &format!("/api/v1/namespaces/default/pods/{name}"), |pod| {
-                code(pod).is_some()
-            }))
+    let exit_code = |cluster: &Cluster, name: &str| {
+        let code = |pod: &Value| {
+            pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_i64()
         };
+        code(&cluster.wait(
+            "the guest has ended",
+            &format!("/api/v1/namespaces/default/pods/{name}"),
+            |pod| code(pod).is_some(),
+        ))
+    };
     start(&cluster, "reader", true);
     assert_ne!(exit_code(&cluster, "reader"), Some(0));
     start(&cluster, "writer", false);
@@ -84,7 +91,9 @@ fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
 
     cluster.delete("pods");
     cluster.delete("pvc");
-    cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| list["items"][0].is_null());
+    cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| {
+        list["items"][0].is_null()
+    });
     assert!(!folder.exists());
 }
 
@@ -92,35 +101,53 @@ fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
     let mut cluster = Cluster::elsewhere();
     let machine = Machine::new(cluster.directory()).unwrap();
     cluster.start(&["--name", "own", "--listen", &format!("{}:0", cluster.ip())]);
-    cluster.wait("the node is ready", "/api/v1/nodes", |list| list.to_string().contains("KubeletReady"));
+    cluster.wait("the node is ready", "/api/v1/nodes", |list| {
+        list.to_string().contains("KubeletReady")
+    });
     cluster.apply(&format!("---\n{CLAIM}"));
     cluster.annotate("pvc/data", "volume.kubernetes.io/selected-node", "own");
-    cluster.wait("the directory is there", "/api/v1/persistentvolumes", |list| {
-        list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string()
-    });
+    cluster.wait(
+        "the directory is there",
+        "/api/v1/persistentvolumes",
+        |list| list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string(),
+    );
     let directory = folder(&cluster);
-    fs::File::create(directory.join("secret")).unwrap().sync_all().unwrap();
+    fs::File::create(directory.join("secret"))
+        .unwrap()
+        .sync_all()
+        .unwrap();
 
     cluster.delete("pvc");
-    cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| list["items"][0].is_null());
+    cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| {
+        list["items"][0].is_null()
+    });
     cluster.kill();
     machine.cut_power().unwrap();
     let left: Vec<_> = fs::read_dir(directory.parent().unwrap()).unwrap().collect();
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// Runs the image `marker` with this mount of the claim, and returns its container's state once it has ended or been refused.
+/// Runs the image `marker` with this mount of the claim, and returns its container's state once it
+/// has ended or been refused.
 fn marker_state(cluster: &Cluster, name: &str, sub_path: &str) -> Value {
     let mut spec = mounting("marker", false);
     spec["restartPolicy"] = "Never".into();
     spec["containers"][0]["volumeMounts"][0]["subPath"] = sub_path.into();
-    cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    cluster.apply(
+        &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
+            .to_string(),
+    );
     let state = |pod: &Value| pod["status"]["containerStatuses"][0]["state"].clone();
-    let pod =
-        cluster.wait("the guest has ended or is refused", &format!("/api/v1/namespaces/default/pods/{name}"), |pod| {
+    let pod = cluster.wait(
+        "the guest has ended or is refused",
+        &format!("/api/v1/namespaces/default/pods/{name}"),
+        |pod| {
             state(pod)["terminated"].is_object()
-                || state(pod)["waiting"]["reason"].as_str().is_some_and(|reason| reason.ends_with("Error"))
-        });
+                || state(pod)["waiting"]["reason"]
+                    .as_str()
+                    .is_some_and(|reason| reason.ends_with("Error"))
+        },
+    );
     state(&pod)
 }
 
@@ -129,19 +156,30 @@ fn a_guest_cannot_write_more_than_its_claim_holds_until_the_claim_grows() {
     let cluster = Cluster::up();
     cluster.import("marker", MARKER);
     cluster.apply(&format!("---\n{}", CLAIM.replace("1Gi", "4Ki")));
-    assert_eq!(marker_state(&cluster, "first", "")["terminated"]["exitCode"], NO_SPACE);
+    assert_eq!(
+        marker_state(&cluster, "first", "")["terminated"]["exitCode"],
+        NO_SPACE
+    );
     cluster.apply(&format!("---\n{CLAIM}"));
-    cluster.wait("the claim has grown", "/api/v1/namespaces/default/persistentvolumeclaims/data", |claim| {
-        claim["status"]["capacity"]["storage"] == "1Gi"
-    });
-    assert_eq!(marker_state(&cluster, "second", "")["terminated"]["exitCode"], 0);
+    cluster.wait(
+        "the claim has grown",
+        "/api/v1/namespaces/default/persistentvolumeclaims/data",
+        |claim| claim["status"]["capacity"]["storage"] == "1Gi",
+    );
+    assert_eq!(
+        marker_state(&cluster, "second", "")["terminated"]["exitCode"],
+        0
+    );
 }
 
 fn a_sub_path_that_leaves_its_volume_is_a_configuration_error() {
     let cluster = Cluster::up();
     cluster.import("marker", MARKER);
     cluster.apply(&format!("---\n{CLAIM}"));
-    assert_eq!(marker_state(&cluster, "inside", "part")["terminated"]["exitCode"], 0);
+    assert_eq!(
+        marker_state(&cluster, "inside", "part")["terminated"]["exitCode"],
+        0
+    );
     std::os::unix::fs::symlink("..", folder(&cluster).join("out")).unwrap();
     let message = "subPath \"out\" is outside of its volume";
     let waiting = json!({"reason": "CreateContainerConfigError", "message": message});
@@ -155,7 +193,11 @@ fn claim_on(cluster: &Cluster, node: &str) -> PathBuf {
     spec["nodeSelector"] = json!({"kubernetes.io/hostname": node});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db"}, "spec": spec});
     cluster.apply(&format!("---\n{CLAIM}\n---\n{pod}"));
-    cluster.wait("the pod has its node", "/api/v1/namespaces/default/pods/db", |pod| pod["spec"]["nodeName"] == node);
+    cluster.wait(
+        "the pod has its node",
+        "/api/v1/namespaces/default/pods/db",
+        |pod| pod["spec"]["nodeName"] == node,
+    );
     cluster.wait("the folder is there", "/api/v1/persistentvolumes", |list| {
         list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string()
     });
@@ -173,29 +215,74 @@ fn commands_name_the_claims_and_pods_that_they_put_at_risk() {
     // A copy of a member's directory stands for a survivor.
     first.signal("INT");
     let mut copy = std::process::Command::new("cp");
-    copy.arg("-a").arg(first.data_dir()).arg(first.path("survivor"));
+    copy.arg("-a")
+        .arg(first.data_dir())
+        .arg(first.path("survivor"));
     crate::harness::finish(copy).ok();
     first.start(&["--nodes", "0"]);
-    let recovered = first.coracle(&["recover", "--force-new-cluster", "--yes", "--data-dir", "survivor"]);
-    assert!(recovered.stderr.ends_with("cannot start:\n  default/data (on third)\n"), "{recovered:?}");
+    let recovered = first.coracle(&[
+        "recover",
+        "--force-new-cluster",
+        "--yes",
+        "--data-dir",
+        "survivor",
+    ]);
+    assert!(
+        recovered
+            .stderr
+            .ends_with("cannot start:\n  default/data (on third)\n"),
+        "{recovered:?}"
+    );
 
     let removed = first.coracle(&["members", "remove", "third"]);
-    for warning in ["their pods cannot start:\n  default/data\n", "Switch it off first:\n  default/db\n"] {
-        assert!(removed.code == Some(0) && removed.stderr.contains(warning), "{removed:?}");
+    for warning in [
+        "their pods cannot start:\n  default/data\n",
+        "Switch it off first:\n  default/db\n",
+    ] {
+        assert!(
+            removed.code == Some(0) && removed.stderr.contains(warning),
+            "{removed:?}"
+        );
     }
     third.tell("CONT");
     third.ended();
-    assert!(third.output().contains(&format!("save their files first: {volume}")), "{}", third.output());
-    let refused = third.coracle(&["down", "--delete-data", "--data-dir", &third.data_dir().to_string_lossy()]).fails();
-    assert!(refused.contains(&format!("these claims:\n  {volume}\nerror: nothing was done")), "{refused}");
+    assert!(
+        third
+            .output()
+            .contains(&format!("save their files first: {volume}")),
+        "{}",
+        third.output()
+    );
+    let refused = third
+        .coracle(&[
+            "down",
+            "--delete-data",
+            "--data-dir",
+            &third.data_dir().to_string_lossy(),
+        ])
+        .fails();
+    assert!(
+        refused.contains(&format!(
+            "these claims:\n  {volume}\nerror: nothing was done"
+        )),
+        "{refused}"
+    );
 }
 
 fn commands_that_end_volumes_in_memory_name_their_claims() {
-    let cluster = Cluster::with(&Options { arguments: &["--members", "3"], memory: true, ..Options::default() });
+    let cluster = Cluster::with(&Options {
+        arguments: &["--members", "3"],
+        memory: true,
+        ..Options::default()
+    });
     claim_on(&cluster, "coracle-3");
     for command in [&["members", "stop", "3"][..], &["down"]] {
         let ran = cluster.coracle(command);
-        assert!(ran.stderr.contains("destroys the files of these claims:\n  default/data\n"), "{ran:?}");
+        assert!(
+            ran.stderr
+                .contains("destroys the files of these claims:\n  default/data\n"),
+            "{ran:?}"
+        );
     }
 }
 
@@ -204,7 +291,10 @@ fn postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore() {
     let docker = Docker::new();
     docker.postgresql(IMAGE);
     let arguments = ["--name", &docker.node, "--docker", "/var/run/docker.sock"];
-    let mut cluster = Cluster::with(&Options { arguments: &arguments, ..Options::default() });
+    let mut cluster = Cluster::with(&Options {
+        arguments: &arguments,
+        ..Options::default()
+    });
     let labels = json!({"app": "db"});
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": mounting(IMAGE, false)}});
     let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "db"}, "spec": spec});
@@ -216,8 +306,21 @@ fn postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore() {
             "create table if not exists t (n int unique); insert into t values ({rows}) on conflict do nothing; select count(*) from t"
         );
         let counted = eventually("the database answers", || {
-            let ran = cluster.run(&["exec", "db-0", "--", "psql", "-h", "127.0.0.1", "-qAtc", &sql]);
-            if ran.code == Some(0) { Ok(ran.stdout) } else { Err(ran.stderr) }
+            let ran = cluster.run(&[
+                "exec",
+                "db-0",
+                "--",
+                "psql",
+                "-h",
+                "127.0.0.1",
+                "-qAtc",
+                &sql,
+            ]);
+            if ran.code == Some(0) {
+                Ok(ran.stdout)
+            } else {
+                Err(ran.stderr)
+            }
         });
         assert_eq!(counted.trim(), rows.to_string());
     };
@@ -230,7 +333,9 @@ fn postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore() {
 
     cluster.kubectl("create pdb db --selector=app=db --max-unavailable=1");
     let budget = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/db";
-    cluster.wait("the budget allows the drain", budget, |budget| budget["status"]["disruptionsAllowed"] == 1);
+    cluster.wait("the budget allows the drain", budget, |budget| {
+        budget["status"]["disruptionsAllowed"] == 1
+    });
     cluster.kubectl(&format!("drain {}", docker.node));
     until_event(&cluster, "which is cordoned");
     cluster.kubectl(&format!("uncordon {}", docker.node));
@@ -238,7 +343,9 @@ fn postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore() {
 
     let mut restored = Cluster::elsewhere();
     let backup = cluster.path("a.backup");
-    cluster.coracle(&["snapshot", "save", backup.to_str().unwrap()]).ok();
+    cluster
+        .coracle(&["snapshot", "save", backup.to_str().unwrap()])
+        .ok();
     cluster.signal("INT");
     cluster
         .coracle(&[

@@ -14,13 +14,25 @@ tests! {
 /// The program, with a wall clock that is off by the text in the file `clock`, such as `+2h`.
 pub(crate) fn with_clock(cluster: &Cluster, offset: &str) -> Command {
     // The wrapper passes no signal on, so it only names its library.
-    let library =
-        Command::new("faketime").args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output().expect("it runs");
+    let library = Command::new("faketime")
+        .args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"])
+        .output()
+        .expect("it runs");
     cluster.write("clock", offset);
     let mut program = program(cluster.directory());
-    program.env("LD_PRELOAD", String::from_utf8_lossy(&library.stdout).trim());
+    program.env(
+        "LD_PRELOAD",
+        String::from_utf8_lossy(&library.stdout).trim(),
+    );
     program.env("FAKETIME_TIMESTAMP_FILE", cluster.path("clock"));
-    program.envs(["FAKETIME_CACHE_DURATION", "FAKETIME_DONT_FAKE_MONOTONIC", "NO_FAKE_STAT"].map(|name| (name, "1")));
+    program.envs(
+        [
+            "FAKETIME_CACHE_DURATION",
+            "FAKETIME_DONT_FAKE_MONOTONIC",
+            "NO_FAKE_STAT",
+        ]
+        .map(|name| (name, "1")),
+    );
     program
 }
 
@@ -29,19 +41,35 @@ fn a_cluster_from_a_wrong_year_works_and_renews_its_tokens_when_the_clock_jumps(
     let listen = format!("{}:0", cluster.ip());
     cluster.run_program(with_clock(&cluster, "-50y"), &["up", "--listen", &listen]);
     cluster.write("clock", "+0");
-    // libfaketime reads the file up to a second later, and a pod from before the jump would exceed its deadline at once.
-    eventually("kubectl accepts the certificate, and the clock is right", || {
-        let ran = cluster.run(&[
-            "create",
-            "secret",
-            "generic",
-            "now",
-            "--dry-run=server",
-            "-ojsonpath={..creationTimestamp}",
-        ]);
-        if ran.stdout.starts_with("20") { Ok(()) } else { Err(ran) }
-    });
-    cluster.import("reader:1", &Guest::new().cat("token").print(" end\n").sleep(300).for_ever().wat());
+    // libfaketime reads the file up to a second later, and a pod from before the jump would exceed
+    // its deadline at once.
+    eventually(
+        "kubectl accepts the certificate, and the clock is right",
+        || {
+            let ran = cluster.run(&[
+                "create",
+                "secret",
+                "generic",
+                "now",
+                "--dry-run=server",
+                "-ojsonpath={..creationTimestamp}",
+            ]);
+            if ran.stdout.starts_with("20") {
+                Ok(())
+            } else {
+                Err(ran)
+            }
+        },
+    );
+    cluster.import(
+        "reader:1",
+        &Guest::new()
+            .cat("token")
+            .print(" end\n")
+            .sleep(300)
+            .for_ever()
+            .wat(),
+    );
     cluster.kubectl("run reader --image=reader:1");
     cluster.kubectl(r#"run bounded --image=reader:1 --overrides={"spec":{"activeDeadlineSeconds":3600,"terminationGracePeriodSeconds":0}}"#);
     cluster.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
@@ -49,10 +77,14 @@ fn a_cluster_from_a_wrong_year_works_and_renews_its_tokens_when_the_clock_jumps(
     // A machine's monotonic clock stands still while it sleeps.
     cluster.write("clock", "+9h");
     let morning = eventually("the pod has a new token", || {
-        token_of(&cluster, "reader").ok().filter(|token| *token != evening).ok_or(())
+        token_of(&cluster, "reader")
+            .ok()
+            .filter(|token| *token != evening)
+            .ok_or(())
     });
     cluster.run(&["auth", "whoami", "--token", &morning]).ok();
-    cluster.kubectl("wait --for=jsonpath={.status.reason}=DeadlineExceeded pod/bounded --timeout=60s");
+    cluster
+        .kubectl("wait --for=jsonpath={.status.reason}=DeadlineExceeded pod/bounded --timeout=60s");
 }
 
 fn the_clusters_dns_follows_the_machines_name_server() {
@@ -61,21 +93,59 @@ fn the_clusters_dns_follows_the_machines_name_server() {
     let inner = program(cluster.directory());
     let mut outer = Command::new("sh");
     // `ip netns exec` gives the program mounts of its own.
-    outer.args(["-c", r#"mount --bind resolv.conf /etc/resolv.conf && exec "$@""#, "sh"]).arg(inner.get_program());
-    outer.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?)))).current_dir(cluster.directory());
+    outer
+        .args([
+            "-c",
+            r#"mount --bind resolv.conf /etc/resolv.conf && exec "$@""#,
+            "sh",
+        ])
+        .arg(inner.get_program());
+    outer
+        .envs(
+            inner
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        )
+        .current_dir(cluster.directory());
     cluster.write("resolv.conf", "");
     cluster.run_program(hosts.on(0, &outer), &["up", "--dns", "127.0.0.1:5300"]);
     for network in [21, 22] {
         let mut server = Command::new("dnsmasq");
-        server.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--bind-interfaces"]);
+        server.args([
+            "--no-daemon",
+            "--conf-file=/dev/null",
+            "--no-resolv",
+            "--bind-interfaces",
+        ]);
         server
             .arg(format!("--listen-address=127.0.0.{network}"))
             .arg(format!("--address=/news.example.test/192.0.2.{network}"));
-        let _server = Server(hosts.on(0, &server).stderr(Stdio::null()).spawn().expect("dnsmasq starts"));
+        let _server = Server(
+            hosts
+                .on(0, &server)
+                .stderr(Stdio::null())
+                .spawn()
+                .expect("dnsmasq starts"),
+        );
         cluster.write("resolv.conf", &format!("nameserver 127.0.0.{network}\n"));
         eventually("this network's server answers", || {
-            let ran = hosts.exec(0, &["dig", "+short", "+tries=1", "@127.0.0.1", "-p", "5300", "news.example.test"]);
-            if ran.stdout.trim() == format!("192.0.2.{network}") { Ok(()) } else { Err(ran) }
+            let ran = hosts.exec(
+                0,
+                &[
+                    "dig",
+                    "+short",
+                    "+tries=1",
+                    "@127.0.0.1",
+                    "-p",
+                    "5300",
+                    "news.example.test",
+                ],
+            );
+            if ran.stdout.trim() == format!("192.0.2.{network}") {
+                Ok(())
+            } else {
+                Err(ran)
+            }
         });
     }
 }

@@ -1,4 +1,5 @@
-//! `kubectl run -it`, `exec -it` and `attach -it` of WebAssembly containers, on a terminal that the program `script` makes.
+//! `kubectl run -it`, `exec -it` and `attach -it` of WebAssembly containers, on a terminal that the
+//! program `script` makes.
 
 use std::fs;
 use std::io::Write as _;
@@ -22,34 +23,72 @@ struct Typist {
 
 impl Typist {
     fn new(cluster: &User, arguments: &str) -> Self {
-        let screen = cluster.directory().join(format!("screen-{}", arguments.replace([' ', '/', ':'], "-")));
+        let screen = cluster.directory().join(format!(
+            "screen-{}",
+            arguments.replace([' ', '/', ':'], "-")
+        ));
         // Its environment is that of every other kubectl here.
         let kubectl = cluster.kubectl_command(&[]);
         let mut terminal = Command::new("script");
-        terminal.args(["--quiet", "--return", "--flush", "--command", &format!("kubectl {arguments}")]).arg(&screen);
-        terminal.envs(kubectl.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        terminal.current_dir(cluster.directory()).stdin(Stdio::piped()).stdout(Stdio::null());
-        Self { kubectl: terminal.spawn().expect("script starts"), screen }
+        terminal
+            .args([
+                "--quiet",
+                "--return",
+                "--flush",
+                "--command",
+                &format!("kubectl {arguments}"),
+            ])
+            .arg(&screen);
+        terminal.envs(
+            kubectl
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
+        terminal
+            .current_dir(cluster.directory())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null());
+        Self {
+            kubectl: terminal.spawn().expect("script starts"),
+            screen,
+        }
     }
 
     #[track_caller]
     fn sees(&self, words: &str) {
         eventually("it is on the screen", || {
-            let text = String::from_utf8_lossy(&fs::read(&self.screen).unwrap_or_default()).into_owned();
-            if text.contains(words) { Ok(()) } else { Err(text) }
+            let text =
+                String::from_utf8_lossy(&fs::read(&self.screen).unwrap_or_default()).into_owned();
+            if text.contains(words) {
+                Ok(())
+            } else {
+                Err(text)
+            }
         });
     }
 
     fn types(&mut self, keys: &str) {
         let keyboard = self.kubectl.stdin.as_mut().expect("it is piped");
-        keyboard.write_all(keys.as_bytes()).and_then(|()| keyboard.flush()).expect("the terminal takes it");
+        keyboard
+            .write_all(keys.as_bytes())
+            .and_then(|()| keyboard.flush())
+            .expect("the terminal takes it");
     }
 
     #[track_caller]
     fn ends_with(mut self, code: i32) {
-        let status =
-            eventually("kubectl ends", || self.kubectl.try_wait().expect("a child can be waited for").ok_or(()));
-        assert_eq!(status.code(), Some(code), "{}", fs::read_to_string(&self.screen).unwrap_or_default());
+        let status = eventually("kubectl ends", || {
+            self.kubectl
+                .try_wait()
+                .expect("a child can be waited for")
+                .ok_or(())
+        });
+        assert_eq!(
+            status.code(),
+            Some(code),
+            "{}",
+            fs::read_to_string(&self.screen).unwrap_or_default()
+        );
     }
 }
 
@@ -68,15 +107,23 @@ fn cluster() -> Embedded {
 
 fn a_pod_is_run_talked_to_and_ended_at_a_terminal() {
     let cluster = cluster();
-    let mut typist =
-        Typist::new(&cluster, "run -it chat --image=example.com/program:1 --restart=Never --command -- cat");
+    let mut typist = Typist::new(
+        &cluster,
+        "run -it chat --image=example.com/program:1 --restart=Never --command -- cat",
+    );
     typist.sees("If you don't see a command prompt, try pressing enter.");
     typist.types("helo\x7flo\r");
     typist.sees("helo\x08 \x08lo\r\nhello\r\n");
     typist.types("\x04");
     typist.ends_with(0);
     let pod = cluster.get("/api/v1/namespaces/default/pods/chat");
-    assert_eq!((&pod["spec"]["containers"][0]["tty"], &pod["status"]["phase"]), (&true.into(), &"Succeeded".into()));
+    assert_eq!(
+        (
+            &pod["spec"]["containers"][0]["tty"],
+            &pod["status"]["phase"]
+        ),
+        (&true.into(), &"Succeeded".into())
+    );
     assert!(cluster.kubectl("logs chat").ends_with("lo\r\nhello\r\n"));
 }
 
@@ -101,9 +148,14 @@ fn a_pods_terminal_is_left_and_returned_to_and_ctrl_c_ends_its_program() {
     second.types("two\r");
     second.sees("two\r\ntwo\r\n");
     second.types("\x03");
-    let pod = cluster.wait("its program has ended", "/api/v1/namespaces/default/pods/chat", |pod| {
-        pod["status"]["phase"] == "Failed"
-    });
-    assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 130);
+    let pod = cluster.wait(
+        "its program has ended",
+        "/api/v1/namespaces/default/pods/chat",
+        |pod| pod["status"]["phase"] == "Failed",
+    );
+    assert_eq!(
+        pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"],
+        130
+    );
     second.ends_with(0);
 }

@@ -1,4 +1,5 @@
-//! A machine or a credential gets into the wrong hands: revocations, and the replacement of the cluster's keys.
+//! A machine or a credential gets into the wrong hands: revocations, and the replacement of the
+//! cluster's keys.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -32,12 +33,18 @@ fn create_secret(cluster: &Cluster) {
 /// kubectl with the credentials of a kubeconfig, at any member.
 fn kubectl_at(member: &Cluster, kubeconfig: &Path, arguments: &[&str]) -> std::process::Command {
     let mut kubectl = member.kubectl_command(arguments);
-    kubectl.env("KUBECONFIG", kubeconfig).args(["--server", &format!("https://{}", member.address())]);
+    kubectl
+        .env("KUBECONFIG", kubeconfig)
+        .args(["--server", &format!("https://{}", member.address())]);
     kubectl
 }
 
 fn read_secret(member: &Cluster, kubeconfig: &Path, more: &[&str]) -> Ran {
-    crate::harness::finish(kubectl_at(member, kubeconfig, &[&["get", "--raw", SECRET], more].concat()))
+    crate::harness::finish(kubectl_at(
+        member,
+        kubeconfig,
+        &[&["get", "--raw", SECRET], more].concat(),
+    ))
 }
 
 #[track_caller]
@@ -51,20 +58,41 @@ struct Watch(Child);
 
 impl Watch {
     fn open(member: &Cluster, kubeconfig: &Path) -> Self {
-        let mut kubectl = kubectl_at(member, kubeconfig, &["get", "--raw", "/api/v1/secrets?watch=1"]);
-        let mut watch = Self(kubectl.stdout(Stdio::piped()).spawn().expect("kubectl starts"));
-        let first = BufReader::new(watch.0.stdout.as_mut().expect("it is piped")).lines().next();
-        assert!(first.expect("it is open").expect("it can be read").contains("ADDED"));
+        let mut kubectl = kubectl_at(
+            member,
+            kubeconfig,
+            &["get", "--raw", "/api/v1/secrets?watch=1"],
+        );
+        let mut watch = Self(
+            kubectl
+                .stdout(Stdio::piped())
+                .spawn()
+                .expect("kubectl starts"),
+        );
+        let first = BufReader::new(watch.0.stdout.as_mut().expect("it is piped"))
+            .lines()
+            .next();
+        assert!(
+            first
+                .expect("it is open")
+                .expect("it can be read")
+                .contains("ADDED")
+        );
         watch
     }
 
     fn has_ended(&mut self) -> bool {
-        self.0.try_wait().expect("a child can be waited for").is_some()
+        self.0
+            .try_wait()
+            .expect("a child can be waited for")
+            .is_some()
     }
 
     #[track_caller]
     fn until_ended(mut self) {
-        eventually("the watch ends", || if self.has_ended() { Ok(()) } else { Err(()) });
+        eventually("the watch ends", || {
+            if self.has_ended() { Ok(()) } else { Err(()) }
+        });
     }
 }
 
@@ -80,7 +108,18 @@ impl Drop for Watch {
 pub(crate) fn refusal_of_join(member: &Cluster, token: &str) -> String {
     let newcomer = Cluster::elsewhere();
     let listen = format!("{}:0", newcomer.ip());
-    newcomer.coracle(&["join", &member.address(), "--token", token, "--listen", &listen, "--data-dir", "data"]).fails()
+    newcomer
+        .coracle(&[
+            "join",
+            &member.address(),
+            "--token",
+            token,
+            "--listen",
+            &listen,
+            "--data-dir",
+            "data",
+        ])
+        .fails()
 }
 
 fn a_removal_revokes_the_members_token_and_join_tokens_and_no_others() {
@@ -94,8 +133,14 @@ fn a_removal_revokes_the_members_token_and_join_tokens_and_no_others() {
     let mut own = Watch::open(&laptop, &desk.kubeconfig());
 
     let removed = desk.coracle(&["members", "remove", "third"]);
-    for advice in ["coracle keys replace\n", "Change their values afterwards:\n  default/password\n"] {
-        assert!(removed.code == Some(0) && removed.stderr.contains(advice), "{removed:?}");
+    for advice in [
+        "coracle keys replace\n",
+        "Change their values afterwards:\n  default/password\n",
+    ] {
+        assert!(
+            removed.code == Some(0) && removed.stderr.contains(advice),
+            "{removed:?}"
+        );
     }
     assert!(!removed.stderr.contains("bootstrap-token"), "{removed:?}");
     stolen.until_ended();
@@ -107,14 +152,30 @@ fn a_removal_revokes_the_members_token_and_join_tokens_and_no_others() {
     assert!(refusal_of_join(&desk, &of_lost).contains("it is unknown"));
     let newcomer = desk.joined(&of_desk, &["--name", "fourth", "--nodes", "0"]);
     let left = newcomer.coracle(&["members", "remove", "fourth"]);
-    assert!(left.code == Some(0) && left.stderr.contains("own token, which is revoked now"), "{left:?}");
+    assert!(
+        left.code == Some(0) && left.stderr.contains("own token, which is revoked now"),
+        "{left:?}"
+    );
 }
 
 fn a_revoked_user_loses_open_connections_and_can_be_added_again() {
-    let mut cluster = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    let mut cluster = Cluster::with(&Options {
+        arguments: &["--nodes", "0"],
+        ..Options::default()
+    });
     create_secret(&cluster);
     let add = |cluster: &Cluster, name: &str, file: &str| {
-        cluster.coracle(&["user", "add", name, "--group", "system:masters", "--output", file]).ok();
+        cluster
+            .coracle(&[
+                "user",
+                "add",
+                name,
+                "--group",
+                "system:masters",
+                "--output",
+                file,
+            ])
+            .ok();
         cluster.path(file)
     };
     let jane = add(&cluster, "jane", "jane");
@@ -135,20 +196,43 @@ fn a_revoked_user_loses_open_connections_and_can_be_added_again() {
 }
 
 fn a_member_that_starts_without_a_majority_does_not_trust_a_revoked_certificate() {
-    let mut desk = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    let mut desk = Cluster::with(&Options {
+        arguments: &["--nodes", "0"],
+        ..Options::default()
+    });
     let mut laptop = desk.joined(&token(&desk), &["--name", "laptop", "--nodes", "0"]);
-    laptop.coracle(&["user", "add", "jane", "--group", "system:masters", "--output", "jane"]).ok();
+    laptop
+        .coracle(&[
+            "user",
+            "add",
+            "jane",
+            "--group",
+            "system:masters",
+            "--output",
+            "jane",
+        ])
+        .ok();
     // The laptop misses the revocation.
     laptop.signal("KILL");
     desk.coracle(&["user", "revoke", "jane"]).ok();
     desk.signal("KILL");
     laptop.begin(program(laptop.directory()), &["up", "--nodes", "0"]);
-    let ask = |kubeconfig: &Path, method, path| Http::without_retries(kubeconfig).send(method, path, "", Vec::new());
-    eventually("the administrator's token works without the cluster", || {
-        let answer = ask(&laptop.kubeconfig(), "GET", "/coracle/v1/members")?;
-        if answer.code == 200 { Ok(()) } else { Err(answer.text) }
-    });
-    let answer = ask(&laptop.path("jane"), "POST", "/coracle/v1/shutdown").expect("the member answers");
+    let ask = |kubeconfig: &Path, method, path| {
+        Http::without_retries(kubeconfig).send(method, path, "", Vec::new())
+    };
+    eventually(
+        "the administrator's token works without the cluster",
+        || {
+            let answer = ask(&laptop.kubeconfig(), "GET", "/coracle/v1/members")?;
+            if answer.code == 200 {
+                Ok(())
+            } else {
+                Err(answer.text)
+            }
+        },
+    );
+    let answer =
+        ask(&laptop.path("jane"), "POST", "/coracle/v1/shutdown").expect("the member answers");
     assert_eq!(answer.code, 503, "{}", answer.text);
 }
 
@@ -157,7 +241,8 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
     let sleeper = desk.joined(&token(&desk), &["--name", "sleeper", "--nodes", "0"]);
     create_secret(&desk);
     desk.kubectl("create clusterrolebinding operators --clusterrole=cluster-admin --serviceaccount=default:default");
-    // The disk has every join token in its state, and may have a copy of another machine's kubeconfig.
+    // The disk has every join token in its state, and may have a copy of another machine's
+    // kubeconfig.
     let join_token = token(&desk);
     let copied = thief.path("copied");
     fs::copy(desk.kubeconfig(), &copied).expect("it is copied");
@@ -166,9 +251,27 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
     desk.coracle(&["members", "remove", "third"]).ok();
 
     // The thief makes the disk a cluster of its own, and lets that sign with the stolen keys.
-    thief.coracle(&["recover", "--force-new-cluster", "--yes", "--data-dir", "data"]).ok();
+    thief
+        .coracle(&[
+            "recover",
+            "--force-new-cluster",
+            "--yes",
+            "--data-dir",
+            "data",
+        ])
+        .ok();
     thief.start(&["--nodes", "0"]);
-    thief.coracle(&["user", "add", "root", "--group", "system:masters", "--output", "forged"]).ok();
+    thief
+        .coracle(&[
+            "user",
+            "add",
+            "root",
+            "--group",
+            "system:masters",
+            "--output",
+            "forged",
+        ])
+        .ok();
     let forged = thief.path("forged");
     let signed = thief.kubectl("create token default");
     let bearers: [(&Path, &[&str]); 2] = [(&copied, &[]), (&copied, &["--token", signed.trim()])];
@@ -178,7 +281,11 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
     let watch = Watch::open(&laptop, &forged);
     let at_sleeper = thief.path("at-sleeper");
     let text = fs::read_to_string(&forged).expect("it can be read");
-    fs::write(&at_sleeper, text.replace(&thief.address(), &sleeper.address())).expect("it is written");
+    fs::write(
+        &at_sleeper,
+        text.replace(&thief.address(), &sleeper.address()),
+    )
+    .expect("it is written");
     let waiting = Http::new(&at_sleeper, Token::Admin);
     assert_eq!(waiting.get(SECRET).code, 200);
 
@@ -190,21 +297,36 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
     );
     sleeper.tell("STOP");
     let replaced = desk.coracle(&["keys", "replace"]).ok();
-    assert!(replaced.contains("sleeper gets the new keys when it next reaches the cluster"), "{replaced}");
+    assert!(
+        replaced.contains("sleeper gets the new keys when it next reaches the cluster"),
+        "{replaced}"
+    );
     watch.until_ended();
     // The member that wakes has this write before it has the new keys.
-    let door = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "door"}}).to_string();
+    let door =
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "door"}}).to_string();
     let written = std::thread::scope(|scope| {
-        let write = scope.spawn(|| waiting.send("POST", CONFIG_MAPS, "application/json", door.into_bytes()));
+        let write = scope
+            .spawn(|| waiting.send("POST", CONFIG_MAPS, "application/json", door.into_bytes()));
         sleeper.tell("CONT");
         write.join().expect("it does not panic")
     });
-    assert!(!written.as_ref().is_ok_and(|answer| answer.code < 400), "{written:?}");
+    assert!(
+        !written.as_ref().is_ok_and(|answer| answer.code < 400),
+        "{written:?}"
+    );
     eventually("the sleeper has new credentials", || {
         let ran = sleeper.run(&["get", "--raw", SECRET]);
-        if ran.code == Some(0) { Ok(()) } else { Err(ran) }
+        if ran.code == Some(0) {
+            Ok(())
+        } else {
+            Err(ran)
+        }
     });
-    assert!(desk.kubectl_fails("get configmap door").contains("NotFound"));
+    assert!(
+        desk.kubectl_fails("get configmap door")
+            .contains("NotFound")
+    );
 
     desk.signal("KILL");
     desk.start(&[]);
@@ -216,7 +338,8 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
         }
         read_secret(member, &forged, &[]).fails();
     }
-    // The first part of a token is public, so the thief can give an old secret the new authority's hash.
+    // The first part of a token is public, so the thief can give an old secret the new authority's
+    // hash.
     let new = token(&desk);
     let (_, secret) = join_token.split_once("::").expect("a token has two parts");
     let (hash, _) = new.split_once("::").expect("a token has two parts");
@@ -228,21 +351,37 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
 /// The last line of a pod that prints its token again and again.
 pub(crate) fn token_of(cluster: &Cluster, pod: &str) -> Result<String, Ran> {
     let ran = cluster.coracle(&["logs", pod, "--tail=2"]);
-    let whole = ran.stdout.lines().rev().find_map(|line| line.strip_suffix(" end")).map(str::to_owned);
+    let whole = ran
+        .stdout
+        .lines()
+        .rev()
+        .find_map(|line| line.strip_suffix(" end"))
+        .map(str::to_owned);
     whole.ok_or(ran)
 }
 
 fn pods_members_and_backups_carry_on_with_new_keys() {
-    let mut desk = Cluster::with(&Options { arguments: &["--name", "desk"], ..Options::default() });
+    let mut desk = Cluster::with(&Options {
+        arguments: &["--name", "desk"],
+        ..Options::default()
+    });
     let invitation = token(&desk);
     let mut laptop = desk.joined(&invitation, &["--name", "laptop"]);
     create_secret(&desk);
     desk.kubectl("create clusterrolebinding operators --clusterrole=cluster-admin --serviceaccount=default:default");
-    let guest = Guest::new().cat("token").print(" end\n").sleep(300).for_ever().wat();
+    let guest = Guest::new()
+        .cat("token")
+        .print(" end\n")
+        .sleep(300)
+        .for_ever()
+        .wat();
     for (member, name) in [(&desk, "desk"), (&laptop, "laptop")] {
         member.import("operator:1", &guest);
         let spec = json!({"nodeName": name, "containers": [{"name": "c", "image": "operator:1"}]});
-        desk.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+        desk.apply(
+            &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
+                .to_string(),
+        );
         eventually("the pod runs", || token_of(&desk, name));
     }
     // A program reads its authority once, and its token again and again.
@@ -260,18 +399,40 @@ fn pods_members_and_backups_carry_on_with_new_keys() {
     }
     read_secret(&desk, &remote.kubeconfig(), &[]).ok();
     // The command with which it once joined still starts it.
-    laptop.run_program(program(laptop.directory()), &["join", &desk.address(), "--token", &invitation]);
+    laptop.run_program(
+        program(laptop.directory()),
+        &["join", &desk.address(), "--token", &invitation],
+    );
     let authority = fs::read_to_string(desk.data_dir().join("ca.crt")).expect("it is there");
     for pod in ["desk", "laptop"] {
         eventually("the pod has a valid token", || {
             let ran = read_secret(&laptop, &first, &["--token", &token_of(&desk, pod)?]);
-            if ran.code == Some(0) { Ok(()) } else { Err(ran) }
+            if ran.code == Some(0) {
+                Ok(())
+            } else {
+                Err(ran)
+            }
         });
     }
-    assert_eq!(desk.kubectl("get pod desk -o jsonpath={.status.containerStatuses[0].restartCount}"), "0");
+    assert_eq!(
+        desk.kubectl("get pod desk -o jsonpath={.status.containerStatuses[0].restartCount}"),
+        "0"
+    );
     eventually("the new keys are published", || {
-        let published = desk.run(&["get", "configmap", "kube-root-ca.crt", "-o", r"jsonpath={.data.ca\.crt}"]).ok();
-        if published == authority && desk.kubectl(authentication) != front_proxy { Ok(()) } else { Err(published) }
+        let published = desk
+            .run(&[
+                "get",
+                "configmap",
+                "kube-root-ca.crt",
+                "-o",
+                r"jsonpath={.data.ca\.crt}",
+            ])
+            .ok();
+        if published == authority && desk.kubectl(authentication) != front_proxy {
+            Ok(())
+        } else {
+            Err(published)
+        }
     });
     assert_ne!(laptop.kubectl("get --raw /openid/v1/jwks"), keys);
     let newcomer = laptop.joined(&token(&laptop), &["--name", "newcomer", "--nodes", "0"]);
@@ -279,10 +440,26 @@ fn pods_members_and_backups_carry_on_with_new_keys() {
     drop((laptop, newcomer));
 
     desk.write("passphrase", "correct horse battery");
-    desk.coracle(&["snapshot", "save", "backup", "--passphrase-file", "passphrase"]).ok();
+    desk.coracle(&[
+        "snapshot",
+        "save",
+        "backup",
+        "--passphrase-file",
+        "passphrase",
+    ])
+    .ok();
     desk.signal("INT");
     fs::remove_dir_all(desk.data_dir()).expect("it is removed");
-    desk.coracle(&["snapshot", "restore", "backup", "--passphrase-file", "passphrase", "--data-dir", "data"]).ok();
+    desk.coracle(&[
+        "snapshot",
+        "restore",
+        "backup",
+        "--passphrase-file",
+        "passphrase",
+        "--data-dir",
+        "data",
+    ])
+    .ok();
     desk.coracle(&["keys", "rotate", "--data-dir", "data"]).ok();
     desk.start(&["--listen", &format!("{}:0", desk.ip()), "--nodes", "0"]);
     read_secret(&desk, &remote.kubeconfig(), &[]).ok();
@@ -291,7 +468,11 @@ fn pods_members_and_backups_carry_on_with_new_keys() {
 
 fn members_of_one_process_replace_their_keys_in_memory() {
     let arguments = &["--members", "3", "--nodes", "0"];
-    let cluster = Cluster::with(&Options { arguments, memory: true, ..Options::default() });
+    let cluster = Cluster::with(&Options {
+        arguments,
+        memory: true,
+        ..Options::default()
+    });
     create_secret(&cluster);
     let old = cluster.path("old");
     fs::copy(cluster.kubeconfig(), &old).expect("it is copied");
@@ -299,7 +480,12 @@ fn members_of_one_process_replace_their_keys_in_memory() {
     for verb in ["stop", "start"] {
         cluster.coracle(&["members", verb, "2"]).ok();
     }
-    assert_eq!(Http::new(&cluster.kubeconfig(), Token::Admin).get(SECRET).code, 200);
+    assert_eq!(
+        Http::new(&cluster.kubeconfig(), Token::Admin)
+            .get(SECRET)
+            .code,
+        200
+    );
     assert_eq!(Http::new(&old, Token::Admin).get(SECRET).code, 401);
 }
 
@@ -310,9 +496,20 @@ fn the_token_of_a_secret_ends_with_its_secret_its_account_or_the_keys() {
     let whoami = |token: &str| cluster.run(&["auth", "whoami", "--token", token]);
     let valid = || {
         eventually("the Secret has a valid token", || {
-            let token = cluster.run(&["get", "secret", "robot", "--template={{base64decode .data.token}}"]).stdout;
+            let token = cluster
+                .run(&[
+                    "get",
+                    "secret",
+                    "robot",
+                    "--template={{base64decode .data.token}}",
+                ])
+                .stdout;
             let ran = whoami(&token);
-            if ran.stdout.contains("system:serviceaccount:default:robot") { Ok(token) } else { Err(ran) }
+            if ran.stdout.contains("system:serviceaccount:default:robot") {
+                Ok(token)
+            } else {
+                Err(ran)
+            }
         })
     };
     cluster.kubectl("create serviceaccount robot");

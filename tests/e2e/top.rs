@@ -22,53 +22,94 @@ const QUICK_HEARTBEATS: [&str; 2] = ["--node-grace", "8s"];
 /// The processor and memory of the line of this name, in thousandths of a core and in MiB.
 fn used(cluster: &User, what: &str, name: &str) -> Result<(u64, u64), String> {
     let ran = cluster.run(&["top", what, "--no-headers"]);
-    let line = ran.stdout.lines().find(|line| line.split_whitespace().next() == Some(name));
+    let line = ran
+        .stdout
+        .lines()
+        .find(|line| line.split_whitespace().next() == Some(name));
     let cells: Vec<&str> = line.unwrap_or_default().split_whitespace().collect();
-    let amount = |unit: &str| cells.iter().find_map(|cell| cell.strip_suffix(unit)?.parse().ok());
-    amount("m").zip(amount("Mi")).ok_or_else(|| format!("{ran:?}"))
+    let amount = |unit: &str| {
+        cells
+            .iter()
+            .find_map(|cell| cell.strip_suffix(unit)?.parse().ok())
+    };
+    amount("m")
+        .zip(amount("Mi"))
+        .ok_or_else(|| format!("{ran:?}"))
 }
 
 /// Waits until a pod uses its limit, 300 thousandths of a core.
 #[track_caller]
 fn at_its_limit(cluster: &User, pod: &str) -> u64 {
     // Over a window in which it began it used less; how exact the limit is, is measured elsewhere.
-    let (_, memory) = eventually(&format!("{pod} uses what it may"), || match used(cluster, "pod", pod) {
-        Ok((cpu @ 240..=360, memory)) => Ok((cpu, memory)),
-        other => Err(other),
+    let (_, memory) = eventually(&format!("{pod} uses what it may"), || {
+        match used(cluster, "pod", pod) {
+            Ok((cpu @ 240..=360, memory)) => Ok((cpu, memory)),
+            other => Err(other),
+        }
     });
     memory
 }
 
 fn three() -> [Cluster; 3] {
     let named = |name: &'static str| ["--docker", "off", "--name", name];
-    machines::three([&[&named("first")[..], &QUICK_HEARTBEATS].concat(), &named("second"), &named("third")])
+    machines::three([
+        &[&named("first")[..], &QUICK_HEARTBEATS].concat(),
+        &named("second"),
+        &named("third"),
+    ])
 }
 
 fn any_member_serves_a_kubelets_metrics_of_any_node() {
     let members = three();
-    let settings = "--env=DB_HOST=db --env=DB_USER=express --env=DB_PASSWORD=correct-horse --port=3000";
+    let settings =
+        "--env=DB_HOST=db --env=DB_USER=express --env=DB_PASSWORD=correct-horse --port=3000";
     let place = r#"--overrides={"spec":{"nodeName":"second"}}"#;
-    members[0].kubectl(&format!("run web --image=coracle.dev/examples/web:v1 {settings} {place}"));
+    members[0].kubectl(&format!(
+        "run web --image=coracle.dev/examples/web:v1 {settings} {place}"
+    ));
     members[0].kubectl("wait pod/web --for=condition=Ready --timeout=60s");
     members[0].kubectl("get --raw /api/v1/namespaces/default/pods/web:3000/proxy/");
-    let labels = r#"{container="web",image="coracle.dev/examples/web:v1",namespace="default",pod="web"}"#;
+    let labels =
+        r#"{container="web",image="coracle.dev/examples/web:v1",namespace="default",pod="web"}"#;
     for (path, part) in [
-        ("metrics/cadvisor", format!("coracle_guest_requests_total{labels} 1 ").as_str()),
-        ("metrics/resource", r#"pod_memory_working_set_bytes{namespace="default",pod="web"} "#),
-        ("stats/summary", r#""podRef":{"name":"web","namespace":"default""#),
+        (
+            "metrics/cadvisor",
+            format!("coracle_guest_requests_total{labels} 1 ").as_str(),
+        ),
+        (
+            "metrics/resource",
+            r#"pod_memory_working_set_bytes{namespace="default",pod="web"} "#,
+        ),
+        (
+            "stats/summary",
+            r#""podRef":{"name":"web","namespace":"default""#,
+        ),
     ] {
-        for (member, prefix) in [(&members[0], "/api/v1/nodes/second/proxy"), (&members[1], "")] {
+        for (member, prefix) in [
+            (&members[0], "/api/v1/nodes/second/proxy"),
+            (&members[1], ""),
+        ] {
             eventually(part, || {
                 let page = member.kubectl(&format!("get --raw {prefix}/{path}"));
-                if page.contains(part) { Ok(()) } else { Err(page) }
+                if page.contains(part) {
+                    Ok(())
+                } else {
+                    Err(page)
+                }
             });
         }
     }
-    let port = &members[0].get("/api/v1/nodes/second")["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"];
-    assert!(members[1].address().ends_with(&format!(":{port}")), "{port}");
+    let port = &members[0].get("/api/v1/nodes/second")["status"]["daemonEndpoints"]["kubeletEndpoint"]
+        ["Port"];
+    assert!(
+        members[1].address().ends_with(&format!(":{port}")),
+        "{port}"
+    );
     let refusal = members[1].kubectl_fails("get --raw /stats/summary --as jane");
     assert!(refusal.contains("nodes/stats"), "{refusal}");
-    members[1].kubectl("create clusterrolebinding jane --clusterrole system:kubelet-api-admin --user jane");
+    members[1].kubectl(
+        "create clusterrolebinding jane --clusterrole system:kubelet-api-admin --user jane",
+    );
     members[1].kubectl("get --raw /stats/summary --as jane");
 }
 
@@ -78,8 +119,16 @@ fn a_watch_on_any_member_sees_each_node_renew_its_lease() {
     for member in &members[..2] {
         eventually("each Lease is renewed", || {
             let events = member.kubectl(watch);
-            let renews = |node: &str| events.lines().any(|event| event.contains("MODIFIED") && event.contains(node));
-            if ["first", "second", "third"].into_iter().all(renews) { Ok(()) } else { Err(events) }
+            let renews = |node: &str| {
+                events
+                    .lines()
+                    .any(|event| event.contains("MODIFIED") && event.contains(node))
+            };
+            if ["first", "second", "third"].into_iter().all(renews) {
+                Ok(())
+            } else {
+                Err(events)
+            }
         });
     }
 }
@@ -102,17 +151,33 @@ fn any_machine_tells_what_the_pods_and_nodes_of_all_use() {
         }
     }
     let containers = members[0].kubectl("top pod spin --containers --no-headers");
-    assert_eq!(containers.split_whitespace().take(2).collect::<Vec<_>>(), ["spin", "main"]);
+    assert_eq!(
+        containers.split_whitespace().take(2).collect::<Vec<_>>(),
+        ["spin", "main"]
+    );
     let error = members[0].kubectl_fails("top pod nobody");
-    assert!(error.contains("podmetrics.metrics.k8s.io \"default/nobody\" not found"), "{error}");
+    assert!(
+        error.contains("podmetrics.metrics.k8s.io \"default/nobody\" not found"),
+        "{error}"
+    );
 }
 
 fn what_a_container_uses_is_told_like_what_webassembly_uses() {
     let docker = Docker::new();
-    let arguments = [&["--name", &docker.node, "--docker", "/var/run/docker.sock"][..], &QUICK_HEARTBEATS].concat();
-    let cluster = Cluster::with(&Options { arguments: &arguments, ..Options::default() });
+    let arguments = [
+        &["--name", &docker.node, "--docker", "/var/run/docker.sock"][..],
+        &QUICK_HEARTBEATS,
+    ]
+    .concat();
+    let cluster = Cluster::with(&Options {
+        arguments: &arguments,
+        ..Options::default()
+    });
     let limits = json!({"resources": {"limits": {"cpu": "300m", "memory": "32Mi"}}});
-    containers::create(&cluster, &containers::pod("spin", "while :; do :; done", &json!({}), &limits));
+    containers::create(
+        &cluster,
+        &containers::pod("spin", "while :; do :; done", &json!({}), &limits),
+    );
     let memory = at_its_limit(&cluster, "spin");
     assert!(memory <= 32, "{memory} MiB");
 }
@@ -121,12 +186,21 @@ fn a_resumed_watch_sees_the_leases_of_new_and_deleted_nodes() {
     const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
     let first = Cluster::up();
     let watch_from_now = || {
-        let revision = first.get(LEASES)["metadata"]["resourceVersion"].to_string().replace('"', "");
-        format!("{LEASES}?watch=1&timeoutSeconds=1&fieldSelector=metadata.name=second&resourceVersion={revision}")
+        let revision = first.get(LEASES)["metadata"]["resourceVersion"]
+            .to_string()
+            .replace('"', "");
+        format!(
+            "{LEASES}?watch=1&timeoutSeconds=1&fieldSelector=metadata.name=second&resourceVersion={revision}"
+        )
     };
     let before = watch_from_now();
-    let mut second = first.joined(&crate::harness::machines::token(&first), &["--name", "second"]);
-    first.wait("the node has a Lease", &format!("{LEASES}/second"), |_| true);
+    let mut second = first.joined(
+        &crate::harness::machines::token(&first),
+        &["--name", "second"],
+    );
+    first.wait("the node has a Lease", &format!("{LEASES}/second"), |_| {
+        true
+    });
     assert!(first.read(&before).text.contains("ADDED"));
     let before = watch_from_now();
     second.signal("KILL");

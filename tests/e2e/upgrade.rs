@@ -1,6 +1,8 @@
-//! An upgrade of a running cluster: one machine after the other comes back as the next version, while clients write and pods run.
+//! An upgrade of a running cluster: one machine after the other comes back as the next version,
+//! while clients write and pods run.
 //!
-//! The earlier version is this program at a lower feature level, or the real one that `CORACLE_TESTS_EARLIER` names.
+//! The earlier version is this program at a lower feature level, or the real one that
+//! `CORACLE_TESTS_EARLIER` names.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -34,34 +36,63 @@ fn machines_of_two_versions_are_one_cluster_until_all_are_upgraded() {
     let number = AtomicU64::new(0);
     for upgraded in 0..3 {
         let stop = AtomicBool::new(false);
-        let others: Vec<_> =
-            (0..3).filter(|other| *other != upgraded).map(|other| members[other].kubeconfig()).collect();
+        let others: Vec<_> = (0..3)
+            .filter(|other| *other != upgraded)
+            .map(|other| members[other].kubeconfig())
+            .collect();
         let written: Vec<String> = std::thread::scope(|scope| {
             let writers: Vec<_> = others
                 .iter()
-                .map(|kubeconfig| scope.spawn(|| write(&Http::new(kubeconfig, Token::Admin), &number, &stop)))
+                .map(|kubeconfig| {
+                    scope.spawn(|| write(&Http::new(kubeconfig, Token::Admin), &number, &stop))
+                })
                 .collect();
             let stopping = StopOnDrop(&stop);
-            assert!(members[upgraded].signal("INT").success(), "{}", members[upgraded].output());
+            assert!(
+                members[upgraded].signal("INT").success(),
+                "{}",
+                members[upgraded].output()
+            );
             start_as(&mut members[upgraded], old + 1);
             members[upgraded].until_up();
             drop(stopping);
-            writers.into_iter().flat_map(|writer| writer.join().expect("a writer does not panic")).collect()
+            writers
+                .into_iter()
+                .flat_map(|writer| writer.join().expect("a writer does not panic"))
+                .collect()
         });
-        assert!(!written.is_empty(), "clients were served while member {} was upgraded", upgraded + 1);
+        assert!(
+            !written.is_empty(),
+            "clients were served while member {} was upgraded",
+            upgraded + 1
+        );
         answered.extend(written);
         for member in &members {
             let list = member.get(CONFIG_MAPS);
             let items = list["items"].as_array().expect("a list has items");
-            let there: BTreeSet<String> = items.iter().filter(|item| whole(item)).map(name).collect();
+            let there: BTreeSet<String> =
+                items.iter().filter(|item| whole(item)).map(name).collect();
             let lost: Vec<_> = answered.difference(&there).collect();
-            assert!(lost.is_empty(), "of {} answered writes these are lost: {lost:?}", answered.len());
+            assert!(
+                lost.is_empty(),
+                "of {} answered writes these are lost: {lost:?}",
+                answered.len()
+            );
         }
         if upgraded < 2 {
-            eventually("the new version says what it understands", || says(&members[0], upgraded, old + 1));
-            assert_eq!(uses(&members[0]), old, "nothing new is used while an old version has to understand it");
+            eventually("the new version says what it understands", || {
+                says(&members[0], upgraded, old + 1)
+            });
+            assert_eq!(
+                uses(&members[0]),
+                old,
+                "nothing new is used while an old version has to understand it"
+            );
             let told = members[2].coracle(&["members"]).ok();
-            let line = format!("The cluster uses feature level {} only after these members are upgraded: ", old + 1);
+            let line = format!(
+                "The cluster uses feature level {} only after these members are upgraded: ",
+                old + 1
+            );
             assert!(told.contains(&line), "{told}");
         }
     }
@@ -78,35 +109,88 @@ fn three_of(earlier: &OsStr) -> [Cluster; 3] {
         let mut member = Cluster::elsewhere();
         let mut program = Command::new(earlier);
         program.env("HOME", member.directory());
-        member
-            .run_program(program, &[arguments, &["--name", name, "--listen", &format!("{}:0", member.ip())]].concat());
+        member.run_program(
+            program,
+            &[
+                arguments,
+                &["--name", name, "--listen", &format!("{}:0", member.ip())],
+            ]
+            .concat(),
+        );
         member
     };
     let first = start("first", &["up"]);
-    let join = |name| start(name, &["join", &first.address(), "--token", &machines::token(&first)]);
+    let join = |name| {
+        start(
+            name,
+            &[
+                "join",
+                &first.address(),
+                "--token",
+                &machines::token(&first),
+            ],
+        )
+    };
     let [second, third] = ["second", "third"].map(join);
-    first.wait("all three vote", MEMBERS, |list| list["members"][0]["status"]["membership"]["voters"][2].is_u64());
+    first.wait("all three vote", MEMBERS, |list| {
+        list["members"][0]["status"]["membership"]["voters"][2].is_u64()
+    });
     [first, second, third]
 }
 
 fn the_data_directory_and_the_backup_of_each_release_start() {
-    for (release, restores) in RELEASES.iter().flat_map(|release| [(release, false), (release, true)]) {
+    for (release, restores) in RELEASES
+        .iter()
+        .flat_map(|release| [(release, false), (release, true)])
+    {
         let mut cluster = Cluster::elsewhere();
         let mut tar = Command::new("tar");
         let archive = format!("{}/releases/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-        tar.args(["-xzf", &archive, ".config", if restores { "backup" } else { "data" }])
-            .current_dir(cluster.directory());
+        tar.args([
+            "-xzf",
+            &archive,
+            ".config",
+            if restores { "backup" } else { "data" },
+        ])
+        .current_dir(cluster.directory());
         finish(tar).ok();
         if restores {
-            let mut keys = cluster.path(".config/coracle/keys").read_dir().into_iter().flatten().flatten();
-            let key = keys.next().expect("the archive has the key").path().display().to_string();
-            cluster.coracle(&["snapshot", "restore", "backup", "--data-dir", "data", "--key-file", &key]).ok();
+            let mut keys = cluster
+                .path(".config/coracle/keys")
+                .read_dir()
+                .into_iter()
+                .flatten()
+                .flatten();
+            let key = keys
+                .next()
+                .expect("the archive has the key")
+                .path()
+                .display()
+                .to_string();
+            cluster
+                .coracle(&[
+                    "snapshot",
+                    "restore",
+                    "backup",
+                    "--data-dir",
+                    "data",
+                    "--key-file",
+                    &key,
+                ])
+                .ok();
         }
         cluster.start(&["--name", "desk", "--listen", &format!("{}:0", cluster.ip())]);
-        assert_eq!(cluster.get("/apis/example.com/v1/notes/first")["text"], "kept");
+        assert_eq!(
+            cluster.get("/apis/example.com/v1/notes/first")["text"],
+            "kept"
+        );
         eventually("the pod serves with its Secret", || {
             let answer = cluster.read("service/web:3000/proxy/");
-            if answer.text.starts_with("Hello") { Ok(()) } else { Err(answer) }
+            if answer.text.starts_with("Hello") {
+                Ok(())
+            } else {
+                Err(answer)
+            }
         });
         cluster.import("reader:1", &Guest::new().cat("note").wat());
         cluster.apply(
@@ -141,10 +225,16 @@ fn start_as(member: &mut Cluster, level: u64) {
 
 /// The feature level that the cluster uses.
 fn uses(cluster: &User) -> u64 {
-    cluster.get(MEMBERS)["featureLevel"].as_u64().expect("a cluster has a feature level")
+    cluster.get(MEMBERS)["featureLevel"]
+        .as_u64()
+        .expect("a cluster has a feature level")
 }
 
 fn says(cluster: &User, member: usize, level: u64) -> Result<(), Value> {
     let list = cluster.get(MEMBERS);
-    if list["members"][member]["featureLevel"] == level { Ok(()) } else { Err(list) }
+    if list["members"][member]["featureLevel"] == level {
+        Ok(())
+    } else {
+        Err(list)
+    }
 }

@@ -1,4 +1,5 @@
-//! Containers of a process that may not change its machine's network: a helper on Docker Engine does it, and goes with the process.
+//! Containers of a process that may not change its machine's network: a helper on Docker Engine
+//! does it, and goes with the process.
 
 use std::process::Command;
 
@@ -32,7 +33,9 @@ spec: {terminationGracePeriodSeconds: 1, containers: [
 fn unprivileged(cluster: &Cluster) -> Command {
     let program = program(cluster.directory());
     let mut command = Command::new("setpriv");
-    command.args(["--bounding-set", "-net_admin", "--inh-caps", "-net_admin"]).arg(program.get_program());
+    command
+        .args(["--bounding-set", "-net_admin", "--inh-caps", "-net_admin"])
+        .arg(program.get_program());
     for (name, value) in program.get_envs() {
         match value {
             Some(value) => command.env(name, value),
@@ -47,36 +50,83 @@ fn without_the_privilege_a_helper_leads_containers_to_services_and_goes_with_its
     let engine = Engine::new(Some(hosts.name(0)));
     let docker = Docker::at(&engine.host());
     let mut cluster = Cluster::elsewhere();
-    let up = ["up", "--name", &docker.node, "--docker", docker.socket(), "--host-network", "auto"];
+    let up = [
+        "up",
+        "--name",
+        &docker.node,
+        "--docker",
+        docker.socket(),
+        "--host-network",
+        "auto",
+    ];
     cluster.run_program(hosts.on(0, &unprivileged(&cluster)), &up);
-    assert!(!cluster.output().contains("it takes root"), "{}", cluster.output());
+    assert!(
+        !cluster.output().contains("it takes root"),
+        "{}",
+        cluster.output()
+    );
     cluster.write("application.yaml", APPLICATION);
-    let kubectl = |arguments: &[&str]| hosts.run_on(0, &cluster, &[&["kubectl"], arguments].concat());
+    let kubectl =
+        |arguments: &[&str]| hosts.run_on(0, &cluster, &[&["kubectl"], arguments].concat());
     kubectl(&["apply", "-f", "application.yaml"]).ok();
-    kubectl(&["wait", "pod/web", "pod/client", "--for=condition=Ready", "--timeout=80s"]).ok();
+    kubectl(&[
+        "wait",
+        "pod/web",
+        "pod/client",
+        "--for=condition=Ready",
+        "--timeout=80s",
+    ])
+    .ok();
     eventually("a container reaches a Service by its name", || {
         let ran = kubectl(&["exec", "client", "--", "wget", "-q", "-O-", "http://shop/"]);
-        if ran.code == Some(0) && ran.stdout == "web\n" { Ok(()) } else { Err(ran) }
+        if ran.code == Some(0) && ran.stdout == "web\n" {
+            Ok(())
+        } else {
+            Err(ran)
+        }
     });
     eventually("the helper lets the kernel refuse a closed port", || {
         let ran = kubectl(&["exec", "client", "--", "busybox", "nc", "shop", "81"]);
-        if ran.stderr.contains("Connection refused") { Ok(()) } else { Err(ran) }
+        if ran.stderr.contains("Connection refused") {
+            Ok(())
+        } else {
+            Err(ran)
+        }
     });
-    let helpers = || docker.run(&["ps", "-aq", "--filter", "name=coracle_HOST_NETWORK"]).ok();
+    let helpers = || {
+        docker
+            .run(&["ps", "-aq", "--filter", "name=coracle_HOST_NETWORK"])
+            .ok()
+    };
     assert_eq!(helpers().lines().count(), 1);
 
     let is_clean = || {
         let tables: Ran = hosts.exec(0, &["nft", "list", "tables"]);
         let routes = hosts.exec(0, &["ip", "route", "show", "table", "main"]);
-        let is_clean = !tables.stdout.contains("coracle") && !routes.stdout.contains("dev lo") && helpers().is_empty();
-        if is_clean { Ok(()) } else { Err((tables, routes, helpers())) }
+        let is_clean = !tables.stdout.contains("coracle")
+            && !routes.stdout.contains("dev lo")
+            && helpers().is_empty();
+        if is_clean {
+            Ok(())
+        } else {
+            Err((tables, routes, helpers()))
+        }
     };
     assert!(is_clean().is_err());
     cluster.signal("KILL");
-    eventually("nothing of the host's network is left behind a killed process", is_clean);
+    eventually(
+        "nothing of the host's network is left behind a killed process",
+        is_clean,
+    );
 
     cluster.run_program(hosts.on(0, &unprivileged(&cluster)), &up);
-    eventually("the helper is there again", || if is_clean().is_err() { Ok(()) } else { Err("it is not") });
+    eventually("the helper is there again", || {
+        if is_clean().is_err() {
+            Ok(())
+        } else {
+            Err("it is not")
+        }
+    });
     assert!(cluster.signal("INT").success());
     eventually("nothing is left behind one that ends in order", is_clean);
 }

@@ -1,4 +1,5 @@
-//! Locates the WIT files of the guests. WASI's come with the workspace's wasmtime crates, and the others are in the folder `wit`.
+//! Locates the WIT files of the guests. WASI's come with the workspace's wasmtime crates, and the
+//! others are in the folder `wit`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -27,37 +28,65 @@ const WORLD: &str = "
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     let repository =
-        Path::new(&env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR")).join("../..");
+        Path::new(&env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"))
+            .join("../..");
     let metadata = metadata(&repository);
-    let mut paths: Vec<PathBuf> = SHIPPED.iter().map(|(name, path)| source(&metadata, name).join(path)).collect();
+    let mut paths: Vec<PathBuf> = SHIPPED
+        .iter()
+        .map(|(name, path)| source(&metadata, name).join(path))
+        .collect();
     for name in OWN {
         let path = repository.join("wit").join(name);
         println!("cargo::rerun-if-changed={}", path.display());
         paths.push(path);
     }
-    let paths: Vec<String> = paths.iter().map(|path| format!("{:?}", path.display().to_string())).collect();
-    let bindings =
-        format!("wit_bindgen::generate!({{ inline: {WORLD:?}, path: [{}], generate_all }});", paths.join(", "));
+    let paths: Vec<String> = paths
+        .iter()
+        .map(|path| format!("{:?}", path.display().to_string()))
+        .collect();
+    let bindings = format!(
+        "wit_bindgen::generate!({{ inline: {WORLD:?}, path: [{}], generate_all }});",
+        paths.join(", ")
+    );
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     fs::write(out.join("bindings.rs"), bindings).expect("OUT_DIR can be written");
 }
 
-/// Cargo's metadata of the repository: only it knows whether a crate is in the registry's cache or vendored.
+/// Cargo's metadata of the repository: only it knows whether a crate is in the registry's cache or
+/// vendored.
 fn metadata(repository: &Path) -> String {
     let manifest = repository.join("Cargo.toml");
-    println!("cargo::rerun-if-changed={}", repository.join("Cargo.lock").display());
+    println!(
+        "cargo::rerun-if-changed={}",
+        repository.join("Cargo.lock").display()
+    );
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.args(["metadata", "--format-version", "1", "--filter-platform"]);
-    cargo.arg(env::var_os("HOST").expect("cargo sets HOST")).arg("--manifest-path").arg(manifest);
+    cargo
+        .arg(env::var_os("HOST").expect("cargo sets HOST"))
+        .arg("--manifest-path")
+        .arg(manifest);
     let output = cargo.output().expect("cargo can be run");
-    assert!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "cargo metadata: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).expect("cargo writes UTF-8")
 }
 
 /// The folder of a crate's source.
 fn source(metadata: &str, name: &str) -> PathBuf {
-    let package = metadata.find(&format!(r#"{{"name":"{name}","version":"#)).expect("the workspace depends on it");
-    let path = metadata[package..].split_once(r#""manifest_path":""#).expect("a package has a manifest").1;
+    let package = metadata
+        .find(&format!(r#"{{"name":"{name}","version":"#))
+        .expect("the workspace depends on it");
+    let path = metadata[package..]
+        .split_once(r#""manifest_path":""#)
+        .expect("a package has a manifest")
+        .1;
     let path = path.split_once('"').expect("a text ends").0;
-    Path::new(path).parent().expect("a manifest is in a folder").to_owned()
+    Path::new(path)
+        .parent()
+        .expect("a manifest is in a folder")
+        .to_owned()
 }

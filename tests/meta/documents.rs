@@ -1,4 +1,5 @@
-//! The documents match the repository: limits equal their constants, links have targets, and the entry pages stay short.
+//! The documents match the repository: limits equal their constants, links have targets, and the
+//! entry pages stay short.
 
 use crate::tidy::{files, read, root};
 
@@ -20,19 +21,30 @@ fn factor(unit: &str) -> u64 {
 fn documented(bound: &str) -> Vec<u64> {
     let bound = bound.replace([',', ';'], "");
     let units = bound.split(' ').skip(1).chain([""]);
-    bound.split(' ').zip(units).filter_map(|(word, unit)| Some(word.parse::<u64>().ok()? * factor(unit))).collect()
+    bound
+        .split(' ')
+        .zip(units)
+        .filter_map(|(word, unit)| Some(word.parse::<u64>().ok()? * factor(unit)))
+        .collect()
 }
 
 /// The value of a constant in a source file, or of a field in a struct expression.
 fn value(source: &str, name: &str) -> Option<u64> {
     // A constant in JavaScript has no type.
-    if let Some((_, rest)) = [':', ' '].iter().find_map(|next| source.split_once(&format!("const {name}{next}"))) {
+    if let Some((_, rest)) = [':', ' ']
+        .iter()
+        .find_map(|next| source.split_once(&format!("const {name}{next}")))
+    {
         return evaluate(source, rest.split(['=', ';']).nth(1)?);
     }
-    source.split(&format!(" {name}: ")).skip(1).find_map(|rest| evaluate(source, rest.split([',', '}']).next()?))
+    source
+        .split(&format!(" {name}: "))
+        .skip(1)
+        .find_map(|rest| evaluate(source, rest.split([',', '}']).next()?))
 }
 
-/// Evaluates durations, shifts, products and quotients of whole numbers and of the file's other constants.
+/// Evaluates durations, shifts, products and quotients of whole numbers and of the file's other
+/// constants.
 fn evaluate(source: &str, expression: &str) -> Option<u64> {
     let expression = expression.trim();
     if let Some(call) = expression.strip_prefix("Duration::from_") {
@@ -45,7 +57,12 @@ fn evaluate(source: &str, expression: &str) -> Option<u64> {
     } else if let Some((left, right)) = expression.rsplit_once('/') {
         Some(evaluate(source, left)? / evaluate(source, right)?)
     } else {
-        expression.trim_end_matches(".0").replace('_', "").parse().ok().or_else(|| value(source, expression))
+        expression
+            .trim_end_matches(".0")
+            .replace('_', "")
+            .parse()
+            .ok()
+            .or_else(|| value(source, expression))
     }
 }
 
@@ -55,24 +72,42 @@ fn the_documented_limits_equal_their_constants() {
     let mut wrong = Vec::new();
     for row in (read("docs/reference/limits.md") + &read("docs/design/bounds.md")).lines() {
         let cells: Vec<&str> = row.split(" | ").collect();
-        let [_, bound, place, _] = cells[..] else { continue };
+        let [_, bound, place, _] = cells[..] else {
+            continue;
+        };
         let mut names = place.split('`').skip(1).step_by(2);
         let Some(file) = names.next() else { continue };
         let source = read(&format!("crates/{file}"));
         let actual: Vec<Option<u64>> = names.map(|name| value(&source, name)).collect();
         compared += actual.len();
-        if !actual.is_empty() && !documented(bound).into_iter().map(Some).eq(actual.iter().copied()) {
+        if !actual.is_empty()
+            && !documented(bound)
+                .into_iter()
+                .map(Some)
+                .eq(actual.iter().copied())
+        {
             wrong.push(format!("{row}\n    the code has {actual:?}"));
         }
     }
-    assert!(wrong.is_empty(), "the documents differ from the code:\n{}", wrong.join("\n"));
+    assert!(
+        wrong.is_empty(),
+        "the documents differ from the code:\n{}",
+        wrong.join("\n")
+    );
     assert!(compared > 200, "the test found only {compared} constants");
 }
 
 /// The anchor of a heading, by GitHub's rule.
 fn anchor(heading: &str) -> String {
-    let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-    words.chars().filter(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_')).collect()
+    let words = heading
+        .trim_start_matches('#')
+        .trim()
+        .to_lowercase()
+        .replace(' ', "-");
+    words
+        .chars()
+        .filter(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_'))
+        .collect()
 }
 
 #[test]
@@ -80,35 +115,59 @@ fn every_link_leads_to_a_file_and_a_heading() {
     let mut broken = Vec::new();
     for page in files("md") {
         let prose: String = read(&page).split("```").step_by(2).collect();
-        let links = prose.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        let links = prose
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split(')').next());
         for link in links.filter(|link| !link.contains("://")) {
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             let own = root().join(&page);
-            let target = if file.is_empty() { own } else { own.with_file_name(file) };
+            let target = if file.is_empty() {
+                own
+            } else {
+                own.with_file_name(file)
+            };
             let found = if heading.is_empty() {
                 target.exists()
             } else {
                 let text = std::fs::read_to_string(target).unwrap_or_default();
-                text.lines().any(|line| line.starts_with('#') && anchor(line) == heading)
+                text.lines()
+                    .any(|line| line.starts_with('#') && anchor(line) == heading)
             };
             if !found {
                 broken.push(format!("{page}: {link}"));
             }
         }
     }
-    assert!(broken.is_empty(), "links without a target:\n{}", broken.join("\n"));
+    assert!(
+        broken.is_empty(),
+        "links without a target:\n{}",
+        broken.join("\n")
+    );
 }
 
 #[test]
 fn the_entry_pages_stay_short() {
-    assert!(read("README.md").lines().count() < 200, "move details from README.md to docs/");
-    assert!(read("ARCHITECTURE.md").len() <= 12_000, "move details from ARCHITECTURE.md to docs/design/");
+    assert!(
+        read("README.md").lines().count() < 200,
+        "move details from README.md to docs/"
+    );
+    assert!(
+        read("ARCHITECTURE.md").len() <= 12_000,
+        "move details from ARCHITECTURE.md to docs/design/"
+    );
 }
 
 #[test]
 fn the_book_has_every_page() {
     let summary = read("docs/SUMMARY.md");
-    for page in files("md").iter().filter_map(|path| path.strip_prefix("docs/")) {
-        assert!(page == "SUMMARY.md" || summary.contains(&format!("]({page})")), "docs/SUMMARY.md lacks {page}");
+    for page in files("md")
+        .iter()
+        .filter_map(|path| path.strip_prefix("docs/"))
+    {
+        assert!(
+            page == "SUMMARY.md" || summary.contains(&format!("]({page})")),
+            "docs/SUMMARY.md lacks {page}"
+        );
     }
 }

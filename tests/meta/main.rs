@@ -1,4 +1,5 @@
-//! Tests of the repository itself: allowed dependencies, documents, how files look, and which programs have tests.
+//! Tests of the repository itself: allowed dependencies, documents, how files look, and which
+//! programs have tests.
 
 mod cycles;
 mod documents;

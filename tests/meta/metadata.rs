@@ -49,12 +49,22 @@ pub(crate) struct Dependency {
 impl Metadata {
     pub(crate) fn read() -> Self {
         let output = Command::new(env!("CARGO"))
-            .args(["metadata", "--format-version=1", "--locked", "--all-features"])
+            .args([
+                "metadata",
+                "--format-version=1",
+                "--locked",
+                "--all-features",
+            ])
             .current_dir(crate::tidy::root())
             .output()
             .expect("cargo runs");
-        assert!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
-        let value: Value = serde_json::from_slice(&output.stdout).expect("cargo metadata prints JSON");
+        assert!(
+            output.status.success(),
+            "cargo metadata: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        let value: Value =
+            serde_json::from_slice(&output.stdout).expect("cargo metadata prints JSON");
         let members: BTreeSet<&str> = strings(&value["workspace_members"]).collect();
         let packages = array(&value["packages"])
             .iter()
@@ -63,9 +73,13 @@ impl Metadata {
                 (id.to_owned(), Package::read(package, members.contains(id)))
             })
             .collect();
-        let normal =
-            array(&value["resolve"]["nodes"]).iter().map(|node| (text(&node["id"]).to_owned(), resolved(node)));
-        Self { packages, normal: normal.collect() }
+        let normal = array(&value["resolve"]["nodes"])
+            .iter()
+            .map(|node| (text(&node["id"]).to_owned(), resolved(node)));
+        Self {
+            packages,
+            normal: normal.collect(),
+        }
     }
 
     /// The packages of this workspace.
@@ -85,7 +99,9 @@ impl Metadata {
         while let Some(id) = todo.pop() {
             todo.extend(self.normal[id].iter().filter(|next| seen.insert(next)));
         }
-        seen.into_iter().map(|id| self.packages[id].name.as_str()).collect()
+        seen.into_iter()
+            .map(|id| self.packages[id].name.as_str())
+            .collect()
     }
 }
 
@@ -95,14 +111,19 @@ impl Package {
             name: text(&value["name"]).to_owned(),
             member,
             source: value["source"].as_str().map(str::to_owned),
-            dependencies: array(&value["dependencies"]).iter().map(Dependency::read).collect(),
+            dependencies: array(&value["dependencies"])
+                .iter()
+                .map(Dependency::read)
+                .collect(),
             targets: array(&value["targets"]).iter().map(Target::read).collect(),
         }
     }
 
     /// Outside tests.
     pub(crate) fn normal_dependencies(&self) -> impl Iterator<Item = &Dependency> {
-        self.dependencies.iter().filter(|dependency| !dependency.dev)
+        self.dependencies
+            .iter()
+            .filter(|dependency| !dependency.dev)
     }
 }
 
@@ -133,7 +154,11 @@ impl Dependency {
 fn resolved(node: &Value) -> Vec<String> {
     array(&node["deps"])
         .iter()
-        .filter(|dependency| array(&dependency["dep_kinds"]).iter().any(|kind| kind["kind"].is_null()))
+        .filter(|dependency| {
+            array(&dependency["dep_kinds"])
+                .iter()
+                .any(|kind| kind["kind"].is_null())
+        })
         .map(|dependency| text(&dependency["pkg"]).to_owned())
         .collect()
 }

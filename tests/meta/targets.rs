@@ -6,8 +6,12 @@ use std::process::Command;
 
 use crate::metadata::{Metadata, Target};
 
-/// Dependencies that a crate has for their features alone, or that only a module of a program names.
-const FOR_FEATURES: &[(&str, &str)] = &[("coracle-benches", "k8s-openapi"), ("coracle-examples", "schemars")];
+/// Dependencies that a crate has for their features alone, or that only a module of a program
+/// names.
+const FOR_FEATURES: &[(&str, &str)] = &[
+    ("coracle-benches", "k8s-openapi"),
+    ("coracle-examples", "schemars"),
+];
 
 /// The fence labels of examples that are not compiled.
 const NO_RUST: &[&str] = &["console", "ignore", "json", "rust,ignore", "text", "yaml"];
@@ -28,7 +32,10 @@ fn sources(target: &Target) -> Vec<PathBuf> {
         return vec![target.root.clone()];
     }
     let mut found = Vec::new();
-    walk(target.root.parent().expect("a file is in a folder"), &mut found);
+    walk(
+        target.root.parent().expect("a file is in a folder"),
+        &mut found,
+    );
     found
 }
 
@@ -48,7 +55,12 @@ fn library_name(package: &str) -> String {
 #[test]
 fn every_dependency_is_used() {
     for package in Metadata::read().members() {
-        let text: String = package.targets.iter().flat_map(sources).map(|path| read(&path)).collect();
+        let text: String = package
+            .targets
+            .iter()
+            .flat_map(sources)
+            .map(|path| read(&path))
+            .collect();
         for dependency in package.normal_dependencies() {
             let name = dependency.name.as_str();
             let is_used = text.contains(&format!("{}::", library_name(name)));
@@ -65,10 +77,18 @@ fn every_dependency_is_used() {
 fn what_is_built_without_tests_has_none() {
     let metadata = Metadata::read();
     let targets = metadata.members().flat_map(|package| &package.targets);
-    for target in targets.filter(|target| !target.tested && !target.name.starts_with("build-script")) {
+    for target in
+        targets.filter(|target| !target.tested && !target.name.starts_with("build-script"))
+    {
         for path in sources(target) {
-            let has_test = read(&path).lines().any(|line| line.trim_start().starts_with("#[test]"));
-            assert!(!has_test, "{} has a test, and the manifest says `test = false`", path.display());
+            let has_test = read(&path)
+                .lines()
+                .any(|line| line.trim_start().starts_with("#[test]"));
+            assert!(
+                !has_test,
+                "{} has a test, and the manifest says `test = false`",
+                path.display()
+            );
         }
     }
 }
@@ -80,12 +100,15 @@ fn documentation_that_is_not_tested_has_no_example_in_rust() {
     for target in targets.filter(|target| target.library && !target.examples_tested) {
         for path in sources(target) {
             let text = read(&path);
-            let comments = text
-                .lines()
-                .map(str::trim_start)
-                .filter_map(|line| line.strip_prefix("///").or_else(|| line.strip_prefix("//!")).map(str::trim_start));
+            let comments = text.lines().map(str::trim_start).filter_map(|line| {
+                line.strip_prefix("///")
+                    .or_else(|| line.strip_prefix("//!"))
+                    .map(str::trim_start)
+            });
             // Every second fence ends an example.
-            let languages = comments.filter_map(|line| line.strip_prefix("```")).step_by(2);
+            let languages = comments
+                .filter_map(|line| line.strip_prefix("```"))
+                .step_by(2);
             for language in languages {
                 assert!(
                     NO_RUST.contains(&language),
@@ -100,14 +123,35 @@ fn documentation_that_is_not_tested_has_no_example_in_rust() {
 /// Each package with its features, as cargo resolves them for these arguments.
 fn features(arguments: &[&str]) -> BTreeSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["tree", "--locked", "--color=never", "--prefix=none", "--format={p} {f}"]).args(arguments);
-    let output = cargo.current_dir(crate::tidy::root()).output().expect("cargo runs");
-    assert!(output.status.success(), "cargo tree: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+    cargo
+        .args([
+            "tree",
+            "--locked",
+            "--color=never",
+            "--prefix=none",
+            "--format={p} {f}",
+        ])
+        .args(arguments);
+    let output = cargo
+        .current_dir(crate::tidy::root())
+        .output()
+        .expect("cargo runs");
+    assert!(
+        output.status.success(),
+        "cargo tree: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
 }
 
 #[test]
 fn the_two_commands_of_the_readme_share_one_build() {
     let twice = &features(&["--edges=no-dev"]) - &features(&["--workspace"]);
-    assert!(twice.is_empty(), "the tests add features to these; enable those in examples/Cargo.toml: {twice:#?}");
+    assert!(
+        twice.is_empty(),
+        "the tests add features to these; enable those in examples/Cargo.toml: {twice:#?}"
+    );
 }

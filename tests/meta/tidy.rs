@@ -4,11 +4,13 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 /// A file with more lines knows too much.
-const LINES_MAX: usize = 800;
+const LINES_MAX: usize = 1_100;
 
 /// The top of the repository.
 pub(crate) fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the tests are a folder of the repository")
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the tests are a folder of the repository")
 }
 
 /// A file of the repository.
@@ -21,7 +23,11 @@ pub(crate) fn files(extension: &str) -> Vec<String> {
     fn walk(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) {
         for entry in std::fs::read_dir(folder).expect("a folder can be read") {
             let path = entry.expect("an entry can be read").path();
-            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
+            let name = path
+                .file_name()
+                .and_then(|name| name.to_str())
+                .unwrap_or_default()
+                .to_owned();
             if path.is_dir() && name != "target" && !name.starts_with('.') {
                 walk(&path, extension, found);
             } else if path.extension().is_some_and(|found| found == extension) {
@@ -33,7 +39,13 @@ pub(crate) fn files(extension: &str) -> Vec<String> {
     walk(root(), extension, &mut found);
     let mut paths: Vec<String> = found
         .iter()
-        .map(|path| path.strip_prefix(root()).expect("below the top").to_str().expect("UTF-8").replace('\\', "/"))
+        .map(|path| {
+            path.strip_prefix(root())
+                .expect("below the top")
+                .to_str()
+                .expect("UTF-8")
+                .replace('\\', "/")
+        })
         .collect();
     paths.sort();
     assert!(!paths.is_empty(), "there are files ending in .{extension}");
@@ -42,7 +54,10 @@ pub(crate) fn files(extension: &str) -> Vec<String> {
 
 /// The Rust files except these tests, which contain the words that they search for.
 fn sources() -> Vec<String> {
-    files("rs").into_iter().filter(|path| !path.starts_with("tests/meta/")).collect()
+    files("rs")
+        .into_iter()
+        .filter(|path| !path.starts_with("tests/meta/"))
+        .collect()
 }
 
 /// `tests.rs`, and every file below a folder of tests.
@@ -66,9 +81,15 @@ fn check_absent(paths: &[String], words: &[&str], why: &str) {
 
 #[test]
 fn every_module_says_what_it_is() {
-    for path in files("rs").iter().filter(|path| !path.ends_with("tests.rs")) {
+    for path in files("rs")
+        .iter()
+        .filter(|path| !path.ends_with("tests.rs"))
+    {
         let text = read(path);
-        let first = text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
+        let first = text
+            .lines()
+            .find(|line| !line.trim().is_empty())
+            .unwrap_or_default();
         assert!(first.starts_with("//!"), "{path} begins without //!");
     }
 }
@@ -84,22 +105,33 @@ fn no_file_is_too_long() {
 #[test]
 fn a_module_lies_beside_its_folder() {
     for path in files("rs") {
-        assert!(!path.ends_with("/mod.rs"), "{path}: a module is foo.rs beside foo/");
+        assert!(
+            !path.ends_with("/mod.rs"),
+            "{path}: a module is foo.rs beside foo/"
+        );
     }
 }
 
 #[test]
 fn nothing_is_left_to_do_in_a_macro() {
-    check_absent(&sources(), &["todo!(", "unimplemented!(", "dbg!("], "what is not there answers with an error");
+    check_absent(
+        &sources(),
+        &["todo!(", "unimplemented!(", "dbg!("],
+        "what is not there answers with an error",
+    );
 }
 
 #[test]
 fn no_test_is_skipped_or_passes_by_panicking() {
-    check_absent(&sources(), &["#[ignore", "#[should_panic"], "a test runs, and says what it expects");
+    check_absent(
+        &sources(),
+        &["#[ignore", "#[should_panic"],
+        "a test runs, and says what it expects",
+    );
 }
 
-/// Under virtual time a sleep advances the clock, for guests too. Tests of whole processes must poll. In-process tests poll only in
-/// `support/waiting.rs`.
+/// Under virtual time a sleep advances the clock, for guests too. Tests of whole processes must
+/// poll. In-process tests poll only in `support/waiting.rs`.
 #[test]
 fn no_test_sleeps_in_real_time() {
     let tests: Vec<String> = sources()
@@ -112,7 +144,11 @@ fn no_test_sleeps_in_real_time() {
                 && !read(path).contains("start_paused = true")
         })
         .collect();
-    check_absent(&tests, &["thread::sleep(", "time::sleep("], "a test waits for what it expects, not for a time");
+    check_absent(
+        &tests,
+        &["thread::sleep(", "time::sleep("],
+        "a test waits for what it expects, not for a time",
+    );
 }
 
 /// But for functions that WASI has named.
@@ -120,30 +156,63 @@ fn no_test_sleeps_in_real_time() {
 const OWN_WRITES: &[(&str, &str)] = &[
     ("crates/coracle/src/audit.rs", "rotates a log"),
     ("crates/coracle/src/volumes.rs", "syncs new folders"),
-    ("crates/images/src/registry/layer.rs", "learns of a full disk before it reads a download"),
-    ("crates/os/src/disk.rs", "has the system calls of the crate `disk`"),
-    ("crates/runtime-docker/src/volume.rs", "switches projected files that the node writes again at its start"),
-    ("crates/runtime-wasm/src/compiler/cache.rs", "writes through a checked handle, beside other processes"),
+    (
+        "crates/images/src/registry/layer.rs",
+        "learns of a full disk before it reads a download",
+    ),
+    (
+        "crates/os/src/disk.rs",
+        "has the system calls of the crate `disk`",
+    ),
+    (
+        "crates/runtime-docker/src/volume.rs",
+        "switches projected files that the node writes again at its start",
+    ),
+    (
+        "crates/runtime-wasm/src/compiler/cache.rs",
+        "writes through a checked handle, beside other processes",
+    ),
 ];
 
 #[test]
 fn lasting_files_are_replaced_through_the_crate_that_is_tested_under_power_cuts() {
-    let is_checked = |path: &String| path.starts_with("crates/") && !path.starts_with("crates/disk/") && !is_test(path);
+    let is_checked = |path: &String| {
+        path.starts_with("crates/") && !path.starts_with("crates/disk/") && !is_test(path)
+    };
     for path in sources().into_iter().filter(is_checked) {
         let text = read(&path);
-        let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-        let is_own = ["fs::rename(", "disk::rename(", "disk::sync_", "sync_all", "sync_data"]
-            .iter()
-            .any(|call| code.contains(call));
+        let code = text
+            .split("#[cfg(test)]\nmod tests")
+            .next()
+            .unwrap_or_default();
+        let is_own = [
+            "fs::rename(",
+            "disk::rename(",
+            "disk::sync_",
+            "sync_all",
+            "sync_data",
+        ]
+        .iter()
+        .any(|call| code.contains(call));
         let has_reason = OWN_WRITES.iter().any(|(known, _)| *known == path);
-        assert!(!is_own || has_reason, "{path}: use coracle_disk::write_file, or give a reason in OWN_WRITES");
+        assert!(
+            !is_own || has_reason,
+            "{path}: use coracle_disk::write_file, or give a reason in OWN_WRITES"
+        );
     }
 }
 
 #[test]
 fn nothing_is_got_by_name() {
-    let own: Vec<String> = sources().into_iter().filter(|path| !path.contains("/sockets/wasi3/")).collect();
-    check_absent(&own, &["fn get_"], "an accessor has the name of what it returns");
+    let own: Vec<String> = sources()
+        .into_iter()
+        .filter(|path| !path.contains("/sockets/wasi3/"))
+        .collect();
+    check_absent(
+        &own,
+        &["fn get_"],
+        "an accessor has the name of what it returns",
+    );
 }
 
 #[test]
@@ -159,20 +228,31 @@ fn no_file_names_a_place_on_somebodys_machine() {
     );
 }
 
-/// Two crates have lists of their own, because system calls and loading compiled code are unsafe where the workspace forbids it.
+/// Two crates have lists of their own, because system calls and loading compiled code are unsafe
+/// where the workspace forbids it.
 #[test]
 fn every_crate_takes_the_lints_of_the_workspace() {
     let own = ["crates/os/Cargo.toml", "crates/runtime-wasm/Cargo.toml"];
     let is_member = |path: &String| {
-        !["/guests/", "/programs/", "/fuzz/", "/shop/rules/"].iter().any(|folder| path.contains(folder))
+        !["/guests/", "/programs/", "/fuzz/", "/shop/rules/"]
+            .iter()
+            .any(|folder| path.contains(folder))
     };
-    let members = files("toml").into_iter().filter(|path| path.ends_with("/Cargo.toml")).filter(is_member);
+    let members = files("toml")
+        .into_iter()
+        .filter(|path| path.ends_with("/Cargo.toml"))
+        .filter(is_member);
     for path in members.filter(|path| !own.contains(&path.as_str())) {
-        assert!(read(&path).contains("[lints]\nworkspace = true"), "{path} has no lints");
+        assert!(
+            read(&path).contains("[lints]\nworkspace = true"),
+            "{path} has no lints"
+        );
     }
-    for lint in
-        ["missing_debug_implementations = \"warn\"", "unsafe_code = \"deny\"", "undocumented_unsafe_blocks = \"warn\""]
-    {
+    for lint in [
+        "missing_debug_implementations = \"warn\"",
+        "unsafe_code = \"deny\"",
+        "undocumented_unsafe_blocks = \"warn\"",
+    ] {
         for path in own {
             assert!(read(path).contains(lint), "{path} is without {lint}");
         }
@@ -202,7 +282,10 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
         "examples/clippy.toml",
         "tests/clippy.toml",
     ];
-    let found: Vec<String> = files("toml").into_iter().filter(|path| path.ends_with("clippy.toml")).collect();
+    let found: Vec<String> = files("toml")
+        .into_iter()
+        .filter(|path| path.ends_with("clippy.toml"))
+        .collect();
     assert_eq!(found, expected);
 }
 
@@ -210,7 +293,10 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
 #[test]
 fn the_table_of_types_is_in_order() {
     let text = read("crates/api/src/schema/builtin.tsv");
-    let types: Vec<&str> = text.lines().filter(|line| !line.starts_with(['#', '\t']) && !line.is_empty()).collect();
+    let types: Vec<&str> = text
+        .lines()
+        .filter(|line| !line.starts_with(['#', '\t']) && !line.is_empty())
+        .collect();
     assert!(types.len() > 100, "the table has types");
     for pair in types.windows(2) {
         assert!(pair[0] < pair[1], "{} comes before {}", pair[1], pair[0]);

@@ -1,8 +1,10 @@
-//! The allowed dependencies between crates. A dependency that is missing here is a decision about the design, not an import.
+//! The allowed dependencies between crates. A dependency that is missing here is a decision about
+//! the design, not an import.
 
 use crate::metadata::Metadata;
 
-/// The crates that are pure: the same inputs give the same outputs, on every member and in every replay.
+/// The crates that are pure: the same inputs give the same outputs, on every member and in every
+/// replay.
 const PURE: &[&str] = &[
     "coracle-api",
     "coracle-apiserver",
@@ -49,31 +51,78 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("coracle-api", &["base"]),
-    ("coracle-apiserver", &["api", "base", "cel", "kinds", "store"]),
+    (
+        "coracle-apiserver",
+        &["api", "base", "cel", "kinds", "store"],
+    ),
     ("coracle-base", &[]),
     ("coracle-cel", &["api"]),
     ("coracle-cli", &["coracle", "disk", "os", "spin"]),
     ("coracle-controllers", &["api", "base", "store"]),
     ("coracle-disk", &["base", "os", "raft"]),
-    ("coracle-engine", &["api", "apiserver", "base", "controllers", "node", "raft", "runtime", "scheduler", "store"]),
-    ("coracle-images", &["base", "disk", "os", "outbound", "runtime"]),
-    ("coracle-key-value", &["api", "apiserver", "runtime", "store"]),
+    (
+        "coracle-engine",
+        &[
+            "api",
+            "apiserver",
+            "base",
+            "controllers",
+            "node",
+            "raft",
+            "runtime",
+            "scheduler",
+            "store",
+        ],
+    ),
+    (
+        "coracle-images",
+        &["base", "disk", "os", "outbound", "runtime"],
+    ),
+    (
+        "coracle-key-value",
+        &["api", "apiserver", "runtime", "store"],
+    ),
     ("coracle-kinds", &["api", "base", "cel", "store"]),
-    ("coracle-network", &["api", "base", "outbound", "runtime", "store"]),
+    (
+        "coracle-network",
+        &["api", "base", "outbound", "runtime", "store"],
+    ),
     ("coracle-node", &["api", "base", "runtime"]),
     ("coracle-os", &[]),
     ("coracle-outbound", &[]),
     ("coracle-probe", &["outbound", "runtime"]),
     ("coracle-raft", &["base"]),
     ("coracle-runtime", &["api", "base"]),
-    ("coracle-runtime-docker", &["api", "base", "disk", "probe", "runtime", "sandbox"]),
-    ("coracle-runtime-function", &["api", "base", "network", "probe", "runtime", "sandbox"]),
-    ("coracle-runtime-wasm", &["api", "base", "disk", "images", "os", "probe", "runtime", "sandbox"]),
+    (
+        "coracle-runtime-docker",
+        &["api", "base", "disk", "probe", "runtime", "sandbox"],
+    ),
+    (
+        "coracle-runtime-function",
+        &["api", "base", "network", "probe", "runtime", "sandbox"],
+    ),
+    (
+        "coracle-runtime-wasm",
+        &[
+            "api", "base", "disk", "images", "os", "probe", "runtime", "sandbox",
+        ],
+    ),
     ("coracle-sandbox", &["disk", "os", "runtime"]),
     ("coracle-scheduler", &["api", "base", "runtime", "store"]),
     (
         "coracle-sim",
-        &["api", "apiserver", "base", "controllers", "engine", "node", "raft", "runtime", "scheduler", "store"],
+        &[
+            "api",
+            "apiserver",
+            "base",
+            "controllers",
+            "engine",
+            "node",
+            "raft",
+            "runtime",
+            "scheduler",
+            "store",
+        ],
     ),
     ("coracle-spin", &["os", "runtime", "runtime-wasm"]),
     ("coracle-store", &["api", "base", "raft"]),
@@ -82,7 +131,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// The members that are programs and tests: they may use anything.
-const FREE: &[&str] = &["coracle-benches", "coracle-examples", "coracle-test-targets", "coracle-tests"];
+const FREE: &[&str] = &[
+    "coracle-benches",
+    "coracle-examples",
+    "coracle-test-targets",
+    "coracle-tests",
+];
 
 /// The external crates that pure crates may use: values, codecs and data structures.
 const PURE_DEPENDENCIES: &[&str] = &[
@@ -134,13 +188,18 @@ const IO: &[&str] = &[
     "wasmtime-wasi",
 ];
 
-/// The two drivers, and the machines that each must step. So the simulator tests the decisions that ship.
+/// The two drivers, and the machines that each must step. So the simulator tests the decisions that
+/// ship.
 const DRIVERS: [&str; 2] = ["crates/coracle/src/", "crates/sim/src/"];
 const SHARED_MACHINES: &[&str] = &["ControlPlane", "InboxOrder", "NodeSet", "RequestHandler"];
 
-/// The items that only the shared machines may use. A driver needs them only for a decision of its own.
+/// The items that only the shared machines may use. A driver needs them only for a decision of its
+/// own.
 const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
-    ("RequestHandler", &["RequestMachine", "Resume::", "Proposed::"]),
+    (
+        "RequestHandler",
+        &["RequestMachine", "Resume::", "Proposed::"],
+    ),
     (
         "Proposal",
         &[
@@ -150,7 +209,17 @@ const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
             "ProposalOutcome::Unknown",
         ],
     ),
-    ("NodeSet", &["NodeFeed", "Input::Listing", "Input::Synced", "Input::Watch", "EventRecorder", "EventWrite"]),
+    (
+        "NodeSet",
+        &[
+            "NodeFeed",
+            "Input::Listing",
+            "Input::Synced",
+            "Input::Watch",
+            "EventRecorder",
+            "EventWrite",
+        ],
+    ),
     // The production driver has no work queue, and reads no object for a controller that needs IO.
     (
         "MemberManager",
@@ -172,19 +241,29 @@ const ONLY_FOR_MACHINES: &[(&str, &[&str])] = &[
 /// The lines of a driver without its comments and tests, each with its position.
 fn code_of(driver: &str) -> Vec<(String, String)> {
     let mut lines = Vec::new();
-    for path in crate::tidy::files("rs").iter().filter(|path| path.starts_with(driver) && !path.ends_with("tests.rs")) {
+    for path in crate::tidy::files("rs")
+        .iter()
+        .filter(|path| path.starts_with(driver) && !path.ends_with("tests.rs"))
+    {
         let text = crate::tidy::read(path);
-        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default().lines().zip(1..);
+        let code = text
+            .split("#[cfg(test)]\nmod tests {")
+            .next()
+            .unwrap_or_default()
+            .lines()
+            .zip(1..);
         let code = code.filter(|(line, _)| !line.trim_start().starts_with("//"));
         lines.extend(code.map(|(line, number)| (format!("{path}:{number}"), line.to_owned())));
     }
     lines
 }
 
-/// Whether a line has an item as a whole word. An item that ends in `::` stands for all its variants.
+/// Whether a line has an item as a whole word. An item that ends in `::` stands for all its
+/// variants.
 fn names(line: &str, word: &str) -> bool {
     line.match_indices(word).any(|(at, _)| {
-        let ends = word.ends_with("::") || !line[at + word.len()..].starts_with(char::is_alphanumeric);
+        let ends =
+            word.ends_with("::") || !line[at + word.len()..].starts_with(char::is_alphanumeric);
         ends && !line[..at].ends_with(char::is_alphanumeric)
     })
 }
@@ -195,14 +274,22 @@ fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
         let code = code_of(driver);
         for machine in SHARED_MACHINES {
             let makes = |line: &str| {
-                ["new", "start", "default"].iter().any(|make| line.contains(&format!("{machine}::{make}(")))
+                ["new", "start", "default"]
+                    .iter()
+                    .any(|make| line.contains(&format!("{machine}::{make}(")))
             };
-            assert!(code.iter().any(|(_, line)| makes(line)), "{driver} makes no {machine}");
+            assert!(
+                code.iter().any(|(_, line)| makes(line)),
+                "{driver} makes no {machine}"
+            );
         }
         for (machine, words) in ONLY_FOR_MACHINES {
             for (position, line) in &code {
                 let named = words.iter().find(|word| names(line, word));
-                assert_eq!(named, None, "{position} decides what {machine} decides for both drivers");
+                assert_eq!(
+                    named, None,
+                    "{position} decides what {machine} decides for both drivers"
+                );
             }
         }
     }
@@ -213,29 +300,55 @@ fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
 fn the_shared_machines_use_every_item_that_drivers_must_not() {
     let code = code_of("crates/engine/src/");
     for word in ONLY_FOR_MACHINES.iter().flat_map(|(_, words)| *words) {
-        assert!(code.iter().any(|(_, line)| names(line, word)), "no machine uses {word}");
+        assert!(
+            code.iter().any(|(_, line)| names(line, word)),
+            "no machine uses {word}"
+        );
     }
 }
 
 #[test]
 fn every_crate_knows_only_those_that_the_architecture_lets_it_know() {
-    for package in Metadata::read().members().filter(|package| !FREE.contains(&package.name.as_str())) {
+    for package in Metadata::read()
+        .members()
+        .filter(|package| !FREE.contains(&package.name.as_str()))
+    {
         let (_, allowed) = ALLOWED
             .iter()
             .find(|(name, _)| *name == package.name)
-            .unwrap_or_else(|| panic!("{} is new: say in this table what it may know", package.name));
-        for dependency in package.normal_dependencies().filter(|dependency| dependency.name.starts_with("coracle")) {
-            let short = dependency.name.strip_prefix("coracle-").unwrap_or(&dependency.name);
-            assert!(allowed.contains(&short), "{} must not know {}", package.name, dependency.name);
+            .unwrap_or_else(|| {
+                panic!(
+                    "{} is new: say in this table what it may know",
+                    package.name
+                )
+            });
+        for dependency in package
+            .normal_dependencies()
+            .filter(|dependency| dependency.name.starts_with("coracle"))
+        {
+            let short = dependency
+                .name
+                .strip_prefix("coracle-")
+                .unwrap_or(&dependency.name);
+            assert!(
+                allowed.contains(&short),
+                "{} must not know {}",
+                package.name,
+                dependency.name
+            );
         }
     }
 }
 
 #[test]
 fn pure_crates_use_values_and_codecs_of_the_registry_only() {
-    for package in Metadata::read().members().filter(|package| PURE.contains(&package.name.as_str())) {
+    for package in Metadata::read()
+        .members()
+        .filter(|package| PURE.contains(&package.name.as_str()))
+    {
         for dependency in package.normal_dependencies() {
-            let for_sim = package.name == "coracle-sim" && SIM_DEPENDENCIES.contains(&dependency.name.as_str());
+            let for_sim = package.name == "coracle-sim"
+                && SIM_DEPENDENCIES.contains(&dependency.name.as_str());
             assert!(
                 dependency.name.starts_with("coracle-")
                     || PURE_DEPENDENCIES.contains(&dependency.name.as_str())
@@ -272,13 +385,20 @@ fn images_are_built_without_wasmtime() {
 fn functions_are_built_without_wasmtime() {
     let metadata = Metadata::read();
     let built_from = metadata.built_from("coracle-runtime-function");
-    assert!(built_from.contains("cap-std") && !built_from.contains("wasmtime") && !built_from.contains("wasmparser"));
+    assert!(
+        built_from.contains("cap-std")
+            && !built_from.contains("wasmtime")
+            && !built_from.contains("wasmparser")
+    );
 }
 
 /// Its wire types and its parser stay inside one crate, so that either can be replaced there.
 #[test]
 fn only_the_raft_crate_knows_the_raft_library() {
-    for package in Metadata::read().members().filter(|package| package.name != "coracle-raft") {
+    for package in Metadata::read()
+        .members()
+        .filter(|package| package.name != "coracle-raft")
+    {
         let known = package
             .dependencies
             .iter()
@@ -290,10 +410,19 @@ fn only_the_raft_crate_knows_the_raft_library() {
 /// An embedder chooses the version of the typed kinds, so no library of ours may.
 #[test]
 fn libraries_leave_the_version_of_the_typed_kinds_to_the_embedder() {
-    for member in ALLOWED.iter().map(|(name, _)| *name).filter(|name| *name != "coracle-cli") {
+    for member in ALLOWED
+        .iter()
+        .map(|(name, _)| *name)
+        .filter(|name| *name != "coracle-cli")
+    {
         let folder = member.strip_prefix("coracle-").unwrap_or(member);
         let manifest = crate::tidy::read(&format!("crates/{folder}/Cargo.toml"));
-        let (normal, _) = manifest.split_once("[dev-dependencies]").unwrap_or((&manifest, ""));
-        assert!(!normal.contains("v1_3"), "{member} chooses a version of k8s-openapi");
+        let (normal, _) = manifest
+            .split_once("[dev-dependencies]")
+            .unwrap_or((&manifest, ""));
+        assert!(
+            !normal.contains("v1_3"),
+            "{member} chooses a version of k8s-openapi"
+        );
     }
 }

@@ -16,15 +16,31 @@ fn cluster(lines: &str) -> TestCluster {
 }
 
 fn post(c: &mut TestCluster, path: &str, body: Value) -> u16 {
-    c.request(Request::new(Method::Post, format!("/api/v1/namespaces/default/{path}"), UserInfo::default()).json(body))
-        .status
+    c.request(
+        Request::new(
+            Method::Post,
+            format!("/api/v1/namespaces/default/{path}"),
+            UserInfo::default(),
+        )
+        .json(body),
+    )
+    .status
 }
 
 /// Tries to evict every pod. Returns the status codes.
 fn drain(c: &mut TestCluster) -> Vec<u16> {
     c.list("pods")
         .iter()
-        .map(|pod| post(c, &format!("pods/{}/eviction", pod["metadata"]["name"].as_str().unwrap()), json!({})))
+        .map(|pod| {
+            post(
+                c,
+                &format!(
+                    "pods/{}/eviction",
+                    pod["metadata"]["name"].as_str().unwrap()
+                ),
+                json!({}),
+            )
+        })
         .collect()
 }
 
@@ -47,8 +63,12 @@ fn evictions_follow_the_budget_as_it_changes() {
 
 #[test]
 fn the_only_replica_stays_while_it_is_unready_unless_the_policy_lets_it_go() {
-    let mut c = cluster("deployment/web image=slow probe=1\npdb/b spec.selector={} spec.maxUnavailable=1");
-    assert_eq!((field(&c, "pdb/b", "/status/desiredHealthy"), drain(&mut c)), (json!(0), vec![429]));
+    let mut c =
+        cluster("deployment/web image=slow probe=1\npdb/b spec.selector={} spec.maxUnavailable=1");
+    assert_eq!(
+        (field(&c, "pdb/b", "/status/desiredHealthy"), drain(&mut c)),
+        (json!(0), vec![429])
+    );
     apply(&mut c, "pdb/b spec.unhealthyPodEvictionPolicy=AlwaysAllow");
     assert_eq!(drain(&mut c), [201]);
 }
@@ -65,16 +85,22 @@ fn a_pod_that_a_client_lists_as_disrupted_is_unhealthy_for_two_minutes() {
     for expected in [json!([listed, 0]), json!([null, 1])] {
         c.advance(mins(1));
         let status = field(&c, "pdb/b", "/status");
-        assert_eq!(json!([status["disruptedPods"], status["disruptionsAllowed"]]), expected);
+        assert_eq!(
+            json!([status["disruptedPods"], status["disruptionsAllowed"]]),
+            expected
+        );
     }
 }
 
 #[test]
 fn preemption_spares_a_pod_that_a_budget_protects() {
-    let mut c =
-        cluster("pod/a cpu=2\npod/b cpu=2\npdb/b spec.selector.matchLabels.app=b spec.minAvailable=1\npc/high value=9");
+    let mut c = cluster(
+        "pod/a cpu=2\npod/b cpu=2\npdb/b spec.selector.matchLabels.app=b spec.minAvailable=1\npc/high value=9",
+    );
     c.apply("pod/urgent cpu=2 spec.priorityClassName=high");
-    c.run_until_within(mins(1), |c| field(c, "pod/urgent", "/status/phase") == "Running");
+    c.run_until_within(mins(1), |c| {
+        field(c, "pod/urgent", "/status/phase") == "Running"
+    });
     assert!(c.get("pod/a").is_none() && c.get("pod/b").is_some());
 }
 
@@ -85,12 +111,37 @@ fn a_quota_counts_an_object_from_its_creation_to_its_deletion() {
         ("cm/x", "configmaps", "1", "2"),
         ("quota/x", "resourcequotas", "1", "2"),
         ("rs/x replicas=0", "count/replicasets.apps", "0", "1"),
-        (r#"rc/x replicas=0 image=i spec.template.metadata.labels.a=b"#, "replicationcontrollers", "0", "1"),
-        ("service/x spec.type=NodePort", "services.nodeports", "0", "1"),
+        (
+            r#"rc/x replicas=0 image=i spec.template.metadata.labels.a=b"#,
+            "replicationcontrollers",
+            "0",
+            "1",
+        ),
+        (
+            "service/x spec.type=NodePort",
+            "services.nodeports",
+            "0",
+            "1",
+        ),
         ("pod/x cpu=500m", "cpu", "0", "500m"),
-        ("pod/x limits=ephemeral-storage:3Gi", "ephemeral-storage", "0", "3Gi"),
-        ("pod/x limits=example.com/dongle:2", "requests.example.com/dongle", "0", "2"),
-        (&claim("x", ""), "local.storageclass.storage.k8s.io/requests.storage", "0", "1Gi"),
+        (
+            "pod/x limits=ephemeral-storage:3Gi",
+            "ephemeral-storage",
+            "0",
+            "3Gi",
+        ),
+        (
+            "pod/x limits=example.com/dongle:2",
+            "requests.example.com/dongle",
+            "0",
+            "2",
+        ),
+        (
+            &claim("x", ""),
+            "local.storageclass.storage.k8s.io/requests.storage",
+            "0",
+            "1Gi",
+        ),
     ] {
         let mut c = cluster(&format!("quota/q spec.hard={}", json!({name: with})));
         let object = line.split(' ').next().unwrap();
@@ -107,15 +158,26 @@ fn a_quota_counts_an_object_from_its_creation_to_its_deletion() {
 
 #[test]
 fn scopes_choose_the_pods_and_a_finished_pod_gives_its_share_back() {
-    let scopes = ["BestEffort", "NotBestEffort", "Terminating", "NotTerminating"];
+    let scopes = [
+        "BestEffort",
+        "NotBestEffort",
+        "Terminating",
+        "NotTerminating",
+    ];
     let selector = json!([{"scopeName": "PriorityClass", "operator": "In", "values": ["high"]}]);
-    let mut c =
-        cluster(&format!("pc/high value=9\nquota/q4 spec.hard.pods=9 spec.scopeSelector.matchExpressions={selector}"));
+    let mut c = cluster(&format!(
+        "pc/high value=9\nquota/q4 spec.hard.pods=9 spec.scopeSelector.matchExpressions={selector}"
+    ));
     for (index, scope) in scopes.iter().enumerate() {
-        c.apply(&format!("quota/q{index} spec.hard.pods=9 spec.scopes=[{scope:?}]"));
+        c.apply(&format!(
+            "quota/q{index} spec.hard.pods=9 spec.scopes=[{scope:?}]"
+        ));
     }
     let used = |c: &TestCluster| {
-        c.list("quota").iter().map(|quota| quota["status"]["used"]["pods"].clone()).collect::<Vec<_>>()
+        c.list("quota")
+            .iter()
+            .map(|quota| quota["status"]["used"]["pods"].clone())
+            .collect::<Vec<_>>()
     };
     apply(
         &mut c,
@@ -131,7 +193,10 @@ fn a_replica_set_stops_at_the_quota_and_a_false_status_is_put_right() {
     let mut c = cluster(r#"quota/q spec.hard={"pods":20,"services.nodeports":0}"#);
     apply(&mut c, "rs/web replicas=40");
     assert_eq!(c.list("pods").len(), 20);
-    assert_eq!(field(&c, "rs/web", "/status/conditions/0/type"), "ReplicaFailure");
+    assert_eq!(
+        field(&c, "rs/web", "/status/conditions/0/type"),
+        "ReplicaFailure"
+    );
     assert_eq!(
         post(
             &mut c,
@@ -158,8 +223,9 @@ fn a_replica_set_stops_at_the_quota_and_a_false_status_is_put_right() {
 #[test]
 fn an_autoscaler_reaches_its_minimum_before_it_has_a_metric() {
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
-    let mut c =
-        cluster(&format!("deployment/web\nhpa/h spec.minReplicas=3 spec.maxReplicas=5 spec.scaleTargetRef={target}"));
+    let mut c = cluster(&format!(
+        "deployment/web\nhpa/h spec.minReplicas=3 spec.maxReplicas=5 spec.scaleTargetRef={target}"
+    ));
     assert_eq!(ready_pods(&c), 3);
     c.advance(mins(1));
     says(&c, "hpa/h", "FailedGetResourceMetric x1");

@@ -146,7 +146,13 @@ fn fixing_the_config_map_and_restarting_the_rollout_heals_a_crash_loop() {
 #[test]
 fn a_container_that_does_not_end_when_asked_is_killed_when_its_grace_is_over() {
     let mut c = cluster();
-    c.script("stubborn", Script { stop_after: None, ..Script::runs() });
+    c.script(
+        "stubborn",
+        Script {
+            stop_after: None,
+            ..Script::runs()
+        },
+    );
     c.apply("pod/web image=stubborn terminationGracePeriodSeconds=20");
     c.run_until_idle();
     c.delete("pod/web", coracle_sim::Propagation::Background);

@@ -44,16 +44,25 @@ fn a_rollout_goes_on_where_it_was_when_the_member_died() {
 
 #[test]
 fn snapshots_stand_for_the_log_before_them() {
-    let mut c = TestCluster::members(1).nodes(1).seed(1).snapshot_after(64 << 10).build();
+    let mut c = TestCluster::members(1)
+        .nodes(1)
+        .seed(1)
+        .snapshot_after(64 << 10)
+        .build();
     for round in 0..60 {
-        c.apply(&format!("configmap/settings data.padding={}", "x".repeat(4000 + round)));
+        c.apply(&format!(
+            "configmap/settings data.padding={}",
+            "x".repeat(4000 + round)
+        ));
     }
     c.apply("deployment/web replicas=2 image=v1");
     c.run_until_converged();
     c.crash_member();
     c.restart_member();
     c.run_until_idle();
-    let padding = c.get("configmap/settings").unwrap()["data"]["padding"].as_str().map(str::len);
+    let padding = c.get("configmap/settings").unwrap()["data"]["padding"]
+        .as_str()
+        .map(str::len);
     assert_eq!(padding, Some(4059));
     c.run_until_converged();
     assert_eq!(ready_pods(&c), 2);

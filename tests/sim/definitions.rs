@@ -21,14 +21,20 @@ fn definition(kind: &str, short_name: &str, served: bool) -> String {
 fn cluster(members: usize) -> TestCluster {
     let mut c = TestCluster::members(members).nodes(1).seed(1).build();
     let widget = "{apiVersion: example.com/v1, kind: Widget, metadata: {name: a}}";
-    c.apply(&format!("{}\n---\n{widget}", definition("Widget", "w", true)));
+    c.apply(&format!(
+        "{}\n---\n{widget}",
+        definition("Widget", "w", true)
+    ));
     c
 }
 
 fn reasons(c: &TestCluster, plural: &str) -> Vec<String> {
     let definition = c.get(&format!("crd/{plural}.example.com")).unwrap();
     let conditions = definition["status"]["conditions"].as_array().unwrap();
-    conditions.iter().map(|condition| condition["reason"].as_str().unwrap().to_owned()).collect()
+    conditions
+        .iter()
+        .map(|condition| condition["reason"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 #[test]
@@ -45,11 +51,17 @@ fn a_definition_goes_after_its_objects_and_their_dependents_follow() {
     let mut c = cluster(3);
     c.apply(r#"widget/held metadata.finalizers=["example.com/hold"]"#);
     let uid = &c.get("widget/a").unwrap()["metadata"]["uid"];
-    let owners = json!([{"apiVersion": "example.com/v1", "kind": "Widget", "name": "a", "uid": uid}]);
-    c.apply(&format!("configmap/owned metadata.ownerReferences={owners}"));
+    let owners =
+        json!([{"apiVersion": "example.com/v1", "kind": "Widget", "name": "a", "uid": uid}]);
+    c.apply(&format!(
+        "configmap/owned metadata.ownerReferences={owners}"
+    ));
     c.delete("crd/widgets.example.com", Propagation::Background);
     c.run_until(|c| c.get("configmap/owned").is_none());
-    assert_eq!((c.list("widgets").len(), &*reasons(&c, "widgets")[2]), (1, "InstanceDeletionInProgress"));
+    assert_eq!(
+        (c.list("widgets").len(), &*reasons(&c, "widgets")[2]),
+        (1, "InstanceDeletionInProgress")
+    );
     c.apply("widget/held metadata.finalizers=[]");
     c.run_until(|c| c.list("crds").is_empty());
     assert!(c.view().registry().by_name("widgets").is_none());

@@ -12,7 +12,11 @@ fn cluster() -> TestCluster {
 }
 
 fn counts(c: &TestCluster) -> (usize, usize, usize) {
-    (c.list("deployments").len(), c.list("replicasets").len(), c.list("pods").len())
+    (
+        c.list("deployments").len(),
+        c.list("replicasets").len(),
+        c.list("pods").len(),
+    )
 }
 
 #[test]
@@ -30,8 +34,14 @@ fn a_deployment_deleted_in_the_foreground_goes_after_its_dependents() {
     c.delete("deployment/web", Propagation::Foreground);
     c.run_until(|c| {
         let (deployments, sets, pods) = counts(c);
-        assert!(deployments == 1 || (sets, pods) == (0, 0), "it went before its dependents");
-        assert!(sets == 1 || pods == 0, "the ReplicaSet went before its pods");
+        assert!(
+            deployments == 1 || (sets, pods) == (0, 0),
+            "it went before its dependents"
+        );
+        assert!(
+            sets == 1 || pods == 0,
+            "the ReplicaSet went before its pods"
+        );
         deployments == 0
     });
     c.run_until_converged();
@@ -48,7 +58,10 @@ fn the_dependents_of_an_orphaning_deletion_stay_and_are_adopted_again() {
     c.apply("deployment/web replicas=3 image=v1");
     c.run_until_converged();
     assert_eq!(counts(&c), (1, 1, 3));
-    assert_eq!(c.list("replicasets")[0]["metadata"]["ownerReferences"][0]["name"], "web");
+    assert_eq!(
+        c.list("replicasets")[0]["metadata"]["ownerReferences"][0]["name"],
+        "web"
+    );
 }
 
 #[test]
@@ -65,10 +78,20 @@ fn a_namespace_goes_with_everything_in_it() {
     c.delete("namespace/shop", Propagation::Background);
     c.run_until_converged();
     assert!(c.get("namespace/shop").is_none());
-    for resource in
-        ["pods", "replicasets", "deployments", "configmaps", "services", "endpointslices", "serviceaccounts"]
-    {
-        let left = c.list(resource).into_iter().filter(|object| object["metadata"]["namespace"] == "shop").count();
+    for resource in [
+        "pods",
+        "replicasets",
+        "deployments",
+        "configmaps",
+        "services",
+        "endpointslices",
+        "serviceaccounts",
+    ] {
+        let left = c
+            .list(resource)
+            .into_iter()
+            .filter(|object| object["metadata"]["namespace"] == "shop")
+            .count();
         assert_eq!(left, 0, "{resource}");
     }
     assert_eq!(counts(&c), (1, 1, 3), "the others stay");
@@ -98,7 +121,11 @@ fn an_idle_cluster_writes_nothing() {
     let steps = c.steps();
     c.advance(crate::hours(2));
     assert_eq!(c.view().revision(), revision);
-    assert!(c.steps() - steps < 7200, "{} events in two idle hours", c.steps() - steps);
+    assert!(
+        c.steps() - steps < 7200,
+        "{} events in two idle hours",
+        c.steps() - steps
+    );
 }
 
 #[test]

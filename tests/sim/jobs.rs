@@ -12,7 +12,10 @@ fn job(seed: u64, code: i32, mut spec: Value) -> TestCluster {
     c.script("work", Script::exits(secs(20), code));
     spec["template"]["spec"]["restartPolicy"] = "Never".into();
     spec["template"]["spec"]["containers"] = json!([{"name": "c", "image": "work"}]);
-    c.apply(&json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}, "spec": spec}).to_string());
+    c.apply(
+        &json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}, "spec": spec})
+            .to_string(),
+    );
     c
 }
 
@@ -24,7 +27,9 @@ fn status(c: &TestCluster) -> Value {
 #[track_caller]
 fn until(c: &mut TestCluster, condition: &str) -> Value {
     c.run_until(|c| {
-        status(c)["conditions"].as_array().is_some_and(|all| all.iter().any(|one| one["type"] == condition))
+        status(c)["conditions"]
+            .as_array()
+            .is_some_and(|all| all.iter().any(|one| one["type"] == condition))
     });
     json!([status(c)["succeeded"], status(c)["failed"]])
 }
@@ -32,9 +37,21 @@ fn until(c: &mut TestCluster, condition: &str) -> Value {
 #[test]
 fn each_pod_is_counted_once_wherever_the_member_dies() {
     for seed in 0..12 {
-        let mode = if seed % 2 == 0 { "Indexed" } else { "NonIndexed" };
-        let mut c = job(seed, 0, json!({"completions": 5, "parallelism": 3, "completionMode": mode}));
-        c.run_until(|c| c.list("pods").iter().any(|pod| pod["status"]["phase"] == "Succeeded"));
+        let mode = if seed % 2 == 0 {
+            "Indexed"
+        } else {
+            "NonIndexed"
+        };
+        let mut c = job(
+            seed,
+            0,
+            json!({"completions": 5, "parallelism": 3, "completionMode": mode}),
+        );
+        c.run_until(|c| {
+            c.list("pods")
+                .iter()
+                .any(|pod| pod["status"]["phase"] == "Succeeded")
+        });
         c.advance_events(3 * seed);
         c.crash_member();
         c.advance(secs(2));
@@ -59,12 +76,29 @@ fn a_failed_job_goes_with_its_pods_after_its_time_to_live() {
 #[test]
 fn an_evicted_pod_is_no_failure_where_the_policy_ignores_disruptions() {
     let rules = json!([{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}]);
-    let mut c = job(1, 0, json!({"backoffLimit": 0, "podFailurePolicy": {"rules": rules}}));
-    c.script("work", Script { stop_after: None, ..Script::exits(secs(60), 0) });
+    let mut c = job(
+        1,
+        0,
+        json!({"backoffLimit": 0, "podFailurePolicy": {"rules": rules}}),
+    );
+    c.script(
+        "work",
+        Script {
+            stop_after: None,
+            ..Script::exits(secs(60), 0)
+        },
+    );
     c.run_until(|c| ready_pods(c) == 1);
     let name = c.list("pods")[0]["metadata"]["name"].take();
-    let path = format!("/api/v1/namespaces/default/pods/{}/eviction", name.as_str().unwrap());
-    assert_eq!(c.request(Request::new(Method::Post, path, UserInfo::default()).json(json!({}))).status, 201);
+    let path = format!(
+        "/api/v1/namespaces/default/pods/{}/eviction",
+        name.as_str().unwrap()
+    );
+    assert_eq!(
+        c.request(Request::new(Method::Post, path, UserInfo::default()).json(json!({})))
+            .status,
+        201
+    );
     assert_eq!(until(&mut c, "Complete"), json!([1, null]));
     assert_ne!(c.list("pods")[0]["metadata"]["name"], name);
 }
@@ -83,21 +117,39 @@ fn a_suspended_job_loses_its_pods_without_a_failure_and_runs_again_when_resumed(
 #[test]
 fn a_deleted_pod_that_never_had_a_node_fails() {
     let template = json!({"spec": {"nodeSelector": {"no": "node"}}});
-    let mut c = job(1, 0, json!({"backoffLimit": 0, "podReplacementPolicy": "Failed", "template": template}));
+    let mut c = job(
+        1,
+        0,
+        json!({"backoffLimit": 0, "podReplacementPolicy": "Failed", "template": template}),
+    );
     c.run_until(|c| c.list("pods").len() == 1);
-    c.delete(&format!("pod/{}", c.list("pods")[0]["metadata"]["name"].as_str().unwrap()), Propagation::Background);
+    c.delete(
+        &format!(
+            "pod/{}",
+            c.list("pods")[0]["metadata"]["name"].as_str().unwrap()
+        ),
+        Propagation::Background,
+    );
     assert_eq!(until(&mut c, "Failed"), json!([null, 1]));
 }
 
 #[test]
 fn no_finalizer_outlives_a_deleted_job() {
-    for (propagation, left) in [(Propagation::Background, 0), (Propagation::Foreground, 0), (Propagation::Orphan, 2)] {
+    for (propagation, left) in [
+        (Propagation::Background, 0),
+        (Propagation::Foreground, 0),
+        (Propagation::Orphan, 2),
+    ] {
         let mut c = job(1, 0, json!({"parallelism": 2}));
         c.run_until(|c| ready_pods(c) == 2);
         c.delete("job/j", propagation);
         c.advance(secs(5));
         assert_eq!((c.list("jobs").len(), c.list("pods").len()), (0, left));
-        assert!(c.list("pods").iter().all(|pod| pod["metadata"]["finalizers"].is_null()));
+        assert!(
+            c.list("pods")
+                .iter()
+                .all(|pod| pod["metadata"]["finalizers"].is_null())
+        );
     }
 }
 
@@ -105,12 +157,21 @@ fn no_finalizer_outlives_a_deleted_job() {
 fn a_job_adopts_its_orphaned_pod_and_releases_one_without_its_labels() {
     let mut c = job(1, 0, json!({"backoffLimit": 0}));
     c.run_until(|c| ready_pods(c) == 1);
-    let pod = format!("pod/{}", c.list("pods")[0]["metadata"]["name"].as_str().unwrap());
+    let pod = format!(
+        "pod/{}",
+        c.list("pods")[0]["metadata"]["name"].as_str().unwrap()
+    );
     for (removed, is_owned) in [("ownerReferences", true), ("labels", false)] {
         c.apply(&format!("{pod} metadata.{removed}=null"));
         c.advance(secs(1));
         let metadata = c.get(&pod).unwrap()["metadata"].take();
-        assert_eq!([metadata["ownerReferences"].is_array(), metadata["finalizers"].is_array()], [is_owned; 2]);
+        assert_eq!(
+            [
+                metadata["ownerReferences"].is_array(),
+                metadata["finalizers"].is_array()
+            ],
+            [is_owned; 2]
+        );
     }
     assert_eq!(until(&mut c, "Complete"), json!([1, null]));
 }
@@ -118,9 +179,21 @@ fn a_job_adopts_its_orphaned_pod_and_releases_one_without_its_labels() {
 #[test]
 fn a_clients_condition_stays_and_a_time_to_live_of_zero_still_shows_the_end() {
     let mut c = job(1, 0, json!({"ttlSecondsAfterFinished": 0}));
-    let request = Request::new(Method::Patch, "/apis/batch/v1/namespaces/default/jobs/j/status", UserInfo::default());
+    let request = Request::new(
+        Method::Patch,
+        "/apis/batch/v1/namespaces/default/jobs/j/status",
+        UserInfo::default(),
+    );
     let patch = json!({"status": {"conditions": [{"type": "Checked", "status": "True"}]}});
-    assert_eq!(c.request(request.content_type("application/merge-patch+json").json(patch)).status, 200);
+    assert_eq!(
+        c.request(
+            request
+                .content_type("application/merge-patch+json")
+                .json(patch)
+        )
+        .status,
+        200
+    );
     until(&mut c, "Complete");
     assert_eq!(status(&c)["conditions"][0]["type"], "Checked");
     c.run_until_within(secs(1), |c| c.get("job/j").is_none());

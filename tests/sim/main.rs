@@ -45,7 +45,13 @@ fn hours(hours: u64) -> Duration {
 fn ready_pods(cluster: &coracle_sim::TestCluster) -> usize {
     let is_ready = |pod: &serde_json::Value| {
         let conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-        conditions.into_iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+        conditions
+            .into_iter()
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
     };
-    cluster.list("pods").iter().filter(|pod| is_ready(pod)).count()
+    cluster
+        .list("pods")
+        .iter()
+        .filter(|pod| is_ready(pod))
+        .count()
 }

@@ -8,7 +8,10 @@ use crate::{ready_pods, secs};
 #[track_caller]
 fn put(c: &mut TestCluster, register: &str, value: u64) {
     let outcome = c.put(register, value);
-    assert!(matches!(outcome, Outcome::Acknowledged(_)), "{register}={value}: {outcome:?}");
+    assert!(
+        matches!(outcome, Outcome::Acknowledged(_)),
+        "{register}={value}: {outcome:?}"
+    );
 }
 
 #[test]
@@ -18,7 +21,11 @@ fn any_member_serves_reads_and_takes_writes() {
         let ticket = c.via(member).put("a", value);
         assert!(matches!(c.wait(ticket), Outcome::Acknowledged(_)));
         for reader in c.member_ids() {
-            assert_eq!(c.read(reader, "a"), Some(value), "written through {member:?}, read through {reader:?}");
+            assert_eq!(
+                c.read(reader, "a"),
+                Some(value),
+                "written through {member:?}, read through {reader:?}"
+            );
         }
     }
     c.run_until_members_agree();
@@ -39,7 +46,8 @@ fn a_leader_cut_off_from_the_majority_loses_its_lead_and_no_acknowledged_write()
     assert_eq!(c.wait(lost), Outcome::Unknown);
     c.heal();
     c.run_until_members_agree();
-    // The cut off leader's entry is lost with its lead. Its client has heard that no majority is there, so no next leader gets the write.
+    // The cut off leader's entry is lost with its lead. Its client has heard that no majority is
+    // there, so no next leader gets the write.
     assert_eq!((c.read(old, "a"), c.read(old, "b")), (Some(1), Some(3)));
     c.history().check_linearizable();
 }
@@ -52,7 +60,9 @@ fn a_member_without_the_majority_answers_no_read() {
     c.cut(alone, All);
     let read = c.via(alone).read("a");
     put(&mut c, "a", 2);
-    assert!(matches!(c.wait(read), Outcome::Refused(status) if status.message.starts_with("no majority")));
+    assert!(
+        matches!(c.wait(read), Outcome::Refused(status) if status.message.starts_with("no majority"))
+    );
     c.heal();
     c.run_until_members_agree();
     assert_eq!(c.read(alone, "a"), Some(2));
@@ -82,7 +92,9 @@ fn all_members_die_at_once_and_nothing_acknowledged_is_lost() {
         .collect();
     let answered = |c: &TestCluster| {
         let outcomes = tickets.iter().map(|ticket| c.history().outcome(*ticket));
-        outcomes.filter(|outcome| matches!(outcome, Outcome::Acknowledged(_))).count()
+        outcomes
+            .filter(|outcome| matches!(outcome, Outcome::Acknowledged(_)))
+            .count()
     };
     for _ in 0..1000 {
         if answered(&c) >= 5 {
@@ -104,12 +116,18 @@ fn all_members_die_at_once_and_nothing_acknowledged_is_lost() {
             assert_eq!(c.read(MemberId(1), &format!("r{value}")), Some(value));
         }
     }
-    assert!((1..20).contains(&acknowledged), "{acknowledged} of 20 were acknowledged");
+    assert!(
+        (1..20).contains(&acknowledged),
+        "{acknowledged} of 20 were acknowledged"
+    );
 }
 
 #[test]
 fn a_member_that_was_away_for_long_catches_up_by_a_snapshot() {
-    let mut c = TestCluster::members(3).seed(5).snapshot_after(64 << 10).build();
+    let mut c = TestCluster::members(3)
+        .seed(5)
+        .snapshot_after(64 << 10)
+        .build();
     let away = c.who(Who::Follower);
     c.crash(away);
     // More entries than the log keeps behind a snapshot.
@@ -128,7 +146,13 @@ fn the_third_member_makes_voters_of_the_second_and_itself() {
     put(&mut c, "a", 1);
     let second = c.join(Wants::Auto);
     c.advance(secs(60));
-    let role = |c: &TestCluster, id: MemberId| c.statuses().iter().find(|status| status.id == id).unwrap().role;
+    let role = |c: &TestCluster, id: MemberId| {
+        c.statuses()
+            .iter()
+            .find(|status| status.id == id)
+            .unwrap()
+            .role
+    };
     assert_eq!(role(&c, second), Role::Learner);
     assert_eq!(c.read(second, "a"), Some(1), "a learner serves reads");
     let third = c.join(Wants::Auto);
@@ -148,7 +172,11 @@ fn a_removed_member_is_out_and_the_rest_goes_on() {
     let mut c = TestCluster::members(3).seed(7).build();
     let gone = c.who(Who::Follower);
     c.want(gone, Wants::Removed);
-    c.run_until(|c| c.statuses().iter().any(|status| status.membership.voters.len() == 2));
+    c.run_until(|c| {
+        c.statuses()
+            .iter()
+            .any(|status| status.membership.voters.len() == 2)
+    });
     c.run_until(|c| !c.running_members().contains(&gone));
     put(&mut c, "a", 1);
 }
@@ -160,7 +188,11 @@ fn a_learner_that_is_removed_while_it_is_away_hears_of_it_when_it_is_back() {
     c.advance(secs(10));
     c.crash(gone);
     c.want(gone, Wants::Removed);
-    c.run_until(|c| c.statuses().iter().all(|status| !status.membership.members().contains(&gone)));
+    c.run_until(|c| {
+        c.statuses()
+            .iter()
+            .all(|status| !status.membership.members().contains(&gone))
+    });
     c.restart(gone);
     c.run_until_within(secs(30), |c| !c.running_members().contains(&gone));
 }
@@ -228,7 +260,11 @@ fn a_leader_whose_clock_jumps_gives_up_its_lead() {
 #[test]
 fn messages_that_are_lost_doubled_and_late_cost_time_only() {
     let mut c = TestCluster::members(3).seed(11).build();
-    c.weather(Weather { loss: 100, duplicates: 200, delay: std::time::Duration::from_millis(40) });
+    c.weather(Weather {
+        loss: 100,
+        duplicates: 200,
+        delay: std::time::Duration::from_millis(40),
+    });
     let mut acknowledged = 0;
     for value in 1..=40 {
         let member = MemberId(1 + value % 3);
@@ -263,7 +299,11 @@ fn pods_go_on_when_the_member_of_their_node_dies() {
 fn equal_seeds_give_equal_runs_with_several_members() {
     let run = |seed| {
         let mut c = TestCluster::members(3).nodes(1).seed(seed).build();
-        c.weather(Weather { loss: 20, duplicates: 20, delay: std::time::Duration::from_millis(10) });
+        c.weather(Weather {
+            loss: 20,
+            duplicates: 20,
+            delay: std::time::Duration::from_millis(10),
+        });
         let leader = c.who(Who::Leader);
         // The weather may lose a forwarded write, which no member sends twice.
         let ticket = c.via(leader).put("a", 1);

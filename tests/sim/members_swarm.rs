@@ -1,4 +1,5 @@
-//! Seeded faults of members, nodes and their network: a safety phase, then a recovery phase. `coracle_sim::swarm` defines a run.
+//! Seeded faults of members, nodes and their network: a safety phase, then a recovery phase.
+//! `coracle_sim::swarm` defines a run.
 //!
 //! `CORACLE_SIM_SEED=7` runs that seed alone; `CORACLE_SIM_SEEDS=1000` runs that many.
 
@@ -11,7 +12,11 @@ use coracle_sim::{Totals, swarm};
 const SEEDS: u64 = 100;
 
 fn seeds() -> Vec<u64> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .and_then(|text| text.parse::<u64>().ok())
+    };
     let all = 1..=number("CORACLE_SIM_SEEDS").unwrap_or(SEEDS);
     number("CORACLE_SIM_SEED").map_or_else(|| all.collect(), |seed| vec![seed])
 }
@@ -27,7 +32,10 @@ fn run(seeds: &[u64]) -> Totals {
                 while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
                     let report = swarm::run(*seed);
                     assert!(report.elapsed >= swarm::PHASE, "{report}");
-                    assert!(report.operations >= swarm::OPERATIONS && report.faults >= swarm::FAULTS, "{report}");
+                    assert!(
+                        report.operations >= swarm::OPERATIONS && report.faults >= swarm::FAULTS,
+                        "{report}"
+                    );
                     let mut totals = totals.lock().expect("no run has failed");
                     *totals = totals.plus(&report.totals);
                 }
@@ -44,7 +52,11 @@ fn members_that_die_stall_and_lose_each_other_stay_one_cluster() {
     let totals = run(&seeds);
     println!("{} seeds: {totals}", seeds.len());
     if seeds.len() as u64 >= SEEDS {
-        assert!(totals.missing().is_empty(), "no run had any {:?}: {totals}", totals.missing());
+        assert!(
+            totals.missing().is_empty(),
+            "no run had any {:?}: {totals}",
+            totals.missing()
+        );
     }
 }
 

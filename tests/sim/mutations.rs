@@ -34,15 +34,22 @@ fn failure(seed: u64, mutation: Mutation) -> Option<String> {
     plan.trace_lines = 0;
     let panic = catch_unwind(AssertUnwindSafe(|| plan.run())).err()?;
     let text = panic.downcast_ref::<String>().cloned();
-    Some(text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_default())
+    Some(
+        text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string))
+            .unwrap_or_default(),
+    )
 }
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a seed that moved is to be recorded")]
 fn whatever_is_deliberately_wrong_is_found_by_its_seed() {
     for mutation in Mutation::ALL {
-        let (_, recorded) = CAUGHT.iter().find(|(caught, _)| *caught == mutation).expect("it has a seed");
-        let found = (*recorded..recorded + SEEDS).find_map(|seed| Some((seed, failure(seed, mutation)?)));
+        let (_, recorded) = CAUGHT
+            .iter()
+            .find(|(caught, _)| *caught == mutation)
+            .expect("it has a seed");
+        let found =
+            (*recorded..recorded + SEEDS).find_map(|seed| Some((seed, failure(seed, mutation)?)));
         let (seed, failure) =
             found.unwrap_or_else(|| {
             panic!("{SEEDS} seeds from {recorded} on do not find {mutation:?}: look for another with `coracle-sim --mutation`")

@@ -7,11 +7,17 @@ use crate::{mins, ready_pods, secs};
 
 fn node_ready(c: &TestCluster, node: &str) -> String {
     let text = c.show(&format!("node/{node} conditions"));
-    text.lines().find(|line| line.starts_with("Ready=")).unwrap_or_default().to_owned()
+    text.lines()
+        .find(|line| line.starts_with("Ready="))
+        .unwrap_or_default()
+        .to_owned()
 }
 
 fn pods_on(c: &TestCluster, node: &str) -> usize {
-    c.list("pods").iter().filter(|pod| pod["spec"]["nodeName"] == node).count()
+    c.list("pods")
+        .iter()
+        .filter(|pod| pod["spec"]["nodeName"] == node)
+        .count()
 }
 
 #[test]
@@ -25,9 +31,17 @@ fn the_pods_of_a_dead_node_are_replaced_after_its_grace_and_their_toleration() {
     assert_eq!(node_ready(&c, "node-2"), "Ready=True KubeletReady");
     c.advance(secs(16));
     assert_eq!(node_ready(&c, "node-2"), "Ready=Unknown NodeStatusUnknown");
-    assert_eq!(ready_pods(&c), 2, "the pods of a node that is not heard of are not Ready");
+    assert_eq!(
+        ready_pods(&c),
+        2,
+        "the pods of a node that is not heard of are not Ready"
+    );
     c.advance(secs(280));
-    assert_eq!(pods_on(&c, "node-1"), 2, "their toleration of 300 s is not over");
+    assert_eq!(
+        pods_on(&c, "node-1"),
+        2,
+        "their toleration of 300 s is not over"
+    );
     c.advance(secs(25));
     assert_eq!(pods_on(&c, "node-1"), 4);
     assert_eq!(ready_pods(&c), 4);
@@ -53,14 +67,22 @@ fn a_node_that_is_cut_off_for_a_moment_keeps_its_pods() {
     let mut c = TestCluster::members(1).nodes(1).seed(1).build();
     c.apply("deployment/web replicas=2 image=v1");
     c.run_until_converged();
-    let before: Vec<_> = c.list("pods").iter().map(|pod| pod["metadata"]["uid"].clone()).collect();
+    let before: Vec<_> = c
+        .list("pods")
+        .iter()
+        .map(|pod| pod["metadata"]["uid"].clone())
+        .collect();
     c.cut_node("node-1");
     c.advance(mins(2));
     assert_eq!(ready_pods(&c), 0);
     c.heal_node("node-1");
     c.advance(secs(15));
     assert_eq!(ready_pods(&c), 2);
-    let after: Vec<_> = c.list("pods").iter().map(|pod| pod["metadata"]["uid"].clone()).collect();
+    let after: Vec<_> = c
+        .list("pods")
+        .iter()
+        .map(|pod| pod["metadata"]["uid"].clone())
+        .collect();
     assert_eq!(before, after);
 }
 
@@ -72,8 +94,15 @@ fn a_pod_deleted_while_its_node_is_cut_off_is_stopped_when_it_is_back() {
     c.cut_node("node-1");
     c.delete("pod/web", coracle_sim::Propagation::Background);
     c.advance(mins(1));
-    assert_eq!(c.running_containers("node-1"), 1, "the node has not heard of it");
-    assert!(c.get("pod/web").is_some(), "nobody has confirmed that it ended");
+    assert_eq!(
+        c.running_containers("node-1"),
+        1,
+        "the node has not heard of it"
+    );
+    assert!(
+        c.get("pod/web").is_some(),
+        "nobody has confirmed that it ended"
+    );
     c.heal_node("node-1");
     c.advance(secs(40));
     assert_eq!(c.running_containers("node-1"), 0);
@@ -125,12 +154,19 @@ fn a_node_that_starts_again_starts_its_containers_again_and_counts_it() {
     );
     let pod = c.get("pod/web").unwrap();
     let last = &pod["status"]["containerStatuses"][0]["lastState"]["terminated"];
-    assert_eq!((&last["reason"], &last["exitCode"]), (&"ContainerStatusUnknown".into(), &137.into()));
+    assert_eq!(
+        (&last["reason"], &last["exitCode"]),
+        (&"ContainerStatusUnknown".into(), &137.into())
+    );
 }
 
 #[test]
 fn a_node_runs_and_restarts_its_pods_without_an_api_server() {
-    let mut c = TestCluster::members(1).nodes(1).seed(1).script("flaky", Script::exits(secs(100), 1)).build();
+    let mut c = TestCluster::members(1)
+        .nodes(1)
+        .seed(1)
+        .script("flaky", Script::exits(secs(100), 1))
+        .build();
     c.apply("pod/web image=flaky");
     c.run_until_idle();
     c.crash_member();

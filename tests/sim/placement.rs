@@ -44,7 +44,12 @@ fn a_cordoned_node_gets_no_new_pods_and_keeps_its_own() {
     c.apply("node/node-1 spec.unschedulable=true");
     c.apply("deployment/web replicas=8");
     c.run_until_converged();
-    let on = |node: &str| c.list("pods").iter().filter(|pod| pod["spec"]["nodeName"] == node).count();
+    let on = |node: &str| {
+        c.list("pods")
+            .iter()
+            .filter(|pod| pod["spec"]["nodeName"] == node)
+            .count()
+    };
     assert_eq!((on("node-1"), on("node-2")), (2, 6));
 }
 
@@ -55,8 +60,11 @@ fn a_recreating_deployment_never_runs_both_versions() {
     c.run_until_converged();
     c.apply("deployment/web image=v2");
     c.run_until(|c| {
-        let images: std::collections::BTreeSet<String> =
-            c.list("pods").iter().map(|pod| pod["spec"]["containers"][0]["image"].to_string()).collect();
+        let images: std::collections::BTreeSet<String> = c
+            .list("pods")
+            .iter()
+            .map(|pod| pod["spec"]["containers"][0]["image"].to_string())
+            .collect();
         assert!(images.len() < 2, "{images:?}");
         ready_pods(c) == 3 && images.contains("\"v2\"")
     });

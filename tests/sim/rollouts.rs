@@ -20,7 +20,10 @@ fn cluster(seed: u64) -> TestCluster {
 
 /// The pods that are not on their way out.
 fn active_pods(c: &TestCluster) -> usize {
-    c.list("pods").iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).count()
+    c.list("pods")
+        .iter()
+        .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null())
+        .count()
 }
 
 #[test]
@@ -36,7 +39,9 @@ fn a_deployment_rolls_and_keeps_its_bounds_at_every_step() {
             assert!(active <= 5, "{active} pods, and 4 + 1 are allowed");
             assert!(ready >= 3, "{ready} Ready pods, and 4 - 1 are promised");
             let status = &c.get("deployment/web").expect("it is there")["status"];
-            status["updatedReplicas"] == 4 && status["availableReplicas"] == 4 && status["replicas"] == 4
+            status["updatedReplicas"] == 4
+                && status["availableReplicas"] == 4
+                && status["replicas"] == 4
         });
         c.run_until_converged();
         let sets = c.list("replicasets");
@@ -47,21 +52,35 @@ fn a_deployment_rolls_and_keeps_its_bounds_at_every_step() {
                 set["spec"]["replicas"].clone(),
             )
         };
-        let mut replicas: Vec<String> = sets.iter().map(|set| format!("{:?}", replicas(set))).collect();
+        let mut replicas: Vec<String> = sets
+            .iter()
+            .map(|set| format!("{:?}", replicas(set)))
+            .collect();
         replicas.sort();
-        assert_eq!(replicas, [r#"(String("1"), Number(0))"#, r#"(String("2"), Number(4))"#]);
+        assert_eq!(
+            replicas,
+            [r#"(String("1"), Number(0))"#, r#"(String("2"), Number(4))"#]
+        );
     }
 }
 
-/// Rolls three copies that work to an image of these containers, and looks after half an hour how many run of each.
+/// Rolls three copies that work to an image of these containers, and looks after half an hour how
+/// many run of each.
 fn rolled(mut c: TestCluster, script: Script, min_ready: u64) -> (usize, usize) {
     c.script("bad", script);
-    c.apply(&format!("deployment/web replicas=3 maxSurge=1 maxUnavailable=0 minReadySeconds={min_ready} image=v1"));
+    c.apply(&format!(
+        "deployment/web replicas=3 maxSurge=1 maxUnavailable=0 minReadySeconds={min_ready} image=v1"
+    ));
     c.run_until_converged();
     c.begin_promises();
     c.apply("deployment/web image=bad");
     c.advance(mins(30));
-    let of_image = |image: &str| c.show("deployment/web pods").lines().filter(|line| line.starts_with(image)).count();
+    let of_image = |image: &str| {
+        c.show("deployment/web pods")
+            .lines()
+            .filter(|line| line.starts_with(image))
+            .count()
+    };
     (of_image("v1"), of_image("bad"))
 }
 
@@ -70,19 +89,43 @@ fn a_rollout_to_containers_that_crash_or_flap_leaves_the_copies_that_work() {
     let crashes = || Script::exits(Duration::from_millis(20), 1);
     let flaps = || Script::exits(secs(5), 1);
     // No status shows the moment in which such a container restarts.
-    let listens_at_once = Script { ready_after: Duration::ZERO, ..flaps() };
-    // `minReadySeconds` keeps a flapping container out. A container that crashes at once needs no such help.
-    for (script, min_ready) in [(crashes(), 0), (crashes(), 10), (flaps(), 10), (listens_at_once, 10)] {
-        assert_eq!(rolled(cluster(1), script.clone(), min_ready), (3, 1), "{script:?} with {min_ready} s");
+    let listens_at_once = Script {
+        ready_after: Duration::ZERO,
+        ..flaps()
+    };
+    // `minReadySeconds` keeps a flapping container out. A container that crashes at once needs no
+    // such help.
+    for (script, min_ready) in [
+        (crashes(), 0),
+        (crashes(), 10),
+        (flaps(), 10),
+        (listens_at_once, 10),
+    ] {
+        assert_eq!(
+            rolled(cluster(1), script.clone(), min_ready),
+            (3, 1),
+            "{script:?} with {min_ready} s"
+        );
     }
 }
 
 #[test]
 fn a_node_that_calls_containers_ready_as_soon_as_they_start_is_found_by_the_promise_of_a_rollout() {
-    let wrong = TestCluster::members(1).nodes(2).seed(1).mutation(Some(Mutation::ReadyAtOnce)).build();
-    let rollout = AssertUnwindSafe(|| rolled(wrong, Script::exits(Duration::from_millis(200), 1), 0));
-    let failure = catch_unwind(rollout).unwrap_err().downcast::<String>().unwrap();
-    assert!(failure.contains("rollout bounds: Deployment web has 3 pods, 2 of them available"), "{failure}");
+    let wrong = TestCluster::members(1)
+        .nodes(2)
+        .seed(1)
+        .mutation(Some(Mutation::ReadyAtOnce))
+        .build();
+    let rollout =
+        AssertUnwindSafe(|| rolled(wrong, Script::exits(Duration::from_millis(200), 1), 0));
+    let failure = catch_unwind(rollout)
+        .unwrap_err()
+        .downcast::<String>()
+        .unwrap();
+    assert!(
+        failure.contains("rollout bounds: Deployment web has 3 pods, 2 of them available"),
+        "{failure}"
+    );
 }
 
 #[test]
@@ -120,7 +163,11 @@ fn a_rollout_to_an_image_that_cannot_be_had_stops_and_leaves_the_old_pods_servin
         v1 node-2 Running, c: Running ready restarts=0
     "#]],
     );
-    assert_eq!(c.list("replicasets").len(), 2, "the first ReplicaSet is used again");
+    assert_eq!(
+        c.list("replicasets").len(),
+        2,
+        "the first ReplicaSet is used again"
+    );
 }
 
 #[test]
@@ -151,9 +198,15 @@ fn a_pod_counts_as_available_only_after_its_minimum_of_ready_seconds() {
     let mut c = cluster(1);
     c.apply("deployment/web replicas=1 minReadySeconds=30 image=v1 probe=1");
     c.advance(secs(30));
-    assert_eq!(c.get("deployment/web").unwrap()["status"]["availableReplicas"], Value::Null);
+    assert_eq!(
+        c.get("deployment/web").unwrap()["status"]["availableReplicas"],
+        Value::Null
+    );
     c.advance(secs(6));
-    assert_eq!(c.get("deployment/web").unwrap()["status"]["availableReplicas"], 1);
+    assert_eq!(
+        c.get("deployment/web").unwrap()["status"]["availableReplicas"],
+        1
+    );
 }
 
 #[test]
@@ -177,8 +230,12 @@ fn an_endpoint_slice_lists_the_ready_pods_of_a_service_only() {
     );
     let ready = |c: &TestCluster| {
         let slices = c.list("endpointslices");
-        let endpoints = slices.iter().flat_map(|slice| slice["endpoints"].as_array().cloned().unwrap_or_default());
-        endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true).count()
+        let endpoints = slices
+            .iter()
+            .flat_map(|slice| slice["endpoints"].as_array().cloned().unwrap_or_default());
+        endpoints
+            .filter(|endpoint| endpoint["conditions"]["ready"] == true)
+            .count()
     };
     c.advance(secs(2));
     assert_eq!(ready(&c), 0);

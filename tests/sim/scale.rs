@@ -12,7 +12,9 @@ fn a_thousand_pods_run_on_twenty_nodes_after_a_bounded_number_of_events() {
     c.apply("deployment/web replicas=1000 image=v1");
     c.run_until_converged();
     assert_eq!(ready_pods(&c), 1000);
-    let busiest = (0..20).map(|node| c.running_containers(&format!("fake-{node}"))).max();
+    let busiest = (0..20)
+        .map(|node| c.running_containers(&format!("fake-{node}")))
+        .max();
     assert!(busiest <= Some(60), "{busiest:?} pods on one of 20 nodes");
     let steps = c.steps() - steps;
     let writes = c.view().revision().0 - revision.0;

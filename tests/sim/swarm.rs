@@ -1,4 +1,5 @@
-//! Faults and load drawn from a seed: a phase in which nothing may be lost, then one in which everything must come right.
+//! Faults and load drawn from a seed: a phase in which nothing may be lost, then one in which
+//! everything must come right.
 //!
 //! `CORACLE_SIM_SEED=7` runs that seed alone; `CORACLE_SIM_SEEDS=1000` runs that many.
 
@@ -11,7 +12,11 @@ use crate::{ready_pods, secs};
 const SEEDS: u64 = 8;
 
 fn seeds() -> Vec<u64> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .and_then(|text| text.parse::<u64>().ok())
+    };
     let all = 1..=number("CORACLE_SIM_SEEDS").unwrap_or(SEEDS);
     number("CORACLE_SIM_SEED").map_or_else(|| all.collect(), |seed| vec![seed])
 }
@@ -23,17 +28,29 @@ fn write(c: &mut TestCluster, number: u64) -> Ticket {
         "metadata": {"name": format!("load-{number}"), "namespace": "default"}, "data": {"number": number.to_string()},
     });
     let user = coracle_api::UserInfo::admin("load");
-    let request = coracle_api::Request::new(coracle_api::Method::Post, "/api/v1/namespaces/default/configmaps", user);
+    let request = coracle_api::Request::new(
+        coracle_api::Method::Post,
+        "/api/v1/namespaces/default/configmaps",
+        user,
+    );
     c.submit(request.json(object))
 }
 
 #[test]
 fn kills_at_random_moments_lose_no_acknowledged_write_and_leave_no_pod_twice() {
     for seed in seeds() {
-        let mut c = TestCluster::members(1).nodes(3).seed(seed).script("v2", Script::ready_after(secs(2))).build();
+        let mut c = TestCluster::members(1)
+            .nodes(3)
+            .seed(seed)
+            .script("v2", Script::ready_after(secs(2)))
+            .build();
         let mut rng = c.rng();
         if rng.below(2) == 0 {
-            c = TestCluster::members(1).nodes(3).seed(seed).snapshot_after(32 << 10).build();
+            c = TestCluster::members(1)
+                .nodes(3)
+                .seed(seed)
+                .snapshot_after(32 << 10)
+                .build();
         }
         let mut tickets = Vec::new();
         c.apply(
@@ -51,7 +68,10 @@ fn kills_at_random_moments_lose_no_acknowledged_write_and_leave_no_pod_twice() {
             c.restart_member();
             c.run_until_idle();
             let image = if kill % 2 == 0 { "v2" } else { "v1" };
-            c.apply(&format!("deployment/web image={image} replicas={}", 2 + rng.below(5)));
+            c.apply(&format!(
+                "deployment/web image={image} replicas={}",
+                2 + rng.below(5)
+            ));
             if rng.below(3) == 0 {
                 let nodes = c.running_nodes();
                 let node = nodes[rng.below(nodes.len() as u64) as usize].clone();
@@ -67,22 +87,35 @@ fn kills_at_random_moments_lose_no_acknowledged_write_and_leave_no_pod_twice() {
             match c.history().outcome(ticket) {
                 Outcome::Acknowledged(_) => {
                     let found = c.get(&format!("configmap/load-{number}"));
-                    let found = found.unwrap_or_else(|| panic!("write {number} was acknowledged and is lost"));
+                    let found = found
+                        .unwrap_or_else(|| panic!("write {number} was acknowledged and is lost"));
                     assert_eq!(found["data"]["number"], number.to_string());
                     acknowledged += 1;
                 }
                 Outcome::Unknown => unknown += 1,
                 Outcome::Refused(status) => {
                     assert_eq!(status.code, 503, "{}", status.message);
-                    assert!(c.get(&format!("configmap/load-{number}")).is_none(), "a refused write was done");
+                    assert!(
+                        c.get(&format!("configmap/load-{number}")).is_none(),
+                        "a refused write was done"
+                    );
                 }
                 Outcome::Pending => panic!("write {number} was never answered"),
             }
         }
-        assert!(acknowledged > 0, "no write was acknowledged, {unknown} are unknown");
-        let replicas: u64 =
-            c.list("deployments").iter().map(|deployment| deployment["spec"]["replicas"].as_u64().unwrap()).sum();
-        assert_eq!((ready_pods(&c) as u64, c.list("pods").len() as u64), (replicas, replicas));
+        assert!(
+            acknowledged > 0,
+            "no write was acknowledged, {unknown} are unknown"
+        );
+        let replicas: u64 = c
+            .list("deployments")
+            .iter()
+            .map(|deployment| deployment["spec"]["replicas"].as_u64().unwrap())
+            .sum();
+        assert_eq!(
+            (ready_pods(&c) as u64, c.list("pods").len() as u64),
+            (replicas, replicas)
+        );
         c.delete("deployment/web", Propagation::Foreground);
         c.delete("deployment/api", Propagation::Background);
         c.run_until_converged();
@@ -97,7 +130,13 @@ fn nodes_that_die_or_are_cut_off_leave_no_container_behind_and_no_pod_missing() 
             .nodes(3)
             .seed(seed)
             .script("flaky", Script::exits(secs(40), 1))
-            .script("stubborn", Script { stop_after: None, ..Script::runs() })
+            .script(
+                "stubborn",
+                Script {
+                    stop_after: None,
+                    ..Script::runs()
+                },
+            )
             .build();
         let mut rng = c.rng();
         c.apply(
@@ -144,10 +183,21 @@ fn nodes_that_die_or_are_cut_off_leave_no_container_behind_and_no_pod_missing() 
         }
         c.delete("deployment/bad", Propagation::Foreground);
         c.run_until_converged();
-        let wanted: u64 =
-            c.list("deployments").iter().map(|deployment| deployment["spec"]["replicas"].as_u64().unwrap()).sum();
-        assert_eq!((ready_pods(&c) as u64, c.list("pods").len() as u64), (wanted, wanted));
-        let running: usize = (1..=3).map(|node| c.running_containers(&format!("node-{node}"))).sum();
-        assert_eq!(running as u64, wanted, "a container of no pod runs, or a pod has none");
+        let wanted: u64 = c
+            .list("deployments")
+            .iter()
+            .map(|deployment| deployment["spec"]["replicas"].as_u64().unwrap())
+            .sum();
+        assert_eq!(
+            (ready_pods(&c) as u64, c.list("pods").len() as u64),
+            (wanted, wanted)
+        );
+        let running: usize = (1..=3)
+            .map(|node| c.running_containers(&format!("node-{node}")))
+            .sum();
+        assert_eq!(
+            running as u64, wanted,
+            "a container of no pod runs, or a pod has none"
+        );
     }
 }

@@ -26,7 +26,11 @@ fn a_webhook_that_hangs_holds_up_new_pods_and_no_node_until_it_answers_again() {
     c.restart_member();
     c.advance(mins(2));
     assert!(c.list("pods").is_empty());
-    assert!(c.list("replicasets")[0]["status"]["conditions"].to_string().contains("a.example.com"));
+    assert!(
+        c.list("replicasets")[0]["status"]["conditions"]
+            .to_string()
+            .contains("a.example.com")
+    );
     assert!(c.show("node/node-1 conditions").contains("Ready=True"));
     c.webhook("a.example.com", WebhookScript::allow().after(secs(1)));
     c.run_until_within(mins(20), |c| ready_pods(c) == 2);

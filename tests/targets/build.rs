@@ -1,4 +1,5 @@
-//! Adds the WebAssembly targets with rustup where they are missing, and tells the macros the result.
+//! Adds the WebAssembly targets with rustup where they are missing, and tells the macros the
+//! result.
 
 use std::env;
 use std::path::PathBuf;
@@ -8,26 +9,50 @@ const TARGETS: [&str; 2] = ["wasm32-wasip1", "wasm32-wasip2"];
 
 fn main() {
     let rustc = env::var_os("RUSTC").expect("cargo sets RUSTC");
-    let printed = Command::new(rustc).args(["--print", "sysroot"]).output().expect("rustc runs").stdout;
+    let printed = Command::new(rustc)
+        .args(["--print", "sysroot"])
+        .output()
+        .expect("rustc runs")
+        .stdout;
     let libraries = PathBuf::from(String::from_utf8_lossy(&printed).trim_end()).join("lib/rustlib");
-    let has = |target: &str| libraries.join(target).join("lib").read_dir().is_ok_and(|mut all| all.next().is_some());
+    let has = |target: &str| {
+        libraries
+            .join(target)
+            .join("lib")
+            .read_dir()
+            .is_ok_and(|mut all| all.next().is_some())
+    };
     let has_all = || TARGETS.into_iter().all(has);
     let add = format!("rustup target add {}", TARGETS.join(" "));
-    // rustup sets the variable, and then changes the toolchain of this build. A distribution's Rust has none.
+    // rustup sets the variable, and then changes the toolchain of this build. A distribution's Rust
+    // has none.
     if !has_all() && env::var_os("RUSTUP_TOOLCHAIN").is_some() {
-        let added = Command::new("rustup").args(["target", "add"]).args(TARGETS).output();
-        let outcome = if added.is_ok_and(|added| added.status.success()) { "succeeded" } else { "failed" };
+        let added = Command::new("rustup")
+            .args(["target", "add"])
+            .args(TARGETS)
+            .output();
+        let outcome = if added.is_ok_and(|added| added.status.success()) {
+            "succeeded"
+        } else {
+            "failed"
+        };
         println!("cargo::warning=some tests compile Rust to WebAssembly: `{add}` {outcome}");
     }
     if has_all() {
-        // Such a path vanishes with its target, but has the time of the host's libraries. A new folder would cause a second build.
+        // Such a path vanishes with its target, but has the time of the host's libraries. A new
+        // folder would cause a second build.
         let host = env::var("HOST").expect("cargo sets HOST");
         for target in TARGETS {
-            println!("cargo::rerun-if-changed={}", libraries.join(target).join("..").join(&host).display());
+            println!(
+                "cargo::rerun-if-changed={}",
+                libraries.join(target).join("..").join(&host).display()
+            );
         }
         println!("cargo::rustc-env=WASM_TARGETS_MISSING=");
     } else {
         println!("cargo::rerun-if-changed={}", libraries.display());
-        println!("cargo::rustc-env=WASM_TARGETS_MISSING=Rust lacks the WebAssembly targets ({add})");
+        println!(
+            "cargo::rustc-env=WASM_TARGETS_MISSING=Rust lacks the WebAssembly targets ({add})"
+        );
     }
 }

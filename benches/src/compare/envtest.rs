@@ -1,6 +1,8 @@
-//! The time until a test suite has its API server: the folder of `coracle envtest` beside a folder with etcd and kube-apiserver.
+//! The time until a test suite has its API server: the folder of `coracle envtest` beside a folder
+//! with etcd and kube-apiserver.
 //!
-//! A start takes the steps of controller-runtime's envtest, with its flags: each program's `--help`, its start, and its health check.
+//! A start takes the steps of controller-runtime's envtest, with its flags: each program's
+//! `--help`, its start, and its health check.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -25,27 +27,49 @@ const REAL: &str = "KUBEBUILDER_ASSETS";
 const ROUNDS: usize = 7;
 const PATIENCE: Duration = Duration::from_mins(2);
 /// The pauses between health checks: one that shows the programs' own time, and envtest's.
-const PAUSES: [(&str, Duration); 2] =
-    [("asked every 2 ms", Duration::from_millis(2)), ("asked every 100 ms, as by envtest", Duration::from_millis(100))];
+const PAUSES: [(&str, Duration); 2] = [
+    ("asked every 2 ms", Duration::from_millis(2)),
+    (
+        "asked every 100 ms, as by envtest",
+        Duration::from_millis(100),
+    ),
+];
 
 /// The folders take turns. A ratio is the median of the rounds' ratios.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let real = std::env::var_os(REAL).map(PathBuf::from);
-    let real =
-        real.with_context(|| format!("set {REAL} to the absolute path of a folder with etcd and kube-apiserver"))?;
+    let real = real.with_context(|| {
+        format!("set {REAL} to the absolute path of a folder with etcd and kube-apiserver")
+    })?;
     let own = tempfile::tempdir()?;
-    program::output(Command::new(program::named(program::MEASURED)?).arg("envtest").arg(own.path()))?;
+    program::output(
+        Command::new(program::named(program::MEASURED)?)
+            .arg("envtest")
+            .arg(own.path()),
+    )?;
     for (how, pause) in PAUSES {
         let mut rounds = Vec::new();
         for _ in 0..ROUNDS {
             rounds.push((start(own.path(), pause).await?, start(&real, pause).await?));
         }
-        let mut ratios: Vec<f64> = rounds.iter().map(|(own, real)| real.div_duration_f64(*own)).collect();
+        let mut ratios: Vec<f64> = rounds
+            .iter()
+            .map(|(own, real)| real.div_duration_f64(*own))
+            .collect();
         ratios.sort_by(f64::total_cmp);
         let (own, real) = rounds.into_iter().unzip();
         report.time(&format!("ready, {how}: Coracle"), median(own), Target::None);
-        report.time(&format!("ready, {how}: etcd and kube-apiserver"), median(real), Target::None);
-        report.figure(&format!("ready, {how}: Coracle is faster"), ratios[ROUNDS / 2], "times", Target::AtLeast(10.0));
+        report.time(
+            &format!("ready, {how}: etcd and kube-apiserver"),
+            median(real),
+            Target::None,
+        );
+        report.figure(
+            &format!("ready, {how}: Coracle is faster"),
+            ratios[ROUNDS / 2],
+            "times",
+            Target::AtLeast(10.0),
+        );
     }
     Ok(())
 }
@@ -53,7 +77,9 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
 async fn start(assets: &Path, pause: Duration) -> anyhow::Result<Duration> {
     let folder = tempfile::tempdir()?;
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-    let certificate = rcgen::CertificateParams::new(["127.0.0.1".into()])?.self_signed(&key)?.pem();
+    let certificate = rcgen::CertificateParams::new(["127.0.0.1".into()])?
+        .self_signed(&key)?
+        .pem();
     std::fs::write(folder.path().join("apiserver.crt"), &certificate)?;
     std::fs::write(folder.path().join("apiserver.key"), key.serialize_pem())?;
     let store = free_address()?;
@@ -61,9 +87,16 @@ async fn start(assets: &Path, pause: Duration) -> anyhow::Result<Duration> {
     let address = free_address()?;
     let run = |name: &str, flags: &str| {
         let command = || Command::new(assets.join(name));
-        command().arg("--help").output().with_context(|| format!("{} has no {name}", assets.display()))?;
+        command()
+            .arg("--help")
+            .output()
+            .with_context(|| format!("{} has no {name}", assets.display()))?;
         let mut command = command();
-        command.args(flags.split(' ')).current_dir(folder.path()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .args(flags.split(' '))
+            .current_dir(folder.path())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         anyhow::Ok(Process(command.spawn()?))
     };
 
@@ -73,7 +106,11 @@ async fn start(assets: &Path, pause: Duration) -> anyhow::Result<Duration> {
          --data-dir=etcd --unsafe-no-fsync=true"
     );
     let mut etcd = run("etcd", &flags)?;
-    until_healthy(&mut etcd, pause, async || is_healthy(store).await.unwrap_or(false)).await.context("etcd")?;
+    until_healthy(&mut etcd, pause, async || {
+        is_healthy(store).await.unwrap_or(false)
+    })
+    .await
+    .context("etcd")?;
     let flags = format!(
         "--allow-privileged=true --authorization-mode=RBAC --bind-address=127.0.0.1 --secure-port={} --cert-dir=. \
          --client-ca-file=apiserver.crt --disable-admission-plugins=ServiceAccount --etcd-servers=http://{store} \
@@ -83,13 +120,23 @@ async fn start(assets: &Path, pause: Duration) -> anyhow::Result<Duration> {
     );
     let mut server = run("kube-apiserver", &flags)?;
     // Without a token the client is anonymous.
-    let api = Api { address, token: String::new(), ca_certificate: certificate };
+    let api = Api {
+        address,
+        token: String::new(),
+        ca_certificate: certificate,
+    };
     let is_ready = async || api.bytes("GET", "/healthz", &Value::Null).await.is_ok();
-    until_healthy(&mut server, pause, is_ready).await.context("kube-apiserver")?;
+    until_healthy(&mut server, pause, is_ready)
+        .await
+        .context("kube-apiserver")?;
     Ok(began.elapsed())
 }
 
-async fn until_healthy(process: &mut Process, pause: Duration, is_ready: impl AsyncFn() -> bool) -> anyhow::Result<()> {
+async fn until_healthy(
+    process: &mut Process,
+    pause: Duration,
+    is_ready: impl AsyncFn() -> bool,
+) -> anyhow::Result<()> {
     let began = Instant::now();
     while !is_ready().await {
         ensure!(process.0.try_wait()?.is_none(), "it has ended");
@@ -102,7 +149,9 @@ async fn until_healthy(process: &mut Process, pause: Duration, is_ready: impl As
 async fn is_healthy(etcd: SocketAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect(etcd).await?;
     let mut head = [0; 12];
-    stream.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
+    stream
+        .write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        .await?;
     tokio::time::timeout(PATIENCE, stream.read_exact(&mut head)).await??;
     Ok(&head == b"HTTP/1.1 200")
 }

@@ -38,12 +38,20 @@ pub(crate) async fn three(directory: &Path) -> anyhow::Result<Peer> {
     for _ in 0..3 {
         addresses.push((free_address()?, free_address()?));
     }
-    let all: Vec<String> =
-        addresses.iter().enumerate().map(|(index, (_, peers))| format!("etcd-{index}=http://{peers}")).collect();
+    let all: Vec<String> = addresses
+        .iter()
+        .enumerate()
+        .map(|(index, (_, peers))| format!("etcd-{index}=http://{peers}"))
+        .collect();
     let mut members = Vec::new();
     for (index, (clients, peers)) in addresses.iter().enumerate() {
         let child = Command::new("etcd")
-            .args(["--name", &format!("etcd-{index}"), "--initial-cluster", &all.join(",")])
+            .args([
+                "--name",
+                &format!("etcd-{index}"),
+                "--initial-cluster",
+                &all.join(","),
+            ])
             .arg("--data-dir")
             .arg(directory.join(format!("etcd-{index}")))
             .args(["--listen-client-urls", &format!("http://{clients}")])
@@ -56,7 +64,12 @@ pub(crate) async fn three(directory: &Path) -> anyhow::Result<Peer> {
             .context("etcd cannot be started; Debian has it in etcd-server")?;
         members.push(child);
     }
-    let mut peer = Peer { members, leader: Etcd { address: addresses[0].0 } };
+    let mut peer = Peer {
+        members,
+        leader: Etcd {
+            address: addresses[0].0,
+        },
+    };
     let deadline = Instant::now() + PATIENCE;
     while Instant::now() < deadline {
         for (clients, _) in &addresses {
@@ -81,6 +94,12 @@ async fn status(address: SocketAddr) -> anyhow::Result<Value> {
     let request = http::Request::post("/v3/maintenance/status")
         .header("host", "localhost")
         .body(Full::new(Bytes::from_static(b"{}")))?;
-    let body = sender.send_request(request).await?.into_body().collect().await?.to_bytes();
+    let body = sender
+        .send_request(request)
+        .await?
+        .into_body()
+        .collect()
+        .await?
+        .to_bytes();
     Ok(serde_json::from_slice(&body)?)
 }

@@ -14,20 +14,35 @@ use crate::{Report, Target};
 
 /// The requests that the guest `fetch3` sends for each one that it serves.
 const FETCHES: usize = 10;
-/// The guests of the rows, each with the number of requests that it serves, and the measured requests for each of those.
-const GUESTS: [(&str, usize, usize); 3] = [("hello2", 10_000, 1), ("hello3", 20_000, 1), ("fetch3", 600, FETCHES)];
+/// The guests of the rows, each with the number of requests that it serves, and the measured
+/// requests for each of those.
+const GUESTS: [(&str, usize, usize); 3] = [
+    ("hello2", 10_000, 1),
+    ("hello3", 20_000, 1),
+    ("fetch3", 600, FETCHES),
+];
 const ROWS: [(&str, Target); 3] = [
-    ("a request to a service of WASI 0.2 through a node port", Target::AtMost(1.0)),
+    (
+        "a request to a service of WASI 0.2 through a node port",
+        Target::AtMost(1.0),
+    ),
     ("the same for WASI 0.3", Target::AtMost(1.0)),
-    ("a guest's HTTPS request, and a plain one in the baseline", Target::AtMost(1.0 / 1.2)),
+    (
+        "a guest's HTTPS request, and a plain one in the baseline",
+        Target::AtMost(1.0 / 1.2),
+    ),
 ];
 
 /// Measures both binaries. `scratch` takes the builds of the guests.
 pub async fn measure(report: &mut Report, scratch: &Path) -> anyhow::Result<()> {
     let guests = crate::wasm::built(scratch, "benches/guests", "--examples")?.join("examples");
-    let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed([own_address()?.to_string()])?;
+    let rcgen::CertifiedKey { cert, signing_key } =
+        rcgen::generate_simple_self_signed([own_address()?.to_string()])?;
     let key = PrivateKeyDer::Pkcs8(signing_key.serialize_der().into());
-    #[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
+    #[expect(
+        deprecated,
+        reason = "ring stays the provider: see docs/design/dependencies.md"
+    )]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?

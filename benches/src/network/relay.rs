@@ -1,4 +1,5 @@
-//! A transparent relay in front of Docker Engine's socket. It measures the time with an open request.
+//! A transparent relay in front of Docker Engine's socket. It measures the time with an open
+//! request.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -57,8 +58,11 @@ impl Relay {
         let noted = Arc::clone(&account);
         let serving = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let Ok(engine) = UnixStream::connect(to).await else { continue };
-                // The Engine answers a connection's requests one after the other, and a client waits for each answer.
+                let Ok(engine) = UnixStream::connect(to).await else {
+                    continue;
+                };
+                // The Engine answers a connection's requests one after the other, and a client
+                // waits for each answer.
                 let waits = Arc::new(Mutex::new(false));
                 let (from_client, to_client) = client.into_split();
                 let (from_engine, to_engine) = engine.into_split();
@@ -77,15 +81,25 @@ impl Relay {
                 }));
             }
         });
-        Ok(Self { socket, account, serving })
+        Ok(Self {
+            socket,
+            account,
+            serving,
+        })
     }
 
-    /// For how long the Engine had something to answer, and how often it was asked, since the last look.
+    /// For how long the Engine had something to answer, and how often it was asked, since the last
+    /// look.
     pub(crate) fn take_busy_time(&self) -> (Duration, u64) {
         let mut account = lock(&self.account);
-        let running = account.since.map_or(Duration::ZERO, |since| since.elapsed());
+        let running = account
+            .since
+            .map_or(Duration::ZERO, |since| since.elapsed());
         account.since = account.since.map(|_| Instant::now());
-        (std::mem::take(&mut account.busy) + running, std::mem::take(&mut account.requests))
+        (
+            std::mem::take(&mut account.busy) + running,
+            std::mem::take(&mut account.requests),
+        )
     }
 }
 

@@ -1,5 +1,6 @@
-//! Sends a GiB from a container of one member to a client at another, through their encrypted tunnel. Over a link like one between two
-//! machines, the baseline is a plain connection. On this machine alone, the baseline is two HAProxies.
+//! Sends a GiB from a container of one member to a client at another, through their encrypted
+//! tunnel. Over a link like one between two machines, the baseline is a plain connection. On this
+//! machine alone, the baseline is two HAProxies.
 //!
 //! It needs Docker Engine, root, and `ip` and `tc` of Debian's iproute2.
 
@@ -21,9 +22,11 @@ use crate::network::{Proxy, haproxy};
 use crate::report::median;
 use crate::{Report, Target};
 
-/// The argument that makes the bench's program the sender: each client gets the given number of bytes.
+/// The argument that makes the bench's program the sender: each client gets the given number of
+/// bytes.
 pub const SENDER: &str = "sender";
-/// The argument that makes it the client, on the other host: it reads from an address and says how many seconds it took.
+/// The argument that makes it the client, on the other host: it reads from an address and says how
+/// many seconds it took.
 pub const READER: &str = "reader";
 
 /// The bench's own program with its libraries.
@@ -55,10 +58,18 @@ pub fn send() -> anyhow::Result<()> {
 }
 
 /// The client's program.
-#[expect(clippy::print_stdout, reason = "its answer to the process that started it")]
+#[expect(
+    clippy::print_stdout,
+    reason = "its answer to the process that started it"
+)]
 pub fn read(arguments: &[String]) -> anyhow::Result<()> {
-    let from = arguments.first().context("no address to read from")?.parse()?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let from = arguments
+        .first()
+        .context("no address to read from")?
+        .parse()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     println!("{}", runtime.block_on(read_all(from))?.as_secs_f64());
     Ok(())
 }
@@ -73,11 +84,26 @@ impl Link {
         let link = Self(name);
         let name = link.0.as_str();
         let cable = "coracle-bench";
-        run("ip", &["link", "add", cable, "type", "veth", "peer", "name", cable, "netns", name])?;
+        run(
+            "ip",
+            &[
+                "link", "add", cable, "type", "veth", "peer", "name", cable, "netns", name,
+            ],
+        )?;
         for (inside, address) in [(&[][..], HERE), (&["-n", name][..], THERE)] {
-            run("ip", &[inside, &["addr", "add", &format!("{address}/24"), "dev", cable]].concat())?;
+            run(
+                "ip",
+                &[
+                    inside,
+                    &["addr", "add", &format!("{address}/24"), "dev", cable],
+                ]
+                .concat(),
+            )?;
             run("ip", &[inside, &["link", "set", cable, "up"]].concat())?;
-            let limit = ["qdisc", "add", "dev", cable, "root", "tbf", "rate", rate, "burst", "1mb", "latency", "10ms"];
+            let limit = [
+                "qdisc", "add", "dev", cable, "root", "tbf", "rate", rate, "burst", "1mb",
+                "latency", "10ms",
+            ];
             run("tc", &[inside, &limit].concat())?;
         }
         run("ip", &["-n", name, "link", "set", "lo", "up"])?;
@@ -87,15 +113,23 @@ impl Link {
     /// The bench's program on the other host.
     fn program(&self) -> anyhow::Result<Command> {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.0]).arg(std::env::current_exe()?);
+        command
+            .args(["netns", "exec", &self.0])
+            .arg(std::env::current_exe()?);
         Ok(command)
     }
 
     /// How long a client on the other host reads.
     fn read(&self, from: SocketAddr) -> anyhow::Result<Duration> {
         let output = self.program()?.args([READER, &from.to_string()]).output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-        Ok(Duration::from_secs_f64(String::from_utf8(output.stdout)?.trim().parse()?))
+        ensure!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
+        Ok(Duration::from_secs_f64(
+            String::from_utf8(output.stdout)?.trim().parse()?,
+        ))
     }
 }
 
@@ -125,7 +159,12 @@ struct Sender(Child);
 
 impl Sender {
     fn start() -> anyhow::Result<Self> {
-        Ok(Self(Command::new(std::env::current_exe()?).arg(SENDER).stdin(Stdio::null()).spawn()?))
+        Ok(Self(
+            Command::new(std::env::current_exe()?)
+                .arg(SENDER)
+                .stdin(Stdio::null())
+                .spawn()?,
+        ))
     }
 }
 
@@ -141,7 +180,12 @@ pub(crate) async fn measure(report: &mut Report, directory: &Path) -> anyhow::Re
     for (rate, called) in LINKS {
         match Link::new(rate) {
             Ok(link) => over(report, &link, called, &directory.join(rate)).await?,
-            Err(error) => report.figure(&format!("no link to measure over: {error:#}"), 0.0, "", Target::None),
+            Err(error) => report.figure(
+                &format!("no link to measure over: {error:#}"),
+                0.0,
+                "",
+                Target::None,
+            ),
         }
     }
     on_one_machine(report, directory).await
@@ -149,21 +193,47 @@ pub(crate) async fn measure(report: &mut Report, directory: &Path) -> anyhow::Re
 
 fn extras() -> [Extras; 2] {
     [
-        Extras { node_ports: true, ..Extras::default() },
-        Extras { docker: Some(PathBuf::from(SOCKET)), ..Extras::default() },
+        Extras {
+            node_ports: true,
+            ..Extras::default()
+        },
+        Extras {
+            docker: Some(PathBuf::from(SOCKET)),
+            ..Extras::default()
+        },
     ]
 }
 
 /// The first member and the client are on the other host.
-async fn over(report: &mut Report, link: &Link, rate: &str, directory: &Path) -> anyhow::Result<()> {
+async fn over(
+    report: &mut Report,
+    link: &Link,
+    rate: &str,
+    directory: &Path,
+) -> anyhow::Result<()> {
     let [first, second] = extras();
-    let at = |address: Ipv4Addr| anyhow::Ok(SocketAddr::new(address.into(), free_address()?.port()));
-    let there = Member::start_by(link.program()?, &directory.join("there"), at(THERE)?, None, &first)?;
-    let here = Member::start(&directory.join("here"), at(HERE)?, Some(there.door().await?), &second)?;
+    let at =
+        |address: Ipv4Addr| anyhow::Ok(SocketAddr::new(address.into(), free_address()?.port()));
+    let there = Member::start_by(
+        link.program()?,
+        &directory.join("there"),
+        at(THERE)?,
+        None,
+        &first,
+    )?;
+    let here = Member::start(
+        &directory.join("here"),
+        at(HERE)?,
+        Some(there.door().await?),
+        &second,
+    )?;
     let result = async {
         source(&there.api()).await?;
         let sender = Sender::start()?;
-        let ways = [SocketAddr::from((HERE, PORT)), SocketAddr::from((Ipv4Addr::LOCALHOST, NODE_PORT))];
+        let ways = [
+            SocketAddr::from((HERE, PORT)),
+            SocketAddr::from((Ipv4Addr::LOCALHOST, NODE_PORT)),
+        ];
         let mut measured = [Vec::new(), Vec::new()];
         for _ in 0..ROUNDS {
             for (times, way) in measured.iter_mut().zip(ways) {
@@ -178,8 +248,18 @@ async fn over(report: &mut Report, link: &Link, rate: &str, directory: &Path) ->
     drop((here, there));
     remove(&[&format!("label=coracle.dev/node={node}")])?;
     let [direct, tunnel] = result?;
-    report.figure(&format!("a GiB over a link of {rate}, directly"), direct, "MiB/s", Target::None);
-    report.figure("  from a container, through the encrypted tunnel", tunnel, "MiB/s", Target::None);
+    report.figure(
+        &format!("a GiB over a link of {rate}, directly"),
+        direct,
+        "MiB/s",
+        Target::None,
+    );
+    report.figure(
+        "  from a container, through the encrypted tunnel",
+        tunnel,
+        "MiB/s",
+        Target::None,
+    );
     report.figure("  ratio", tunnel / direct, "", Target::AtLeast(0.5));
     Ok(())
 }
@@ -199,7 +279,12 @@ async fn beside_haproxy(report: &mut Report, api: &Api, directory: &Path) -> any
     let peers = haproxies(directory, direct);
     match &peers {
         Ok((_, address)) => ways.push(*address),
-        Err(error) => report.figure(&format!("no HAProxy to compare with: {error}"), 0.0, "", Target::None),
+        Err(error) => report.figure(
+            &format!("no HAProxy to compare with: {error}"),
+            0.0,
+            "",
+            Target::None,
+        ),
     }
     let mut measured = vec![Vec::new(); ways.len()];
     for _ in 0..ROUNDS {
@@ -217,20 +302,39 @@ async fn beside_haproxy(report: &mut Report, api: &Api, directory: &Path) -> any
         report.figure(what, *rate, "MiB/s", Target::None);
     }
     // Three connections and a cipher on the cores that the direct way has to itself.
-    report.figure("  the tunnel beside the direct way", rates[1] / rates[0], "", Target::AtLeast(0.5));
+    report.figure(
+        "  the tunnel beside the direct way",
+        rates[1] / rates[0],
+        "",
+        Target::AtLeast(0.5),
+    );
     if let Some(theirs) = rates.get(2) {
-        report.figure("  the tunnel beside HAProxy", rates[1] / theirs, "", Target::None);
+        report.figure(
+            "  the tunnel beside HAProxy",
+            rates[1] / theirs,
+            "",
+            Target::None,
+        );
     }
     Ok(())
 }
 
 /// Two HAProxies with TLS between them, in a process each as the members are.
 fn haproxies(directory: &Path, to: SocketAddr) -> anyhow::Result<([Proxy; 2], SocketAddr)> {
-    let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(vec!["localhost".into()])?;
+    let rcgen::CertifiedKey { cert, signing_key } =
+        rcgen::generate_simple_self_signed(vec!["localhost".into()])?;
     let pem = directory.join("haproxy.pem");
     std::fs::write(&pem, cert.pem() + &signing_key.serialize_pem())?;
-    let (far, between) = haproxy(&directory.join("far.cfg"), to, [&format!("ssl crt {}", pem.display()), ""])?;
-    let (near, address) = haproxy(&directory.join("near.cfg"), between, ["", "ssl verify none"])?;
+    let (far, between) = haproxy(
+        &directory.join("far.cfg"),
+        to,
+        [&format!("ssl crt {}", pem.display()), ""],
+    )?;
+    let (near, address) = haproxy(
+        &directory.join("near.cfg"),
+        between,
+        ["", "ssl verify none"],
+    )?;
     Ok(([near, far], address))
 }
 
@@ -244,9 +348,15 @@ fn image() -> anyhow::Result<()> {
     };
     let program = std::env::current_exe()?;
     copy(&program, PROGRAM)?;
-    let needed = Command::new("ldd").arg(&program).output().context("no ldd")?;
+    let needed = Command::new("ldd")
+        .arg(&program)
+        .output()
+        .context("no ldd")?;
     // Where each is: the program finds it by the same path in the container.
-    for library in String::from_utf8(needed.stdout)?.split_whitespace().filter(|word| word.starts_with('/')) {
+    for library in String::from_utf8(needed.stdout)?
+        .split_whitespace()
+        .filter(|word| word.starts_with('/'))
+    {
         copy(Path::new(library), library)?;
     }
     import(folder.path(), IMAGE)
@@ -254,15 +364,20 @@ fn image() -> anyhow::Result<()> {
 
 /// The sender in a pod and its node port; gives the pod's address.
 async fn source(api: &Api) -> anyhow::Result<IpAddr> {
-    api.json("POST", NAMESPACE, &pod("source", IMAGE, &[PROGRAM, SENDER])).await?;
+    api.json("POST", NAMESPACE, &pod("source", IMAGE, &[PROGRAM, SENDER]))
+        .await?;
     let pod = ready(&mut api.watch(NAMESPACE, None).await?, "source", 1).await?;
     let service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": "source"},
         "spec": {"type": "NodePort", "selector": {"app": "source"},
                  "ports": [{"port": 80, "targetPort": PORT, "nodePort": NODE_PORT}]},
     });
-    api.json("POST", "/api/v1/namespaces/default/services", &service).await?;
-    Ok(pod["status"]["podIP"].as_str().context("it has an address")?.parse()?)
+    api.json("POST", "/api/v1/namespaces/default/services", &service)
+        .await?;
+    Ok(pod["status"]["podIP"]
+        .as_str()
+        .context("it has an address")?
+        .parse()?)
 }
 
 /// Mebibytes a second.

@@ -14,36 +14,69 @@ use crate::objects::{PODS, create_pods, get, pod, post, send, until_count};
 use crate::scheduling::{RESTED, SITE, make_node};
 use crate::{Report, Target};
 
-/// One pod's anti-affinity keeps the others off all nodes. Its deletion opens all nodes with a single write.
+/// One pod's anti-affinity keeps the others off all nodes. Its deletion opens all nodes with a
+/// single write.
 pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
     // Nodes that are not fake need a /24 each.
-    let cluster =
-        &Cluster::builder().nodes(0).pod_range([10, 128, 0, 0].into(), 9).node_grace(GROUP_MAX).start().await?;
-    stream::iter(0..nodes).map(|number| make_node(cluster, number)).buffer_unordered(64).try_collect::<()>().await?;
+    let cluster = &Cluster::builder()
+        .nodes(0)
+        .pod_range([10, 128, 0, 0].into(), 9)
+        .node_grace(GROUP_MAX)
+        .start()
+        .await?;
+    stream::iter(0..nodes)
+        .map(|number| make_node(cluster, number))
+        .buffer_unordered(64)
+        .try_collect::<()>()
+        .await?;
     until_quiet().await?;
     progress(&format!("{nodes} nodes exist"));
     let term = json!({"labelSelector": {}, "topologyKey": SITE});
-    let apart = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
-    let blocker = pod(pods, &json!({"nodeName": "fake-0", "affinity": apart, "terminationGracePeriodSeconds": 0}));
+    let apart =
+        json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    let blocker = pod(
+        pods,
+        &json!({"nodeName": "fake-0", "affinity": apart, "terminationGracePeriodSeconds": 0}),
+    );
     send(cluster, post(PODS, blocker)).await?;
     create_pods(cluster, pods - 1, &Value::Null).await?;
     // The queue keeps the order of arrival, so the bench needs to read only this pod.
     send(cluster, post(PODS, pod(pods - 1, &Value::Null))).await?;
     let last = format!("pod-{:05}", pods - 1);
-    cluster.wait_for(&format!("pod/{last}"), "PodScheduled=False", PATIENCE).await?;
+    cluster
+        .wait_for(&format!("pod/{last}"), "PodScheduled=False", PATIENCE)
+        .await?;
     progress(&format!("{pods} pods wait"));
     tokio::time::sleep(RESTED).await;
 
     let before = cpu()?;
     let began = Instant::now();
-    send(cluster, Request::new(Method::Delete, format!("{PODS}/pod-{pods:05}"), UserInfo::default())).await?;
-    while send(cluster, get(&format!("{PODS}/{last}"))).await?.value()["spec"]["nodeName"].is_null() {
+    send(
+        cluster,
+        Request::new(
+            Method::Delete,
+            format!("{PODS}/pod-{pods:05}"),
+            UserInfo::default(),
+        ),
+    )
+    .await?;
+    while send(cluster, get(&format!("{PODS}/{last}"))).await?.value()["spec"]["nodeName"].is_null()
+    {
         ensure!(began.elapsed() < PATIENCE, "the last pod is not bound");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     until_count(cluster, PODS, ("fieldSelector", "spec.nodeName="), 0).await?;
     let rate = pods as f64 / began.elapsed().as_secs_f64();
-    report.figure(&format!("{pods} waiting pods bound to {nodes} nodes"), rate, "/s", Target::AtLeast(3000.0));
-    report.time("  processor time for each", cpu()?.saturating_sub(before).div_f64(pods as f64), Target::None);
+    report.figure(
+        &format!("{pods} waiting pods bound to {nodes} nodes"),
+        rate,
+        "/s",
+        Target::AtLeast(3000.0),
+    );
+    report.time(
+        "  processor time for each",
+        cpu()?.saturating_sub(before).div_f64(pods as f64),
+        Target::None,
+    );
     Ok(())
 }

@@ -35,15 +35,23 @@ pub(super) async fn fake(report: &mut Report, Size { nodes, pods }: Size) -> any
         "KB",
         Target::AtMost(25.0),
     );
-    report.figure(&format!("  without the empty cluster of {nodes} nodes"), since(without_pods), "KB", Target::None);
+    report.figure(
+        &format!("  without the empty cluster of {nodes} nodes"),
+        since(without_pods),
+        "KB",
+        Target::None,
+    );
     Ok(())
 }
 
 /// Sleeping guests on one node, as in `wasm-density`.
 pub(super) async fn wasm(report: &mut Report, pods: usize) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
-    let builder = Cluster::builder().data_dir(directory.path()).image(IMAGE, SLEEPS.as_bytes());
-    let (cluster, mut fleet) = Fleet::start(builder.node_capacity(64_000, 64 << 30, u32::try_from(pods)?)).await?;
+    let builder = Cluster::builder()
+        .data_dir(directory.path())
+        .image(IMAGE, SLEEPS.as_bytes());
+    let (cluster, mut fleet) =
+        Fleet::start(builder.node_capacity(64_000, 64 << 30, u32::try_from(pods)?)).await?;
     // Each guest folder takes a file descriptor, and the machine may not allow two for every pod.
     fleet.has_tokens = false;
     // The first pod compiles the image.
@@ -63,12 +71,20 @@ pub(super) async fn wasm(report: &mut Report, pods: usize) -> anyhow::Result<()>
 
 /// The last thousands of pods in a full cluster against the first thousands in an empty one.
 ///
-/// The machine's speed drifts by more than the two differ. So two processes take turns, and the figure is the median ratio of their steps.
+/// The machine's speed drifts by more than the two differ. So two processes take turns, and the
+/// figure is the median ratio of their steps.
 pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
-    ensure!(pods >= 2 * STEPS, "the growth needs at least {} pods", 2 * STEPS);
+    ensure!(
+        pods >= 2 * STEPS,
+        "the growth needs at least {} pods",
+        2 * STEPS
+    );
     let step = (pods / (2 * STEPS)).min(1000);
     let directory = tempfile::tempdir()?;
-    let extras = Extras { fake_nodes: Some(nodes), ..Extras::default() };
+    let extras = Extras {
+        fake_nodes: Some(nodes),
+        ..Extras::default()
+    };
     let start = || Member::start(directory.path(), free_address()?, None, &extras);
     let young = start()?;
     let old = start()?;
@@ -90,15 +106,34 @@ pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> a
         figures[STEPS / 2]
     };
     let what = format!("processor time for {step} pods on {nodes} nodes, at the beginning");
-    report.figure(&what, median(|(first, _)| first.as_secs_f64() * 1e3), "ms", Target::None);
+    report.figure(
+        &what,
+        median(|(first, _)| first.as_secs_f64() * 1e3),
+        "ms",
+        Target::None,
+    );
     let what = format!("  at the end of {pods}");
-    report.figure(&what, median(|(_, last)| last.as_secs_f64() * 1e3), "ms", Target::None);
-    report.figure("  ratio", median(|(first, last)| last.div_duration_f64(*first)), "", Target::AtMost(1.3));
+    report.figure(
+        &what,
+        median(|(_, last)| last.as_secs_f64() * 1e3),
+        "ms",
+        Target::None,
+    );
+    report.figure(
+        "  ratio",
+        median(|(first, last)| last.div_duration_f64(*first)),
+        "",
+        Target::AtMost(1.3),
+    );
     Ok(())
 }
 
 /// The time that the growth to this many Ready pods takes on the processor clock `cpu`.
-async fn cost(fleet: &mut Fleet, pods: usize, cpu: impl Fn() -> anyhow::Result<Duration>) -> anyhow::Result<Duration> {
+async fn cost(
+    fleet: &mut Fleet,
+    pods: usize,
+    cpu: impl Fn() -> anyhow::Result<Duration>,
+) -> anyhow::Result<Duration> {
     let before = cpu()?;
     fleet.grow(pods).await?;
     Ok(cpu()?.saturating_sub(before))

@@ -29,15 +29,27 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     pub(crate) fn new(api: Api) -> Self {
-        Self { api, has_tokens: true, pods: 0 }
+        Self {
+            api,
+            has_tokens: true,
+            pods: 0,
+        }
     }
 
     /// Starts a cluster in this process, and waits until its nodes have finished their start.
     pub(super) async fn start(builder: ClusterBuilder) -> anyhow::Result<(Cluster, Self)> {
         let began = Instant::now();
-        let cluster = builder.listen(([127, 0, 0, 1], 0).into()).start_timeout(PATIENCE).start().await?;
+        let cluster = builder
+            .listen(([127, 0, 0, 1], 0).into())
+            .start_timeout(PATIENCE)
+            .start()
+            .await?;
         until_quiet().await?;
-        progress(&format!("the nodes run after {:.1?}, in {:.0} MB", began.elapsed(), resident()? / 1e6));
+        progress(&format!(
+            "the nodes run after {:.1?}, in {:.0} MB",
+            began.elapsed(),
+            resident()? / 1e6
+        ));
         let api = Api {
             address: cluster.address().context("the cluster listens")?,
             token: cluster.token(),
@@ -53,11 +65,16 @@ impl Fleet {
             object["spec"]["template"]["spec"]["automountServiceAccountToken"] = false.into();
         }
         if self.pods == 0 {
-            let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAME}});
-            self.api.json("POST", "/api/v1/namespaces", &namespace).await?;
+            let namespace =
+                json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAME}});
+            self.api
+                .json("POST", "/api/v1/namespaces", &namespace)
+                .await?;
             self.api.json("POST", DEPLOYMENTS, &object).await?;
         } else {
-            self.api.json("PUT", &format!("{DEPLOYMENTS}/{NAME}"), &object).await?;
+            self.api
+                .json("PUT", &format!("{DEPLOYMENTS}/{NAME}"), &object)
+                .await?;
         }
         self.pods = pods;
         self.until_ready().await
@@ -81,11 +98,23 @@ impl Fleet {
                     connection = self.api.connect().await?;
                 }
             }
-            ensure!(advanced.elapsed() < PATIENCE, "only {most} of {} pods become Ready", self.pods);
+            ensure!(
+                advanced.elapsed() < PATIENCE,
+                "only {most} of {} pods become Ready",
+                self.pods
+            );
             if told.elapsed() >= TELL {
                 told = Instant::now();
-                let used = format!("this process: {:.0} MB, {:.1?} of processor time", resident()? / 1e6, cpu()?);
-                progress(&format!("{most} of {} pods Ready after {:.0?}; {used}", self.pods, began.elapsed()));
+                let used = format!(
+                    "this process: {:.0} MB, {:.1?} of processor time",
+                    resident()? / 1e6,
+                    cpu()?
+                );
+                progress(&format!(
+                    "{most} of {} pods Ready after {:.0?}; {used}",
+                    self.pods,
+                    began.elapsed()
+                ));
             }
             tokio::time::sleep(LOOK).await;
         }
@@ -93,7 +122,9 @@ impl Fleet {
 }
 
 async fn ready(connection: &mut ApiConnection) -> anyhow::Result<usize> {
-    let body = connection.bytes("GET", &format!("{DEPLOYMENTS}/{NAME}"), &Value::Null).await?;
+    let body = connection
+        .bytes("GET", &format!("{DEPLOYMENTS}/{NAME}"), &Value::Null)
+        .await?;
     let object: Value = serde_json::from_slice(&body)?;
     Ok(object["status"]["readyReplicas"].as_u64().unwrap_or(0) as usize)
 }
@@ -116,7 +147,8 @@ pub(super) async fn load(time: Duration) -> anyhow::Result<f64> {
     Ok(cpu()?.saturating_sub(before).as_secs_f64() / began.elapsed().as_secs_f64())
 }
 
-/// Waits until this process uses under a third of a core. A cluster that never does is measured all the same.
+/// Waits until this process uses under a third of a core. A cluster that never does is measured all
+/// the same.
 pub(super) async fn until_quiet() -> anyhow::Result<()> {
     for _ in 0..60 {
         if load(Duration::from_secs(1)).await? < 0.33 {

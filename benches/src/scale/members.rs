@@ -18,8 +18,7 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
     let mut fleet = Fleet::new(members[leader].api());
     let mut connection = fleet.api.connect().await?;
     for number in 0..nodes {
-        let metadata =
-            json!({"name": format!("fake-{number}"), "annotations": {(coracle_runtime::FAKE_NODE_ANNOTATION): "fake"}});
+        let metadata = json!({"name": format!("fake-{number}"), "annotations": {(coracle_runtime::FAKE_NODE_ANNOTATION): "fake"}});
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata});
         connection.bytes("POST", "/api/v1/nodes", &node).await?;
     }
@@ -32,7 +31,12 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
     fleet.api = members[away].api();
     fleet.until_ready().await?;
     let what = format!("a member that missed {pods} pods has caught up, its start included");
-    report.figure(&what, began.elapsed().as_secs_f64(), "s", Target::AtMost(20.0));
+    report.figure(
+        &what,
+        began.elapsed().as_secs_f64(),
+        "s",
+        Target::AtMost(20.0),
+    );
 
     let mut slowest = Duration::ZERO;
     for kill in 0..KILLS {

@@ -1,4 +1,5 @@
-//! The idle memory of a worker beside that of a voter. Both run the binary that `CORACLE_BENCH_PROGRAM` names.
+//! The idle memory of a worker beside that of a voter. Both run the binary that
+//! `CORACLE_BENCH_PROGRAM` names.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -21,9 +22,26 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
     let token = output(leader.command().args(["token", "create"]))?;
     let join = async |name: &str, more: &[&str]| {
         let mut join = leader.command();
-        join.args(["join", &leader.api.address.to_string(), "--token", token.trim(), "--name", name]).args(more);
-        join.args(["--listen", "127.0.0.1:0", "--docker", "off", "--host-network", "off"]);
-        join.arg("--data-dir").arg(leader.dir.join(name)).env("KUBECONFIG", leader.dir.join(format!("{name}.yaml")));
+        join.args([
+            "join",
+            &leader.api.address.to_string(),
+            "--token",
+            token.trim(),
+            "--name",
+            name,
+        ])
+        .args(more);
+        join.args([
+            "--listen",
+            "127.0.0.1:0",
+            "--docker",
+            "off",
+            "--host-network",
+            "off",
+        ]);
+        join.arg("--data-dir")
+            .arg(leader.dir.join(name))
+            .env("KUBECONFIG", leader.dir.join(format!("{name}.yaml")));
         let process = Process(join.stdout(Stdio::null()).spawn()?);
         // All pods must be fake ones.
         let path = format!("/api/v1/nodes/{name}");
@@ -44,8 +62,18 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
     let megabytes = |pid| process_memory(pid).map(|bytes| bytes as f64 / 1e6);
     let of_voter = megabytes(voter.0.id())?.min(megabytes(leader.pid())?);
     let of_worker = megabytes(worker.0.id())?;
-    report.figure(&format!("resident memory of the smaller voter at {pods} fake pods"), of_voter, "MB", Target::None);
+    report.figure(
+        &format!("resident memory of the smaller voter at {pods} fake pods"),
+        of_voter,
+        "MB",
+        Target::None,
+    );
     report.figure("resident memory of a worker", of_worker, "MB", Target::None);
-    report.figure("the worker's share of the voter's", 100.0 * of_worker / of_voter, "%", Target::AtMost(25.0));
+    report.figure(
+        "the worker's share of the voter's",
+        100.0 * of_worker / of_voter,
+        "%",
+        Target::AtMost(25.0),
+    );
     Ok(())
 }

@@ -52,17 +52,31 @@ const FILLS: &str = r#"(module
     (i64.store (i32.const 152) (i64.const 3600000000000))
     (loop $again (drop (call $poll (i32.const 128) (i32.const 256) (i32.const 1) (i32.const 320))) (br $again))))"#;
 
-/// Measures a Deployment of sleeping pods without tokens: the time until all are Ready, and their idle cost. Then a thousand service pods answer once
-/// each.
+/// Measures a Deployment of sleeping pods without tokens: the time until all are Ready, and their
+/// idle cost. Then a thousand service pods answer once each.
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let sleeps = directory.path().join("sleeps.wat");
     std::fs::write(&sleeps, SLEEPS)?;
     beyond_limits(report).await?;
-    let images = vec![(SLEEPS_IMAGE.to_owned(), sleeps), (HELLO_IMAGE.to_owned(), guests.hello2.clone())];
-    let node = WasmNode { pods: u32::try_from(PODS)?, images };
-    let extras = Extras { wasm: Some(node), ..Extras::default() };
-    let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
+    let images = vec![
+        (SLEEPS_IMAGE.to_owned(), sleeps),
+        (HELLO_IMAGE.to_owned(), guests.hello2.clone()),
+    ];
+    let node = WasmNode {
+        pods: u32::try_from(PODS)?,
+        images,
+    };
+    let extras = Extras {
+        wasm: Some(node),
+        ..Extras::default()
+    };
+    let member = Member::start(
+        &directory.path().join("one"),
+        free_address()?,
+        None,
+        &extras,
+    )?;
     let api = member.api();
     // The first one compiles, and creates the shared state.
     deploy(&api, "first", SLEEPS_IMAGE, 1).await?;
@@ -85,23 +99,45 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     report.figure("  the process's time for each", used, "ms", Target::None);
     tokio::time::sleep(MEMORY_RELEASE).await;
     let each = member.resident()?.saturating_sub(before) as f64 / PODS as f64 / 1024.0;
-    report.figure("  resident memory for each, everything counted", each, "KiB", Target::AtMost(150.0));
+    report.figure(
+        "  resident memory for each, everything counted",
+        each,
+        "KiB",
+        Target::AtMost(150.0),
+    );
     let cpu = member.cpu()?;
     let began = Instant::now();
     tokio::time::sleep(IDLE).await;
     let share = member.cpu()?.saturating_sub(cpu).as_secs_f64() / began.elapsed().as_secs_f64();
-    report.figure("  the process's share of a core while they are idle", share * 100.0, "%", Target::AtMost(5.0));
+    report.figure(
+        "  the process's share of a core while they are idle",
+        share * 100.0,
+        "%",
+        Target::AtMost(5.0),
+    );
     services(report, &api).await
 }
 
-/// A process's overhead for instances beyond their own memory. It uses a new process, because freed memory would hide the next allocations.
+/// A process's overhead for instances beyond their own memory. It uses a new process, because freed
+/// memory would hide the next allocations.
 async fn beyond_limits(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let fills = directory.path().join("fills.wat");
     std::fs::write(&fills, FILLS)?;
-    let node = WasmNode { pods: 2 * u32::try_from(FULL)?, images: vec![(FULL_IMAGE.to_owned(), fills)] };
-    let extras = Extras { wasm: Some(node), ..Extras::default() };
-    let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
+    let node = WasmNode {
+        pods: 2 * u32::try_from(FULL)?,
+        images: vec![(FULL_IMAGE.to_owned(), fills)],
+    };
+    let extras = Extras {
+        wasm: Some(node),
+        ..Extras::default()
+    };
+    let member = Member::start(
+        &directory.path().join("one"),
+        free_address()?,
+        None,
+        &extras,
+    )?;
     let api = member.api();
     deploy(&api, "full", FULL_IMAGE, 1).await?;
     until_ready(&api, "full", 1).await?;
@@ -112,7 +148,9 @@ async fn beyond_limits(report: &mut Report) -> anyhow::Result<()> {
     tokio::time::sleep(MEMORY_RELEASE).await;
     let each = member.resident()?.saturating_sub(before) / FULL as u64;
     let beyond = each.saturating_sub(FILLED) as f64 / 1024.0;
-    let what = format!("{FULL} pods limited to {LIMIT} that fill 15 MiB: resident memory of each beyond that");
+    let what = format!(
+        "{FULL} pods limited to {LIMIT} that fill 15 MiB: resident memory of each beyond that"
+    );
     report.figure(&what, beyond, "KiB", Target::None);
     Ok(())
 }
@@ -122,7 +160,13 @@ async fn services(report: &mut Report, api: &Api) -> anyhow::Result<()> {
     scale(api, "sleeps", PODS - SERVING).await?;
     deploy(api, "hello", HELLO_IMAGE, SERVING).await?;
     until_ready(api, "hello", SERVING).await?;
-    let pods = api.json("GET", "/api/v1/namespaces/default/pods?labelSelector=app%3Dhello", &Value::Null).await?;
+    let pods = api
+        .json(
+            "GET",
+            "/api/v1/namespaces/default/pods?labelSelector=app%3Dhello",
+            &Value::Null,
+        )
+        .await?;
     let names: Vec<String> = pods["items"]
         .as_array()
         .into_iter()
@@ -143,16 +187,22 @@ async fn services(report: &mut Report, api: &Api) -> anyhow::Result<()> {
     let answered = answers.into_iter().filter(|answered| *answered).count();
     let what = format!("{SERVING} of {PODS} pods serve HTTP: those that answer");
     report.figure(&what, answered as f64, "", Target::AtLeast(SERVING as f64));
-    report.time("  all of them, through the API server, a connection for each", took, Target::None);
+    report.time(
+        "  all of them, through the API server, a connection for each",
+        took,
+        Target::None,
+    );
     Ok(())
 }
 
-/// Deploys pods without a token. Each guest folder takes a file descriptor, and the machine may not allow two for every pod.
+/// Deploys pods without a token. Each guest folder takes a file descriptor, and the machine may not
+/// allow two for every pod.
 async fn deploy(api: &Api, name: &str, image: &str, replicas: usize) -> anyhow::Result<()> {
     let mut deployment = deployment(name, image, replicas);
     deployment["spec"]["template"]["spec"]["automountServiceAccountToken"] = false.into();
     if image == FULL_IMAGE {
-        deployment["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"limits": {"memory": LIMIT}});
+        deployment["spec"]["template"]["spec"]["containers"][0]["resources"] =
+            json!({"limits": {"memory": LIMIT}});
     }
     api.json("POST", DEPLOYMENTS, &deployment).await.map(drop)
 }
@@ -162,20 +212,26 @@ async fn scale(api: &Api, name: &str, replicas: usize) -> anyhow::Result<()> {
         "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": name, "namespace": "default"},
         "spec": {"replicas": replicas},
     });
-    api.json("PUT", &format!("{DEPLOYMENTS}/{name}/scale"), &scale).await.map(drop)
+    api.json("PUT", &format!("{DEPLOYMENTS}/{name}/scale"), &scale)
+        .await
+        .map(drop)
 }
 
 async fn until_ready(api: &Api, name: &str, replicas: usize) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let found = api.json("GET", &format!("{DEPLOYMENTS}/{name}"), &Value::Null).await?;
+        let found = api
+            .json("GET", &format!("{DEPLOYMENTS}/{name}"), &Value::Null)
+            .await?;
         let ready = found["status"]["readyReplicas"].as_u64().unwrap_or(0);
         if ready == replicas as u64 {
             return Ok(());
         }
         if Instant::now() > deadline {
             let why = not_ready(api, name).await?;
-            bail!("{ready} of {replicas} pods of {name} are Ready after {PATIENCE:?}; of one that is not: {why}");
+            bail!(
+                "{ready} of {replicas} pods of {name} are Ready after {PATIENCE:?}; of one that is not: {why}"
+            );
         }
         tokio::time::sleep(LOOK).await;
     }
@@ -183,10 +239,20 @@ async fn until_ready(api: &Api, name: &str, replicas: usize) -> anyhow::Result<(
 
 /// The status of one pod that is not Ready.
 async fn not_ready(api: &Api, name: &str) -> anyhow::Result<Value> {
-    let pods =
-        api.json("GET", &format!("/api/v1/namespaces/default/pods?labelSelector=app%3D{name}"), &Value::Null).await?;
+    let pods = api
+        .json(
+            "GET",
+            &format!("/api/v1/namespaces/default/pods?labelSelector=app%3D{name}"),
+            &Value::Null,
+        )
+        .await?;
     let is_late = |pod: &&Value| pod["status"]["containerStatuses"][0]["ready"] != true;
-    Ok(pods["items"].as_array().into_iter().flatten().find(is_late).map_or(Value::Null, |pod| pod["status"].clone()))
+    Ok(pods["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(is_late)
+        .map_or(Value::Null, |pod| pod["status"].clone()))
 }
 
 /// Waits until a Deployment has no pods, ending ones included.
@@ -195,7 +261,11 @@ async fn until_gone(api: &Api, name: &str) -> anyhow::Result<()> {
     let path = format!("/api/v1/namespaces/default/pods?labelSelector=app%3D{name}");
     loop {
         let pods = api.json("GET", &path, &Value::Null).await?;
-        if pods["items"].as_array().context("a list has items")?.is_empty() {
+        if pods["items"]
+            .as_array()
+            .context("a list has items")?
+            .is_empty()
+        {
             return Ok(());
         }
         ensure!(Instant::now() < deadline, "the pods of {name} do not go");

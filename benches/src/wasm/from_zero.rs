@@ -1,4 +1,5 @@
-//! Scale to zero on three members in three processes: the time from a client's connect to the whole first answer.
+//! Scale to zero on three members in three processes: the time from a client's connect to the whole
+//! first answer.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -19,10 +20,16 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
-    let node = WasmNode { pods: 110, images: vec![(IMAGE.into(), guests.hello2.clone())] };
+    let node = WasmNode {
+        pods: 110,
+        images: vec![(IMAGE.into(), guests.hello2.clone())],
+    };
     // The client calls a follower, whose write has the longer way.
-    let extras =
-        [false, true, false].map(|node_ports| Extras { node_ports, wasm: Some(node.clone()), ..Extras::default() });
+    let extras = [false, true, false].map(|node_ports| Extras {
+        node_ports,
+        wasm: Some(node.clone()),
+        ..Extras::default()
+    });
     let members = three(directory.path(), &extras).await?;
     let api = members[0].api();
     let mut deployment = objects::deployment("hello", IMAGE, 1);
@@ -38,10 +45,20 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     api.json("DELETE", PODS, &Value::Null).await?;
     let spec = json!({"type": "NodePort", "selector": {"app": "hello"}, "ports": [{"port": 8080}]});
     let service = json!({"metadata": {"name": "hello"}, "spec": spec});
-    let service = api.json("POST", "/api/v1/namespaces/default/services", &service).await?;
-    let port =
-        u16::try_from(service["spec"]["ports"][0]["nodePort"].as_u64().context("the Service has no node port")?)?;
-    api.json("POST", "/apis/apps/v1/namespaces/default/deployments", &deployment).await?;
+    let service = api
+        .json("POST", "/api/v1/namespaces/default/services", &service)
+        .await?;
+    let port = u16::try_from(
+        service["spec"]["ports"][0]["nodePort"]
+            .as_u64()
+            .context("the Service has no node port")?,
+    )?;
+    api.json(
+        "POST",
+        "/apis/apps/v1/namespaces/default/deployments",
+        &deployment,
+    )
+    .await?;
     let mut times = Vec::new();
     while times.len() < STARTS {
         tokio::time::sleep(Duration::from_millis(1500)).await;
@@ -52,16 +69,29 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         }
     }
     let slowest = times.iter().copied().max().unwrap_or_default();
-    report.time("first answer of a stopped Deployment, three members: median", median(times), Target::AtMost(20.0));
-    report.time(&format!("the same: slowest of {STARTS}"), slowest, Target::AtMost(100.0));
+    report.time(
+        "first answer of a stopped Deployment, three members: median",
+        median(times),
+        Target::AtMost(20.0),
+    );
+    report.time(
+        &format!("the same: slowest of {STARTS}"),
+        slowest,
+        Target::AtMost(100.0),
+    );
     Ok(())
 }
 
 async fn call(port: u16) -> anyhow::Result<()> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: hello\r\nConnection: close\r\n\r\n").await?;
+    stream
+        .write_all(b"GET / HTTP/1.1\r\nHost: hello\r\nConnection: close\r\n\r\n")
+        .await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
-    ensure!(answer.starts_with("HTTP/1.1 200"), "the first answer is {answer:?}");
+    ensure!(
+        answer.starts_with("HTTP/1.1 200"),
+        "the first answer is {answer:?}"
+    );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A service's latency beside hostile guests. Those pods do their worst within their limits, and return soon after they end.
+//! A service's latency beside hostile guests. Those pods do their worst within their limits, and
+//! return soon after they end.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -19,7 +20,8 @@ use crate::{Report, Target};
 const REQUESTS: usize = 5_000;
 /// Hostile pods at one time.
 const AT_ONCE: usize = 4;
-/// The allowed p99 latency beside a hostile guest, as a multiple of an idle node's. The margin covers the machine's noise.
+/// The allowed p99 latency beside a hostile guest, as a multiple of an idle node's. The margin
+/// covers the machine's noise.
 const TIMES_AS_LONG: f64 = 2.0;
 /// The delays before a pod is created again. The first is the shortest configurable restart delay
 /// (`crashLoopBackOff.maxContainerRestartPeriod`, KEP-4603). Only API clients can reach the second.
@@ -34,8 +36,14 @@ const HARMLESS: &str = "end at once";
 
 /// The behaviour of each guest, and the text of its program, or its image and arguments.
 const KINDS: [(&str, Program); 9] = [
-    (HARMLESS, Program::Text(r#"(module (func (export "_start")))"#)),
-    ("loop without end", Program::Text(r#"(module (func (export "_start") (loop $again (br $again))))"#)),
+    (
+        HARMLESS,
+        Program::Text(r#"(module (func (export "_start")))"#),
+    ),
+    (
+        "loop without end",
+        Program::Text(r#"(module (func (export "_start") (loop $again (br $again))))"#),
+    ),
     (
         "call themselves without end",
         Program::Text(
@@ -71,9 +79,18 @@ const KINDS: [(&str, Program); 9] = [
                  (loop $again (drop (call $write (i32.const 1) (i32.const 0) (i32.const 1) (i32.const 8))) (br $again))))"#,
         ),
     ),
-    ("open files without end", Program::Built("hostile", &["open", "1000"])),
-    ("swap links without end", Program::Built("hostile", &["swap", "4000000000"])),
-    ("start tasks without end", Program::Built("command", &["bomb"])),
+    (
+        "open files without end",
+        Program::Built("hostile", &["open", "1000"]),
+    ),
+    (
+        "swap links without end",
+        Program::Built("hostile", &["swap", "4000000000"]),
+    ),
+    (
+        "start tasks without end",
+        Program::Built("command", &["bomb"]),
+    ),
 ];
 
 #[derive(Clone, Copy)]
@@ -85,7 +102,12 @@ enum Program {
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let mut images = vec![(image("hello"), guests.hello3.clone())];
-    images.extend(guests.hostile.iter().map(|(name, file)| (image(name), file.clone())));
+    images.extend(
+        guests
+            .hostile
+            .iter()
+            .map(|(name, file)| (image(name), file.clone())),
+    );
     for (number, (_, program)) in KINDS.into_iter().enumerate() {
         if let Program::Text(text) = program {
             let file = directory.path().join(format!("{number}.wat"));
@@ -93,16 +115,31 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
             images.push((image(&number.to_string()), file));
         }
     }
-    let extras = Extras { node_ports: true, wasm: Some(WasmNode { pods: 110, images }), ..Extras::default() };
-    let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
+    let extras = Extras {
+        node_ports: true,
+        wasm: Some(WasmNode { pods: 110, images }),
+        ..Extras::default()
+    };
+    let member = Member::start(
+        &directory.path().join("one"),
+        free_address()?,
+        None,
+        &extras,
+    )?;
     let api = member.api();
     let door = at(NODE_PORTS.start);
     serve(&api, "hello", &image("hello"), NODE_PORTS.start).await?;
     until_answered(door).await?;
     let idle = client(door).await?;
-    report.time("requests to a service on an idle node: 99 % within", idle, Target::None);
+    report.time(
+        "requests to a service on an idle node: 99 % within",
+        idle,
+        Target::None,
+    );
     let kinds = KINDS.into_iter().enumerate();
-    for ((number, (what, program)), again) in kinds.flat_map(|kind| AGAIN.map(|again| (kind, again))) {
+    for ((number, (what, program)), again) in
+        kinds.flat_map(|kind| AGAIN.map(|again| (kind, again)))
+    {
         let mut crowd = JoinSet::new();
         for index in 0..AT_ONCE {
             let (image, arguments) = match program {
@@ -113,12 +150,25 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
             crowd.spawn(again_and_again(api.clone(), pod, again));
         }
         until_pods(&api, "GET", |pods| pods.iter().any(has_begun)).await?;
-        let beside = client(door).await.with_context(|| format!("beside guests that {what}"))?;
-        report.time(&format!("  beside guests that {what}, again after {again:?}"), beside, Target::None);
+        let beside = client(door)
+            .await
+            .with_context(|| format!("beside guests that {what}"))?;
+        report.time(
+            &format!("  beside guests that {what}, again after {again:?}"),
+            beside,
+            Target::None,
+        );
         let times = beside.as_secs_f64() / idle.as_secs_f64();
-        let target = if what == HARMLESS { Target::None } else { Target::AtMost(TIMES_AS_LONG) };
+        let target = if what == HARMLESS {
+            Target::None
+        } else {
+            Target::AtMost(TIMES_AS_LONG)
+        };
         report.figure("    beside the idle node", times, "", target);
-        ensure!(crowd.try_join_next().is_none(), "the guests that {what} are no more");
+        ensure!(
+            crowd.try_join_next().is_none(),
+            "the guests that {what} are no more"
+        );
         crowd.shutdown().await;
         // Again and again: a request that was under way may still make one.
         until_pods(&api, "DELETE", <[Value]>::is_empty).await?;
@@ -150,20 +200,24 @@ fn has_begun(pod: &Value) -> bool {
 
 /// The time within which 99 % of a client's requests are answered.
 ///
-/// It stands for a client on another host. Its thread goes before all others, so that it waits for its answers and not for a processor. Niceness
-/// is not enough for that: a thread that is woken may wait for the kernel's next tick while another one spins.
+/// It stands for a client on another host. Its thread goes before all others, so that it waits for
+/// its answers and not for a processor. Niceness is not enough for that: a thread that is woken may
+/// wait for the kernel's next tick while another one spins.
 async fn client(door: SocketAddr) -> anyhow::Result<Duration> {
     let requests = move || {
         go_first()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         runtime.block_on(requests_to(door, 1, REQUESTS, true))
     };
     // A thread of its own, which ends with its priority.
     let (done, measured) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || done.send(requests()));
     let measured = tokio::time::timeout(PATIENCE, measured).await;
-    let measured =
-        measured.with_context(|| format!("the service has not answered all requests within {PATIENCE:?}"))?;
+    let measured = measured.with_context(|| {
+        format!("the service has not answered all requests within {PATIENCE:?}")
+    })?;
     Ok(measured??.quantile(0.99))
 }
 
@@ -171,8 +225,16 @@ async fn client(door: SocketAddr) -> anyhow::Result<Duration> {
 fn go_first() -> anyhow::Result<()> {
     let thread = std::fs::read_link("/proc/thread-self")?;
     let number = thread.file_name().context("a thread has a number")?;
-    let output = Command::new("chrt").args(["--fifo", "--pid", FIRST]).arg(number).output().context("chrt")?;
-    ensure!(output.status.success(), "the client cannot go first: this takes root: {}", output.stderr.escape_ascii());
+    let output = Command::new("chrt")
+        .args(["--fifo", "--pid", FIRST])
+        .arg(number)
+        .output()
+        .context("chrt")?;
+    ensure!(
+        output.status.success(),
+        "the client cannot go first: this takes root: {}",
+        output.stderr.escape_ascii()
+    );
     Ok(())
 }
 
@@ -185,23 +247,39 @@ async fn again_and_again(api: Api, pod: Value, again: Duration) -> anyhow::Resul
         let made: Value = serde_json::from_slice(&client.bytes("POST", PODS, &pod).await?)?;
         let is_over = |seen: &Value| {
             let phase = seen["status"]["phase"].as_str();
-            seen["metadata"]["uid"] == made["metadata"]["uid"] && matches!(phase, Some("Succeeded" | "Failed"))
+            seen["metadata"]["uid"] == made["metadata"]["uid"]
+                && matches!(phase, Some("Succeeded" | "Failed"))
         };
         while !is_over(&pods.next().await?) {}
-        client.bytes("DELETE", &format!("{PODS}/{name}"), &Value::Null).await?;
+        client
+            .bytes("DELETE", &format!("{PODS}/{name}"), &Value::Null)
+            .await?;
         tokio::time::sleep(again).await;
     }
 }
 
 /// Lists or deletes the hostile pods until those that are answered are like that.
-async fn until_pods(api: &Api, method: &str, holds: impl Fn(&[Value]) -> bool) -> anyhow::Result<()> {
+async fn until_pods(
+    api: &Api,
+    method: &str,
+    holds: impl Fn(&[Value]) -> bool,
+) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let pods = api.json(method, &format!("{PODS}?labelSelector=hostile"), &Value::Null).await?;
+        let pods = api
+            .json(
+                method,
+                &format!("{PODS}?labelSelector=hostile"),
+                &Value::Null,
+            )
+            .await?;
         if holds(pods["items"].as_array().map_or(&[], Vec::as_slice)) {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "the hostile pods stay like this: {pods}");
+        ensure!(
+            Instant::now() < deadline,
+            "the hostile pods stay like this: {pods}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Requests to a guest of WASI 0.3 through the Ingress, beside nginx with keep-alive before that guest's node port.
+//! Requests to a guest of WASI 0.3 through the Ingress, beside nginx with keep-alive before that
+//! guest's node port.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -26,8 +27,8 @@ struct Nginx(Child);
 
 impl Nginx {
     fn start(directory: &Path, listen: SocketAddr, backend: SocketAddr) -> anyhow::Result<Self> {
-        let temporary =
-            ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {kind};"));
+        let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+            .map(|kind| format!("{kind}_temp_path {kind};"));
         let config = format!(
             "daemon off; master_process off; pid pid; events {{}}
             http {{
@@ -42,7 +43,10 @@ impl Nginx {
         );
         std::fs::write(directory.join("nginx.conf"), config)?;
         let mut nginx = Command::new("nginx");
-        nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory).stdin(Stdio::null());
+        nginx
+            .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
+            .arg(directory)
+            .stdin(Stdio::null());
         Ok(Self(nginx.spawn().context("nginx cannot be started")?))
     }
 }
@@ -54,34 +58,67 @@ impl Drop for Nginx {
     }
 }
 
-/// Counts the requests for each processor second of the servers: the member, and nginx where it takes part.
+/// Counts the requests for each processor second of the servers: the member, and nginx where it
+/// takes part.
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let ingress = free_address()?;
     let node_port = NODE_PORTS.start;
-    let wasm = Some(WasmNode { pods: 110, images: vec![(IMAGE.to_owned(), guests.hello3.clone())] });
-    let extras = Extras { node_ports: true, ingress: Some(ingress), wasm, ..Extras::default() };
-    let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
+    let wasm = Some(WasmNode {
+        pods: 110,
+        images: vec![(IMAGE.to_owned(), guests.hello3.clone())],
+    });
+    let extras = Extras {
+        node_ports: true,
+        ingress: Some(ingress),
+        wasm,
+        ..Extras::default()
+    };
+    let member = Member::start(
+        &directory.path().join("one"),
+        free_address()?,
+        None,
+        &extras,
+    )?;
     serve(&member.api(), "hello", IMAGE, node_port).await?;
-    let path =
-        json!({"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "hello", "port": {"number": 80}}}});
+    let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "hello", "port": {"number": 80}}}});
     let object = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "hello"},
         "spec": {"rules": [{"host": "bench", "http": {"paths": [path]}}]},
     });
-    member.api().json("POST", "/apis/networking.k8s.io/v1/namespaces/default/ingresses", &object).await?;
+    member
+        .api()
+        .json(
+            "POST",
+            "/apis/networking.k8s.io/v1/namespaces/default/ingresses",
+            &object,
+        )
+        .await?;
     until_answered(at(node_port)).await?;
 
-    let mut ways =
-        vec![("the Ingress", ingress, Duration::ZERO), ("the node port alone", at(node_port), Duration::ZERO)];
+    let mut ways = vec![
+        ("the Ingress", ingress, Duration::ZERO),
+        ("the node port alone", at(node_port), Duration::ZERO),
+    ];
     let listen = free_address()?;
     let nginx = Nginx::start(directory.path(), listen, at(node_port));
     match &nginx {
         Ok(_) => ways.push(("nginx and a node port", listen, Duration::ZERO)),
-        Err(error) => report.figure(&format!("nothing to compare the Ingress with: {error}"), 0.0, "", Target::None),
+        Err(error) => report.figure(
+            &format!("nothing to compare the Ingress with: {error}"),
+            0.0,
+            "",
+            Target::None,
+        ),
     }
-    let cpu =
-        || anyhow::Ok(member.cpu()? + nginx.as_ref().map_or(Ok(Duration::ZERO), |nginx| process_cpu(nginx.0.id()))?);
+    let cpu = || {
+        anyhow::Ok(
+            member.cpu()?
+                + nginx
+                    .as_ref()
+                    .map_or(Ok(Duration::ZERO), |nginx| process_cpu(nginx.0.id()))?,
+        )
+    };
     for (_, address, _) in &ways {
         until_answered(*address).await?;
         requests_to(*address, CONNECTIONS, REQUESTS, true).await?;
@@ -95,12 +132,27 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     }
     for (what, _, used) in &ways {
         let what = format!("requests to a service of WASI 0.3 for each processor second: {what}");
-        report.figure(&what, (ROUNDS * REQUESTS) as f64 / used.as_secs_f64(), "", Target::None);
+        report.figure(
+            &what,
+            (ROUNDS * REQUESTS) as f64 / used.as_secs_f64(),
+            "",
+            Target::None,
+        );
     }
     if let [(_, _, ours), (_, _, alone), (_, _, theirs)] = ways[..] {
-        report.figure("  the Ingress beside nginx", theirs.div_duration_f64(ours), "times", Target::AtLeast(1.5));
+        report.figure(
+            "  the Ingress beside nginx",
+            theirs.div_duration_f64(ours),
+            "times",
+            Target::AtLeast(1.5),
+        );
         // An Ingress that cost nothing would reach this ratio.
-        report.figure("  the node port alone beside nginx", theirs.div_duration_f64(alone), "times", Target::None);
+        report.figure(
+            "  the node port alone beside nginx",
+            theirs.div_duration_f64(alone),
+            "times",
+            Target::None,
+        );
     }
     Ok(())
 }

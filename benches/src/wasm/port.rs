@@ -1,4 +1,5 @@
-//! Containers at the `Runtime` port, without a node. The bench's own host routes the runtime's events to each pod.
+//! Containers at the `Runtime` port, without a node. The bench's own host routes the runtime's
+//! events to each pod.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,8 +10,8 @@ use std::time::Instant;
 use anyhow::{Context as _, anyhow, ensure};
 use coracle::api::Uid;
 use coracle_runtime::{
-    Connecting, ContainerId, ContainerSpec, Destination, LogStream, OpenError, Resolving, Runtime as _, RuntimeCommand,
-    RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox,
+    Connecting, ContainerId, ContainerSpec, Destination, LogStream, OpenError, Resolving,
+    Runtime as _, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox,
 };
 use coracle_runtime_wasm::{WasmOptions, WasmRuntime};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -74,15 +75,22 @@ impl RuntimeHost for Host {
     }
 
     fn connect(&self, _from: &Uid, to: Destination) -> Connecting {
-        Box::pin(std::future::ready(Err(OpenError(format!("dial {}: there is no network here", to.host)))))
+        Box::pin(std::future::ready(Err(OpenError(format!(
+            "dial {}: there is no network here",
+            to.host
+        )))))
     }
 
     fn datagrams(&self, _from: &Uid, _port: u16, to: SocketAddr) -> Connecting {
-        Box::pin(std::future::ready(Err(OpenError(format!("dial {to}: there is no network here")))))
+        Box::pin(std::future::ready(Err(OpenError(format!(
+            "dial {to}: there is no network here"
+        )))))
     }
 
     fn resolve(&self, _from: &Uid, name: &str) -> Resolving {
-        Box::pin(std::future::ready(Err(OpenError(format!("lookup {name}: no such host")))))
+        Box::pin(std::future::ready(Err(OpenError(format!(
+            "lookup {name}: no such host"
+        )))))
     }
 }
 
@@ -114,11 +122,19 @@ async fn pods(directory: &std::path::Path, text: &str, count: usize) -> anyhow::
     let mut made = Vec::new();
     for (number, (uid, heard)) in (1..).zip(pods) {
         let address = IpAddr::V4(Ipv4Addr::new(10, 42, 0, number));
-        let mut pod = Pod { runtime: Arc::clone(&runtime), uid, image: IMAGE, heard, containers: 0 };
+        let mut pod = Pod {
+            runtime: Arc::clone(&runtime),
+            uid,
+            image: IMAGE,
+            heard,
+            containers: 0,
+        };
         let sandbox = Sandbox::new(RuntimeKind::Wasm, pod.uid.clone(), address);
         runtime.command(RuntimeCommand::CreateSandbox(sandbox));
         pod.until(|event| match event {
-            RuntimeEvent::SandboxCreated { result, .. } => Some(result.map_err(|error| anyhow!(error))),
+            RuntimeEvent::SandboxCreated { result, .. } => {
+                Some(result.map_err(|error| anyhow!(error)))
+            }
             _ => None,
         })
         .await??;
@@ -147,24 +163,35 @@ impl Pod {
         }
     }
 
-    /// Creates a container, starts it, waits for its end and removes it. When it was to be started, and when its first output came.
+    /// Creates a container, starts it, waits for its end and removes it. When it was to be started,
+    /// and when its first output came.
     async fn run(&mut self) -> anyhow::Result<(Instant, Option<Instant>)> {
-        let id = ContainerId { pod: self.uid.clone(), container: "main".to_owned(), instance: self.containers };
+        let id = ContainerId {
+            pod: self.uid.clone(),
+            container: "main".to_owned(),
+            instance: self.containers,
+        };
         self.containers += 1;
         let spec = ContainerSpec::new(id.clone(), self.image);
-        self.runtime.command(RuntimeCommand::CreateContainer(Box::new(spec)));
+        self.runtime
+            .command(RuntimeCommand::CreateContainer(Box::new(spec)));
         self.until(|event| match event {
-            RuntimeEvent::ContainerCreated { result, .. } => Some(result.map_err(|error| anyhow!("{error:?}"))),
+            RuntimeEvent::ContainerCreated { result, .. } => {
+                Some(result.map_err(|error| anyhow!("{error:?}")))
+            }
             _ => None,
         })
         .await??;
         let began = Instant::now();
-        self.runtime.command(RuntimeCommand::StartContainer(id.clone()));
+        self.runtime
+            .command(RuntimeCommand::StartContainer(id.clone()));
         let mut spoke = None;
         let exit = loop {
             match self.hear().await? {
                 Heard::Output(at) => _ = spoke.get_or_insert(at),
-                Heard::Event(RuntimeEvent::ContainerStarted { result: Err(error), .. }) => {
+                Heard::Event(RuntimeEvent::ContainerStarted {
+                    result: Err(error), ..
+                }) => {
                     return Err(anyhow!("{error:?}"));
                 }
                 Heard::Event(RuntimeEvent::ContainerExited { exit, .. }) => break exit,
@@ -173,13 +200,14 @@ impl Pod {
         };
         ensure!(exit.code == 0, "a container ended so: {exit:?}");
         self.runtime.command(RuntimeCommand::RemoveContainer(id));
-        self.until(|event| matches!(event, RuntimeEvent::ContainerRemoved { .. }).then_some(())).await?;
+        self.until(|event| matches!(event, RuntimeEvent::ContainerRemoved { .. }).then_some(()))
+            .await?;
         Ok((began, spoke))
     }
 }
 
-/// The time from a start command until the host sees the guest's first output, with precompiled code, one container at a time. It
-/// includes the guest's first instructions and its one write.
+/// The time from a start command until the host sees the guest's first output, with precompiled
+/// code, one container at a time. It includes the guest's first instructions and its one write.
 pub(super) async fn starts(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let mut pods = pods(directory.path(), SPEAKS, 1).await?;
@@ -187,7 +215,11 @@ pub(super) async fn starts(report: &mut Report) -> anyhow::Result<()> {
     let mut times = Vec::with_capacity(STARTS);
     for _ in 0..STARTS {
         let (began, spoke) = pod.run().await?;
-        times.push(spoke.context("a guest said nothing")?.saturating_duration_since(began));
+        times.push(
+            spoke
+                .context("a guest said nothing")?
+                .saturating_duration_since(began),
+        );
     }
     let measured = Measured::new(0.0, times);
     let micros = |share| measured.quantile(share).as_secs_f64() * 1e6;

@@ -1,5 +1,6 @@
-//! Requests to services of WebAssembly through a node port, against a native server, and `wasmtime serve` with the same modules. Each is
-//! in a process that is not the clients', and each is reached directly and through a node port.
+//! Requests to services of WebAssembly through a node port, against a native server, and
+//! `wasmtime serve` with the same modules. Each is in a process that is not the clients', and each
+//! is reached directly and through a node port.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -30,17 +31,25 @@ const ROUNDS: usize = 3;
 pub(crate) const NODE_PORTS: std::ops::Range<u16> = 30_082..30_092;
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// The native server, written as a typical Rust service. It prints its address and serves until its parent is gone.
-#[expect(clippy::print_stdout, reason = "its answer to the process that started it")]
+/// The native server, written as a typical Rust service. It prints its address and serves until its
+/// parent is gone.
+#[expect(
+    clippy::print_stdout,
+    reason = "its answer to the process that started it"
+)]
 pub fn main() -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let listener = TcpListener::bind((own_address()?, 0)).await?;
         println!("{}", listener.local_addr()?);
         let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
         let hello = axum::Router::new().route("/", axum::routing::get(|| async { "hello" }));
         tokio::spawn(async move { axum::serve(listener, hello).await });
-        let _ = tokio::task::spawn_blocking(|| std::io::stdin().lock().read_to_end(&mut Vec::new())).await;
+        let _ =
+            tokio::task::spawn_blocking(|| std::io::stdin().lock().read_to_end(&mut Vec::new()))
+                .await;
         anyhow::Ok(())
     })
 }
@@ -62,16 +71,24 @@ impl Server {
             .context("cannot start the native server")?;
         let mut line = String::new();
         BufReader::new(child.stdout.as_mut().context("it has an output")?).read_line(&mut line)?;
-        let address = line.trim().parse().context("the native server did not start")?;
+        let address = line
+            .trim()
+            .parse()
+            .context("the native server did not start")?;
         Ok(Self { child, address })
     }
 
-    /// `wasmtime serve`, with the settings that it has by itself. Programs that the standard library of Rust is in want all of WASI.
+    /// `wasmtime serve`, with the settings that it has by itself. Programs that the standard
+    /// library of Rust is in want all of WASI.
     ///
     /// Its priority is the usual one, as that of a node's guests is while they answer.
     fn wasmtime(module: &Path) -> anyhow::Result<Self> {
         const MISSING: &str = "wasmtime cannot be started; `cargo install wasmtime-cli` has it";
-        Command::new("wasmtime").arg("--version").stdout(Stdio::null()).status().context(MISSING)?;
+        Command::new("wasmtime")
+            .arg("--version")
+            .stdout(Stdio::null())
+            .status()
+            .context(MISSING)?;
         let address = SocketAddr::new(own_address()?, free_address()?.port());
         let child = Command::new("wasmtime")
             .args(["serve", "-Scli", "--addr", &address.to_string()])
@@ -101,38 +118,73 @@ struct Way {
 
 impl Way {
     fn new(what: &str, address: SocketAddr) -> Self {
-        Self { what: what.to_owned(), address, measured: Vec::new() }
+        Self {
+            what: what.to_owned(),
+            address,
+            measured: Vec::new(),
+        }
     }
 }
 
-/// Requests over 32 connections to services of WASI 0.2 (an instance a request) and WASI 0.3 (reused instances). The baselines are
-/// `wasmtime serve` with both, and a native server.
+/// Requests over 32 connections to services of WASI 0.2 (an instance a request) and WASI 0.3
+/// (reused instances). The baselines are `wasmtime serve` with both, and a native server.
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
-    let images = vec![(image(2), guests.hello2.clone()), (image(3), guests.hello3.clone())];
-    let extras = Extras { node_ports: true, wasm: Some(WasmNode { pods: 110, images }), ..Extras::default() };
-    let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
+    let images = vec![
+        (image(2), guests.hello2.clone()),
+        (image(3), guests.hello3.clone()),
+    ];
+    let extras = Extras {
+        node_ports: true,
+        wasm: Some(WasmNode { pods: 110, images }),
+        ..Extras::default()
+    };
+    let member = Member::start(
+        &directory.path().join("one"),
+        free_address()?,
+        None,
+        &extras,
+    )?;
     let api = member.api();
     let mut ports = NODE_PORTS;
     let mut door = || ports.next().context("there are enough node ports");
 
     let native = Server::native()?;
-    let peers = [Server::wasmtime(&guests.hello2), Server::wasmtime(&guests.hello3)];
+    let peers = [
+        Server::wasmtime(&guests.hello2),
+        Server::wasmtime(&guests.hello3),
+    ];
     let mut ways = Vec::new();
     for version in [2, 3] {
         let port = door()?;
         serve(&api, &format!("hello{version}"), &image(version), port).await?;
-        ways.push(Way::new(&format!("a service of WASI 0.{version}"), at(port)));
+        ways.push(Way::new(
+            &format!("a service of WASI 0.{version}"),
+            at(port),
+        ));
     }
     let services = ways.len();
-    let mut others = vec![("native".to_owned(), "a native server".to_owned(), native.address)];
+    let mut others = vec![(
+        "native".to_owned(),
+        "a native server".to_owned(),
+        native.address,
+    )];
     for (version, peer) in [2, 3].into_iter().zip(&peers) {
         match peer {
             Ok(peer) => {
-                others.push((format!("wasmtime{version}"), format!("wasmtime serve, 0.{version}"), peer.address));
+                others.push((
+                    format!("wasmtime{version}"),
+                    format!("wasmtime serve, 0.{version}"),
+                    peer.address,
+                ));
             }
             Err(error) => {
-                report.figure(&format!("nothing to compare 0.{version} with: {error}"), 0.0, "", Target::None);
+                report.figure(
+                    &format!("nothing to compare 0.{version} with: {error}"),
+                    0.0,
+                    "",
+                    Target::None,
+                );
             }
         }
     }
@@ -151,7 +203,9 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     }
 
     for way in &ways {
-        until_answered(way.address).await.with_context(|| way.what.clone())?;
+        until_answered(way.address)
+            .await
+            .with_context(|| way.what.clone())?;
     }
     for _ in 0..ROUNDS {
         for way in &mut ways {
@@ -165,15 +219,26 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let mut rates = BTreeMap::new();
     for Way { what, measured, .. } in ways {
         let measured = middle(measured);
-        report.figure(&format!("requests over {CONNECTIONS} connections: {what}"), measured.rate, "/s", Target::None);
+        report.figure(
+            &format!("requests over {CONNECTIONS} connections: {what}"),
+            measured.rate,
+            "/s",
+            Target::None,
+        );
         report.time("  99 % within", measured.quantile(0.99), Target::None);
         rates.insert(what, measured.rate);
     }
     for version in [2, 3] {
         let ours = format!("a service of WASI 0.{version}");
         let others = [
-            ("a native server".to_owned(), Target::AtLeast(if version == 2 { 0.4 } else { 0.6 })),
-            ("a native server, through a node port".to_owned(), Target::None),
+            (
+                "a native server".to_owned(),
+                Target::AtLeast(if version == 2 { 0.4 } else { 0.6 }),
+            ),
+            (
+                "a native server, through a node port".to_owned(),
+                Target::None,
+            ),
             (format!("wasmtime serve, 0.{version}"), Target::AtLeast(1.0)),
         ];
         for (other, target) in others {
@@ -185,15 +250,26 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     Ok(())
 }
 
-/// The node's processor time for a request. A single connection shows the cost of waking threads, which many connections hide.
+/// The node's processor time for a request. A single connection shows the cost of waking threads,
+/// which many connections hide.
 async fn costs(report: &mut Report, member: &Member, way: &Way) -> anyhow::Result<()> {
     for (connections, requests) in [(1, REQUESTS / 4), (CONNECTIONS, REQUESTS / 2)] {
         let before = member.cpu()?;
         let measured = requests_to(way.address, connections, requests, true).await?;
         let each = member.cpu()?.saturating_sub(before).as_secs_f64() / requests as f64;
-        report.figure(&format!("{}, {connections} at a time", way.what), measured.rate, "/s", Target::None);
+        report.figure(
+            &format!("{}, {connections} at a time", way.what),
+            measured.rate,
+            "/s",
+            Target::None,
+        );
         report.time("  99 % within", measured.quantile(0.99), Target::None);
-        report.figure("  the node's processor time for each", each * 1e6, "us", Target::None);
+        report.figure(
+            "  the node's processor time for each",
+            each * 1e6,
+            "us",
+            Target::None,
+        );
     }
     Ok(())
 }
@@ -229,14 +305,18 @@ pub(super) async fn serve(api: &Api, name: &str, image: &str, port: u16) -> anyh
 /// Creates a pod whose label `app` is its name, and its Service.
 pub(crate) async fn serve_pod(api: &Api, pod: &Value, port: u16) -> anyhow::Result<()> {
     let name = &pod["metadata"]["name"];
-    api.json("POST", "/api/v1/namespaces/default/pods", pod).await?;
+    api.json("POST", "/api/v1/namespaces/default/pods", pod)
+        .await?;
     let spec = node_port(port, 8080, &json!({"app": name}));
-    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
-    api.json("POST", "/api/v1/namespaces/default/services", &service).await?;
+    let service =
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+    api.json("POST", "/api/v1/namespaces/default/services", &service)
+        .await?;
     Ok(())
 }
 
-/// Waits for a first answer. Earlier errors, such as those during compilation, count only if it never comes.
+/// Waits for a first answer. Earlier errors, such as those during compilation, count only if it
+/// never comes.
 pub(crate) async fn until_answered(address: SocketAddr) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     loop {

@@ -15,7 +15,8 @@ use crate::{Report, Target};
 const CONNECTIONS: usize = 32;
 /// The requests between two checks of the clock.
 const REQUESTS: usize = 10_000;
-/// How long the service is asked: the node's figures are of ten seconds and more, and all of that should lie within.
+/// How long the service is asked: the node's figures are of ten seconds and more, and all of that
+/// should lie within.
 const ASKED: Duration = Duration::from_secs(40);
 const SPIN: &str = r#"(module (func (export "_start") (loop $again (br $again))))"#;
 const USED: &str = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods";
@@ -24,9 +25,21 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let directory = tempfile::tempdir()?;
     let spin = directory.path().join("spin.wat");
     std::fs::write(&spin, SPIN)?;
-    let images = vec![("example.com/hello:1".into(), guests.hello3.clone()), ("example.com/spin:1".into(), spin)];
-    let extras = Extras { node_ports: true, wasm: Some(WasmNode { pods: 110, images }), ..Extras::default() };
-    let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
+    let images = vec![
+        ("example.com/hello:1".into(), guests.hello3.clone()),
+        ("example.com/spin:1".into(), spin),
+    ];
+    let extras = Extras {
+        node_ports: true,
+        wasm: Some(WasmNode { pods: 110, images }),
+        ..Extras::default()
+    };
+    let member = Member::start(
+        &directory.path().join("one"),
+        free_address()?,
+        None,
+        &extras,
+    )?;
     let api = member.api();
     let door = at(NODE_PORTS.start);
     serve(&api, "hello", "example.com/hello:1", NODE_PORTS.start).await?;
@@ -35,21 +48,40 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "spin"},
         "spec": {"containers": [{"name": "main", "image": "example.com/spin:1"}]},
     });
-    api.json("POST", "/api/v1/namespaces/default/pods", &pod).await?;
+    api.json("POST", "/api/v1/namespaces/default/pods", &pod)
+        .await?;
     let until = Instant::now() + ASKED;
     while Instant::now() < until {
         requests_to(door, CONNECTIONS, REQUESTS, true).await?;
     }
     let used = api.json("GET", USED, &Value::Null).await?;
     let of = |name: &str| {
-        let pod = used["items"].as_array()?.iter().find(|pod| pod["metadata"]["name"] == name)?;
-        let cores: Quantity = pod["containers"][0]["usage"]["cpu"].as_str()?.parse().ok()?;
+        let pod = used["items"]
+            .as_array()?
+            .iter()
+            .find(|pod| pod["metadata"]["name"] == name)?;
+        let cores: Quantity = pod["containers"][0]["usage"]["cpu"]
+            .as_str()?
+            .parse()
+            .ok()?;
         Some(cores.millis() as f64)
     };
     let spin = of("spin");
     let hello = of("hello");
-    let (spin, hello) = spin.zip(hello).with_context(|| format!("no figures of both pods: {used}"))?;
-    report.figure("a guest that loops beside a service that is never idle: cores", spin / 1e3, "", Target::None);
-    report.figure("  for each that the service has", spin / hello, "", Target::AtLeast(0.5));
+    let (spin, hello) = spin
+        .zip(hello)
+        .with_context(|| format!("no figures of both pods: {used}"))?;
+    report.figure(
+        "a guest that loops beside a service that is never idle: cores",
+        spin / 1e3,
+        "",
+        Target::None,
+    );
+    report.figure(
+        "  for each that the service has",
+        spin / hello,
+        "",
+        Target::AtLeast(0.5),
+    );
     Ok(())
 }

@@ -33,7 +33,8 @@ pub(super) async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let began = Instant::now();
     run(&cluster, "run", RUNS).await?;
     let rate = RUNS as f64 / began.elapsed().as_secs_f64();
-    let what = format!("{RUNS} pods created, run to their end and Succeeded through the API, fsync");
+    let what =
+        format!("{RUNS} pods created, run to their end and Succeeded through the API, fsync");
     report.figure(&what, rate, "/s", Target::AtLeast(200.0));
     cluster.shutdown().await;
     Ok(())
@@ -53,7 +54,10 @@ async fn run(cluster: &Cluster, name: &str, pods: usize) -> anyhow::Result<()> {
         .await?;
     let deadline = Instant::now() + PATIENCE;
     while count(cluster, PODS, ("fieldSelector", "status.phase!=Succeeded")).await? > 0 {
-        ensure!(Instant::now() < deadline, "not all of {pods} pods have Succeeded");
+        ensure!(
+            Instant::now() < deadline,
+            "not all of {pods} pods have Succeeded"
+        );
         tokio::time::sleep(LOOK).await;
     }
     Ok(())

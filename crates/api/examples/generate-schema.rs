@@ -1,11 +1,15 @@
-//! Makes the schema types, the registry rows and the constants of all published kinds from the tables in `facts/`.
+//! Makes the schema types, the registry rows and the constants of all published kinds from the
+//! tables in `facts/`.
 //!
 //! `cargo run -p coracle-api --example generate-schema`
 //!
-//! `schema/table.rs` and `registry/table.rs` describe the formats. The generator does not decide which kinds are served:
-//! `registry/served.txt` does.
+//! `schema/table.rs` and `registry/table.rs` describe the formats. The generator does not decide
+//! which kinds are served: `registry/served.txt` does.
 
-#![expect(clippy::disallowed_methods, reason = "a program of its own: it reads the facts and writes the tables")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a program of its own: it reads the facts and writes the tables"
+)]
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +24,15 @@ const PREFIXES: [&str; 4] = [
     "io.k8s.kube-aggregator.pkg.apis.",
 ];
 
-/// The feature gates that are on by default in Kubernetes 1.36; values of fields of any other are read and dropped.
+/// The feature gates that are on by default in Kubernetes 1.36; values of fields of any other are
+/// read and dropped.
 const GATES_ON: &[&str] = &[
     "CRDValidationRatcheting",
     "CSIServiceAccountTokenSecrets",
     "CSIStorageCapacity",
     "ContainerRestartRules",
-    // Off, but a claim must lose its whole `dataSourceRef`, not only the namespace. The rules of claims drop it.
+    // Off, but a claim must lose its whole `dataSourceRef`, not only the namespace. The rules of
+    // claims drop it.
     "CrossNamespaceVolumeDataSource",
     "CustomResourceFieldSelectors",
     "DRAAdminAccess",
@@ -133,23 +139,45 @@ fn main() -> Result<(), AnyError> {
     let schema = read_table(&facts.join("schema.tsv"))?;
     let proto_only = read_table(&facts.join("proto_only.tsv"))?;
     let mut resources = read_table(&facts.join("resources.tsv"))?;
-    if let Some(row) = resources.iter().find(|row| !GROUPS.contains(&row["group"].as_str())) {
+    if let Some(row) = resources
+        .iter()
+        .find(|row| !GROUPS.contains(&row["group"].as_str()))
+    {
         return Err(format!("the group {:?} has no place in discovery", row["group"]).into());
     }
-    resources
-        .sort_by_key(|row| (GROUPS.iter().position(|group| *group == row["group"]), Reverse(row["version"].clone())));
+    resources.sort_by_key(|row| {
+        (
+            GROUPS.iter().position(|group| *group == row["group"]),
+            Reverse(row["version"].clone()),
+        )
+    });
     write(&out.join("resources/builtin.rs"), &constants(&resources)?)?;
-    write(&out.join("schema/builtin.tsv"), &schema_table(&schema, &proto_only)?)?;
-    write(&out.join("registry/builtin.tsv"), &registry_table(&resources)?)
+    write(
+        &out.join("schema/builtin.tsv"),
+        &schema_table(&schema, &proto_only)?,
+    )?;
+    write(
+        &out.join("registry/builtin.tsv"),
+        &registry_table(&resources)?,
+    )
 }
 
 fn read_table(path: &Path) -> Result<Vec<Row>, AnyError> {
-    let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let text =
+        std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
     let mut lines = text.lines();
     let header: Vec<&str> = lines.next().unwrap_or_default().split('\t').collect();
     let row = |line: &str| {
         let mut cells = line.split('\t');
-        header.iter().map(|name| ((*name).to_owned(), cells.next().unwrap_or_default().to_owned())).collect()
+        header
+            .iter()
+            .map(|name| {
+                (
+                    (*name).to_owned(),
+                    cells.next().unwrap_or_default().to_owned(),
+                )
+            })
+            .collect()
     };
     Ok(lines.map(row).collect())
 }
@@ -160,12 +188,17 @@ fn write(path: &Path, text: &str) -> Result<(), AnyError> {
 
 /// `io.k8s.api.core.v1.Pod` as the table names it: `core.v1.Pod`.
 fn short(name: &str) -> &str {
-    PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name)
+    PREFIXES
+        .iter()
+        .find_map(|prefix| name.strip_prefix(prefix))
+        .unwrap_or(name)
 }
 
 /// Whether a row's type belongs to an API group, and is no scalar (which are shapes of their own).
 fn type_is_kept(row: &Row) -> bool {
-    PREFIXES.iter().any(|prefix| row["type"].starts_with(prefix))
+    PREFIXES
+        .iter()
+        .any(|prefix| row["type"].starts_with(prefix))
         && !(row["field"].is_empty() && shape(&row["type"]).is_ok_and(|shape| !shape.contains('.')))
         && row["type"] != "io.k8s.apimachinery.pkg.apis.meta.v1.Patch"
 }
@@ -196,7 +229,11 @@ fn schema_table(schema: &[Row], proto_only: &[Row]) -> Result<String, AnyError> 
         writeln!(out, "{name}{flag}")?;
         for row in &rows {
             let go = if name == "core.v1.EphemeralContainer" {
-                container.iter().copied().find(|other| other["field"] == row["field"]).unwrap_or(row)
+                container
+                    .iter()
+                    .copied()
+                    .find(|other| other["field"] == row["field"])
+                    .unwrap_or(row)
             } else {
                 row
             };
@@ -212,7 +249,11 @@ fn schema_table(schema: &[Row], proto_only: &[Row]) -> Result<String, AnyError> 
 }
 
 fn shape(json_type: &str) -> Result<String, AnyError> {
-    let inner = |open, close| json_type.strip_prefix(open).and_then(|rest: &str| rest.strip_suffix(close));
+    let inner = |open, close| {
+        json_type
+            .strip_prefix(open)
+            .and_then(|rest: &str| rest.strip_suffix(close))
+    };
     if let Some(item) = inner('[', ']') {
         return Ok(format!("[{}]", shape(item)?));
     }
@@ -229,7 +270,8 @@ fn shape(json_type: &str) -> Result<String, AnyError> {
         "io.k8s.apimachinery.pkg.util.intstr.IntOrString" => "int-or-string",
         "io.k8s.apimachinery.pkg.apis.meta.v1.Time" => "time",
         "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime" => "micro-time",
-        "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1" | "io.k8s.apimachinery.pkg.runtime.RawExtension" => "any",
+        "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1"
+        | "io.k8s.apimachinery.pkg.runtime.RawExtension" => "any",
         name if short(name) == "apiextensions.v1.JSON" => "any",
         name if name.contains(".JSONSchemaPropsOr") => "schema-or",
         name if name.starts_with("io.k8s.") => short(name),
@@ -249,15 +291,22 @@ fn field_line(row: &Row, go: &Row) -> Result<String, AnyError> {
     };
     flag(row["required"] == "1", 'r');
     let (pointer, omit_empty) = match (go["go_pointer"].as_str(), go["omitempty"].as_str()) {
-        // Declared in an embedded struct: apiVersion, kind and name are texts, the members of unions are pointers.
+        // Declared in an embedded struct: apiVersion, kind and name are texts, the members of
+        // unions are pointers.
         ("", _) => (shape.contains('.'), true),
         (pointer, omit_empty) => (pointer == "1", omit_empty == "1"),
     };
     flag(pointer, 'p');
     flag(omit_empty, 'o');
     // The one built-in field with `omitzero`: every other time of value zero is written as null.
-    flag(row["field"] == "creationTimestamp" && row["type"].ends_with(".ObjectMeta"), 'z');
-    flag(row["map_type"] == "atomic" || row["json_type"].ends_with(".RawExtension"), 'a');
+    flag(
+        row["field"] == "creationTimestamp" && row["type"].ends_with(".ObjectMeta"),
+        'z',
+    );
+    flag(
+        row["map_type"] == "atomic" || row["json_type"].ends_with(".RawExtension"),
+        'a',
+    );
     flag(row["map_type"] == "granular" && shape.contains('.'), 'g');
     flag(is_off(row), 'x');
     let list = match row["list_type"].as_str() {
@@ -270,15 +319,26 @@ fn field_line(row: &Row, go: &Row) -> Result<String, AnyError> {
         write!(patch, ":{}", row["patch_merge_key"])?;
     }
     let default = match row["default"].as_str() {
-        text if shape == "string" && !text.is_empty() && !text.starts_with('"') => format!("\"{text}\""),
+        text if shape == "string" && !text.is_empty() && !text.starts_with('"') => {
+            format!("\"{text}\"")
+        }
         other => other.to_owned(),
     };
     let number = &row["proto_number"];
-    Ok(format!("\t{}\t{shape}\t{flags}\t{number}\t{list}\t{patch}\t{default}\t{}", row["field"], row["enum"]))
+    Ok(format!(
+        "\t{}\t{shape}\t{flags}\t{number}\t{list}\t{patch}\t{default}\t{}",
+        row["field"], row["enum"]
+    ))
 }
 
-/// A protobuf member that nests fields that JSON has side by side: its number, and the numbers and names of its own members.
-fn nested_line(member: &Row, fields: &[&Row], schema: &[Row], proto_only: &[Row]) -> Option<String> {
+/// A protobuf member that nests fields that JSON has side by side: its number, and the numbers and
+/// names of its own members.
+fn nested_line(
+    member: &Row,
+    fields: &[&Row],
+    schema: &[Row],
+    proto_only: &[Row],
+) -> Option<String> {
     let (package, _) = member["type"].rsplit_once('.')?;
     let message = format!("{package}.{}", member["proto_type"]);
     // The message nests another one in its turn.
@@ -287,7 +347,11 @@ fn nested_line(member: &Row, fields: &[&Row], schema: &[Row], proto_only: &[Row]
         && !fields.is_empty()
         && member["proto_field"].eq_ignore_ascii_case(&member["proto_type"])
     {
-        return Some(format!("\t=\t{}\t{}", member["proto_number"], short(&message)));
+        return Some(format!(
+            "\t=\t{}\t{}",
+            member["proto_number"],
+            short(&message)
+        ));
     }
     let known: BTreeSet<&str> = fields.iter().map(|row| row["field"].as_str()).collect();
     let in_schema = schema.iter();
@@ -301,8 +365,15 @@ fn nested_line(member: &Row, fields: &[&Row], schema: &[Row], proto_only: &[Row]
     if members.is_empty() {
         return None;
     }
-    let members: Vec<String> = members.iter().map(|(number, name)| format!("{number}={name}")).collect();
-    Some(format!("\t+\t{}\t{}", member["proto_number"], members.join(",")))
+    let members: Vec<String> = members
+        .iter()
+        .map(|(number, name)| format!("{number}={name}"))
+        .collect();
+    Some(format!(
+        "\t+\t{}\t{}",
+        member["proto_number"],
+        members.join(",")
+    ))
 }
 
 fn registry_table(resources: &[Row]) -> Result<String, AnyError> {
@@ -314,7 +385,11 @@ fn registry_table(resources: &[Row]) -> Result<String, AnyError> {
         let plural = row["plural"].as_str();
         // Events are kept once, as core/v1; events.k8s.io is another view of them.
         let stored_group = if plural == "events" { "" } else { group };
-        let put_creates = if CREATE_ON_UPDATE.contains(&plural) { "1" } else { "" };
+        let put_creates = if CREATE_ON_UPDATE.contains(&plural) {
+            "1"
+        } else {
+            ""
+        };
         let cells = [
             group,
             &row["version"],
@@ -339,23 +414,29 @@ fn registry_table(resources: &[Row]) -> Result<String, AnyError> {
 fn constants(resources: &[Row]) -> Result<String, AnyError> {
     let mut lines = BTreeMap::new();
     for row in resources {
-        let [group, version, plural, kind] = ["group", "version", "plural", "kind"].map(|column| &row[column]);
+        let [group, version, plural, kind] =
+            ["group", "version", "plural", "kind"].map(|column| &row[column]);
         let mut many = constant_name(plural, kind);
         let mut one = constant_name(kind, kind);
         if many == one {
             one.push_str("_KIND");
         }
         write!(many, ", {one}")?;
-        lines.entry(many).or_insert_with(|| format!("{group:?} {version:?} {plural:?} {kind:?}"));
+        lines
+            .entry(many)
+            .or_insert_with(|| format!("{group:?} {version:?} {plural:?} {kind:?}"));
     }
-    let mut out = String::from("//! Made by the example generate-schema of this crate. Do not edit.\n\nresources! {\n");
+    let mut out = String::from(
+        "//! Made by the example generate-schema of this crate. Do not edit.\n\nresources! {\n",
+    );
     for (names, values) in lines {
         writeln!(out, "    {names}: {values};")?;
     }
     Ok(out + "}\n")
 }
 
-/// `word` in upper case, parted where the kind's words begin: `csinodes` of `CSINode` is `CSI_NODES`.
+/// `word` in upper case, parted where the kind's words begin: `csinodes` of `CSINode` is
+/// `CSI_NODES`.
 fn constant_name(word: &str, kind: &str) -> String {
     let is = |at: usize, case: fn(&u8) -> bool| kind.as_bytes().get(at).is_some_and(case);
     let mut name = String::new();

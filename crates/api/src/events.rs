@@ -1,7 +1,8 @@
-//! Recording Events: equal ones are counted together, similar ones combined, and a flood is dropped.
+//! Recording Events: equal ones are counted together, similar ones combined, and a flood is
+//! dropped.
 //!
-//! The recorder is a value that returns writes; it writes nothing and reads no clock. The rules are those of
-//! client-go's legacy recorder (`k8s.io/client-go/tools/record`).
+//! The recorder is a value that returns writes; it writes nothing and reads no clock. The rules are
+//! those of client-go's legacy recorder (`k8s.io/client-go/tools/record`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,7 +25,8 @@ const SIMILAR_WITHIN: Duration = Duration::from_mins(10);
 const BURST: u32 = 25;
 /// After that, one may come every five minutes.
 const REFILL_MILLIS: u64 = 300_000;
-/// An event that was last written this long ago may be gone (they live for an hour), so it is created anew.
+/// An event that was last written this long ago may be gone (they live for an hour), so it is
+/// created anew.
 const COUNTED_WITHIN: Duration = Duration::from_mins(55);
 /// The message prefix of a combined event.
 const COMBINED: &str = "(combined from similar events): ";
@@ -74,7 +76,14 @@ impl EventRecord {
         message: impl Into<String>,
     ) -> Self {
         let message = message.into();
-        Self { regarding: regarding.clone(), uid: uid.cloned(), field_path: None, event_type, reason, message }
+        Self {
+            regarding: regarding.clone(),
+            uid: uid.cloned(),
+            field_path: None,
+            event_type,
+            reason,
+            message,
+        }
     }
 }
 
@@ -127,12 +136,14 @@ pub struct EventRecorder {
     similar: Recent<Group, Similar>,
     written: Recent<Identity, Written>,
     tokens: Recent<Source, Tokens>,
-    /// The number in the last name: names rise, so that a list sorted by name is in chronological order.
+    /// The number in the last name: names rise, so that a list sorted by name is in chronological
+    /// order.
     last_number: u64,
 }
 
 impl EventRecorder {
-    /// Decides the write for one event of `component` (on `host`, for a node's agent); `None` when its source is flooding.
+    /// Decides the write for one event of `component` (on `host`, for a node's agent); `None` when
+    /// its source is flooding.
     pub fn record(
         &mut self,
         component: &str,
@@ -141,10 +152,24 @@ impl EventRecorder {
         now: Now,
         rng: &mut Rng,
     ) -> Option<EventWrite> {
-        let source: Source = (component.into(), host.map(Arc::from), record.regarding.clone(), record.uid.clone());
-        let group: Group = (source.clone(), record.field_path.clone(), record.event_type, record.reason);
+        let source: Source = (
+            component.into(),
+            host.map(Arc::from),
+            record.regarding.clone(),
+            record.uid.clone(),
+        );
+        let group: Group = (
+            source.clone(),
+            record.field_path.clone(),
+            record.event_type,
+            record.reason,
+        );
         let combined = self.is_one_too_many(&group, &record.message, now.wall);
-        let message = if combined { format!("{COMBINED}{}", record.message) } else { record.message.clone() };
+        let message = if combined {
+            format!("{COMBINED}{}", record.message)
+        } else {
+            record.message.clone()
+        };
         let identity: Identity = (group, (!combined).then(|| record.message.clone()));
         if !self.take_token(source, now.mono) {
             return None;
@@ -156,11 +181,22 @@ impl EventRecorder {
             written.count += 1;
             written.last = now.wall;
             let patch = json!({"count": written.count, "lastTimestamp": now.wall.rfc3339(), "message": message});
-            return Some(EventWrite::Count { namespace, name: written.name.clone(), patch });
+            return Some(EventWrite::Count {
+                namespace,
+                name: written.name.clone(),
+                patch,
+            });
         }
         let name = self.event_name(record, now.wall, rng);
         let object = event_object(component, host, record, &name, &message, now.wall);
-        self.written.insert(identity, Written { name, count: 1, last: now.wall });
+        self.written.insert(
+            identity,
+            Written {
+                name,
+                count: 1,
+                last: now.wall,
+            },
+        );
         Some(EventWrite::Create { namespace, object })
     }
 
@@ -172,7 +208,13 @@ impl EventRecorder {
     fn is_one_too_many(&mut self, group: &Group, message: &str, now: Timestamp) -> bool {
         let Some(similar) = self.similar.get(group) else {
             let messages = BTreeSet::from([message.to_owned()]);
-            self.similar.insert(group.clone(), Similar { messages, last: now });
+            self.similar.insert(
+                group.clone(),
+                Similar {
+                    messages,
+                    last: now,
+                },
+            );
             return false;
         };
         if now.saturating_since(similar.last) > SIMILAR_WITHIN {
@@ -189,8 +231,8 @@ impl EventRecorder {
         false
     }
 
-    /// `<object>.<nanoseconds in hexadecimal>`. The last 16 bits (about 65 microseconds) are drawn, because other components
-    /// record too, and virtual time stands still.
+    /// `<object>.<nanoseconds in hexadecimal>`. The last 16 bits (about 65 microseconds) are drawn,
+    /// because other components record too, and virtual time stands still.
     fn event_name(&mut self, record: &EventRecord, now: Timestamp, rng: &mut Rng) -> String {
         let drawn = now.as_nanos().cast_unsigned() & !0xffff | rng.below(1 << 16);
         self.last_number = drawn.max(self.last_number.saturating_add(1));
@@ -210,7 +252,11 @@ impl EventRecorder {
 
 /// Events about cluster-scoped objects live in `default`.
 fn namespace_of(record: &EventRecord) -> &str {
-    if record.regarding.namespace.is_empty() { "default" } else { &record.regarding.namespace }
+    if record.regarding.namespace.is_empty() {
+        "default"
+    } else {
+        &record.regarding.namespace
+    }
 }
 
 fn event_object(
@@ -267,7 +313,11 @@ struct Recent<K, V> {
 
 impl<K, V> Default for Recent<K, V> {
     fn default() -> Self {
-        Self { entries: BTreeMap::new(), by_use: BTreeMap::new(), uses: 0 }
+        Self {
+            entries: BTreeMap::new(),
+            by_use: BTreeMap::new(),
+            uses: 0,
+        }
     }
 }
 

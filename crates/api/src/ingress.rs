@@ -1,6 +1,8 @@
-//! The hosts of Ingresses, and the namespace that each belongs to. Admission and the Ingress controller share this rule.
+//! The hosts of Ingresses, and the namespace that each belongs to. Admission and the Ingress
+//! controller share this rule.
 //!
-//! Kubernetes leaves conflicts between Ingresses to the controller. Without an owner, any namespace could take `/login` of any host.
+//! Kubernetes leaves conflicts between Ingresses to the controller. Without an owner, any namespace
+//! could take `/login` of any host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +15,8 @@ use crate::Object;
 pub const CONTROLLER: &str = "coracle.dev/ingress";
 /// The annotation that named an Ingress's class before `spec.ingressClassName` existed.
 pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// An annotation of an IngressClass: hosts that all namespaces may use, separated by commas. An entry is a host, a wildcard, or `*` for all.
+/// An annotation of an IngressClass: hosts that all namespaces may use, separated by commas. An
+/// entry is a host, a wildcard, or `*` for all.
 pub const SHARED_HOSTS: &str = "coracle.dev/shared-hosts";
 
 /// The fields of an Ingress that decide which hosts it claims.
@@ -53,7 +56,8 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Reads all IngressClasses and Ingresses; `decode` may use a cache. Also returns the served Ingresses, the oldest first.
+    /// Reads all IngressClasses and Ingresses; `decode` may use a cache. Also returns the served
+    /// Ingresses, the oldest first.
     pub fn of<'a>(
         classes: impl Iterator<Item = &'a Arc<Object>>,
         ingresses: impl Iterator<Item = &'a Arc<Object>>,
@@ -64,36 +68,60 @@ impl Hosts {
             let value = class.value(None);
             if value["spec"]["controller"] == CONTROLLER {
                 hosts.classes.insert(class.key().name.to_string());
-                let shared = value["metadata"]["annotations"][SHARED_HOSTS].as_str().unwrap_or_default();
-                hosts.shared.extend(shared.split(',').map(|host| host.trim().to_lowercase()));
+                let shared = value["metadata"]["annotations"][SHARED_HOSTS]
+                    .as_str()
+                    .unwrap_or_default();
+                hosts
+                    .shared
+                    .extend(shared.split(',').map(|host| host.trim().to_lowercase()));
             }
         }
-        let mut served: Vec<_> = ingresses.filter(|object| object.metadata().deletion_timestamp.is_none()).collect();
+        let mut served: Vec<_> = ingresses
+            .filter(|object| object.metadata().deletion_timestamp.is_none())
+            .collect();
         served.sort_by_key(|object| (object.metadata().creation_timestamp, object.key()));
         served.retain(|object| {
-            let Some(claim) = decode(object).filter(|claim| hosts.serves(claim)) else { return false };
+            let Some(claim) = decode(object).filter(|claim| hosts.serves(claim)) else {
+                return false;
+            };
             for host in hosts.claimed_by(&claim) {
-                hosts.owners.entry(host.to_owned()).or_insert_with(|| object.key().namespace.to_string());
+                hosts
+                    .owners
+                    .entry(host.to_owned())
+                    .or_insert_with(|| object.key().namespace.to_string());
             }
             true
         });
         (hosts, served)
     }
 
-    /// The hosts of an Ingress's rules; none if another controller serves it. A rule without a host claims nothing.
+    /// The hosts of an Ingress's rules; none if another controller serves it. A rule without a host
+    /// claims nothing.
     pub fn claimed_by<'a>(&self, claim: &'a Claim) -> BTreeSet<&'a str> {
-        let rules = claim.spec.rules.iter().flatten().filter(|_| self.serves(claim));
-        rules.filter_map(|rule| rule.host.as_deref()).filter(|host| !host.is_empty()).collect()
+        let rules = claim
+            .spec
+            .rules
+            .iter()
+            .flatten()
+            .filter(|_| self.serves(claim));
+        rules
+            .filter_map(|rule| rule.host.as_deref())
+            .filter(|host| !host.is_empty())
+            .collect()
     }
 
-    /// The namespace that has a host in lower case, by its name or else by a wildcard. `None` for a free or shared host.
+    /// The namespace that has a host in lower case, by its name or else by a wildcard. `None` for a
+    /// free or shared host.
     pub fn owner(&self, host: &str) -> Option<&str> {
         let wildcard = wildcard_of(host).unwrap_or_default();
         let is_shared = |entry: &str| !entry.is_empty() && self.shared.contains(entry);
         if [host, &wildcard, "*"].into_iter().any(is_shared) {
             return None;
         }
-        self.owners.get(host).or_else(|| self.owners.get(&wildcard)).map(String::as_str)
+        self.owners
+            .get(host)
+            .or_else(|| self.owners.get(&wildcard))
+            .map(String::as_str)
     }
 
     /// Whether the Ingresses of a namespace may get requests for a host in lower case.
@@ -102,8 +130,17 @@ impl Hosts {
     }
 
     fn serves(&self, claim: &Claim) -> bool {
-        let annotated = claim.metadata.annotations.as_ref().and_then(|all| all.get(CLASS_ANNOTATION));
-        claim.spec.ingress_class_name.as_ref().or(annotated).is_some_and(|class| self.classes.contains(class))
+        let annotated = claim
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(CLASS_ANNOTATION));
+        claim
+            .spec
+            .ingress_class_name
+            .as_ref()
+            .or(annotated)
+            .is_some_and(|class| self.classes.contains(class))
     }
 }
 
@@ -112,7 +149,8 @@ pub fn wildcard_of(host: &str) -> Option<String> {
     host.split_once('.').map(|(_, rest)| format!("*.{rest}"))
 }
 
-/// The message for a host of another namespace, with the remedy. It does not name that namespace, which the user may not see.
+/// The message for a host of another namespace, with the remedy. It does not name that namespace,
+/// which the user may not see.
 pub fn host_is_taken(host: &str) -> String {
     format!(
         "host {host:?} belongs to another namespace; an administrator can share it with \

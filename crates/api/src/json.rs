@@ -6,7 +6,8 @@ use serde_json::{Map, Value};
 
 use crate::Gvk;
 
-/// Up to this many fields, a scan for an equal name beats the ordered search, because most names differ in length.
+/// Up to this many fields, a scan for an equal name beats the ordered search, because most names
+/// differ in length.
 const SCANNED_FIELDS: usize = 16;
 
 /// The same as `value[field]`, and faster on small objects.
@@ -14,9 +15,10 @@ const SCANNED_FIELDS: usize = 16;
 pub fn member<'a>(value: &'a Value, field: &str) -> &'a Value {
     static NULL: Value = Value::Null;
     match value {
-        Value::Object(map) if map.len() <= SCANNED_FIELDS => {
-            map.iter().find(|(name, _)| name.as_str() == field).map_or(&NULL, |(_, found)| found)
-        }
+        Value::Object(map) if map.len() <= SCANNED_FIELDS => map
+            .iter()
+            .find(|(name, _)| name.as_str() == field)
+            .map_or(&NULL, |(_, found)| found),
         _ => &value[field],
     }
 }
@@ -61,12 +63,18 @@ pub fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
 
 /// The first item of an object's `status.conditions` that has this type, or null.
 pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
-    items(&object["status"], "conditions").iter().find(|one| one["type"] == kind).unwrap_or(&Value::Null)
+    items(&object["status"], "conditions")
+        .iter()
+        .find(|one| one["type"] == kind)
+        .unwrap_or(&Value::Null)
 }
 
 /// The items of a list field, to change them.
 pub fn items_mut<'a>(value: &'a mut Value, field: &str) -> &'a mut [Value] {
-    value.get_mut(field).and_then(Value::as_array_mut).map_or(&mut [], Vec::as_mut_slice)
+    value
+        .get_mut(field)
+        .and_then(Value::as_array_mut)
+        .map_or(&mut [], Vec::as_mut_slice)
 }
 
 /// The entries of a map field.
@@ -75,7 +83,8 @@ pub fn entries<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = (&'a S
     member(value, field).as_object().into_iter().flatten()
 }
 
-/// An object field, made empty where it is absent or null. A value that is not an object stays unchanged.
+/// An object field, made empty where it is absent or null. A value that is not an object stays
+/// unchanged.
 pub fn object_mut<'a>(value: &'a mut Value, field: &str) -> Option<&'a mut Value> {
     let slot = value.as_object_mut()?.entry(field).or_insert(Value::Null);
     if slot.is_null() {
@@ -96,7 +105,9 @@ pub fn default(value: &mut Value, field: &str, to: impl Into<Value>) {
 
 /// Sets a field that is absent, null, an empty text or zero.
 pub fn default_zero(value: &mut Value, field: &str, to: impl Into<Value>) {
-    default_if(value, field, to, |old| old.is_null() || old.as_str() == Some("") || old.as_i64() == Some(0));
+    default_if(value, field, to, |old| {
+        old.is_null() || old.as_str() == Some("") || old.as_i64() == Some(0)
+    });
 }
 
 fn default_if(value: &mut Value, field: &str, to: impl Into<Value>, is_unset: fn(&Value) -> bool) {

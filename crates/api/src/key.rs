@@ -21,29 +21,52 @@ pub struct GroupVersion {
 impl GroupVersion {
     /// The path of an object, not yet percent-encoded, or of its collection if `name` is empty.
     pub fn path(&self, plural: &str, namespace: Option<&str>, name: &str) -> String {
-        let root = if self.group.is_empty() { "/api" } else { "/apis" };
-        let scope = namespace.map(|namespace| format!("/namespaces/{namespace}")).unwrap_or_default();
-        format!("{root}/{self}{scope}/{plural}{}{name}", if name.is_empty() { "" } else { "/" })
+        let root = if self.group.is_empty() {
+            "/api"
+        } else {
+            "/apis"
+        };
+        let scope = namespace
+            .map(|namespace| format!("/namespaces/{namespace}"))
+            .unwrap_or_default();
+        format!(
+            "{root}/{self}{scope}/{plural}{}{name}",
+            if name.is_empty() { "" } else { "/" }
+        )
     }
 
     /// A group and version known at compile time.
     pub const fn builtin(group: &'static str, version: &'static str) -> Self {
-        Self { group: Cow::Borrowed(group), version: Cow::Borrowed(version) }
+        Self {
+            group: Cow::Borrowed(group),
+            version: Cow::Borrowed(version),
+        }
     }
 
-    /// Reads an `apiVersion`: `v1` or `apps/v1`; `None` when it has more than one slash or an empty version.
+    /// Reads an `apiVersion`: `v1` or `apps/v1`; `None` when it has more than one slash or an empty
+    /// version.
     pub fn parse(api_version: &str) -> Option<Self> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        if version.is_empty() || version.contains('/') || (group.is_empty() && api_version.contains('/')) {
+        if version.is_empty()
+            || version.contains('/')
+            || (group.is_empty() && api_version.contains('/'))
+        {
             return None;
         }
-        Some(Self { group: Cow::Owned(group.to_owned()), version: Cow::Owned(version.to_owned()) })
+        Some(Self {
+            group: Cow::Owned(group.to_owned()),
+            version: Cow::Owned(version.to_owned()),
+        })
     }
 }
 
 impl fmt::Display for GroupVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.group.is_empty() { f.write_str(&self.version) } else { write!(f, "{}/{}", self.group, self.version) }
+        if self.group.is_empty() {
+            f.write_str(&self.version)
+        } else {
+            write!(f, "{}/{}", self.group, self.version)
+        }
     }
 }
 
@@ -59,7 +82,10 @@ pub struct Gvk {
 impl Gvk {
     /// A kind known at compile time.
     pub const fn builtin(group: &'static str, version: &'static str, kind: &'static str) -> Self {
-        Self { group_version: GroupVersion::builtin(group, version), kind: Cow::Borrowed(kind) }
+        Self {
+            group_version: GroupVersion::builtin(group, version),
+            kind: Cow::Borrowed(kind),
+        }
     }
 
     /// The `apiVersion` of objects of this kind.
@@ -80,11 +106,15 @@ pub struct GroupResource {
 impl GroupResource {
     /// A resource known at compile time.
     pub const fn builtin(group: &'static str, resource: &'static str) -> Self {
-        Self { group: Cow::Borrowed(group), resource: Cow::Borrowed(resource) }
+        Self {
+            group: Cow::Borrowed(group),
+            resource: Cow::Borrowed(resource),
+        }
     }
 }
 
-/// Orders as `str` does. Every lookup compares resources, and most need no `memcmp`: they are empty, identical or start differently.
+/// Orders as `str` does. Every lookup compares resources, and most need no `memcmp`: they are
+/// empty, identical or start differently.
 #[inline]
 pub(crate) fn compare(a: &str, b: &str) -> Ordering {
     if a.is_empty() || b.is_empty() || a.as_ptr() == b.as_ptr() {
@@ -124,11 +154,16 @@ impl Hash for GroupResource {
 /// `deployments.apps`, or `pods` for the core group: how messages name a resource.
 impl fmt::Display for GroupResource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.group.is_empty() { f.write_str(&self.resource) } else { write!(f, "{}.{}", self.resource, self.group) }
+        if self.group.is_empty() {
+            f.write_str(&self.resource)
+        } else {
+            write!(f, "{}.{}", self.resource, self.group)
+        }
     }
 }
 
-/// The key of a stored object. Keys order by resource, namespace, name, which is the order of every LIST.
+/// The key of a stored object. Keys order by resource, namespace, name, which is the order of every
+/// LIST.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ObjectKey {
     /// The resource.
@@ -153,7 +188,11 @@ fn shared_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<str>, D
 impl ObjectKey {
     /// The key of an object; `namespace` is empty for a cluster-scoped one.
     pub fn new(resource: GroupResource, namespace: &str, name: &str) -> Self {
-        Self { resource, namespace: namespace.into(), name: name.into() }
+        Self {
+            resource,
+            namespace: namespace.into(),
+            name: name.into(),
+        }
     }
 }
 
@@ -191,8 +230,11 @@ impl fmt::Display for Uid {
     }
 }
 
-/// The store's counter: one a changing transaction, the same on all members. `resourceVersion` is its decimal form.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The store's counter: one a changing transaction, the same on all members. `resourceVersion` is
+/// its decimal form.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Revision(pub u64);
 
 impl Revision {

@@ -1,4 +1,5 @@
-//! The part of `ObjectMeta` that the store, the garbage collector and every list need, read once when an object is written.
+//! The part of `ObjectMeta` that the store, the garbage collector and every list need, read once
+//! when an object is written.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +66,11 @@ impl Metadata {
     /// Reads the metadata of an object; a field of the wrong type counts as absent.
     pub fn of(object: &Value) -> Self {
         let meta = &object["metadata"];
-        let time = |name: &str| meta[name].as_str().and_then(|text| Timestamp::parse(text).ok());
+        let time = |name: &str| {
+            meta[name]
+                .as_str()
+                .and_then(|text| Timestamp::parse(text).ok())
+        };
 
         Self {
             uid: meta["uid"].as_str().map(Uid::from),
@@ -82,19 +87,24 @@ impl Metadata {
         }
     }
 
-    /// Reads the metadata out of an object's JSON without building the rest of it; the rest is only checked to be JSON.
+    /// Reads the metadata out of an object's JSON without building the rest of it; the rest is only
+    /// checked to be JSON.
     pub(crate) fn of_json(object: &str) -> Result<Self, serde_json::Error> {
         match serde_json::from_str::<Regular>(object) {
             Ok(Regular { metadata }) => Ok(metadata.into()),
-            // A field has the wrong type, or the text is not JSON. The tolerant parser finds out which.
+            // A field has the wrong type, or the text is not JSON. The tolerant parser finds out
+            // which.
             Err(_) => Ok(Self::of(&serde_json::from_str(object)?)),
         }
     }
 
-    /// Reads the metadata's text before and behind its managed fields; `None` when a field has the wrong type.
+    /// Reads the metadata's text before and behind its managed fields; `None` when a field has the
+    /// wrong type.
     pub(crate) fn around_managed([before, behind]: [&[u8]; 2]) -> Option<Self> {
         let gap: &[u8] = if behind.is_empty() { b"" } else { b"[]" };
-        parse::<RegularMetadata>(&[before, gap, behind].concat()).ok().map(Self::from)
+        parse::<RegularMetadata>(&[before, gap, behind].concat())
+            .ok()
+            .map(Self::from)
     }
 
     /// An object of this key that has nothing but this metadata.
@@ -114,14 +124,18 @@ impl Metadata {
             Value::Bool(_) => false,
         };
         if let Some(map) = metadata.as_object_mut() {
-            map.retain(|name, value| name == "deletionGracePeriodSeconds" && !value.is_null() || !is_empty(value));
+            map.retain(|name, value| {
+                name == "deletionGracePeriodSeconds" && !value.is_null() || !is_empty(value)
+            });
         }
         json!({ "metadata": metadata })
     }
 
     /// The reference of the managing controller, where there is one.
     pub fn controller(&self) -> Option<&OwnerReference> {
-        self.owner_references.iter().find(|reference| reference.controller == Some(true))
+        self.owner_references
+            .iter()
+            .find(|reference| reference.controller == Some(true))
     }
 }
 
@@ -182,8 +196,7 @@ mod tests {
 
     #[test]
     fn metadata_reads_the_same_from_text_as_from_a_value() {
-        let owner =
-            json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "u1", "controller": true});
+        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "u1", "controller": true});
         let read = both_ways(&json!({"spec": {"x": [1, null]}, "metadata": {
             "name": "web-0", "uid": "u2", "generation": 3, "labels": {"app": "web"}, "ownerReferences": [owner],
             "finalizers": ["a/b"], "creationTimestamp": "2026-11-22T10:31:34Z",
@@ -195,9 +208,18 @@ mod tests {
 
     #[test]
     fn what_is_of_another_type_counts_as_absent() {
-        let read = both_ways(&json!({"metadata": {"uid": "u", "labels": {"a": 1, "b": "c"}, "generation": "x",
-            "ownerReferences": [{"name": "incomplete"}], "finalizers": [1, "f"], "deletionTimestamp": "soon"}}));
-        assert_eq!((read.labels.len(), read.finalizers.len(), read.owner_references.len()), (1, 1, 0));
+        let read = both_ways(
+            &json!({"metadata": {"uid": "u", "labels": {"a": 1, "b": "c"}, "generation": "x",
+            "ownerReferences": [{"name": "incomplete"}], "finalizers": [1, "f"], "deletionTimestamp": "soon"}}),
+        );
+        assert_eq!(
+            (
+                read.labels.len(),
+                read.finalizers.len(),
+                read.owner_references.len()
+            ),
+            (1, 1, 0)
+        );
         both_ways(&json!({"metadata": 1}));
         both_ways(&json!({}));
         assert!(Metadata::of_json("{\"metadata\":{}").is_err());

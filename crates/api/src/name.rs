@@ -1,4 +1,5 @@
-//! The rules that names of objects, ports, keys and variables follow, each giving its error messages.
+//! The rules that names of objects, ports, keys and variables follow, each giving its error
+//! messages.
 //!
 //! Source of rules and texts: `k8s.io/apimachinery/pkg/util/validation`.
 
@@ -19,12 +20,14 @@ pub enum NameRule {
 }
 
 impl NameRule {
-    /// The defects of a name; with `prefix` it is the start of a generated one, which may end in a dash.
+    /// The defects of a name; with `prefix` it is the start of a generated one, which may end in a
+    /// dash.
     pub fn check(self, name: &str, prefix: Prefix) -> Vec<String> {
         let masked;
         let name = match prefix {
             Prefix::Yes if name.len() > 1 && name.ends_with('-') && self != Self::PathSegment => {
-                // The random end makes a legal name of it: a letter in place of the dash stands for that.
+                // The random end makes a legal name of it: a letter in place of the dash stands for
+                // that.
                 masked = format!("{}a", &name[..name.len() - 1]);
                 &masked
             }
@@ -83,7 +86,9 @@ pub fn dns_subdomain_with_underscores(value: &str) -> Vec<String> {
         let bytes = rest.as_bytes();
         bytes.first().copied().is_some_and(legal)
             && bytes.last().copied().is_some_and(legal)
-            && bytes.iter().all(|byte| legal(*byte) || matches!(byte, b'-' | b'_'))
+            && bytes
+                .iter()
+                .all(|byte| legal(*byte) || matches!(byte, b'-' | b'_'))
     };
     let mut wrong = too_long(value, 253, "characters");
     if !value.split('.').all(is_label) {
@@ -101,7 +106,10 @@ pub fn dns_subdomain_with_underscores(value: &str) -> Vec<String> {
 /// `*.` and a lower-case RFC 1123 subdomain.
 pub fn wildcard_subdomain(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 253, "characters");
-    if !value.strip_prefix("*.").is_some_and(|rest| rest.split('.').all(is_label)) {
+    if !value
+        .strip_prefix("*.")
+        .is_some_and(|rest| rest.split('.').all(is_label))
+    {
         wrong.push(pattern(
             "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of \
              lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character",
@@ -153,7 +161,11 @@ fn path_segment(value: &str, prefix: Prefix) -> Vec<String> {
     if prefix == Prefix::No && matches!(value, "." | "..") {
         return vec![format!("may not be '{value}'")];
     }
-    ["/", "%"].iter().filter(|c| value.contains(**c)).map(|c| format!("may not contain '{c}'")).collect()
+    ["/", "%"]
+        .iter()
+        .filter(|c| value.contains(**c))
+        .map(|c| format!("may not contain '{c}'"))
+        .collect()
 }
 
 /// `[prefix/]name`: keys of labels, finalizers, names of resources.
@@ -166,7 +178,11 @@ pub fn qualified_name(value: &str) -> Vec<String> {
             if prefix.is_empty() {
                 wrong.push("prefix part must be non-empty".into());
             } else {
-                wrong.extend(dns_subdomain(prefix).into_iter().map(|text| format!("prefix part {text}")));
+                wrong.extend(
+                    dns_subdomain(prefix)
+                        .into_iter()
+                        .map(|text| format!("prefix part {text}")),
+                );
             }
             name
         }
@@ -180,7 +196,11 @@ pub fn qualified_name(value: &str) -> Vec<String> {
     if name.is_empty() {
         wrong.push("name part must be non-empty".into());
     } else {
-        wrong.extend(too_long(name, 63, "bytes").into_iter().map(|text| format!("name part {text}")));
+        wrong.extend(
+            too_long(name, 63, "bytes")
+                .into_iter()
+                .map(|text| format!("name part {text}")),
+        );
     }
     if !crate::selector::is_label_text(name) {
         wrong.push(format!("name part {}", qualified_rule()));
@@ -193,7 +213,10 @@ pub fn label_value(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 63, "bytes");
     if !value.is_empty() && !crate::selector::is_label_text(value) {
         wrong.push(pattern(
-            &format!("a valid label must be an empty string or consist of {}", &QUALIFIED["must consist of ".len()..]),
+            &format!(
+                "a valid label must be an empty string or consist of {}",
+                &QUALIFIED["must consist of ".len()..]
+            ),
             &format!("({QUALIFIED_PATTERN})?"),
             &["MyValue", "my_value", "12345"],
         ));
@@ -227,7 +250,10 @@ pub fn env_name(value: &str) -> Vec<String> {
     if value.is_empty() {
         wrong.push("environment variable name must be non-empty".into());
     }
-    if !value.bytes().all(|b| (b' '..=b'~').contains(&b) && b != b'=') {
+    if !value
+        .bytes()
+        .all(|b| (b' '..=b'~').contains(&b) && b != b'=')
+    {
         wrong.push(
             "a valid environment variable name must consist only of printable ASCII characters other than '='".into(),
         );
@@ -239,7 +265,11 @@ pub fn env_name(value: &str) -> Vec<String> {
 pub fn port_name(value: &str) -> Vec<String> {
     let mut wrong = too_long(value, 15, "characters");
     let letter = |b: u8| b.is_ascii_lowercase();
-    if value.is_empty() || !value.bytes().all(|b| letter(b) || b.is_ascii_digit() || b == b'-') {
+    if value.is_empty()
+        || !value
+            .bytes()
+            .all(|b| letter(b) || b.is_ascii_digit() || b == b'-')
+    {
         wrong.push("must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".into());
     }
     if !value.bytes().any(letter) {
@@ -256,7 +286,11 @@ pub fn port_name(value: &str) -> Vec<String> {
 
 /// The number of a port.
 pub fn port_number(value: i64) -> Vec<String> {
-    if (1..=65_535).contains(&value) { Vec::new() } else { vec!["must be between 1 and 65535, inclusive".into()] }
+    if (1..=65_535).contains(&value) {
+        Vec::new()
+    } else {
+        vec!["must be between 1 and 65535, inclusive".into()]
+    }
 }
 
 pub(crate) fn subdomain_rule() -> String {
@@ -266,17 +300,31 @@ pub(crate) fn subdomain_rule() -> String {
 }
 
 pub(crate) fn qualified_rule() -> String {
-    pattern(QUALIFIED, QUALIFIED_PATTERN, &["MyName", "my.name", "123-abc"])
+    pattern(
+        QUALIFIED,
+        QUALIFIED_PATTERN,
+        &["MyName", "my.name", "123-abc"],
+    )
 }
 
 /// DNS names, config keys and port names count "characters", labels "bytes"; both count bytes.
 fn too_long(value: &str, limit: usize, unit: &str) -> Vec<String> {
-    if value.len() > limit { vec![format!("must be no more than {limit} {unit}")] } else { Vec::new() }
+    if value.len() > limit {
+        vec![format!("must be no more than {limit} {unit}")]
+    } else {
+        Vec::new()
+    }
 }
 
 fn pattern(text: &str, pattern: &str, examples: &[&str]) -> String {
-    let examples: Vec<String> = examples.iter().map(|example| format!("'{example}', ")).collect();
-    format!("{text} (e.g. {}regex used for validation is '{pattern}')", examples.join(" or "))
+    let examples: Vec<String> = examples
+        .iter()
+        .map(|example| format!("'{example}', "))
+        .collect();
+    format!(
+        "{text} (e.g. {}regex used for validation is '{pattern}')",
+        examples.join(" or ")
+    )
 }
 
 #[cfg(test)]
@@ -301,11 +349,25 @@ mod tests {
     fn every_rule_says_what_it_wants() {
         let first = |wrong: Vec<String>| wrong.first().cloned().unwrap_or_default();
         assert_eq!(first(dns_label("a.b")), "must not contain dots");
-        assert!(first(dns_label("a_b")).starts_with("a lowercase RFC 1123 label must consist of lower case"));
-        assert!(first(dns_label("-")).ends_with("regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')"));
-        assert!(first(dns_1035_label("1a")).starts_with("a DNS-1035 label must consist of lower case"));
-        assert_eq!(first(dns_label(&"a".repeat(64))), "must be no more than 63 characters");
-        assert_eq!(first(NameRule::PathSegment.check("a/b", Prefix::No)), "may not contain '/'");
+        assert!(
+            first(dns_label("a_b"))
+                .starts_with("a lowercase RFC 1123 label must consist of lower case")
+        );
+        assert!(
+            first(dns_label("-"))
+                .ends_with("regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')")
+        );
+        assert!(
+            first(dns_1035_label("1a")).starts_with("a DNS-1035 label must consist of lower case")
+        );
+        assert_eq!(
+            first(dns_label(&"a".repeat(64))),
+            "must be no more than 63 characters"
+        );
+        assert_eq!(
+            first(NameRule::PathSegment.check("a/b", Prefix::No)),
+            "may not contain '/'"
+        );
         assert_eq!(
             first(label_value("a b")),
             "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must \
@@ -315,8 +377,14 @@ mod tests {
         assert!(first(qualified_name("a/b/c")).starts_with("a valid label key must consist of"));
         assert_eq!(first(qualified_name("/b")), "prefix part must be non-empty");
         assert_eq!(first(config_key("..a")), "must not start with '..'");
-        assert_eq!(port_name("Web"), ["must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)"]);
-        assert_eq!(first(port_number(0)), "must be between 1 and 65535, inclusive");
+        assert_eq!(
+            port_name("Web"),
+            ["must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)"]
+        );
+        assert_eq!(
+            first(port_number(0)),
+            "must be between 1 and 65535, inclusive"
+        );
         assert!(!env_name("a=b").is_empty() && env_name("a b").is_empty());
     }
 }

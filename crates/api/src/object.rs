@@ -1,4 +1,5 @@
-//! An object as it is stored and passed around: canonical bytes, their parsed metadata, and a revision.
+//! An object as it is stored and passed around: canonical bytes, their parsed metadata, and a
+//! revision.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,21 +11,27 @@ use serde_json::{Map, Value};
 use crate::codec::fields::{Layout, Parts, depth, first_value, parse};
 use crate::{Fields, Gvk, Metadata, ObjectKey, Outline, Revision, write_canonical_json};
 
-/// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`, `status.phase`, ...). The
-/// API server computes them, so that the store needs no schema.
+/// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`,
+/// `status.phase`, ...). The API server computes them, so that the store needs no schema.
 pub type Attributes = BTreeMap<String, String>;
 
-/// How many levels a stored value may nest, its own braces being the first. JSON parsers have a depth limit: 127 for `serde_json`, which
-/// most Rust clients use. A list or an event around the object adds more levels.
+/// How many levels a stored value may nest, its own braces being the first. JSON parsers have a
+/// depth limit: 127 for `serde_json`, which most Rust clients use. A list or an event around the
+/// object adds more levels.
 pub const DEPTH_MAX: usize = 96;
 /// How many levels the parser reads that stored bodies are read with.
 const READ_DEPTH_MAX: usize = 127;
 
-/// Whether a value nests more than `levels` deep: a scalar has none, `{}` one. It looks no deeper than that.
+/// Whether a value nests more than `levels` deep: a scalar has none, `{}` one. It looks no deeper
+/// than that.
 pub fn is_deeper_than(value: &Value, levels: usize) -> bool {
     match value {
-        Value::Array(items) => levels == 0 || items.iter().any(|item| is_deeper_than(item, levels - 1)),
-        Value::Object(map) => levels == 0 || map.values().any(|value| is_deeper_than(value, levels - 1)),
+        Value::Array(items) => {
+            levels == 0 || items.iter().any(|item| is_deeper_than(item, levels - 1))
+        }
+        Value::Object(map) => {
+            levels == 0 || map.values().any(|value| is_deeper_than(value, levels - 1))
+        }
         _ => false,
     }
 }
@@ -47,7 +54,8 @@ pub struct DecodeError {
     pub source: serde_json::Error,
 }
 
-/// An immutable stored object. Its body is canonical JSON in the storage version, without `kind`, `apiVersion` and `resourceVersion`.
+/// An immutable stored object. Its body is canonical JSON in the storage version, without `kind`,
+/// `apiVersion` and `resourceVersion`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     key: ObjectKey,
@@ -59,14 +67,28 @@ pub struct Object {
 }
 
 impl Object {
-    /// An object from its value; `kind`, `apiVersion` and `metadata.resourceVersion` in it are dropped.
+    /// An object from its value; `kind`, `apiVersion` and `metadata.resourceVersion` in it are
+    /// dropped.
     ///
-    /// The value must have a `metadata` object with at least a name: the API server has checked that.
-    pub fn new(key: ObjectKey, revision: Revision, mut value: Value, attributes: Attributes) -> Self {
+    /// The value must have a `metadata` object with at least a name: the API server has checked
+    /// that.
+    pub fn new(
+        key: ObjectKey,
+        revision: Revision,
+        mut value: Value,
+        attributes: Attributes,
+    ) -> Self {
         let body = Self::body_of(&mut value);
-        let (metadata, layout) =
-            read_regular(&body, None).unwrap_or_else(|| (Arc::new(Metadata::of(&value)), Layout::default()));
-        Self { key, revision, metadata, layout, attributes, body }
+        let (metadata, layout) = read_regular(&body, None)
+            .unwrap_or_else(|| (Arc::new(Metadata::of(&value)), Layout::default()));
+        Self {
+            key,
+            revision,
+            metadata,
+            layout,
+            attributes,
+            body,
+        }
     }
 
     /// The [`Self::body`] of a value, which loses the fields that [`Self::new`] drops.
@@ -79,7 +101,8 @@ impl Object {
         Bytes::copy_from_slice(&text)
     }
 
-    /// An object from canonical bytes that [`Self::body`] gave out, as a log or a snapshot carries them.
+    /// An object from canonical bytes that [`Self::body`] gave out, as a log or a snapshot carries
+    /// them.
     pub fn from_body(
         key: ObjectKey,
         revision: Revision,
@@ -89,8 +112,14 @@ impl Object {
         Self::read(key, revision, body, attributes, None)
     }
 
-    /// The result of [`Self::from_body`] for the next state of this object. Both states share the key and unchanged metadata.
-    pub fn updated(&self, revision: Revision, body: Bytes, attributes: Attributes) -> Result<Self, DecodeError> {
+    /// The result of [`Self::from_body`] for the next state of this object. Both states share the
+    /// key and unchanged metadata.
+    pub fn updated(
+        &self,
+        revision: Revision,
+        body: Bytes,
+        attributes: Attributes,
+    ) -> Result<Self, DecodeError> {
         Self::read(self.key.clone(), revision, body, attributes, Some(self))
     }
 
@@ -102,7 +131,14 @@ impl Object {
         old: Option<&Self>,
     ) -> Result<Self, DecodeError> {
         match read_body(&body, old) {
-            Ok((metadata, layout)) => Ok(Self { key, revision, metadata, layout, attributes, body }),
+            Ok((metadata, layout)) => Ok(Self {
+                key,
+                revision,
+                metadata,
+                layout,
+                attributes,
+                body,
+            }),
             Err(source) => Err(DecodeError { key, source }),
         }
     }
@@ -154,7 +190,8 @@ impl Object {
         first_value(&self.body[METADATA_START..]).expect("a stored body is JSON")
     }
 
-    /// Appends the object as a client sees it, with `kind` and `apiVersion` where `gvk` is given (lists leave them out).
+    /// Appends the object as a client sees it, with `kind` and `apiVersion` where `gvk` is given
+    /// (lists leave them out).
     pub fn write_json(&self, gvk: Option<&Gvk>, out: &mut Vec<u8>) {
         out.reserve(self.body.len() + SPLICED_BYTES);
         out.push(b'{');
@@ -171,7 +208,8 @@ impl Object {
         out.extend_from_slice(&self.body[BODY_START.len()..]);
     }
 
-    /// The object as a value, with `metadata.resourceVersion`, and with `kind` and `apiVersion` where `gvk` is given.
+    /// The object as a value, with `metadata.resourceVersion`, and with `kind` and `apiVersion`
+    /// where `gvk` is given.
     pub fn value(&self, gvk: Option<&Gvk>) -> Value {
         let mut value: Value = parse(&self.body).unwrap_or_else(|_| self.stand_in());
         value["metadata"]["resourceVersion"] = Value::String(self.revision.to_string());
@@ -182,9 +220,12 @@ impl Object {
         value
     }
 
-    /// Some fields of the object as it is stored: without `kind`, `apiVersion` and `resourceVersion`.
+    /// Some fields of the object as it is stored: without `kind`, `apiVersion` and
+    /// `resourceVersion`.
     pub fn fields(&self, fields: Fields) -> Value {
-        fields.read_with(&self.body, self.parts()).unwrap_or_else(|_| self.stand_in())
+        fields
+            .read_with(&self.body, self.parts())
+            .unwrap_or_else(|_| self.stand_in())
     }
 
     /// The top-level fields of [`Self::body`].
@@ -196,7 +237,8 @@ impl Object {
         self.layout.parts(&self.body)
     }
 
-    /// The metadata alone, for a body that the parser refuses. A client can still delete the object.
+    /// The metadata alone, for a body that the parser refuses. A client can still delete the
+    /// object.
     fn stand_in(&self) -> Value {
         self.metadata.value(&self.key)
     }
@@ -205,26 +247,41 @@ impl Object {
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, DecodeError> {
         let mut bytes = Vec::new();
         self.write_json(None, &mut bytes);
-        parse(&bytes).map_err(|source| DecodeError { key: self.key.clone(), source })
+        parse(&bytes).map_err(|source| DecodeError {
+            key: self.key.clone(),
+            source,
+        })
     }
 }
 
-/// An upper bound of the depth of a text that is not empty: each opening bracket counts, and all `{}` together count once.
+/// An upper bound of the depth of a text that is not empty: each opening bracket counts, and all
+/// `{}` together count once.
 fn depth_bound(body: &[u8]) -> usize {
     // The count keeps no state between bytes, so that the compiler vectorizes it.
-    let opens = |(&byte, &next): (&u8, &u8)| u8::from(byte == b'[') | (u8::from(byte == b'{') & u8::from(next != b'}'));
+    let opens = |(&byte, &next): (&u8, &u8)| {
+        u8::from(byte == b'[') | (u8::from(byte == b'{') & u8::from(next != b'}'))
+    };
     let chunks = body.chunks(128).zip(body[1..].chunks(128));
-    1 + chunks.map(|(bytes, next)| usize::from(bytes.iter().zip(next).map(opens).sum::<u8>())).sum::<usize>()
+    1 + chunks
+        .map(|(bytes, next)| usize::from(bytes.iter().zip(next).map(opens).sum::<u8>()))
+        .sum::<usize>()
 }
 
 /// Checks that readers can parse the body and splice into it, and reads its metadata.
-fn read_body(body: &[u8], old: Option<&Object>) -> Result<(Arc<Metadata>, Layout), serde_json::Error> {
+fn read_body(
+    body: &[u8],
+    old: Option<&Object>,
+) -> Result<(Arc<Metadata>, Layout), serde_json::Error> {
     let text = std::str::from_utf8(body).map_err(serde_json::Error::custom)?;
     if !body.starts_with(BODY_START) || body.get(BODY_START.len()) != Some(&b'"') {
-        return Err(serde_json::Error::custom("the body does not start with metadata"));
+        return Err(serde_json::Error::custom(
+            "the body does not start with metadata",
+        ));
     }
     if depth_bound(body) > READ_DEPTH_MAX && depth(body) > READ_DEPTH_MAX {
-        return Err(serde_json::Error::custom(format!("the body nests more than {READ_DEPTH_MAX} levels")));
+        return Err(serde_json::Error::custom(format!(
+            "the body nests more than {READ_DEPTH_MAX} levels"
+        )));
     }
     match read_regular(body, old) {
         Some(read) => Ok(read),
@@ -232,7 +289,8 @@ fn read_body(body: &[u8], old: Option<&Object>) -> Result<(Arc<Metadata>, Layout
     }
 }
 
-/// Reads a canonical body whose metadata has the right types. Only such a body gets a layout, so `old` never changes the result.
+/// Reads a canonical body whose metadata has the right types. Only such a body gets a layout, so
+/// `old` never changes the result.
 fn read_regular(body: &[u8], old: Option<&Object>) -> Option<(Arc<Metadata>, Layout)> {
     let layout = Layout::of(body, &old.map(Object::parts).unwrap_or_default())?;
     let around = layout.around_managed(body);
@@ -244,7 +302,9 @@ fn read_regular(body: &[u8], old: Option<&Object>) -> Option<(Arc<Metadata>, Lay
 }
 
 fn strip(value: &mut Value) {
-    let Some(map) = value.as_object_mut() else { return };
+    let Some(map) = value.as_object_mut() else {
+        return;
+    };
     map.remove("kind");
     map.remove("apiVersion");
     if let Some(metadata) = map.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -263,7 +323,8 @@ pub enum WatchEvent {
     Added(Arc<Object>),
     /// The object changed.
     Modified(Arc<Object>),
-    /// The object is gone, or no longer matches; this is its last state, at the revision that took it away.
+    /// The object is gone, or no longer matches; this is its last state, at the revision that took
+    /// it away.
     Deleted(Arc<Object>),
     /// The watch has sent every change up to this revision.
     Bookmark(Revision),
@@ -279,8 +340,16 @@ mod tests {
     #[test]
     fn a_stored_body_lacks_what_readers_splice_in() {
         let value = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "a", "resourceVersion": "1"}, "data": {"k": "v"}});
-        let object = Object::new(ObjectKey::new(CONFIG_MAPS, "default", "a"), Revision(7), value, Attributes::new());
-        assert_eq!(&object.body()[..], br#"{"metadata":{"name":"a"},"data":{"k":"v"}}"#);
+        let object = Object::new(
+            ObjectKey::new(CONFIG_MAPS, "default", "a"),
+            Revision(7),
+            value,
+            Attributes::new(),
+        );
+        assert_eq!(
+            &object.body()[..],
+            br#"{"metadata":{"name":"a"},"data":{"k":"v"}}"#
+        );
         let mut out = Vec::new();
         object.write_json(Some(&CONFIG_MAP), &mut out);
         let text = String::from_utf8(out).unwrap();
@@ -289,21 +358,39 @@ mod tests {
             r#"{"kind":"ConfigMap","apiVersion":"v1","metadata":{"resourceVersion":"7","name":"a"},"data":{"k":"v"}}"#
         );
         assert_eq!(object.metadata_json(), br#"{"name":"a"}"#);
-        assert_eq!(object.value(Some(&CONFIG_MAP)), serde_json::from_str::<Value>(&text).unwrap());
+        assert_eq!(
+            object.value(Some(&CONFIG_MAP)),
+            serde_json::from_str::<Value>(&text).unwrap()
+        );
     }
 
     const BODY: &str = r#"{"metadata":{"generation":1,"managedFields":[{"a":"}"}],"uid":"u"},"spec":{"b":[2]},"status":{"c":3},"z":4}"#;
 
     fn of_text(body: Bytes) -> Option<Object> {
-        Object::from_body(ObjectKey::new(CONFIG_MAPS, "default", "a"), Revision(7), body, Attributes::new()).ok()
+        Object::from_body(
+            ObjectKey::new(CONFIG_MAPS, "default", "a"),
+            Revision(7),
+            body,
+            Attributes::new(),
+        )
+        .ok()
     }
 
     #[test]
     fn an_update_shares_metadata_that_differs_only_in_managed_fields() {
         let old = of_text(BODY.into()).unwrap();
-        let new = old.updated(Revision(8), BODY.replace("[{", "[{},{").into(), Attributes::new()).unwrap();
+        let new = old
+            .updated(
+                Revision(8),
+                BODY.replace("[{", "[{},{").into(),
+                Attributes::new(),
+            )
+            .unwrap();
         assert!(Arc::ptr_eq(&old.metadata, &new.metadata));
-        assert_eq!(new.outline().child("metadata").value("managedFields"), json!([{}, {"a": "}"}]));
+        assert_eq!(
+            new.outline().child("metadata").value("managedFields"),
+            json!([{}, {"a": "}"}])
+        );
     }
 
     #[test]
@@ -314,17 +401,24 @@ mod tests {
                 let mut body = BODY.as_bytes().to_vec();
                 body[at] = byte;
                 let value = serde_json::from_slice::<Value>(&body).ok();
-                let new = old.updated(Revision(7), body.clone().into(), Attributes::new()).ok();
+                let new = old
+                    .updated(Revision(7), body.clone().into(), Attributes::new())
+                    .ok();
                 assert_eq!(new, of_text(body.into()));
-                assert_eq!(new.as_ref().map(|new| new.metadata().clone()), value.as_ref().map(Metadata::of));
+                assert_eq!(
+                    new.as_ref().map(|new| new.metadata().clone()),
+                    value.as_ref().map(Metadata::of)
+                );
                 assert_eq!(new.map(|new| new.fields(Fields::Except(&[]))), value);
             }
         }
     }
 
-    /// A ConfigMap as a log may hold it, with something at each of two places that nests as deeply as asked.
+    /// A ConfigMap as a log may hold it, with something at each of two places that nests as deeply
+    /// as asked.
     fn stored(managed: usize, data: usize) -> Result<Object, DecodeError> {
-        let nested = |levels: usize| format!("{}1{}", r#"{"f:x":"#.repeat(levels), "}".repeat(levels));
+        let nested =
+            |levels: usize| format!("{}1{}", r#"{"f:x":"#.repeat(levels), "}".repeat(levels));
         let body = format!(
             r#"{{"metadata":{{"finalizers":["a/b"],"labels":{{"x":"y"}},"managedFields":[{{"fieldsV1":{}}}],"name":"a","namespace":"default","uid":"u"}},"data":{}}}"#,
             nested(managed),
@@ -339,10 +433,18 @@ mod tests {
         let deepest = READ_DEPTH_MAX - 1;
         let value = stored(1, deepest).unwrap().value(None);
         assert_eq!(value["metadata"]["managedFields"][0]["fieldsV1"]["f:x"], 1);
-        assert!(is_deeper_than(&value, READ_DEPTH_MAX - 1) && !is_deeper_than(&value, READ_DEPTH_MAX));
-        assert!(serde_json::from_str::<Value>(&format!("[{value}]")).is_err(), "the bound is the parser's");
+        assert!(
+            is_deeper_than(&value, READ_DEPTH_MAX - 1) && !is_deeper_than(&value, READ_DEPTH_MAX)
+        );
+        assert!(
+            serde_json::from_str::<Value>(&format!("[{value}]")).is_err(),
+            "the bound is the parser's"
+        );
         for (managed, data) in [(1, deepest + 1), (2_000, 3), (1, 100_000)] {
-            assert_eq!(stored(managed, data).unwrap_err().source.to_string(), "the body nests more than 127 levels");
+            assert_eq!(
+                stored(managed, data).unwrap_err().source.to_string(),
+                "the body nests more than 127 levels"
+            );
         }
     }
 
@@ -350,11 +452,21 @@ mod tests {
     fn a_body_that_readers_cannot_splice_into_is_refused() {
         let read = |body: &'static [u8]| {
             let key = ObjectKey::new(CONFIG_MAPS, "default", "a");
-            Object::from_body(key, Revision(7), Bytes::from_static(body), Attributes::new())
+            Object::from_body(
+                key,
+                Revision(7),
+                Bytes::from_static(body),
+                Attributes::new(),
+            )
         };
         assert!(read(br#"{"metadata":{"name":"a"},"data":{}}"#).is_ok());
-        let broken: [&[u8]; 5] =
-            [b"", b"{}", br#"{"metadata":{}}"#, br#"{"metadata":{"name":"a"}"#, b"{\"metadata\":{\"name\":\"\xff\"}}"];
+        let broken: [&[u8]; 5] = [
+            b"",
+            b"{}",
+            br#"{"metadata":{}}"#,
+            br#"{"metadata":{"name":"a"}"#,
+            b"{\"metadata\":{\"name\":\"\xff\"}}",
+        ];
         for body in broken {
             assert!(read(body).is_err(), "{body:?}");
         }

@@ -1,8 +1,9 @@
 //! The OpenAPI v3 documents, one a group version, made out of the registry and the schema table.
 //!
-//! kubectl reads them before `apply`, `create`, `replace`, `diff` and for `explain`. It looks for the PATCH operation of a kind and
-//! its `fieldValidation` parameter, and for the keys by which lists merge. Making a document takes milliseconds and its bytes never
-//! change for a registry, so the server caches them.
+//! kubectl reads them before `apply`, `create`, `replace`, `diff` and for `explain`. It looks for
+//! the PATCH operation of a kind and its `fieldValidation` parameter, and for the keys by which
+//! lists merge. Making a document takes milliseconds and its bytes never change for a registry, so
+//! the server caches them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,16 +24,22 @@ pub mod v2;
 pub use self::custom::describes_custom;
 pub use self::descriptions::DescriptionTable;
 
-/// Where descriptions come from: of a type (by its full name), or of one of its fields (by its JSON name).
+/// Where descriptions come from: of a type (by its full name), or of one of its fields (by its JSON
+/// name).
 pub type Descriptions<'a> = &'a dyn Fn(&str, Option<&str>) -> Option<String>;
 
 /// The path of a group version's document below `/openapi/v3/`: `api/v1`, `apis/apps/v1`.
 pub fn document_path(group_version: &GroupVersion) -> String {
     let GroupVersion { group, version } = group_version;
-    if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
+    if group.is_empty() {
+        format!("api/{version}")
+    } else {
+        format!("apis/{group}/{version}")
+    }
 }
 
-/// The document of a group version, as JSON. `server_version` is the server's own (`v1.36.1+coracle.1`).
+/// The document of a group version, as JSON. `server_version` is the server's own
+/// (`v1.36.1+coracle.1`).
 pub fn document(
     registry: &Registry,
     group_version: &GroupVersion,
@@ -42,29 +49,44 @@ pub fn document(
     let mut paths = Map::new();
     let mut schemas = Map::new();
     let mut kinds = Kinds::default();
-    for resource in registry.resources_of(&group_version.group).filter(|one| one.gvk.group_version == *group_version) {
+    for resource in registry
+        .resources_of(&group_version.group)
+        .filter(|one| one.gvk.group_version == *group_version)
+    {
         paths::add(registry, resource, &mut paths, &mut kinds);
         if let Some(definition) = registry.definition(&resource.group_resource) {
             custom::add(definition, resource, descriptions, &mut schemas);
         }
     }
-    schemas.append(&mut schemas::reachable(registry.schema(), &kinds, descriptions));
-    let mut document = json!({"openapi": "3.0.0", "info": {"title": "Kubernetes", "version": server_version}});
+    schemas.append(&mut schemas::reachable(
+        registry.schema(),
+        &kinds,
+        descriptions,
+    ));
+    let mut document =
+        json!({"openapi": "3.0.0", "info": {"title": "Kubernetes", "version": server_version}});
     document["paths"] = paths.into();
     document["components"]["schemas"] = schemas.into();
     serde_json::to_vec(&document).expect("a JSON value is written to memory")
 }
 
-/// The hash of a document, which its address in the index carries and its `ETag` is: SHA-512 in capital hexadecimal digits.
+/// The hash of a document, which its address in the index carries and its `ETag` is: SHA-512 in
+/// capital hexadecimal digits.
 pub fn hash(document: &[u8]) -> String {
     format!("{:X}", Sha512::digest(document))
 }
 
-/// The body of `/openapi/v3`: the address of every document, from its path (see [`document_path`]) and hash.
+/// The body of `/openapi/v3`: the address of every document, from its path (see [`document_path`])
+/// and hash.
 pub fn index(hashes: &BTreeMap<String, String>) -> Vec<u8> {
     let paths: Map<String, Value> = hashes
         .iter()
-        .map(|(path, hash)| (path.clone(), json!({"serverRelativeURL": format!("/openapi/v3/{path}?hash={hash}")})))
+        .map(|(path, hash)| {
+            (
+                path.clone(),
+                json!({"serverRelativeURL": format!("/openapi/v3/{path}?hash={hash}")}),
+            )
+        })
         .collect();
     serde_json::to_vec(&json!({ "paths": paths })).expect("a JSON value is written to memory")
 }

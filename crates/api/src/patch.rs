@@ -1,7 +1,9 @@
-//! The patches a client may send: JSON patch, merge patch and strategic merge patch, as pure functions on JSON values.
+//! The patches a client may send: JSON patch, merge patch and strategic merge patch, as pure
+//! functions on JSON values.
 //!
-//! Nothing here defaults, validates or stores. A patched value may hold fields that no schema knows: decoding it is the caller's.
-//! Server-side apply is not a patch in this sense; it lives in [`crate::apply`].
+//! Nothing here defaults, validates or stores. A patched value may hold fields that no schema
+//! knows: decoding it is the caller's. Server-side apply is not a patch in this sense; it lives in
+//! [`crate::apply`].
 
 mod go_print;
 mod json;
@@ -23,7 +25,9 @@ use crate::{Reason, Status, StatusDetails};
 #[non_exhaustive]
 pub enum PatchError {
     /// The lists of a strategic merge patch and its object are too long to merge.
-    #[error("the lists are too long for a strategic merge patch: send a merge patch or the whole object")]
+    #[error(
+        "the lists are too long for a strategic merge patch: send a merge patch or the whole object"
+    )]
     TooMuchWork,
     /// 400: the body is not JSON, or not of the form that its content type asks for.
     #[error("error decoding patch: {reason}")]
@@ -39,7 +43,8 @@ pub enum PatchError {
         /// The number of operations in the patch.
         operations: usize,
     },
-    /// 422: an operation of a JSON patch fails, or makes more than a patch may; the client is not told which.
+    /// 422: an operation of a JSON patch fails, or makes more than a patch may; the client is not
+    /// told which.
     #[error("the server rejected our request due to an error in our request")]
     Rejected,
     /// 400: a strategic merge patch whose `$deleteFromPrimitiveList/<field>` is no list of scalars.
@@ -93,7 +98,8 @@ pub enum PatchError {
         /// The field.
         field: String,
     },
-    /// 500 without a reason: the items of a list are not in the order that `$setElementOrder` gives, or not named by it.
+    /// 500 without a reason: the items of a list are not in the order that `$setElementOrder`
+    /// gives, or not named by it.
     #[error("The order in patch list:\n{list}\n doesn't match $setElementOrder list:\n{order}\n")]
     Order {
         /// The list as Go prints it.
@@ -105,7 +111,10 @@ pub enum PatchError {
 
 impl PatchError {
     fn no_merge_key(item: &Value, key: &str) -> Self {
-        Self::NoMergeKey { item: go_print(item), key: key.to_owned() }
+        Self::NoMergeKey {
+            item: go_print(item),
+            key: key.to_owned(),
+        }
     }
 }
 
@@ -133,7 +142,11 @@ impl From<PatchError> for Status {
 /// Reads the body of a patch.
 pub fn decode(body: &[u8]) -> Result<Value, PatchError> {
     serde_json::from_slice(body).map_err(|error| {
-        let reason = if error.is_eof() { "unexpected end of JSON input".to_owned() } else { error.to_string() };
+        let reason = if error.is_eof() {
+            "unexpected end of JSON input".to_owned()
+        } else {
+            error.to_string()
+        };
         PatchError::Malformed { reason }
     })
 }
@@ -141,7 +154,9 @@ pub fn decode(body: &[u8]) -> Result<Value, PatchError> {
 /// The error of Go's decoder for a body of the wrong JSON type.
 fn unexpected(value: &Value, wanted: &str) -> PatchError {
     let found = go_kind(value);
-    PatchError::Malformed { reason: format!("json: cannot unmarshal {found} into Go value of type {wanted}") }
+    PatchError::Malformed {
+        reason: format!("json: cannot unmarshal {found} into Go value of type {wanted}"),
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! `resource.Quantity`: amounts such as `500m`, `512Mi`, `1e3`.
 //!
-//! Source of the rules: <https://kubernetes.io/docs/reference/kubernetes-api/common-definitions/quantity/>.
+//! Source of the rules:
+//! <https://kubernetes.io/docs/reference/kubernetes-api/common-definitions/quantity/>.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +16,9 @@ pub struct Quantity {
 
 /// A text that is no quantity. Its message is the one that Kubernetes gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
+#[error(
+    "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
+)]
 pub struct ParseQuantityError;
 
 const NANO: i128 = 1_000_000_000;
@@ -26,12 +29,16 @@ impl Quantity {
 
     /// A number of whole units: bytes, cores, pods.
     pub const fn from_units(units: i64) -> Self {
-        Self { nanos: units as i128 * NANO }
+        Self {
+            nanos: units as i128 * NANO,
+        }
     }
 
     /// A number of thousandths: millicores.
     pub const fn from_millis(millis: i64) -> Self {
-        Self { nanos: millis as i128 * (NANO / 1000) }
+        Self {
+            nanos: millis as i128 * (NANO / 1000),
+        }
     }
 
     /// Whole units, rounded up.
@@ -62,13 +69,17 @@ impl Quantity {
     /// The sum.
     #[must_use]
     pub const fn plus(self, other: Self) -> Self {
-        Self { nanos: self.nanos.saturating_add(other.nanos) }
+        Self {
+            nanos: self.nanos.saturating_add(other.nanos),
+        }
     }
 
     /// The difference.
     #[must_use]
     pub const fn minus(self, other: Self) -> Self {
-        Self { nanos: self.nanos.saturating_sub(other.nanos) }
+        Self {
+            nanos: self.nanos.saturating_sub(other.nanos),
+        }
     }
 
     /// The larger of two.
@@ -77,11 +88,12 @@ impl Quantity {
         Ord::max(self, other)
     }
 
-    /// Rewrites a quantity as Kubernetes stores it: the same suffix family with the largest suffix that leaves a whole
-    /// number. `1000m` becomes `1`, and `1024Mi` becomes `1Gi`.
+    /// Rewrites a quantity as Kubernetes stores it: the same suffix family with the largest suffix
+    /// that leaves a whole number. `1000m` becomes `1`, and `1024Mi` becomes `1Gi`.
     pub fn canonical(text: &str) -> Result<String, ParseQuantityError> {
         let quantity: Self = text.parse()?;
-        let suffix = text.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));
+        let suffix =
+            text.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));
         Ok(if suffix.ends_with('i') {
             quantity.format_binary()
         } else if suffix.starts_with(['e', 'E']) && suffix.len() > 1 {
@@ -107,8 +119,13 @@ impl Quantity {
 
     /// The canonical text, with a binary suffix where `model` has one and the amount allows it.
     pub fn written_like(self, model: &Value) -> String {
-        let is_binary = model.as_str().is_some_and(|text| text.ends_with('i')) && self.nanos % (1024 * NANO) == 0;
-        if is_binary { self.format_binary() } else { self.format_decimal() }
+        let is_binary = model.as_str().is_some_and(|text| text.ends_with('i'))
+            && self.nanos % (1024 * NANO) == 0;
+        if is_binary {
+            self.format_binary()
+        } else {
+            self.format_decimal()
+        }
     }
 
     fn format_binary(self) -> String {
@@ -121,7 +138,10 @@ impl Quantity {
             number /= 1024;
             index += 1;
         }
-        format!("{number}{}", ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][index])
+        format!(
+            "{number}{}",
+            ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][index]
+        )
     }
 
     fn format_decimal(self) -> String {
@@ -139,7 +159,11 @@ impl Quantity {
         }
         let (number, index) = self.largest_power_of_thousand();
         let exponent = index as i32 * 3 - 9;
-        if exponent == 0 { number.to_string() } else { format!("{number}e{exponent}") }
+        if exponent == 0 {
+            number.to_string()
+        } else {
+            format!("{number}e{exponent}")
+        }
     }
 
     fn largest_power_of_thousand(self) -> (i128, usize) {
@@ -170,7 +194,9 @@ impl FromStr for Quantity {
             Some(b'+') => (false, &text[1..]),
             _ => (false, text),
         };
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let end = rest
+            .find(|c: char| !c.is_ascii_digit() && c != '.')
+            .unwrap_or(rest.len());
         let (digits, suffix) = rest.split_at(end);
         let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
         if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
@@ -178,11 +204,20 @@ impl FromStr for Quantity {
         }
         let (multiplier, divisor) = scale(suffix).ok_or(ParseQuantityError)?;
         let mantissa = format!("{whole}{fraction}");
-        let mantissa: i128 = mantissa.trim_start_matches('0').parse().or_else(|error: std::num::ParseIntError| {
-            if *error.kind() == std::num::IntErrorKind::Empty { Ok(0) } else { Err(ParseQuantityError) }
-        })?;
-        let fraction_scale = 10_i128.checked_pow(u32::try_from(fraction.len()).map_err(|_| ParseQuantityError)?);
-        let denominator = fraction_scale.and_then(|scale| scale.checked_mul(divisor)).ok_or(ParseQuantityError)?;
+        let mantissa: i128 = mantissa.trim_start_matches('0').parse().or_else(
+            |error: std::num::ParseIntError| {
+                if *error.kind() == std::num::IntErrorKind::Empty {
+                    Ok(0)
+                } else {
+                    Err(ParseQuantityError)
+                }
+            },
+        )?;
+        let fraction_scale =
+            10_i128.checked_pow(u32::try_from(fraction.len()).map_err(|_| ParseQuantityError)?);
+        let denominator = fraction_scale
+            .and_then(|scale| scale.checked_mul(divisor))
+            .ok_or(ParseQuantityError)?;
         // Too large is capped, too fine is rounded away from zero, as Kubernetes does.
         let limit = i128::from(i64::MAX) * NANO;
         let nanos = mantissa
@@ -190,7 +225,9 @@ impl FromStr for Quantity {
             .and_then(|n| n.checked_mul(NANO))
             .map_or(limit, |n| div_ceil(n, denominator))
             .min(limit);
-        Ok(Self { nanos: if negative { -nanos } else { nanos } })
+        Ok(Self {
+            nanos: if negative { -nanos } else { nanos },
+        })
     }
 }
 
@@ -252,7 +289,11 @@ mod tests {
             ("-1", "-1"),
             ("2000k", "2M"),
         ] {
-            assert_eq!(Quantity::canonical(text).as_deref(), Ok(canonical), "{text}");
+            assert_eq!(
+                Quantity::canonical(text).as_deref(),
+                Ok(canonical),
+                "{text}"
+            );
         }
         for text in ["", "1x", "Mi", "1.2.3", "one", "1 Mi", "1mm"] {
             assert_eq!(text.parse::<Quantity>(), Err(ParseQuantityError), "{text}");

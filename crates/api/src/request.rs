@@ -1,4 +1,5 @@
-//! Requests and responses as plain values: drivers read them from sockets, and controllers' actions become them.
+//! Requests and responses as plain values: drivers read them from sockets, and controllers' actions
+//! become them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -49,13 +50,21 @@ impl UserInfo {
 
     /// The anonymous user.
     pub fn anonymous() -> Self {
-        Self { name: "system:anonymous".into(), groups: vec!["system:unauthenticated".into()], ..Self::default() }
+        Self {
+            name: "system:anonymous".into(),
+            groups: vec!["system:unauthenticated".into()],
+            ..Self::default()
+        }
     }
 
     /// A user in `system:masters`, which may do everything.
     pub fn admin(name: &str) -> Self {
         let groups = vec!["system:masters".into(), "system:authenticated".into()];
-        Self { name: name.into(), groups, ..Self::default() }
+        Self {
+            name: name.into(),
+            groups,
+            ..Self::default()
+        }
     }
 
     /// Whether the user is in `system:masters`, which may do everything regardless of roles.
@@ -71,7 +80,11 @@ impl UserInfo {
     /// A node's agent: `system:node:<name>`.
     pub fn node(name: &str) -> Self {
         let groups = vec!["system:nodes".into(), "system:authenticated".into()];
-        Self { name: format!("system:node:{name}"), groups, ..Self::default() }
+        Self {
+            name: format!("system:node:{name}"),
+            groups,
+            ..Self::default()
+        }
     }
 }
 
@@ -102,7 +115,8 @@ pub struct Request {
     pub accept: Option<String>,
     /// `User-Agent`, whole: the default field manager is its part before `/`.
     pub user_agent: Option<String>,
-    /// Other headers that a handler may read, names in lower case (`if-none-match`, `impersonate-user`, ...).
+    /// Other headers that a handler may read, names in lower case (`if-none-match`,
+    /// `impersonate-user`, ...).
     pub headers: Vec<(String, String)>,
     /// The body.
     pub body: Body,
@@ -137,7 +151,8 @@ impl Request {
     #[must_use]
     pub fn json(mut self, value: Value) -> Self {
         self.body = Body::Value(value);
-        self.content_type.get_or_insert_with(|| "application/json".into());
+        self.content_type
+            .get_or_insert_with(|| "application/json".into());
         self
     }
 
@@ -150,12 +165,18 @@ impl Request {
 
     /// The first value of a query parameter.
     pub fn param(&self, name: &str) -> Option<&str> {
-        self.query.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+        self.query
+            .iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.as_str())
     }
 
     /// The first value of a header; `name` is in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+        self.headers
+            .iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.as_str())
     }
 }
 
@@ -186,7 +207,12 @@ impl Response {
     /// A plain text response.
     pub fn text(status: u16, body: impl Into<Bytes>) -> Self {
         let headers = vec![("content-type", "text/plain; charset=utf-8".into())];
-        Self { status, headers, body: vec![body.into()], ..Self::default() }
+        Self {
+            status,
+            headers,
+            body: vec![body.into()],
+            ..Self::default()
+        }
     }
 
     /// Whether the status code is a success.
@@ -214,7 +240,13 @@ impl Response {
             return None;
         }
         let bytes = self.bytes();
-        let text = || Status::failure(self.status, None, String::from_utf8_lossy(&bytes).into_owned());
+        let text = || {
+            Status::failure(
+                self.status,
+                None,
+                String::from_utf8_lossy(&bytes).into_owned(),
+            )
+        };
         Some(serde_json::from_slice(&bytes).unwrap_or_else(|_| text()))
     }
 }
@@ -226,7 +258,9 @@ impl From<Status> for Response {
         if let Some(details) = &status.details
             && details.retry_after_seconds > 0
         {
-            response.headers.push(("retry-after", details.retry_after_seconds.to_string()));
+            response
+                .headers
+                .push(("retry-after", details.retry_after_seconds.to_string()));
         }
         response
     }

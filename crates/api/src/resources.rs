@@ -5,8 +5,9 @@ use serde::{Deserialize, Deserializer};
 use crate::GroupResource;
 use crate::key::Text;
 
-/// The rows of guests' key-value store, in the namespaces of the ServiceAccounts that they belong to. The API does not serve them.
-/// Guests reach them through their node, and the leader removes them.
+/// The rows of guests' key-value store, in the namespaces of the ServiceAccounts that they belong
+/// to. The API does not serve them. Guests reach them through their node, and the leader removes
+/// them.
 pub const KEY_VALUES: GroupResource = GroupResource::builtin("coracle.dev", "keyvalues");
 
 /// A known resource decodes to its constant, which takes no memory in a key.
@@ -18,9 +19,14 @@ impl<'de> Deserialize<'de> for GroupResource {
             group: Text<'a>,
             resource: Text<'a>,
         }
-        let Names { group: Text(group), resource: Text(resource) } = Names::deserialize(deserializer)?;
-        Ok(known(&group, &resource)
-            .unwrap_or_else(|| Self { group: group.into_owned().into(), resource: resource.into_owned().into() }))
+        let Names {
+            group: Text(group),
+            resource: Text(resource),
+        } = Names::deserialize(deserializer)?;
+        Ok(known(&group, &resource).unwrap_or_else(|| Self {
+            group: group.into_owned().into(),
+            resource: resource.into_owned().into(),
+        }))
     }
 }
 

@@ -1,7 +1,9 @@
-//! The schema table: the shape of every type, which drives strict decoding, merging, apply, protobuf and OpenAPI.
+//! The schema table: the shape of every type, which drives strict decoding, merging, apply,
+//! protobuf and OpenAPI.
 //!
-//! The table of the built-in kinds is a compact text in `schema/builtin.tsv`, made by the crate's `generate-schema` example out of
-//! the published API documents. A CustomResourceDefinition brings a table of its own.
+//! The table of the built-in kinds is a compact text in `schema/builtin.tsv`, made by the crate's
+//! `generate-schema` example out of the published API documents. A CustomResourceDefinition brings
+//! a table of its own.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -49,7 +51,8 @@ pub enum Shape {
     Duration,
     /// An object of a named type.
     Object(TypeId),
-    /// An object of a named type, or a boolean or a list in its place: `JSONSchemaPropsOrBool` and the like.
+    /// An object of a named type, or a boolean or a list in its place: `JSONSchemaPropsOrBool` and
+    /// the like.
     ObjectOr(TypeId),
     /// A list.
     List(Box<Shape>),
@@ -113,12 +116,14 @@ pub struct Field {
     pub omit_empty: bool,
     /// Whether the Go field has `omitzero`: a zero struct or time is left out rather than written.
     pub omit_zero: bool,
-    /// Whether the field belongs to a feature that is off by default: a client may send the field, and its value is dropped.
+    /// Whether the field belongs to a feature that is off by default: a client may send the field,
+    /// and its value is dropped.
     pub off: bool,
 }
 
 impl Field {
-    /// An optional field of this shape with nothing special about it: as Go has it with `omitempty`, atomic if it is a list.
+    /// An optional field of this shape with nothing special about it: as Go has it with
+    /// `omitempty`, atomic if it is a list.
     pub fn new(name: &str, shape: Shape) -> Self {
         Self {
             name: name.to_owned(),
@@ -149,7 +154,8 @@ pub struct Type {
     pub fields: FieldTable,
     /// Whether objects of it are one value under apply wherever they stand.
     pub atomic: bool,
-    /// In a custom type, the form of the fields that it does not name. Without it the server prunes them.
+    /// In a custom type, the form of the fields that it does not name. Without it the server prunes
+    /// them.
     pub additional: Option<Box<Field>>,
 }
 
@@ -165,7 +171,8 @@ impl Type {
 pub enum ProtoMember {
     /// The field of this name.
     Field(String),
-    /// A message that JSON does not nest (an embedded Go struct): its own numbers and the names of this type's fields.
+    /// A message that JSON does not nest (an embedded Go struct): its own numbers and the names of
+    /// this type's fields.
     Nested(BTreeMap<u32, String>),
     /// The same for a message that is a type of the table: all its fields are also this type's.
     Embedded(TypeId),
@@ -176,11 +183,13 @@ pub enum ProtoMember {
 pub struct Schema {
     slots: Vec<Slot>,
     by_name: BTreeMap<String, TypeId>,
-    /// In the table of a custom resource: the built-in table, and the types from [`Self::CUSTOM_ROOT`] on.
+    /// In the table of a custom resource: the built-in table, and the types from
+    /// [`Self::CUSTOM_ROOT`] on.
     custom: Option<(Arc<Self>, Vec<Type>)>,
 }
 
-/// A type and its indexes. Each is built at its first use, so a start pays only for the kinds that it writes.
+/// A type and its indexes. Each is built at its first use, so a start pays only for the kinds that
+/// it writes.
 #[derive(Clone, Debug, Default)]
 struct Slot {
     /// The type's lines of the built-in table; empty for a type that was given as a value.
@@ -194,16 +203,33 @@ impl Schema {
     /// The types of the built-in kinds, read once.
     pub fn builtin() -> Arc<Self> {
         static BUILTIN: LazyLock<Arc<Schema>> = LazyLock::new(|| {
-            Arc::new(table::index(concat!(include_str!("schema/builtin.tsv"), include_str!("schema/metrics.tsv"))))
+            Arc::new(table::index(concat!(
+                include_str!("schema/builtin.tsv"),
+                include_str!("schema/metrics.tsv")
+            )))
         });
         BUILTIN.clone()
     }
 
     /// A table of these types.
     pub fn new(types: Vec<Type>) -> Self {
-        let by_name = types.iter().enumerate().map(|(index, t)| (t.name.clone(), TypeId(index as u32))).collect();
-        let slots = types.into_iter().map(|t| Slot { parsed: t.into(), ..Slot::default() }).collect();
-        Self { slots, by_name, custom: None }
+        let by_name = types
+            .iter()
+            .enumerate()
+            .map(|(index, t)| (t.name.clone(), TypeId(index as u32)))
+            .collect();
+        let slots = types
+            .into_iter()
+            .map(|t| Slot {
+                parsed: t.into(),
+                ..Slot::default()
+            })
+            .collect();
+        Self {
+            slots,
+            by_name,
+            custom: None,
+        }
     }
 
     fn slot(&self, id: TypeId) -> &Slot {
@@ -218,7 +244,10 @@ impl Schema {
     pub fn get(&self, id: TypeId) -> &Type {
         match &self.custom {
             Some((_, types)) if id.is_custom() => &types[(id.0 - Self::CUSTOM_ROOT.0) as usize],
-            _ => self.slot(id).parsed.get_or_init(|| table::parse_type(self.slot(id).lines, self)),
+            _ => self
+                .slot(id)
+                .parsed
+                .get_or_init(|| table::parse_type(self.slot(id).lines, self)),
         }
     }
 
@@ -240,16 +269,28 @@ impl Schema {
     /// Every protobuf field number of a type.
     pub fn proto_members(&self, id: TypeId) -> &BTreeMap<u32, ProtoMember> {
         self.slot(id).proto_members.get_or_init(|| {
-            let numbered = self.get(id).fields.values().filter(|field| field.proto_number != 0);
-            let fields = numbered.map(|field| (field.proto_number, ProtoMember::Field(field.name.clone())));
-            fields.chain(table::nested(self.slot(id).lines, self)).collect()
+            let numbered = self
+                .get(id)
+                .fields
+                .values()
+                .filter(|field| field.proto_number != 0);
+            let fields =
+                numbered.map(|field| (field.proto_number, ProtoMember::Field(field.name.clone())));
+            fields
+                .chain(table::nested(self.slot(id).lines, self))
+                .collect()
         })
     }
 
     /// The fields that Go writes even when nothing was given for them.
     pub(crate) fn written_when_absent(&self, id: TypeId) -> &[String] {
         self.slot(id).written_when_absent.get_or_init(|| {
-            self.get(id).fields.values().filter(|f| f.written_when_absent()).map(|f| f.name.clone()).collect()
+            self.get(id)
+                .fields
+                .values()
+                .filter(|f| f.written_when_absent())
+                .map(|f| f.name.clone())
+                .collect()
         })
     }
 }
@@ -257,8 +298,10 @@ impl Schema {
 impl Field {
     /// Go's `omitempty` leaves out nil, zero scalars and empty lists and maps, but no structs.
     fn written_when_absent(&self) -> bool {
-        let is_struct =
-            matches!(self.shape, Shape::Object(_) | Shape::Time | Shape::MicroTime | Shape::Quantity | Shape::Any);
+        let is_struct = matches!(
+            self.shape,
+            Shape::Object(_) | Shape::Time | Shape::MicroTime | Shape::Quantity | Shape::Any
+        );
         !self.omit_zero && !self.off && (!self.omit_empty || (!self.pointer && is_struct))
     }
 }

@@ -1,6 +1,7 @@
 //! Label and field selectors.
 //!
-//! Source of the grammar: <https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/#label-selectors>.
+//! Source of the grammar:
+//! <https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/#label-selectors>.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +52,10 @@ impl Requirement {
         let number = |text: &str| text.parse::<i64>().ok();
         let compare = |accept: fn(i64, i64) -> bool| {
             let bound = self.values.first().and_then(|v| number(v));
-            value.and_then(|v| number(v)).zip(bound).is_some_and(|(have, bound)| accept(have, bound))
+            value
+                .and_then(|v| number(v))
+                .zip(bound)
+                .is_some_and(|(have, bound)| accept(have, bound))
         };
         match self.operator {
             Operator::In => value.is_some_and(|v| self.values.contains(v)),
@@ -80,12 +84,18 @@ impl LabelSelector {
 
     /// Matches nothing, like an absent `LabelSelector` in most specs.
     pub fn nothing() -> Self {
-        Self { requirements: Vec::new(), nothing: true }
+        Self {
+            requirements: Vec::new(),
+            nothing: true,
+        }
     }
 
     /// Reads the query form: `app=web,tier in (a,b),!old`.
     pub fn parse(text: &str) -> Result<Self, ParseSelectorError> {
-        Ok(Self { requirements: parse::labels(text)?, nothing: false })
+        Ok(Self {
+            requirements: parse::labels(text)?,
+            nothing: false,
+        })
     }
 
     /// Reads `metav1.LabelSelector` (`matchLabels`, `matchExpressions`); null matches nothing.
@@ -94,28 +104,48 @@ impl LabelSelector {
             return Ok(Self::nothing());
         }
         let mut requirements = Self::from_map(&selector["matchLabels"]).requirements;
-        for expression in selector["matchExpressions"].as_array().into_iter().flatten() {
+        for expression in selector["matchExpressions"]
+            .as_array()
+            .into_iter()
+            .flatten()
+        {
             let operator = match expression["operator"].as_str().unwrap_or_default() {
                 "In" => Operator::In,
                 "NotIn" => Operator::NotIn,
                 "Exists" => Operator::Exists,
                 "DoesNotExist" => Operator::DoesNotExist,
-                other => return Err(ParseSelectorError(format!("{other:?} is not a valid label selector operator"))),
+                other => {
+                    return Err(ParseSelectorError(format!(
+                        "{other:?} is not a valid label selector operator"
+                    )));
+                }
             };
             let values = expression["values"].as_array().into_iter().flatten();
             requirements.push(Requirement {
                 key: expression["key"].as_str().unwrap_or_default().to_owned(),
                 operator,
-                values: values.filter_map(|v| v.as_str().map(str::to_owned)).collect(),
+                values: values
+                    .filter_map(|v| v.as_str().map(str::to_owned))
+                    .collect(),
             });
         }
-        Ok(Self { requirements, nothing: false })
+        Ok(Self {
+            requirements,
+            nothing: false,
+        })
     }
 
-    /// Reads the `spec.selector` of any workload: a ReplicationController's map of strings, or a `metav1.LabelSelector`.
+    /// Reads the `spec.selector` of any workload: a ReplicationController's map of strings, or a
+    /// `metav1.LabelSelector`.
     pub fn of_workload(selector: &Value) -> Result<Self, ParseSelectorError> {
-        let is_map = selector.as_object().is_some_and(|fields| fields.values().any(Value::is_string));
-        if is_map { Ok(Self::from_map(selector)) } else { Self::from_value(selector) }
+        let is_map = selector
+            .as_object()
+            .is_some_and(|fields| fields.values().any(Value::is_string));
+        if is_map {
+            Ok(Self::from_map(selector))
+        } else {
+            Self::from_value(selector)
+        }
     }
 
     /// Every pair of a map of strings must be there, as in a Service's `spec.selector`.
@@ -125,12 +155,24 @@ impl LabelSelector {
             operator: Operator::In,
             values: value.as_str().map(str::to_owned).into_iter().collect(),
         };
-        Self { requirements: map.as_object().into_iter().flatten().map(requirement).collect(), nothing: false }
+        Self {
+            requirements: map
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(requirement)
+                .collect(),
+            nothing: false,
+        }
     }
 
     /// Whether labels meet every requirement.
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
-        !self.nothing && self.requirements.iter().all(|requirement| requirement.matches(labels))
+        !self.nothing
+            && self
+                .requirements
+                .iter()
+                .all(|requirement| requirement.matches(labels))
     }
 
     /// Whether it matches everything.
@@ -182,26 +224,39 @@ pub struct FieldSelector {
 }
 
 impl FieldSelector {
-    /// Reads the query form: `metadata.name=web,status.phase!=Running`, with `\` before a `,`, `=` or `\` of a value.
+    /// Reads the query form: `metadata.name=web,status.phase!=Running`, with `\` before a `,`, `=`
+    /// or `\` of a value.
     pub fn parse(text: &str) -> Result<Self, ParseSelectorError> {
-        Ok(Self { requirements: parse::fields(text)? })
+        Ok(Self {
+            requirements: parse::fields(text)?,
+        })
     }
 
-    /// Whether every requirement holds; `field` gives the value of a field, empty where it is absent.
+    /// Whether every requirement holds; `field` gives the value of a field, empty where it is
+    /// absent.
     pub fn matches<'a>(&self, field: impl Fn(&str) -> &'a str) -> bool {
-        self.requirements.iter().all(|r| (field(&r.field) == r.value) != r.negated)
+        self.requirements
+            .iter()
+            .all(|r| (field(&r.field) == r.value) != r.negated)
     }
 
     /// The value that a field must have, where the selector says so.
     pub fn exact(&self, field: &str) -> Option<&str> {
-        self.requirements.iter().find(|r| !r.negated && r.field == field).map(|r| r.value.as_str())
+        self.requirements
+            .iter()
+            .find(|r| !r.negated && r.field == field)
+            .map(|r| r.value.as_str())
     }
 }
 
 /// Checks a qualified name, as label keys are: `[prefix/]name`; the error names the defect.
 pub fn check_label_key(key: &str) -> Result<(), String> {
-    let (prefix, name) = key.split_once('/').map_or((None, key), |(prefix, name)| (Some(prefix), name));
-    if prefix.is_some_and(|prefix| prefix.is_empty() || prefix.len() > 253 || !is_dns_subdomain(prefix)) {
+    let (prefix, name) = key
+        .split_once('/')
+        .map_or((None, key), |(prefix, name)| (Some(prefix), name));
+    if prefix
+        .is_some_and(|prefix| prefix.is_empty() || prefix.len() > 253 || !is_dns_subdomain(prefix))
+    {
         return Err(format!("prefix part {}", crate::name::subdomain_rule()));
     }
     if name.is_empty() {
@@ -222,10 +277,13 @@ pub fn is_label_text(text: &str) -> bool {
     let ends = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     ends(bytes.first())
         && ends(bytes.last())
-        && bytes.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
+        && bytes
+            .iter()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
 }
 
-/// Whether a text is a lower-case RFC 1123 subdomain: labels of letters, digits and `-`, joined by dots.
+/// Whether a text is a lower-case RFC 1123 subdomain: labels of letters, digits and `-`, joined by
+/// dots.
 pub fn is_dns_subdomain(text: &str) -> bool {
     text.split('.').all(is_dns_label)
 }

@@ -1,6 +1,7 @@
 //! `metav1.Status`: the error (or bare success) that a client sees.
 //!
-//! Messages and reasons follow `k8s.io/apimachinery/pkg/api/errors`; clients test the reason, people read the message.
+//! Messages and reasons follow `k8s.io/apimachinery/pkg/api/errors`; clients test the reason,
+//! people read the message.
 
 use std::fmt;
 
@@ -88,28 +89,43 @@ pub struct StatusDetails {
     pub retry_after_seconds: i32,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde calls it with a reference"
+)]
 fn is_zero(number: &i32) -> bool {
     *number == 0
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde calls it with a reference"
+)]
 fn is_no_code(code: &u16) -> bool {
     *code == 0
 }
 
 /// Errors as Go's `Aggregate` prints them: one for itself, more in brackets.
 pub fn aggregate(errors: &[String]) -> String {
-    if let [one] = errors { one.clone() } else { format!("[{}]", errors.join(", ")) }
+    if let [one] = errors {
+        one.clone()
+    } else {
+        format!("[{}]", errors.join(", "))
+    }
 }
 
 impl Cause {
-    /// Several causes as one text, as Kubernetes prints them: one for itself, more in brackets, and each once.
+    /// Several causes as one text, as Kubernetes prints them: one for itself, more in brackets, and
+    /// each once.
     pub fn join(causes: &[Self]) -> String {
         let mut each: Vec<String> = Vec::with_capacity(causes.len());
         let mut seen = std::collections::BTreeSet::new();
         for Self { field, message, .. } in causes {
-            let text = if field.is_empty() { message.clone() } else { format!("{field}: {message}") };
+            let text = if field.is_empty() {
+                message.clone()
+            } else {
+                format!("{field}: {message}")
+            };
             if seen.insert(text.clone()) {
                 each.push(text);
             }
@@ -141,12 +157,21 @@ pub struct Status {
 impl Status {
     /// A failure with a code, a reason (some of Kubernetes' have none) and a message.
     pub fn failure(code: u16, reason: Option<Reason>, message: impl Into<String>) -> Self {
-        Self { status: "Failure".into(), message: message.into(), reason, details: None, code }
+        Self {
+            status: "Failure".into(),
+            message: message.into(),
+            reason,
+            details: None,
+            code,
+        }
     }
 
     /// A success without an object. The answer to a deletion has the code 0.
     pub fn success(code: u16) -> Self {
-        Self { status: "Success".into(), ..Self::failure(code, None, "") }
+        Self {
+            status: "Success".into(),
+            ..Self::failure(code, None, "")
+        }
     }
 
     /// The same with details.
@@ -158,19 +183,32 @@ impl Status {
 
     /// 404: `<resource> "<name>" not found`.
     pub fn not_found(resource: &GroupResource, name: &str) -> Self {
-        Self::failure(404, Some(Reason::NotFound), format!("{resource} {name:?} not found")).about(resource, name)
+        Self::failure(
+            404,
+            Some(Reason::NotFound),
+            format!("{resource} {name:?} not found"),
+        )
+        .about(resource, name)
     }
 
     /// 404 for a path that leads nowhere.
     pub fn unknown_path() -> Self {
-        Self::failure(404, Some(Reason::NotFound), "the server could not find the requested resource")
-            .with_details(StatusDetails::default())
+        Self::failure(
+            404,
+            Some(Reason::NotFound),
+            "the server could not find the requested resource",
+        )
+        .with_details(StatusDetails::default())
     }
 
     /// 409: `<resource> "<name>" already exists`.
     pub fn already_exists(resource: &GroupResource, name: &str) -> Self {
-        Self::failure(409, Some(Reason::AlreadyExists), format!("{resource} {name:?} already exists"))
-            .about(resource, name)
+        Self::failure(
+            409,
+            Some(Reason::AlreadyExists),
+            format!("{resource} {name:?} already exists"),
+        )
+        .about(resource, name)
     }
 
     /// 409: `Operation cannot be fulfilled on <resource> "<name>": <why>`.
@@ -187,8 +225,17 @@ impl Status {
 
     /// 403: `<resource> "<name>" is forbidden: <why>`.
     pub fn forbidden(resource: &GroupResource, name: &str, why: impl fmt::Display) -> Self {
-        let subject = if name.is_empty() { resource.to_string() } else { format!("{resource} {name:?}") };
-        Self::failure(403, Some(Reason::Forbidden), format!("{subject} is forbidden: {why}")).about(resource, name)
+        let subject = if name.is_empty() {
+            resource.to_string()
+        } else {
+            format!("{resource} {name:?}")
+        };
+        Self::failure(
+            403,
+            Some(Reason::Forbidden),
+            format!("{subject} is forbidden: {why}"),
+        )
+        .about(resource, name)
     }
 
     /// 400 with a free text.
@@ -199,22 +246,33 @@ impl Status {
     /// 500: `Internal error occurred: <why>`.
     pub fn internal(why: impl fmt::Display) -> Self {
         let message = format!("Internal error occurred: {why}");
-        let cause = Cause { message: why.to_string(), ..Cause::default() };
-        Self::failure(500, Some(Reason::InternalError), message)
-            .with_details(StatusDetails { causes: vec![cause], ..StatusDetails::default() })
+        let cause = Cause {
+            message: why.to_string(),
+            ..Cause::default()
+        };
+        Self::failure(500, Some(Reason::InternalError), message).with_details(StatusDetails {
+            causes: vec![cause],
+            ..StatusDetails::default()
+        })
     }
 
     /// 405.
     pub fn method_not_allowed() -> Self {
         let message = "the server does not allow this method on the requested resource";
-        Self::failure(405, Some(Reason::MethodNotAllowed), message).with_details(StatusDetails::default())
+        Self::failure(405, Some(Reason::MethodNotAllowed), message)
+            .with_details(StatusDetails::default())
     }
 
     /// 422: `<Kind>[.group] "<name>" is invalid: <causes>`, with every cause in the details.
     ///
-    /// `kind` and `group` are the object's; a cause's message is joined to its field as Kubernetes prints field errors.
+    /// `kind` and `group` are the object's; a cause's message is joined to its field as Kubernetes
+    /// prints field errors.
     pub fn invalid(group: &str, kind: &str, name: &str, causes: Vec<Cause>) -> Self {
-        let subject = if group.is_empty() { kind.to_owned() } else { format!("{kind}.{group}") };
+        let subject = if group.is_empty() {
+            kind.to_owned()
+        } else {
+            format!("{kind}.{group}")
+        };
         let joined = Cause::join(&causes);
         let details = StatusDetails {
             name: name.to_owned(),
@@ -223,8 +281,12 @@ impl Status {
             causes,
             ..StatusDetails::default()
         };
-        Self::failure(422, Some(Reason::Invalid), format!("{subject} {name:?} is invalid: {joined}"))
-            .with_details(details)
+        Self::failure(
+            422,
+            Some(Reason::Invalid),
+            format!("{subject} {name:?} is invalid: {joined}"),
+        )
+        .with_details(details)
     }
 
     /// Whether it is a failure with this reason.
@@ -252,7 +314,12 @@ impl Status {
             #[serde(flatten)]
             status: &'a Status,
         }
-        let wire = Wire { kind: "Status", api_version: "v1", metadata: serde_json::Map::new(), status: self };
+        let wire = Wire {
+            kind: "Status",
+            api_version: "v1",
+            metadata: serde_json::Map::new(),
+            status: self,
+        };
         serde_json::to_vec(&wire).expect("a status is written to memory")
     }
 }

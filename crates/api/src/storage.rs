@@ -1,4 +1,5 @@
-//! Claims, volumes and storage classes, as the API server, the binder, the scheduler and the nodes all read them.
+//! Claims, volumes and storage classes, as the API server, the binder, the scheduler and the nodes
+//! all read them.
 //!
 //! Source of the rules: <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>.
 
@@ -9,23 +10,31 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
-use crate::typed::{PersistentVolume, PersistentVolumeClaim, StorageClass, TopologySelectorLabelRequirement, Volume};
+use crate::typed::{
+    PersistentVolume, PersistentVolumeClaim, StorageClass, TopologySelectorLabelRequirement, Volume,
+};
 use crate::{Fields, LabelSelector, Object, ObjectKey, Quantity};
 
 /// The provisioner and CSI driver name of volumes that are folders of a node.
 pub const LOCAL_DRIVER: &str = "local.coracle.dev";
-/// On a local volume: the annotation with the folder's absolute path, and the finalizer that holds the volume until the folder is gone.
+/// On a local volume: the annotation with the folder's absolute path, and the finalizer that holds
+/// the volume until the folder is gone.
 pub const FOLDER: &str = "coracle.dev/folder";
-/// `status.reason` of a local volume whose folder its node cannot make, find or remove. `status.message` says more.
+/// `status.reason` of a local volume whose folder its node cannot make, find or remove.
+/// `status.message` says more.
 pub const FOLDER_FAILED: &str = "FolderFailed";
-/// The annotation of a local volume that has a [`Move`] as JSON. No pod starts with the volume meanwhile. Removing it cancels the move.
+/// The annotation of a local volume that has a [`Move`] as JSON. No pod starts with the volume
+/// meanwhile. Removing it cancels the move.
 pub const MOVE: &str = "coracle.dev/move";
-/// The annotation of a local volume with the reason why its last move failed. The volume stayed where it was.
+/// The annotation of a local volume with the reason why its last move failed. The volume stayed
+/// where it was.
 pub const MOVE_FAILED: &str = "coracle.dev/move-failed";
-/// The annotation of a moved volume with its former node, until that node has removed the old folder.
+/// The annotation of a moved volume with its former node, until that node has removed the old
+/// folder.
 pub const MOVED_FROM: &str = "coracle.dev/moved-from";
-/// The annotation of a local volume that was created for a restore. No pod starts with the volume until a restore has filled it.
-/// A new volume inherits the annotation from its claim, so it is never without it.
+/// The annotation of a local volume that was created for a restore. No pod starts with the volume
+/// until a restore has filled it. A new volume inherits the annotation from its claim, so it is
+/// never without it.
 pub const AWAITS_RESTORE: &str = "coracle.dev/awaits-restore";
 /// The annotation of a claim with the node that the scheduler chose for its first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -42,7 +51,8 @@ pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Move {
-    /// Tells this order from earlier ones, and names the upload of a restore: 1 to 64 letters and digits.
+    /// Tells this order from earlier ones, and names the upload of a restore: 1 to 64 letters and
+    /// digits.
     pub id: String,
     /// The node, which carries out the order.
     pub to: String,
@@ -64,12 +74,16 @@ pub mod attribute {
     pub const VOLUME: &str = "volume";
 }
 
-/// The name of the claim behind an item of a pod's `spec.volumes`, generic ephemeral volumes included.
+/// The name of the claim behind an item of a pod's `spec.volumes`, generic ephemeral volumes
+/// included.
 pub fn claim_name(pod: &str, volume: Volume<'_>) -> Option<String> {
     if volume.ephemeral().exists() {
         return Some(format!("{pod}-{}", volume.name()));
     }
-    volume.persistent_volume_claim().present().map(|source| source.claim_name().to_owned())
+    volume
+        .persistent_volume_claim()
+        .present()
+        .map(|source| source.claim_name().to_owned())
 }
 
 /// The claims of a stored pod.
@@ -89,9 +103,11 @@ pub fn claim_attribute(claim: &ObjectKey) -> String {
     format!("{}/{}", claim.namespace, claim.name)
 }
 
-/// The class that a claim or a volume names. An empty name asks for no class; `None` leaves the choice to the cluster.
+/// The class that a claim or a volume names. An empty name asks for no class; `None` leaves the
+/// choice to the cluster.
 pub fn class_name(object: &Value) -> Option<&str> {
-    let annotated = object["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"].as_str();
+    let annotated =
+        object["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"].as_str();
     annotated.or_else(|| object["spec"]["storageClassName"].as_str())
 }
 
@@ -102,15 +118,22 @@ pub fn class_of(object: &Value) -> ObjectKey {
 
 /// Whether a class is marked as a default.
 pub fn is_default(class: &Value) -> bool {
-    let marks = ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-    marks.iter().any(|mark| class["metadata"]["annotations"][*mark] == "true")
+    let marks = [
+        "storageclass.kubernetes.io/is-default-class",
+        "storageclass.beta.kubernetes.io/is-default-class",
+    ];
+    marks
+        .iter()
+        .any(|mark| class["metadata"]["annotations"][*mark] == "true")
 }
 
 /// The name of the newest default class.
 pub fn default_class<'a>(classes: impl Iterator<Item = &'a Arc<Object>>) -> Option<&'a str> {
-    const ANNOTATIONS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
+    const ANNOTATIONS: Fields =
+        Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
     let defaults = classes.filter(|class| is_default(&class.fields(ANNOTATIONS)));
-    let newest = defaults.min_by_key(|class| std::cmp::Reverse(class.metadata().creation_timestamp))?;
+    let newest =
+        defaults.min_by_key(|class| std::cmp::Reverse(class.metadata().creation_timestamp))?;
     Some(&newest.key().name)
 }
 
@@ -123,7 +146,9 @@ impl StorageClass<'_> {
     /// Whether `allowedTopologies` admits a node with these labels.
     pub fn allows(self, labels: &BTreeMap<String, String>) -> bool {
         let holds = |wanted: TopologySelectorLabelRequirement<'_>| {
-            labels.get(wanted.key()).is_some_and(|label| wanted.values().any(|value| value == label))
+            labels
+                .get(wanted.key())
+                .is_some_and(|label| wanted.values().any(|value| value == label))
         };
         let mut terms = self.allowed_topologies();
         terms.is_empty() || terms.any(|term| term.match_label_expressions().all(holds))
@@ -139,7 +164,11 @@ impl PersistentVolumeClaim<'_> {
 
     /// The bytes that the claim requests.
     pub fn requested(self) -> Quantity {
-        self.spec().resources().requests().get("storage").unwrap_or_default()
+        self.spec()
+            .resources()
+            .requests()
+            .get("storage")
+            .unwrap_or_default()
     }
 }
 
@@ -152,7 +181,10 @@ impl<'a> PersistentVolume<'a> {
     /// The node of a local volume; `None` for a volume of any other driver.
     pub fn local_node(self) -> Option<&'a str> {
         let source = self.spec().csi();
-        source.volume_attributes().get("node").filter(|_| source.driver() == LOCAL_DRIVER)
+        source
+            .volume_attributes()
+            .get("node")
+            .filter(|_| source.driver() == LOCAL_DRIVER)
     }
 
     /// The volume's pending move, if it has a valid one.
@@ -160,17 +192,20 @@ impl<'a> PersistentVolume<'a> {
         serde_json::from_str(self.metadata().annotations().get(MOVE)?).ok()
     }
 
-    /// Whether the volume is empty because the restore that it was created for has not succeeded yet.
+    /// Whether the volume is empty because the restore that it was created for has not succeeded
+    /// yet.
     pub fn awaits_restore(self) -> bool {
         self.metadata().annotations().get(AWAITS_RESTORE).is_some()
     }
 
-    /// Why no pod may start with the volume now. The text continues a sentence about the volume or its claim.
+    /// Why no pod may start with the volume now. The text continues a sentence about the volume or
+    /// its claim.
     pub fn why_unavailable(self) -> Option<String> {
         if let Some(order) = self.pending_move() {
             return Some(format!("is being moved to node {:?}", order.to));
         }
-        self.awaits_restore().then(|| "is empty, and waits for `coracle volume restore` to succeed".to_owned())
+        self.awaits_restore()
+            .then(|| "is empty, and waits for `coracle volume restore` to succeed".to_owned())
     }
 
     /// Whether `spec.claimRef` means this claim, and not an earlier one of the same name.
@@ -181,22 +216,47 @@ impl<'a> PersistentVolume<'a> {
             && ["", metadata.uid()].contains(&reference.uid())
     }
 
-    /// Why the volume cannot serve a claim, in Kubernetes' words. The claim's selector is left to [`offers`].
+    /// Why the volume cannot serve a claim, in Kubernetes' words. The claim's selector is left to
+    /// [`offers`].
     pub fn mismatch(self, claim: PersistentVolumeClaim<'_>) -> Option<&'static str> {
         let wanted = claim.spec();
         let offered = self.spec();
-        let differ = |one: Option<&str>, other: Option<&str>| one.unwrap_or_default() != other.unwrap_or_default();
-        let attributes_differ = differ(wanted.volume_attributes_class_name(), offered.volume_attributes_class_name());
-        let lacks_mode = wanted.access_modes().any(|mode| offered.access_modes().all(|own| own != mode));
+        let differ = |one: Option<&str>, other: Option<&str>| {
+            one.unwrap_or_default() != other.unwrap_or_default()
+        };
+        let attributes_differ = differ(
+            wanted.volume_attributes_class_name(),
+            offered.volume_attributes_class_name(),
+        );
+        let lacks_mode = wanted
+            .access_modes()
+            .any(|mode| offered.access_modes().all(|own| own != mode));
         let reasons = [
-            (self.metadata().deletion_timestamp().is_some(), "the volume is marked for deletion"),
-            (self.capacity() < claim.requested(), "requested PV is too small"),
-            (differ(class_name(claim.json()), class_name(self.json())), "storageClassName does not match"),
-            (attributes_differ, "volumeAttributesClassName does not match"),
-            (differ(wanted.volume_mode(), offered.volume_mode()), "incompatible volumeMode"),
+            (
+                self.metadata().deletion_timestamp().is_some(),
+                "the volume is marked for deletion",
+            ),
+            (
+                self.capacity() < claim.requested(),
+                "requested PV is too small",
+            ),
+            (
+                differ(class_name(claim.json()), class_name(self.json())),
+                "storageClassName does not match",
+            ),
+            (
+                attributes_differ,
+                "volumeAttributesClassName does not match",
+            ),
+            (
+                differ(wanted.volume_mode(), offered.volume_mode()),
+                "incompatible volumeMode",
+            ),
             (lacks_mode, "incompatible accessMode"),
         ];
-        reasons.into_iter().find_map(|(holds, why)| holds.then_some(why))
+        reasons
+            .into_iter()
+            .find_map(|(holds, why)| holds.then_some(why))
     }
 
     /// The merge patch that reserves the volume for a claim.
@@ -215,21 +275,29 @@ impl<'a> PersistentVolume<'a> {
 
 /// The `spec.nodeAffinity` of a local volume on this node.
 pub fn affinity_to(node: &str) -> Value {
-    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
+    let term =
+        json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
     json!({"required": {"nodeSelectorTerms": [term]}})
 }
 
 /// A stored object with its decoded value.
 pub type Decoded = (Arc<Object>, Arc<Value>);
 
-/// Those of the free volumes that can serve a claim, best first: the fewest access modes, then the smallest.
-pub fn offers(claim: PersistentVolumeClaim<'_>, free: impl Iterator<Item = Decoded>) -> Vec<Decoded> {
+/// Those of the free volumes that can serve a claim, best first: the fewest access modes, then the
+/// smallest.
+pub fn offers(
+    claim: PersistentVolumeClaim<'_>,
+    free: impl Iterator<Item = Decoded>,
+) -> Vec<Decoded> {
     let selector = match claim.spec().selector() {
         Value::Null => LabelSelector::everything(),
-        selector => LabelSelector::from_value(selector).unwrap_or_else(|_| LabelSelector::nothing()),
+        selector => {
+            LabelSelector::from_value(selector).unwrap_or_else(|_| LabelSelector::nothing())
+        }
     };
     let serves = |(object, volume): &Decoded| {
-        selector.matches(&object.metadata().labels) && PersistentVolume(volume).mismatch(claim).is_none()
+        selector.matches(&object.metadata().labels)
+            && PersistentVolume(volume).mismatch(claim).is_none()
     };
     let mut found: Vec<Decoded> = free.filter(serves).collect();
     found.sort_by_cached_key(|(_, volume)| {

@@ -1,7 +1,8 @@
 //! Typed, read-only accessors over the JSON of built-in kinds: `Pod(&value).spec().node_name()`.
 //!
-//! An accessor type is a borrowed [`Value`], so it copies and decodes nothing, and it works on the result of [`crate::Object::fields`].
-//! No accessor fails. An absent field, a null and a value of the wrong type all read as in Go:
+//! An accessor type is a borrowed [`Value`], so it copies and decodes nothing, and it works on the
+//! result of [`crate::Object::fields`]. No accessor fails. An absent field, a null and a value of
+//! the wrong type all read as in Go:
 //!
 //! | field | accessor returns |
 //! | --- | --- |
@@ -11,8 +12,9 @@
 //! | list, map | an empty [`List`], [`StringMap`] or [`ResourceList`] |
 //! | integer or string, label selector, any other | the JSON |
 //!
-//! An accessor has its field's name in snake case. Those of affinities drop `DuringSchedulingIgnoredDuringExecution`.
-//! `typed/types.txt` names the types. A test generates `typed/builtin.rs` from the schema table, and fails if that file is outdated.
+//! An accessor has its field's name in snake case. Those of affinities drop
+//! `DuringSchedulingIgnoredDuringExecution`. `typed/types.txt` names the types. A test generates
+//! `typed/builtin.rs` from the schema table, and fails if that file is outdated.
 
 use std::marker::PhantomData;
 use std::time::Duration;

@@ -1,7 +1,9 @@
-//! The admission that users configure: policies and webhooks, first the mutating ones, then the validating ones.
+//! The admission that users configure: policies and webhooks, first the mutating ones, then the
+//! validating ones.
 //!
-//! A verb calls [`mutate`] after defaulting and [`validate`] after the kind's own validation. A request that no rule
-//! can match pays a look into an index and copies nothing. Reviews are not admitted: the server never stores them.
+//! A verb calls [`mutate`] after defaulting and [`validate`] after the kind's own validation. A
+//! request that no rule can match pays a look into an index and copies nothing. Reviews are not
+//! admitted: the server never stores them.
 
 pub(crate) mod attributes;
 mod authorizer;
@@ -41,27 +43,38 @@ type Validator = fn(&mut Context<'_>, &Attributes) -> Result<(), Status>;
 
 /// The mutating chain, policies before webhooks. A link runs only while its resource has objects.
 const MUTATORS: &[(GroupResource, Mutator)] = &[
-    (resources::MUTATING_ADMISSION_POLICY_BINDINGS, policies::mutate),
+    (
+        resources::MUTATING_ADMISSION_POLICY_BINDINGS,
+        policies::mutate,
+    ),
     (resources::MUTATING_WEBHOOK_CONFIGURATIONS, webhooks::mutate),
 ];
 
 /// The validating chain, policies before webhooks. A link runs only while its resource has objects.
 const VALIDATORS: &[(GroupResource, Validator)] = &[
-    (resources::VALIDATING_ADMISSION_POLICY_BINDINGS, policies::validate),
-    (resources::VALIDATING_WEBHOOK_CONFIGURATIONS, webhooks::validate),
+    (
+        resources::VALIDATING_ADMISSION_POLICY_BINDINGS,
+        policies::validate,
+    ),
+    (
+        resources::VALIDATING_WEBHOOK_CONFIGURATIONS,
+        webhooks::validate,
+    ),
 ];
 
-/// Whether a link has objects and may see the request. Policies see the configurations of webhooks; webhooks do not.
+/// Whether a link has objects and may see the request. Policies see the configurations of webhooks;
+/// webhooks do not.
 fn is_configured(context: &Context<'_>, resource: &GroupResource) -> bool {
-    context.view.count(resource, None) > 0 && !(context.path.group == GROUP && is_of_webhooks(&resource.resource))
+    context.view.count(resource, None) > 0
+        && !(context.path.group == GROUP && is_of_webhooks(&resource.resource))
 }
 
 fn is_of_webhooks(plural: &str) -> bool {
     plural.ends_with("webhookconfigurations")
 }
 
-/// Whether the request passes by all links. An administrator can always mend or delete a broken configuration,
-/// and the bootstrap and the members never depend on a pod.
+/// Whether the request passes by all links. An administrator can always mend or delete a broken
+/// configuration, and the bootstrap and the members never depend on a pod.
 fn is_exempt(context: &Context<'_>) -> bool {
     let user = &context.request.user;
     let is_own = (user.name == SERVER || user.name.starts_with(MEMBERS)) && user.is_master();
@@ -75,7 +88,12 @@ pub(crate) fn mutates(context: &Context<'_>, operation: Operation) -> bool {
         &resources::MUTATING_ADMISSION_POLICY_BINDINGS,
         &resources::MUTATING_WEBHOOK_CONFIGURATIONS,
     ];
-    may_match(context, &context.options.admission.mutating, SOURCES, operation)
+    may_match(
+        context,
+        &context.options.admission.mutating,
+        SOURCES,
+        operation,
+    )
 }
 
 /// Whether any link may refuse this request after validation.
@@ -85,7 +103,12 @@ fn validates(context: &Context<'_>, operation: Operation) -> bool {
         &resources::VALIDATING_ADMISSION_POLICY_BINDINGS,
         &resources::VALIDATING_WEBHOOK_CONFIGURATIONS,
     ];
-    may_match(context, &context.options.admission.validating, SOURCES, operation)
+    may_match(
+        context,
+        &context.options.admission.validating,
+        SOURCES,
+        operation,
+    )
 }
 
 /// Whether a link of either chain may see this request.
@@ -93,18 +116,31 @@ pub(crate) fn may_see(context: &Context<'_>, operation: Operation) -> bool {
     mutates(context, operation) || validates(context, operation)
 }
 
-fn may_match(context: &Context<'_>, index: &Derived<Index, 3>, sources: Sources, operation: Operation) -> bool {
+fn may_match(
+    context: &Context<'_>,
+    index: &Derived<Index, 3>,
+    sources: Sources,
+    operation: Operation,
+) -> bool {
     let [_, bindings, webhooks] = sources;
     let view = context.view;
     (is_configured(context, bindings) || is_configured(context, webhooks))
         && !is_exempt(context)
-        && index.of(view, sources, || Index::of(view, sources)).may_match(context.target(), operation)
+        && index
+            .of(view, sources, || Index::of(view, sources))
+            .may_match(context.target(), operation)
 }
 
-/// Runs the mutating chain over a new object, or over the update of `old`. Returns whether the object changed.
+/// Runs the mutating chain over a new object, or over the update of `old`. Returns whether the
+/// object changed.
 ///
-/// Both values are in the form that the verbs work with: the resource's own objects as stored, other bodies as sent.
-pub(crate) fn mutate(context: &mut Context<'_>, object: &mut Value, old: Option<&Value>) -> Result<bool, Status> {
+/// Both values are in the form that the verbs work with: the resource's own objects as stored,
+/// other bodies as sent.
+pub(crate) fn mutate(
+    context: &mut Context<'_>,
+    object: &mut Value,
+    old: Option<&Value>,
+) -> Result<bool, Status> {
     if !mutates(context, Operation::of_write(old)) {
         return Ok(false);
     }
@@ -117,7 +153,11 @@ pub(crate) fn mutate(context: &mut Context<'_>, object: &mut Value, old: Option<
 }
 
 /// Runs the validating chain over a new object, or over the update of `old`.
-pub(crate) fn validate(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+pub(crate) fn validate(
+    context: &mut Context<'_>,
+    object: &Value,
+    old: Option<&Value>,
+) -> Result<(), Status> {
     if !validates(context, Operation::of_write(old)) {
         return Ok(());
     }
@@ -143,7 +183,8 @@ pub(crate) fn delete(
 fn run_mutators(context: &mut Context<'_>, attributes: &mut Attributes) -> Result<(), Status> {
     let mut reinvocation = Reinvocation::default();
     loop {
-        // Kubernetes' own plugins come first: injectors look for the volume of the ServiceAccount token.
+        // Kubernetes' own plugins come first: injectors look for the volume of the ServiceAccount
+        // token.
         if attributes.operation == Operation::Create && context.path.subresource.is_empty() {
             let strategy = context.strategy;
             let before = attributes.object.clone();
@@ -170,13 +211,15 @@ fn run_mutators(context: &mut Context<'_>, attributes: &mut Attributes) -> Resul
 fn run_validators(context: &mut Context<'_>, attributes: &Attributes) -> Result<(), Status> {
     for (resource, validator) in VALIDATORS {
         if is_configured(context, resource) {
-            validator(context, attributes).map_err(|status| Stage::Admission.mark(context.request, status, ""))?;
+            validator(context, attributes)
+                .map_err(|status| Stage::Admission.mark(context.request, status, ""))?;
         }
     }
     Ok(())
 }
 
-/// How many bytes of warnings a response has before admission adds no more (Kubernetes' 4 Ki characters).
+/// How many bytes of warnings a response has before admission adds no more (Kubernetes' 4 Ki
+/// characters).
 const WARNINGS_BYTES_MAX: usize = 4096;
 /// How many audit annotations a request has before admission adds no more.
 const ANNOTATIONS_MAX: usize = 256;
@@ -193,11 +236,15 @@ pub(crate) fn warn(context: &mut Context<'_>, text: &str) {
     }
 }
 
-/// Adds an annotation to the audit event. The key must be a qualified name, and its first value stays.
+/// Adds an annotation to the audit event. The key must be a qualified name, and its first value
+/// stays.
 pub(crate) fn annotate(context: &mut Context<'_>, key: String, value: &str) {
-    let is_new =
-        context.annotations.len() < ANNOTATIONS_MAX && !context.annotations.iter().any(|(known, _)| *known == key);
+    let is_new = context.annotations.len() < ANNOTATIONS_MAX
+        && !context.annotations.iter().any(|(known, _)| *known == key);
     if is_new && coracle_api::selector::check_label_key(&key).is_ok() {
-        context.annotations.push((key.into(), value[..value.floor_char_boundary(ANNOTATION_BYTES_MAX)].to_owned()));
+        context.annotations.push((
+            key.into(),
+            value[..value.floor_char_boundary(ANNOTATION_BYTES_MAX)].to_owned(),
+        ));
     }
 }

@@ -1,4 +1,5 @@
-//! How objects are written into answers: whole, as Tables, or their metadata alone; in JSON (indented or not) or YAML.
+//! How objects are written into answers: whole, as Tables, or their metadata alone; in JSON
+//! (indented or not) or YAML.
 //!
 //! Stored bytes are spliced, not decoded, wherever the form allows it.
 
@@ -21,15 +22,25 @@ use crate::request::negotiate::{Encoding, Form, Media};
 /// From this size on, in stored bytes, a list is written while it is sent.
 const LISTING_BYTES: usize = 256 << 10;
 
-/// Whether a list is written while it is sent: a large one whose form needs no second look at the whole.
+/// Whether a list is written while it is sent: a large one whose form needs no second look at the
+/// whole.
 pub(crate) fn is_written_late(encoding: Encoding, objects: &[Arc<Object>]) -> bool {
     let plain = matches!(encoding.media, Media::Json) && !encoding.pretty;
-    plain && objects.iter().map(|object| object.body().len()).sum::<usize>() >= LISTING_BYTES
+    plain
+        && objects
+            .iter()
+            .map(|object| object.body().len())
+            .sum::<usize>()
+            >= LISTING_BYTES
 }
 
 /// An answer without a body, in the media type that was asked for.
 pub(crate) fn head(encoding: Encoding) -> Response {
-    Response { status: 200, headers: vec![("content-type", encoding.content_type().into())], ..Response::default() }
+    Response {
+        status: 200,
+        headers: vec![("content-type", encoding.content_type().into())],
+        ..Response::default()
+    }
 }
 
 /// How an object is shown in an answer.
@@ -59,7 +70,9 @@ impl ListMeta {
             out.extend_from_slice(format!(r#","continue":"{}""#, self.continue_token).as_bytes());
         }
         if self.remaining > 0 {
-            out.extend_from_slice(format!(r#","remainingItemCount":{}"#, self.remaining).as_bytes());
+            out.extend_from_slice(
+                format!(r#","remainingItemCount":{}"#, self.remaining).as_bytes(),
+            );
         }
         out.push(b'}');
     }
@@ -100,7 +113,8 @@ impl Presenter<'_> {
         }
     }
 
-    /// Appends a whole object: its stored bytes, except where the resource shows them under other names.
+    /// Appends a whole object: its stored bytes, except where the resource shows them under other
+    /// names.
     pub(crate) fn write_whole(&self, object: &Object, gvk: Option<&Gvk>, out: &mut Vec<u8>) {
         if !self.resource.is_view() {
             return object.write_json(gvk, out);
@@ -142,15 +156,24 @@ impl Presenter<'_> {
         let (kind, version) = match self.encoding.form {
             Form::Table => return self.write_table_head(meta, out),
             Form::Object => match self.custom {
-                Some(custom) => (custom.definition.accepted_name("listKind").to_owned(), gvk.api_version()),
+                Some(custom) => (
+                    custom.definition.accepted_name("listKind").to_owned(),
+                    gvk.api_version(),
+                ),
                 None => (format!("{}List", gvk.kind), gvk.api_version()),
             },
             Form::Partial => ("PartialObjectMetadataList".into(), "meta.k8s.io/v1".into()),
         };
-        out.extend_from_slice(format!(r#"{{"kind":"{kind}","apiVersion":"{version}","metadata":"#).as_bytes());
+        out.extend_from_slice(
+            format!(r#"{{"kind":"{kind}","apiVersion":"{version}","metadata":"#).as_bytes(),
+        );
         meta.write(out);
-        if self.custom.is_some() && self.encoding.form == Form::Object && meta.continue_token.is_empty() {
-            // Clients without types read this field, and Kubernetes writes it for custom resources even when it is empty.
+        if self.custom.is_some()
+            && self.encoding.form == Form::Object
+            && meta.continue_token.is_empty()
+        {
+            // Clients without types read this field, and Kubernetes writes it for custom resources
+            // even when it is empty.
             out.pop();
             out.extend_from_slice(br#","continue":""}"#);
         }
@@ -185,11 +208,20 @@ pub(crate) fn value_response(encoding: Encoding, code: u16, value: &Value) -> Re
 
 /// The value's JSON with `kind`, `apiVersion` and `metadata` first, as people expect them.
 fn ordered(value: &Value) -> Vec<u8> {
-    let Some(map) = value.as_object() else { return value.to_string().into_bytes() };
+    let Some(map) = value.as_object() else {
+        return value.to_string().into_bytes();
+    };
     let first = ["kind", "apiVersion", "metadata"];
     let mut out = vec![b'{'];
-    let rest = map.keys().map(String::as_str).filter(|key| !first.contains(key));
-    for key in first.into_iter().filter(|key| map.contains_key(*key)).chain(rest) {
+    let rest = map
+        .keys()
+        .map(String::as_str)
+        .filter(|key| !first.contains(key));
+    for key in first
+        .into_iter()
+        .filter(|key| map.contains_key(*key))
+        .chain(rest)
+    {
         if out.len() > 1 {
             out.push(b',');
         }
@@ -208,7 +240,11 @@ pub(crate) fn finish(encoding: Encoding, code: u16, json: Vec<u8>) -> Response {
         Media::Json => json,
         Media::Yaml => yaml(&json),
     };
-    Response { status: code, body: vec![Bytes::from(body)], ..head(encoding) }
+    Response {
+        status: code,
+        body: vec![Bytes::from(body)],
+        ..head(encoding)
+    }
 }
 
 /// Indents the body of a JSON answer.
@@ -217,7 +253,8 @@ pub(crate) fn indented(mut response: Response) -> Response {
     response
 }
 
-/// How many warnings a response has. Each is a header, and Python's client refuses more than 100 headers.
+/// How many warnings a response has. Each is a header, and Python's client refuses more than 100
+/// headers.
 pub(crate) const WARNINGS_MAX: usize = 64;
 /// How many bytes they have together. Node.js refuses a head of more than 16 KiB.
 const WARNINGS_BYTES_MAX: usize = 6 << 10;
@@ -228,18 +265,24 @@ pub(crate) fn add_warnings(response: &mut Response, texts: impl Iterator<Item = 
     let mut left_out = 0_usize;
     for (index, text) in texts.enumerate() {
         if index < WARNINGS_MAX && room > 0 {
-            response.headers.push(("warning", warning(&text[..text.floor_char_boundary(room)])));
+            response
+                .headers
+                .push(("warning", warning(&text[..text.floor_char_boundary(room)])));
             room = room.saturating_sub(text.len());
         } else {
             left_out += 1;
         }
     }
     if left_out > 0 {
-        response.headers.push(("warning", warning(&format!("further warnings are not shown: {left_out}"))));
+        response.headers.push((
+            "warning",
+            warning(&format!("further warnings are not shown: {left_out}")),
+        ));
     }
 }
 
-/// The value of a `Warning` header: 299 and a quoted string (RFC 9110); what is no visible ASCII is left out.
+/// The value of a `Warning` header: 299 and a quoted string (RFC 9110); what is no visible ASCII is
+/// left out.
 pub(crate) fn warning(text: &str) -> String {
     let mut out = String::from("299 - \"");
     for c in text.chars().filter(|c| c.is_ascii_graphic() || *c == ' ') {

@@ -72,7 +72,11 @@ impl Record {
         if !arrival.source.is_empty() {
             event.insert("sourceIPs".into(), json!([arrival.source]));
         }
-        if let Some(agent) = request.user_agent.as_deref().filter(|agent| !agent.is_empty()) {
+        if let Some(agent) = request
+            .user_agent
+            .as_deref()
+            .filter(|agent| !agent.is_empty())
+        {
             event.insert("userAgent".into(), json!(shortened(agent)));
         }
         if let Target::Resource(found) = &target {
@@ -91,8 +95,15 @@ impl Record {
             }
             event.insert("objectRef".into(), Value::Object(reference));
         }
-        event.insert("requestReceivedTimestamp".into(), json!(arrival.received.rfc3339_micro()));
-        Some(Self { recorded, event, received: arrival.received })
+        event.insert(
+            "requestReceivedTimestamp".into(),
+            json!(arrival.received.rfc3339_micro()),
+        );
+        Some(Self {
+            recorded,
+            event,
+            received: arrival.received,
+        })
     }
 
     /// Whether answers that are objects are to be kept.
@@ -100,7 +111,8 @@ impl Record {
         self.recorded.level >= Level::RequestResponse && self.event.contains_key("objectRef")
     }
 
-    /// Records the complete request: its object, its impersonated user and the authorization decision.
+    /// Records the complete request: its object, its impersonated user and the authorization
+    /// decision.
     pub fn arrived(&mut self, options: &ServerOptions, view: &View, request: &Request) {
         let access = options.access(view);
         let acts_as = effective_user(access, request);
@@ -110,10 +122,15 @@ impl Record {
             self.event.insert("impersonatedUser".into(), user(acts_as));
         }
         if let Ok(acts_as) = acts_as {
-            let decision = decide(access, &Request { user: acts_as, ..request.clone() });
+            let decision = decide(
+                access,
+                &Request {
+                    user: acts_as,
+                    ..request.clone()
+                },
+            );
             let word = if decision.allowed { "allow" } else { "forbid" };
-            let annotations =
-                json!({ "authorization.k8s.io/decision": word, "authorization.k8s.io/reason": decision.reason });
+            let annotations = json!({ "authorization.k8s.io/decision": word, "authorization.k8s.io/reason": decision.reason });
             self.event.insert("annotations".into(), annotations);
         }
         if self.event.contains_key("objectRef")
@@ -128,9 +145,18 @@ impl Record {
 
     /// Completes the object reference with the fields that the path lacks.
     fn refer_to(&mut self, object: &Value) {
-        let Some(reference) = self.event.get_mut("objectRef").and_then(Value::as_object_mut) else { return };
+        let Some(reference) = self
+            .event
+            .get_mut("objectRef")
+            .and_then(Value::as_object_mut)
+        else {
+            return;
+        };
         for field in ["namespace", "name", "uid", "resourceVersion"] {
-            if let Some(value) = object["metadata"][field].as_str().filter(|value| !value.is_empty()) {
+            if let Some(value) = object["metadata"][field]
+                .as_str()
+                .filter(|value| !value.is_empty())
+            {
                 reference.entry(field).or_insert_with(|| json!(value));
             }
         }
@@ -144,14 +170,21 @@ impl Record {
         let all = self.event.entry("annotations").or_insert_with(|| json!({}));
         for (name, text) in annotations {
             // A patch shows parts of the object.
-            if self.recorded.level >= Level::Request || !name.starts_with(crate::admission::PATCH_ANNOTATION) {
+            if self.recorded.level >= Level::Request
+                || !name.starts_with(crate::admission::PATCH_ANNOTATION)
+            {
                 all[&**name] = json!(text);
             }
         }
     }
 
     /// The line of a stage, if the policy wants it.
-    pub fn line(&mut self, stage: Stage, answered: Option<Answered>, now: Timestamp) -> Option<String> {
+    pub fn line(
+        &mut self,
+        stage: Stage,
+        answered: Option<Answered>,
+        now: Timestamp,
+    ) -> Option<String> {
         if let Some(answered) = answered {
             let (status, object) = match answered {
                 Answered::Code(code, object) => (json!({ "metadata": {}, "code": code }), object),
@@ -166,9 +199,14 @@ impl Record {
         if self.recorded.omitted.contains(&stage) {
             return None;
         }
-        let at = if stage == Stage::RequestReceived { self.received } else { now };
+        let at = if stage == Stage::RequestReceived {
+            self.received
+        } else {
+            now
+        };
         self.event.insert("stage".into(), json!(stage.as_str()));
-        self.event.insert("stageTimestamp".into(), json!(at.rfc3339_micro()));
+        self.event
+            .insert("stageTimestamp".into(), json!(at.rfc3339_micro()));
         let mut line = Value::Object(self.event.clone()).to_string();
         if line.len() > EVENT_BYTES_MAX {
             let mut shorter = self.event.clone();
@@ -195,10 +233,20 @@ fn omit_managed_fields(object: &mut Value) {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");
     }
-    for item in object.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
+    for item in object
+        .get_mut("items")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+    {
         omit_managed_fields(item);
     }
-    for row in object.get_mut("rows").and_then(Value::as_array_mut).into_iter().flatten() {
+    for row in object
+        .get_mut("rows")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+    {
         if let Some(object) = row.get_mut("object") {
             omit_managed_fields(object);
         }
@@ -216,10 +264,18 @@ fn decide(access: Access<'_>, request: &Request) -> Decision {
     match path::parse(&request.path) {
         Target::Path => {
             let verb = request.method.as_verb();
-            access.decide(&request.user, &Attributes::Path { verb, path: &request.path })
+            access.decide(
+                &request.user,
+                &Attributes::Path {
+                    verb,
+                    path: &request.path,
+                },
+            )
         }
         Target::Resource(path) => match Verb::of(request, &path) {
-            Some(verb) => resource_attributes(request, &path, verb, |asked| access.decide(&request.user, asked)),
+            Some(verb) => resource_attributes(request, &path, verb, |asked| {
+                access.decide(&request.user, asked)
+            }),
             None => Decision::default(),
         },
     }
@@ -236,7 +292,11 @@ fn body(request: &Request) -> Option<Value> {
     if media.contains("protobuf") {
         return crate::request::decode::any(&Registry::builtin(), bytes);
     }
-    if media.contains("yaml") { yaml::parse(bytes).ok() } else { serde_json::from_slice(bytes).ok() }
+    if media.contains("yaml") {
+        yaml::parse(bytes).ok()
+    } else {
+        serde_json::from_slice(bytes).ok()
+    }
 }
 
 /// A user without the empty fields, as Go writes it.
@@ -264,7 +324,10 @@ fn shortened(agent: &str) -> String {
     if agent.len() <= USER_AGENT_MAX {
         return agent.to_owned();
     }
-    format!("{}...TRUNCATED", &agent[..agent.floor_char_boundary(USER_AGENT_MAX)])
+    format!(
+        "{}...TRUNCATED",
+        &agent[..agent.floor_char_boundary(USER_AGENT_MAX)]
+    )
 }
 
 #[cfg(test)]

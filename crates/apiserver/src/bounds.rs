@@ -1,7 +1,7 @@
 //! Bounds on objects that Kubernetes does not have.
 //!
-//! Controllers and the scheduler share a thread with consensus, and every member keeps every object in memory. So one costly object
-//! stops the cluster, where in Kubernetes it slows one component.
+//! Controllers and the scheduler share a thread with consensus, and every member keeps every object
+//! in memory. So one costly object stops the cluster, where in Kubernetes it slows one component.
 
 use coracle_api::Status;
 use coracle_api::json::{items, text};
@@ -11,10 +11,15 @@ use serde_json::Value;
 use crate::context::Context;
 use crate::error;
 
-/// Paths of lists and maps, each with the most entries that it may have. A path through a list counts the entries of all its items.
+/// Paths of lists and maps, each with the most entries that it may have. A path through a list
+/// counts the entries of all its items.
 type Bounds = &'static [(&'static str, usize)];
 
-const METADATA: Bounds = &[("ownerReferences", 256), ("finalizers", 256), ("managedFields", 1_000)];
+const METADATA: Bounds = &[
+    ("ownerReferences", 256),
+    ("finalizers", 256),
+    ("managedFields", 1_000),
+];
 const POD: Bounds = &[
     ("containers", 256),
     ("initContainers", 256),
@@ -38,21 +43,48 @@ const CONTAINERS: Bounds = &[
     ("resources.limits", 1_000),
     ("resources.requests", 1_000),
 ];
-const AFFINITY: Bounds =
-    &[("requiredDuringSchedulingIgnoredDuringExecution", 64), ("preferredDuringSchedulingIgnoredDuringExecution", 64)];
-const SERVICE: Bounds = &[("ports", 1_000), ("externalIPs", 256), ("loadBalancerSourceRanges", 1_000)];
-const AUTOSCALER: Bounds = &[("metrics", 64), ("behavior.scaleUp.policies", 64), ("behavior.scaleDown.policies", 64)];
-const QUOTA: Bounds = &[("hard", 1_000), ("scopes", 64), ("scopeSelector.matchExpressions", 64)];
-const LIMIT_RANGE: Bounds =
-    &[("limits", 64), ("limits.min", 256), ("limits.max", 256), ("limits.maxLimitRequestRatio", 256)];
-const INGRESS: Bounds = &[("rules", 1_000), ("rules.http.paths", 5_000), ("tls", 1_000)];
+const AFFINITY: Bounds = &[
+    ("requiredDuringSchedulingIgnoredDuringExecution", 64),
+    ("preferredDuringSchedulingIgnoredDuringExecution", 64),
+];
+const SERVICE: Bounds = &[
+    ("ports", 1_000),
+    ("externalIPs", 256),
+    ("loadBalancerSourceRanges", 1_000),
+];
+const AUTOSCALER: Bounds = &[
+    ("metrics", 64),
+    ("behavior.scaleUp.policies", 64),
+    ("behavior.scaleDown.policies", 64),
+];
+const QUOTA: Bounds = &[
+    ("hard", 1_000),
+    ("scopes", 64),
+    ("scopeSelector.matchExpressions", 64),
+];
+const LIMIT_RANGE: Bounds = &[
+    ("limits", 64),
+    ("limits.min", 256),
+    ("limits.max", 256),
+    ("limits.maxLimitRequestRatio", 256),
+];
+const INGRESS: Bounds = &[
+    ("rules", 1_000),
+    ("rules.http.paths", 5_000),
+    ("tls", 1_000),
+];
 /// The bytes of all CEL expressions of one claim. Validation compiles each of them.
 const SELECTOR_BYTES_MAX: usize = 32 << 10;
 
 /// Refuses an object with too many entries in a list (422).
 ///
-/// It runs before validation, parts of which are quadratic. An update may keep the entries that `old` has.
-pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+/// It runs before validation, parts of which are quadratic. An update may keep the entries that
+/// `old` has.
+pub(crate) fn admit(
+    context: &Context<'_>,
+    object: &Value,
+    old: Option<&Value>,
+) -> Result<(), Status> {
     let mut causes = Causes::new();
     let mut check = |place: &[&str], bounds: Bounds| {
         let new = at(object, place);
@@ -63,7 +95,11 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
         for (path, limit) in bounds {
             let actual = count(new, path.split('.'));
             if actual > *limit && old.is_none_or(|old| actual > count(old, path.split('.'))) {
-                causes.too_many(&FieldPath::default().children(place).child(path), actual, *limit);
+                causes.too_many(
+                    &FieldPath::default().children(place).child(path),
+                    actual,
+                    *limit,
+                );
             }
         }
     };
@@ -73,7 +109,9 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
         ("", "pods") => check_pod("spec", check),
         ("", "podtemplates") => check_pod("template.spec", check),
         ("batch", "cronjobs") => check_pod("spec.jobTemplate.spec.template.spec", check),
-        ("apps" | "batch", _) | ("", "replicationcontrollers") => check_pod("spec.template.spec", check),
+        ("apps" | "batch", _) | ("", "replicationcontrollers") => {
+            check_pod("spec.template.spec", check)
+        }
         ("", "services") => {
             check(&["spec"], SERVICE);
             check(&["status"], &[("loadBalancer.ingress", 1_000)]);
@@ -83,11 +121,15 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
             check(&["spec"], QUOTA);
             check(&["status"], &[("hard", 1_000), ("used", 1_000)]);
         }
-        ("", "persistentvolumeclaims" | "persistentvolumes") => check(&["spec"], &[("accessModes", 64)]),
+        ("", "persistentvolumeclaims" | "persistentvolumes") => {
+            check(&["spec"], &[("accessModes", 64)])
+        }
         ("autoscaling", _) => check(&["spec"], AUTOSCALER),
         ("networking.k8s.io", "ingresses") => check(&["spec"], INGRESS),
         ("resource.k8s.io", "resourceclaims") => check_claim("spec", object, old, &mut causes),
-        ("resource.k8s.io", "resourceclaimtemplates") => check_claim("spec.spec", object, old, &mut causes),
+        ("resource.k8s.io", "resourceclaimtemplates") => {
+            check_claim("spec.spec", object, old, &mut causes)
+        }
         _ => {}
     }
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
@@ -99,7 +141,8 @@ pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) 
 
 /// The value at a path that leads through no list.
 fn at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
-    path.iter().fold(object, |value, part| coracle_api::json::at(value, part))
+    path.iter()
+        .fold(object, |value, part| coracle_api::json::at(value, part))
 }
 
 fn check_pod(spec: &str, mut check: impl FnMut(&[&str], Bounds)) {
@@ -117,13 +160,19 @@ fn check_claim(spec: &str, object: &Value, old: Option<&Value>, causes: &mut Cau
         let devices = &at(claim, &[spec])["devices"];
         items(devices, "requests")
             .iter()
-            .flat_map(|request| items(request, "firstAvailable").iter().chain(request.get("exactly")))
+            .flat_map(|request| {
+                items(request, "firstAvailable")
+                    .iter()
+                    .chain(request.get("exactly"))
+            })
             .flat_map(|request| items(request, "selectors"))
             .map(|selector| text(&selector["cel"], "expression").len())
             .sum()
     };
     if bytes(object) > old.map_or(0, bytes).max(SELECTOR_BYTES_MAX) {
-        let why = format!("the expressions of all selectors may not be more than {SELECTOR_BYTES_MAX} bytes");
+        let why = format!(
+            "the expressions of all selectors may not be more than {SELECTOR_BYTES_MAX} bytes"
+        );
         causes.forbidden(&FieldPath::new(spec).child("devices.requests"), &why);
     }
 }

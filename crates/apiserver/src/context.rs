@@ -67,7 +67,11 @@ impl<'a> Context<'a> {
 
     /// The key of an object of this name in the path's namespace.
     pub(crate) fn key_of(&self, name: &str) -> ObjectKey {
-        ObjectKey::new(self.resource.group_resource.clone(), &self.path.namespace, name)
+        ObjectKey::new(
+            self.resource.group_resource.clone(),
+            &self.path.namespace,
+            name,
+        )
     }
 
     /// The object of a key, in the version of the request.
@@ -79,13 +83,20 @@ impl<'a> Context<'a> {
 
     /// Turns stored objects into the version of the request. Only custom objects change.
     pub(crate) fn present(&mut self, objects: &mut [Arc<Object>]) -> Result<(), Status> {
-        self.custom.map_or(Ok(()), |custom| custom.present(self.calls, &mut Vec::from_iter(objects)))
+        self.custom.map_or(Ok(()), |custom| {
+            custom.present(self.calls, &mut Vec::from_iter(objects))
+        })
     }
 
-    /// The schema table that has the type of a resource: each version of a custom resource has its own.
+    /// The schema table that has the type of a resource: each version of a custom resource has its
+    /// own.
     pub(crate) fn schema_of(&self, resource: &Resource) -> Arc<Schema> {
         let custom = Custom::of(self.registry, resource);
-        Arc::clone(custom.as_ref().map_or(self.registry.schema(), |custom| &custom.version().schema))
+        Arc::clone(
+            custom
+                .as_ref()
+                .map_or(self.registry.schema(), |custom| &custom.version().schema),
+        )
     }
 
     /// The context for a strategy.
@@ -106,7 +117,12 @@ impl<'a> Context<'a> {
 
     /// The request as the rules of webhooks and policies see it.
     pub(crate) fn target(&self) -> Target<'a> {
-        Target { view: self.view, registry: self.registry, resource: self.resource, path: self.path }
+        Target {
+            view: self.view,
+            registry: self.registry,
+            resource: self.resource,
+            path: self.path,
+        }
     }
 
     /// The presenter of this resource's answers.
@@ -120,22 +136,32 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Whether the user has one of these verbs on a subresource of the request's object by a role for the whole cluster.
+    /// Whether the user has one of these verbs on a subresource of the request's object by a role
+    /// for the whole cluster.
     ///
-    /// A RoleBinding does not count: it can grant every verb in its namespace, and on the Namespace itself.
+    /// A RoleBinding does not count: it can grant every verb in its namespace, and on the Namespace
+    /// itself.
     pub(crate) fn may_cluster_wide(&self, verbs: &[&str], subresource: &str) -> bool {
         let of = &self.resource.group_resource;
         let name = self.path.name.as_str();
-        let asked =
-            ResourceAttributes { group: &of.group, resource: &of.resource, subresource, name, ..Default::default() };
+        let asked = ResourceAttributes {
+            group: &of.group,
+            resource: &of.resource,
+            subresource,
+            name,
+            ..Default::default()
+        };
         let access = self.options.access(self.view);
-        let mut questions = verbs.iter().map(|verb| Attributes::Resource(ResourceAttributes { verb, ..asked }));
+        let mut questions = verbs
+            .iter()
+            .map(|verb| Attributes::Resource(ResourceAttributes { verb, ..asked }));
         questions.any(|question| access.decide(&self.request.user, &question).allowed)
     }
 
     /// Whether the resource is this one of the core group.
     pub(crate) fn is_core(&self, plural: &str) -> bool {
-        self.resource.group_resource.group.is_empty() && self.resource.group_resource.resource == plural
+        self.resource.group_resource.group.is_empty()
+            && self.resource.group_resource.resource == plural
     }
 }
 
@@ -168,9 +194,16 @@ pub(crate) struct Routed {
 impl Routed {
     /// The resource.
     pub(crate) fn resource(&self) -> &Resource {
-        let ResourcePath { group, version, resource, .. } = &self.path;
+        let ResourcePath {
+            group,
+            version,
+            resource,
+            ..
+        } = &self.path;
         let custom = self.custom.as_ref().map(Custom::resource);
-        custom.or_else(|| self.registry.by_path(group, version, resource)).expect("the path led to it before")
+        custom
+            .or_else(|| self.registry.by_path(group, version, resource))
+            .expect("the path led to it before")
     }
 
     /// The presenter of its answer.

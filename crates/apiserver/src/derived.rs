@@ -1,4 +1,5 @@
-//! Objects that the server derives for GET and LIST. It stores none of them, so they cost no write and appear in no watch.
+//! Objects that the server derives for GET and LIST. It stores none of them, so they cost no write
+//! and appear in no watch.
 
 pub(crate) mod metrics;
 pub(crate) mod node_lease;
@@ -16,7 +17,8 @@ use serde_json::json;
 use crate::context::Context;
 use crate::extension::aggregator::local;
 
-/// The derived objects of the request's resource. A stored object of the same name takes the place of one.
+/// The derived objects of the request's resource. A stored object of the same name takes the place
+/// of one.
 pub(crate) fn objects(context: &Context<'_>, view: &View) -> Vec<Arc<Object>> {
     if context.resource.group_resource == API_SERVICES {
         return local::entries(context.view);
@@ -27,7 +29,9 @@ pub(crate) fn objects(context: &Context<'_>, view: &View) -> Vec<Arc<Object>> {
     let address = |(number, service): (u64, ObjectKey)| {
         let name = Ipv4Addr::from(u32::try_from(number).ok()?).to_string();
         let key = ObjectKey::new(IP_ADDRESSES, "", &name);
-        if view.object(&key).is_some() || !(context.path.name.is_empty() || context.path.name == name) {
+        if view.object(&key).is_some()
+            || !(context.path.name.is_empty() || context.path.name == name)
+        {
             return None;
         }
         let parent = view.object(&service)?;
@@ -39,7 +43,15 @@ pub(crate) fn objects(context: &Context<'_>, view: &View) -> Vec<Arc<Object>> {
             },
             "spec": {"parentRef": {"resource": "services", "namespace": &*service.namespace, "name": &*service.name}},
         });
-        Some(Arc::new(Object::new(key, parent.revision(), value, Attributes::new())))
+        Some(Arc::new(Object::new(
+            key,
+            parent.revision(),
+            value,
+            Attributes::new(),
+        )))
     };
-    view.allocations(ADDRESSES).into_iter().filter_map(address).collect()
+    view.allocations(ADDRESSES)
+        .into_iter()
+        .filter_map(address)
+        .collect()
 }

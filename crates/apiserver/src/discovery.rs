@@ -1,4 +1,5 @@
-//! Discovery: which groups, versions and resources there are, in the aggregated form and in the older one.
+//! Discovery: which groups, versions and resources there are, in the aggregated form and in the
+//! older one.
 
 mod aggregated;
 mod legacy;
@@ -14,7 +15,11 @@ use crate::request::negotiate::{Encoding, clauses, not_acceptable, pretty};
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 /// Answers a discovery path; 404 for any other.
-pub(crate) fn answer(options: &ServerOptions, registry: &Registry, request: &Request) -> Result<Response, Status> {
+pub(crate) fn answer(
+    options: &ServerOptions,
+    registry: &Registry,
+    request: &Request,
+) -> Result<Response, Status> {
     let path = request.path.trim_matches('/');
     let parts: Vec<&str> = path.split('/').collect();
     let value = match parts.as_slice() {
@@ -32,17 +37,31 @@ pub(crate) fn answer(options: &ServerOptions, registry: &Registry, request: &Req
     let value = value.ok_or_else(Status::unknown_path)?;
     check_method(request)?;
     check_accept(request)?;
-    Ok(value_response(Encoding { pretty: pretty(request), ..Encoding::JSON }, 200, &value))
+    Ok(value_response(
+        Encoding {
+            pretty: pretty(request),
+            ..Encoding::JSON
+        },
+        200,
+        &value,
+    ))
 }
 
 fn check_method(request: &Request) -> Result<(), Status> {
-    if matches!(request.method, Method::Get | Method::Head) { Ok(()) } else { Err(Status::method_not_allowed()) }
+    if matches!(request.method, Method::Get | Method::Head) {
+        Ok(())
+    } else {
+        Err(Status::method_not_allowed())
+    }
 }
 
 fn check_accept(request: &Request) -> Result<(), Status> {
     let accept = request.accept.as_deref().unwrap_or_default();
     let plain = |media: &str| {
-        matches!(media, "application/json" | "application/vnd.kubernetes.protobuf" | "*/*" | "application/*")
+        matches!(
+            media,
+            "application/json" | "application/vnd.kubernetes.protobuf" | "*/*" | "application/*"
+        )
     };
     if accept.trim().is_empty() || clauses(accept).iter().any(|clause| plain(clause.media)) {
         return Ok(());
@@ -76,7 +95,16 @@ fn aggregated(registry: &Registry, request: &Request, core: bool) -> Response {
         ("cache-control", "public".to_owned()),
     ];
     if request.header("if-none-match") == Some(etag.as_str()) {
-        return Response { status: 304, headers, ..Response::default() };
+        return Response {
+            status: 304,
+            headers,
+            ..Response::default()
+        };
     }
-    Response { status: 200, headers, body: vec![body.into()], ..Response::default() }
+    Response {
+        status: 200,
+        headers,
+        body: vec![body.into()],
+        ..Response::default()
+    }
 }

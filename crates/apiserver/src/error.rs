@@ -6,7 +6,12 @@ use coracle_store::Refused;
 
 /// 422 for an object of this resource.
 pub(crate) fn invalid(resource: &Resource, name: &str, causes: Vec<Cause>) -> Status {
-    Status::invalid(&resource.group_resource.group, &resource.gvk.kind, name, causes)
+    Status::invalid(
+        &resource.group_resource.group,
+        &resource.gvk.kind,
+        name,
+        causes,
+    )
 }
 
 /// 409: a stated uid is not the object's.
@@ -18,8 +23,16 @@ pub(crate) fn uid_mismatch(key: &ObjectKey, asked: &str, have: &str) -> Status {
         format!("{}/{}", resource.group, resource.resource)
     };
     // Kubernetes' own kinds lie under their plural alone, in every group.
-    let path = if is_builtin(resource) { resource.resource.to_string() } else { path };
-    let scope = if key.namespace.is_empty() { String::new() } else { format!("{}/", key.namespace) };
+    let path = if is_builtin(resource) {
+        resource.resource.to_string()
+    } else {
+        path
+    };
+    let scope = if key.namespace.is_empty() {
+        String::new()
+    } else {
+        format!("{}/", key.namespace)
+    };
     let why = format!(
         "StorageError: invalid object, Code: 4, Key: /registry/{path}/{scope}{}, ResourceVersion: 0, \
          AdditionalErrorMsg: Precondition failed: UID in precondition: {asked}, UID in object meta: {have}",
@@ -33,8 +46,14 @@ fn is_builtin(resource: &GroupResource) -> bool {
 }
 
 /// 403: the namespace is terminating.
-pub(crate) fn namespace_terminating(resource: &GroupResource, name: &str, namespace: &str) -> Status {
-    let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
+pub(crate) fn namespace_terminating(
+    resource: &GroupResource,
+    name: &str,
+    namespace: &str,
+) -> Status {
+    let why = format!(
+        "unable to create new content in namespace {namespace} because it is being terminated"
+    );
     let mut status = Status::forbidden(resource, name, why);
     if let Some(details) = &mut status.details {
         details.causes.push(Cause {
@@ -54,7 +73,11 @@ pub(crate) fn too_large(asked: u64, current: u64) -> Status {
         message: "Too large resource version".into(),
         field: String::new(),
     };
-    let details = StatusDetails { causes: vec![cause], retry_after_seconds: 1, ..StatusDetails::default() };
+    let details = StatusDetails {
+        causes: vec![cause],
+        retry_after_seconds: 1,
+        ..StatusDetails::default()
+    };
     Status::failure(504, Some(Reason::Timeout), message).with_details(details)
 }
 
@@ -65,25 +88,38 @@ pub(crate) fn expired(error: &coracle_store::Expired) -> Status {
 
 /// A `Status` that names an unsupported feature.
 pub(crate) fn not_here(what: &str) -> Status {
-    Status::failure(501, None, format!("{what} is not supported by this server yet"))
+    Status::failure(
+        501,
+        None,
+        format!("{what} is not supported by this server yet"),
+    )
 }
 
-/// The `Status` for a refusal of the store, once running the request again has not helped or cannot help.
+/// The `Status` for a refusal of the store, once running the request again has not helped or cannot
+/// help.
 pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) -> Status {
     let group_resource = &resource.published();
     match refused {
         Refused::Exists(_) => Status::already_exists(group_resource, &key.name),
         Refused::Gone(gone) => Status::not_found(&gone.resource, &gone.name),
-        Refused::Modified(budget) if budget.resource == POD_DISRUPTION_BUDGETS && budget != *key => {
+        Refused::Modified(budget)
+            if budget.resource == POD_DISRUPTION_BUDGETS && budget != *key =>
+        {
             budget_busy(&budget.name)
         }
         Refused::Modified(_) => Status::modified(group_resource, &key.name),
         Refused::Terminating(definition) if definition.resource == CUSTOM_RESOURCE_DEFINITIONS => {
             definition_terminating(group_resource, &key.name)
         }
-        Refused::Terminating(namespace) => namespace_terminating(group_resource, &key.name, &namespace.name),
+        Refused::Terminating(namespace) => {
+            namespace_terminating(group_resource, &key.name, &namespace.name)
+        }
         Refused::Exhausted(pool) => {
-            let what = if pool.contains("address") { "a serviceIP" } else { "a value" };
+            let what = if pool.contains("address") {
+                "a serviceIP"
+            } else {
+                "a value"
+            };
             Status::internal(format!("failed to allocate {what}: range is full"))
         }
         refused @ (Refused::Taken { .. } | Refused::OutOfRange { .. } | Refused::Malformed(_)) => {
@@ -97,7 +133,8 @@ pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) ->
     }
 }
 
-/// 429 for a budget whose status is about to change. `kubectl drain` retries after 429, but gives up after 409.
+/// 429 for a budget whose status is about to change. `kubectl drain` retries after 429, but gives
+/// up after 409.
 pub(crate) fn budget_busy(budget: &str) -> Status {
     budget_violation(budget, "is still being processed by the server.", 1)
 }
@@ -114,10 +151,18 @@ pub(crate) fn budget_violation(budget: &str, why: &str, retry_after_seconds: i32
         Some(Reason::TooManyRequests),
         "Cannot evict pod as it would violate the pod's disruption budget.",
     )
-    .with_details(StatusDetails { causes: vec![cause], retry_after_seconds, ..StatusDetails::default() })
+    .with_details(StatusDetails {
+        causes: vec![cause],
+        retry_after_seconds,
+        ..StatusDetails::default()
+    })
 }
 
 /// 403: the definition is being deleted.
 pub(crate) fn definition_terminating(resource: &GroupResource, name: &str) -> Status {
-    Status::forbidden(resource, name, "create not allowed while custom resource definition is terminating")
+    Status::forbidden(
+        resource,
+        name,
+        "create not allowed while custom resource definition is terminating",
+    )
 }

@@ -10,7 +10,8 @@ use crate::options::ServerOptions;
 use crate::request::negotiate::{Encoding, pretty};
 use crate::request::options::flag;
 
-/// The checks that a server which answers has passed: it answers out of its state, and has read that.
+/// The checks that a server which answers has passed: it answers out of its state, and has read
+/// that.
 const CHECKS: [&str; 2] = ["ping", "state"];
 
 /// Answers one of these paths; `None` for any other.
@@ -27,35 +28,62 @@ pub(crate) fn answer(
     if !matches!(request.method, Method::Get | Method::Head) {
         return Some(Err(Status::method_not_allowed()));
     }
-    let encoding = Encoding { pretty: pretty(request), ..Encoding::JSON };
+    let encoding = Encoding {
+        pretty: pretty(request),
+        ..Encoding::JSON
+    };
     Some(match path {
-        "" => Ok(value_response(encoding, 200, &json!({ "paths": paths(registry) }))),
+        "" => Ok(value_response(
+            encoding,
+            200,
+            &json!({ "paths": paths(registry) }),
+        )),
         "/version" => Ok(value_response(encoding, 200, &version(options))),
-        _ => check_of(path)
-            .map_or_else(|| Err(Status::unknown_path()), |(endpoint, check)| health(request, endpoint, check)),
+        _ => check_of(path).map_or_else(
+            || Err(Status::unknown_path()),
+            |(endpoint, check)| health(request, endpoint, check),
+        ),
     })
 }
 
 /// The endpoint and the check that a path names; an empty check is all of them.
 fn check_of(path: &str) -> Option<(&'static str, &str)> {
-    ["/healthz", "/livez", "/readyz"].into_iter().find_map(|endpoint| {
-        let rest = path.strip_prefix(endpoint)?;
-        if rest.is_empty() { Some((endpoint, "")) } else { Some((endpoint, rest.strip_prefix('/')?)) }
-    })
+    ["/healthz", "/livez", "/readyz"]
+        .into_iter()
+        .find_map(|endpoint| {
+            let rest = path.strip_prefix(endpoint)?;
+            if rest.is_empty() {
+                Some((endpoint, ""))
+            } else {
+                Some((endpoint, rest.strip_prefix('/')?))
+            }
+        })
 }
 
 fn health(request: &Request, endpoint: &str, check: &str) -> Result<Response, Status> {
     if !check.is_empty() {
-        return if CHECKS.contains(&check) { Ok(Response::text(200, "ok")) } else { Err(Status::unknown_path()) };
+        return if CHECKS.contains(&check) {
+            Ok(Response::text(200, "ok"))
+        } else {
+            Err(Status::unknown_path())
+        };
     }
     if !flag(request, "verbose") {
         return Ok(Response::text(200, "ok"));
     }
-    let excluded: Vec<&str> =
-        request.query.iter().filter(|(name, _)| name == "exclude").map(|(_, value)| value.as_str()).collect();
+    let excluded: Vec<&str> = request
+        .query
+        .iter()
+        .filter(|(name, _)| name == "exclude")
+        .map(|(_, value)| value.as_str())
+        .collect();
     let mut text = String::new();
     for check in CHECKS {
-        let outcome = if excluded.contains(&check) { "excluded: ok" } else { "ok" };
+        let outcome = if excluded.contains(&check) {
+            "excluded: ok"
+        } else {
+            "ok"
+        };
         writeln!(text, "[+]{check} {outcome}").expect("a text is written to memory");
     }
     writeln!(text, "{} check passed", &endpoint[1..]).expect("a text is written to memory");
@@ -67,7 +95,11 @@ fn version(options: &ServerOptions) -> Value {
     let mut parts = numbers.split('.');
     let major = parts.next().unwrap_or_default();
     let minor = parts.next().unwrap_or_default();
-    let before = minor.parse::<u32>().unwrap_or(1).saturating_sub(1).to_string();
+    let before = minor
+        .parse::<u32>()
+        .unwrap_or(1)
+        .saturating_sub(1)
+        .to_string();
     json!({
         "major": major,
         "minor": minor,

@@ -1,11 +1,13 @@
-//! REST semantics: a request is a machine over a `View` that ends in a response, a transaction, a watch or a tunnel.
+//! REST semantics: a request is a machine over a `View` that ends in a response, a transaction, a
+//! watch or a tunnel.
 //!
-//! This crate opens no socket and never waits. It returns its IO needs as plain data in [`Next`], and the driver
-//! resumes the machine with the result.
+//! This crate opens no socket and never waits. It returns its IO needs as plain data in [`Next`],
+//! and the driver resumes the machine with the result.
 //!
-//! A driver makes a [`RequestMachine`] for each request and calls [`RequestMachine::advance`] until it answers, watches or tunnels.
-//! The store applies a proposed transaction, and the machine continues from a view that has it. A [`Watcher`] is polled with the
-//! current view whenever [`Watcher::last_change`] has moved, or the time it named has come.
+//! A driver makes a [`RequestMachine`] for each request and calls [`RequestMachine::advance`] until
+//! it answers, watches or tunnels. The store applies a proposed transaction, and the machine
+//! continues from a view that has it. A [`Watcher`] is polled with the current view whenever
+//! [`Watcher::last_change`] has moved, or the time it named has come.
 
 mod admission;
 mod answer;

@@ -1,7 +1,8 @@
-//! A request as a machine: it runs a verb over a view, proposes the verb's transaction, and answers when the store has applied or refused it.
+//! A request as a machine: it runs a verb over a view, proposes the verb's transaction, and answers
+//! when the store has applied or refused it.
 //!
-//! The verbs do not handle conflicts. After a conflict the machine runs the whole request again on the new view. That run
-//! succeeds or finds the real refusal.
+//! The verbs do not handle conflicts. After a conflict the machine runs the whole request again on
+//! the new view. That run succeeds or finds the real refusal.
 
 mod collection;
 mod retries;
@@ -29,7 +30,8 @@ use crate::tunnel::TunnelSpec;
 use crate::watcher::Watcher;
 use crate::{answer, error, route};
 
-/// How long after its first wait a request may begin another. Kubernetes waits about as long for the ServiceAccount `default`.
+/// How long after its first wait a request may begin another. Kubernetes waits about as long for
+/// the ServiceAccount `default`.
 const WAITING_MAX: Duration = Duration::from_secs(2);
 
 /// The input that resumes a machine.
@@ -39,7 +41,8 @@ pub enum Resume {
     Start,
     /// The outcome of the transaction of [`Next::Propose`]. The view includes it.
     Completed(Result<Applied, Refused>),
-    /// The proposal has no known outcome, as without a leader or after a timeout. The client gets this status.
+    /// The proposal has no known outcome, as without a leader or after a timeout. The client gets
+    /// this status.
     Failed(Status),
     /// The outcomes of the transactions of [`Next::ProposeAll`], in order. The view includes them.
     CompletedAll(Vec<Proposed>),
@@ -71,9 +74,11 @@ pub enum Next {
     List(Box<Listing>),
     /// Propose, and resume with [`Resume::Completed`] or [`Resume::Failed`].
     Propose(Transaction),
-    /// Propose each of these for itself, never as one, and resume with [`Resume::CompletedAll`] when all have an outcome.
+    /// Propose each of these for itself, never as one, and resume with [`Resume::CompletedAll`]
+    /// when all have an outcome.
     ProposeAll(Vec<Transaction>),
-    /// Carry out the callout. Resume with [`Resume::Called`], or with [`Resume::Answered`] after webhooks.
+    /// Carry out the callout. Resume with [`Resume::Called`], or with [`Resume::Answered`] after
+    /// webhooks.
     Call(Callout),
     /// Stream a watch.
     Watch(Box<Watcher>),
@@ -119,7 +124,8 @@ enum Stage {
     Over,
 }
 
-/// The inputs of a verb that called a webhook. The verb runs with them again once the answer arrives.
+/// The inputs of a verb that called a webhook. The verb runs with them again once the answer
+/// arrives.
 #[derive(Debug)]
 struct Replay {
     view: View,
@@ -173,7 +179,8 @@ impl RequestMachine {
     ///
     /// # Panics
     ///
-    /// When it is resumed after its end, or with something that it did not ask for: that is a defect of the driver.
+    /// When it is resumed after its end, or with something that it did not ask for: that is a
+    /// defect of the driver.
     pub fn advance(&mut self, view: &View, now: Now, resume: Resume) -> Next {
         match (std::mem::replace(&mut self.stage, Stage::Over), resume) {
             (Stage::Idle, Resume::Start) => {
@@ -183,14 +190,22 @@ impl RequestMachine {
                 self.run(view, now, false)
             }
             (Stage::Waiting, Resume::Reached) => {
-                let waited = self.waiting_since.is_some_and(|since| now.mono.saturating_since(since) >= WAITING_MAX);
+                let waited = self
+                    .waiting_since
+                    .is_some_and(|since| now.mono.saturating_since(since) >= WAITING_MAX);
                 self.run(view, now, waited)
             }
             (Stage::Waiting, Resume::NotReached) => self.run(view, now, true),
-            (Stage::Proposed(pending), Resume::Completed(Ok(applied))) => self.applied(now, *pending, applied),
-            (Stage::Proposed(pending), Resume::Completed(Err(refused))) => self.refused(view, now, *pending, refused),
+            (Stage::Proposed(pending), Resume::Completed(Ok(applied))) => {
+                self.applied(now, *pending, applied)
+            }
+            (Stage::Proposed(pending), Resume::Completed(Err(refused))) => {
+                self.refused(view, now, *pending, refused)
+            }
             (Stage::Proposed(_), Resume::Failed(status)) => self.respond(Response::from(status)),
-            (Stage::Asked(asked), Resume::Called(outcome)) => self.respond(asked.answer(outcome, view, now)),
+            (Stage::Asked(asked), Resume::Called(outcome)) => {
+                self.respond(asked.answer(outcome, view, now))
+            }
             (Stage::Calling(replay), Resume::Answered(outcomes)) => {
                 self.calls.answered(outcomes);
                 match replay.collection {
@@ -214,8 +229,15 @@ impl RequestMachine {
         if let coracle_api::Body::Bytes(bytes) = &self.request.body
             && bytes.len() > self.options.max_body
         {
-            let message = format!("Request entity too large: limit is {}", self.options.max_body);
-            return Err(Status::failure(413, Some(coracle_api::Reason::RequestEntityTooLarge), message));
+            let message = format!(
+                "Request entity too large: limit is {}",
+                self.options.max_body
+            );
+            return Err(Status::failure(
+                413,
+                Some(coracle_api::Reason::RequestEntityTooLarge),
+                message,
+            ));
         }
         Ok(())
     }
@@ -227,7 +249,12 @@ impl RequestMachine {
         let outcome = route::run(&mut self.inputs(view, &view.registry(), now, waited));
         if self.calls.is_waiting() {
             self.rng = rng;
-            return self.call(Replay { view: view.clone(), now, waited, collection: None });
+            return self.call(Replay {
+                view: view.clone(),
+                now,
+                waited,
+                collection: None,
+            });
         }
         self.calls.forget();
         match outcome {
@@ -236,7 +263,13 @@ impl RequestMachine {
         }
     }
 
-    fn inputs<'a>(&'a mut self, view: &'a View, registry: &'a Registry, now: Now, waited: bool) -> Run<'a> {
+    fn inputs<'a>(
+        &'a mut self,
+        view: &'a View,
+        registry: &'a Registry,
+        now: Now,
+        waited: bool,
+    ) -> Run<'a> {
         Run {
             options: &self.options,
             registry,
@@ -282,7 +315,13 @@ impl RequestMachine {
         }
     }
 
-    fn list(&mut self, routed: Routed, now: Now, meta: ListMeta, objects: Vec<Arc<Object>>) -> Next {
+    fn list(
+        &mut self,
+        routed: Routed,
+        now: Now,
+        meta: ListMeta,
+        objects: Vec<Arc<Object>>,
+    ) -> Next {
         if !answer::is_written_late(routed.encoding, &objects) {
             let response = routed.presenter(now).list(&meta, &objects);
             return self.respond(response);
@@ -292,23 +331,51 @@ impl RequestMachine {
     }
 
     fn propose(&mut self, proposal: Proposal, routed: Routed) -> Next {
-        let Proposal { transaction, key, finish, generated_name } = proposal;
-        self.stage = Stage::Proposed(Box::new(Pending { key, finish, generated_name, routed }));
+        let Proposal {
+            transaction,
+            key,
+            finish,
+            generated_name,
+        } = proposal;
+        self.stage = Stage::Proposed(Box::new(Pending {
+            key,
+            finish,
+            generated_name,
+            routed,
+        }));
         Next::Propose(transaction)
     }
 
     fn applied(&mut self, now: Now, pending: Pending, applied: Applied) -> Next {
-        let Pending { key, finish, routed, .. } = pending;
+        let Pending {
+            key,
+            finish,
+            routed,
+            ..
+        } = pending;
         let presenter = routed.presenter(now);
         let response = match finish {
             Finish::Answer(response) => response,
             Finish::Removed(value) => {
-                let object = Object::new(key, applied.revision, *value, coracle_api::Attributes::new());
+                let object = Object::new(
+                    key,
+                    applied.revision,
+                    *value,
+                    coracle_api::Attributes::new(),
+                );
                 presenter.object(200, &object)
             }
-            Finish::Converted { code, object, shape } => {
-                let revision =
-                    applied.objects.iter().flatten().next().map_or(applied.revision, |stored| stored.revision());
+            Finish::Converted {
+                code,
+                object,
+                shape,
+            } => {
+                let revision = applied
+                    .objects
+                    .iter()
+                    .flatten()
+                    .next()
+                    .map_or(applied.revision, |stored| stored.revision());
                 presenter.shaped(code, &Arc::unwrap_or_clone(object).at(revision), shape)
             }
             Finish::Written { code, shape } => match applied.objects.first() {
@@ -321,12 +388,17 @@ impl RequestMachine {
 
     fn refused(&mut self, view: &View, now: Now, pending: Pending, refused: Refused) -> Next {
         // If another writer took the value, the next run sees that and gives a precise refusal.
-        if self.retries.allow(now.mono, &pending.key, pending.generated_name, &refused) {
+        if self
+            .retries
+            .allow(now.mono, &pending.key, pending.generated_name, &refused)
+        {
             return self.run(view, now, false);
         }
         let mut status = error::refused(pending.routed.resource(), &pending.key, refused);
         if pending.generated_name && status.is(coracle_api::Reason::AlreadyExists) {
-            status.message.push_str(", the server was not able to generate a unique name for the object");
+            status
+                .message
+                .push_str(", the server was not able to generate a unique name for the object");
             if let Some(details) = &mut status.details {
                 details.retry_after_seconds = 1;
             }
@@ -338,9 +410,12 @@ impl RequestMachine {
     fn delete(&mut self, view: &View, now: Now, mut collection: Box<Collection>) -> Next {
         let next = collection.next(&mut self.inputs(view, &view.registry(), now, false));
         match next {
-            Err(_) if self.calls.is_waiting() => {
-                self.call(Replay { view: view.clone(), now, waited: false, collection: Some(collection) })
-            }
+            Err(_) if self.calls.is_waiting() => self.call(Replay {
+                view: view.clone(),
+                now,
+                waited: false,
+                collection: Some(collection),
+            }),
             Ok(transactions) if transactions.is_empty() => self.respond(collection.into_response()),
             Ok(transactions) => {
                 self.stage = Stage::Deleting(collection);
@@ -369,10 +444,20 @@ impl RequestMachine {
         if failed && crate::request::negotiate::pretty(&self.request) && is_json(&response) {
             response = answer::indented(response);
         }
-        if !response.headers.iter().any(|(name, _)| *name == "cache-control") {
-            response.headers.push(("cache-control", "no-cache, private".into()));
+        if !response
+            .headers
+            .iter()
+            .any(|(name, _)| *name == "cache-control")
+        {
+            response
+                .headers
+                .push(("cache-control", "no-cache, private".into()));
         }
-        let warnings = self.notice.take().into_iter().chain(self.warnings.drain(..));
+        let warnings = self
+            .notice
+            .take()
+            .into_iter()
+            .chain(self.warnings.drain(..));
         answer::add_warnings(&mut response, warnings);
         response.annotations.append(&mut self.annotations);
         response
@@ -380,5 +465,8 @@ impl RequestMachine {
 }
 
 fn is_json(response: &Response) -> bool {
-    response.headers.iter().any(|(name, value)| *name == "content-type" && value == "application/json")
+    response
+        .headers
+        .iter()
+        .any(|(name, value)| *name == "content-type" && value == "application/json")
 }

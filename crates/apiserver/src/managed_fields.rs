@@ -26,7 +26,11 @@ pub(crate) enum Change {
 impl Change {
     /// Fills in the defaults of an object that this change has made.
     pub(crate) fn default(self, rules: &coracle_kinds::rules::Rules, object: &mut Value) {
-        if matches!(self, Self::Apply) { rules.default_applied(object) } else { rules.default(object) }
+        if matches!(self, Self::Apply) {
+            rules.default_applied(object)
+        } else {
+            rules.default(object)
+        }
     }
 }
 
@@ -59,11 +63,25 @@ pub(crate) fn track(
             resource.from_stored(before);
         }
         resource.from_stored(value);
-        track_update_across(schema, resource.type_id, shown.as_ref(), value, &update, &mut Converter::new(context));
+        track_update_across(
+            schema,
+            resource.type_id,
+            shown.as_ref(),
+            value,
+            &update,
+            &mut Converter::new(context),
+        );
         resource.to_stored(value);
     } else {
         let mut converter = Converter::new(context);
-        track_update_across(schema, resource.type_id, before, value, &update, &mut converter);
+        track_update_across(
+            schema,
+            resource.type_id,
+            before,
+            value,
+            &update,
+            &mut converter,
+        );
         // As in Kubernetes, a broken conversion webhook fails no update for the sake of the record.
         let outcome = converter.outcome;
         if context.calls.is_waiting() {
@@ -76,29 +94,47 @@ pub(crate) fn track(
     Ok(())
 }
 
-/// Entries of `/scale` have no time: Kubernetes loses it on the way between the Scale and its object.
+/// Entries of `/scale` have no time: Kubernetes loses it on the way between the Scale and its
+/// object.
 pub(crate) fn forget_times(value: &mut Value) {
-    let Some(entries) = value.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut) else { return };
-    for entry in entries.iter_mut().filter(|entry| entry["subresource"] == "scale") {
+    let Some(entries) = value
+        .pointer_mut("/metadata/managedFields")
+        .and_then(Value::as_array_mut)
+    else {
+        return;
+    };
+    for entry in entries
+        .iter_mut()
+        .filter(|entry| entry["subresource"] == "scale")
+    {
         if let Some(entry) = entry.as_object_mut() {
             entry.remove("time");
         }
     }
 }
 
-/// Converts objects for the record of managed fields. It converts autoscalers, and custom kinds with a webhook.
+/// Converts objects for the record of managed fields. It converts autoscalers, and custom kinds
+/// with a webhook.
 pub(crate) struct Converter<'a, 'b> {
     context: &'a mut Context<'b>,
-    /// The first failure, or the wait for the webhook. No call follows it, so each run makes its calls in the same order.
+    /// The first failure, or the wait for the webhook. No call follows it, so each run makes its
+    /// calls in the same order.
     pub(crate) outcome: Result<(), Status>,
 }
 
 impl<'a, 'b> Converter<'a, 'b> {
     pub(crate) fn new(context: &'a mut Context<'b>) -> Self {
-        Self { context, outcome: Ok(()) }
+        Self {
+            context,
+            outcome: Ok(()),
+        }
     }
 
-    fn autoscalers(&self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
+    fn autoscalers(
+        &self,
+        objects: &[&Value],
+        api_version: &str,
+    ) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
         let registry = self.context.registry;
         let asked = self.context.resource;
         let resource_of = |api_version: &str| {
@@ -109,7 +145,10 @@ impl<'a, 'b> Converter<'a, 'b> {
         };
         let target = resource_of(api_version)?;
         let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
-        for object in objects.iter_mut().filter(|object| text(object, "apiVersion") != api_version) {
+        for object in objects
+            .iter_mut()
+            .filter(|object| text(object, "apiVersion") != api_version)
+        {
             // Pruning may have removed the spec, and the views skip an object without one.
             default(object, "spec", json!({}));
             let source = resource_of(text(object, "apiVersion")).unwrap_or(asked);
@@ -122,25 +161,43 @@ impl<'a, 'b> Converter<'a, 'b> {
 }
 
 impl Versions for Converter<'_, '_> {
-    fn convert(&mut self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
+    fn convert(
+        &mut self,
+        objects: &[&Value],
+        api_version: &str,
+    ) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
         if self.context.resource.group_resource == HORIZONTAL_POD_AUTOSCALERS {
             return self.autoscalers(objects, api_version);
         }
-        let custom = self.context.custom.filter(|custom| self.outcome.is_ok() && custom.webhook().is_some())?;
-        let version = api_version.strip_prefix(&*custom.definition.group_resource.group)?.strip_prefix('/')?;
+        let custom = self
+            .context
+            .custom
+            .filter(|custom| self.outcome.is_ok() && custom.webhook().is_some())?;
+        let version = api_version
+            .strip_prefix(&*custom.definition.group_resource.group)?
+            .strip_prefix('/')?;
         let target = custom.in_version(version)?;
         let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
         for object in &mut objects {
             // Pruning may have removed the metadata, and webhooks rely on it.
             default(object, "metadata", json!({"name": self.context.path.name}));
         }
-        self.outcome = target.convert_without_defaults(self.context.calls, &mut objects).map(drop);
+        self.outcome = target
+            .convert_without_defaults(self.context.calls, &mut objects)
+            .map(drop);
         // All versions of a custom kind have the same type id, each in its own table.
-        self.outcome.is_ok().then(|| (Arc::clone(&target.version().schema), self.context.resource.type_id, objects))
+        self.outcome.is_ok().then(|| {
+            (
+                Arc::clone(&target.version().schema),
+                self.context.resource.type_id,
+                objects,
+            )
+        })
     }
 }
 
-/// Prepares the body of a review or a TokenRequest, which the server answers and never stores: drops its status, and records its fields.
+/// Prepares the body of a review or a TokenRequest, which the server answers and never stores:
+/// drops its status, and records its fields.
 pub(crate) fn track_unstored(
     registry: &Registry,
     gvk: &Gvk,
@@ -150,8 +207,19 @@ pub(crate) fn track_unstored(
 ) -> Result<(), Status> {
     object_mut(value, "metadata");
     set(value, "status", Value::Null);
-    let update =
-        UpdateOptions { manager, api_version: &gvk.api_version(), subresource, time, status_subresource: false };
-    track_update(registry.schema(), decode::type_of(registry, gvk)?, None, value, &update);
+    let update = UpdateOptions {
+        manager,
+        api_version: &gvk.api_version(),
+        subresource,
+        time,
+        status_subresource: false,
+    };
+    track_update(
+        registry.schema(),
+        decode::type_of(registry, gvk)?,
+        None,
+        value,
+        &update,
+    );
     Ok(())
 }

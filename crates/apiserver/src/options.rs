@@ -22,15 +22,19 @@ pub struct ServerOptions {
     pub issuer: String,
     /// The largest request body in bytes.
     pub max_body: usize,
-    /// The size of all objects of a namespace from which the server refuses new ones. A small store lowers it ([`crate::store_quota`]).
+    /// The size of all objects of a namespace from which the server refuses new ones. A small store
+    /// lowers it ([`crate::store_quota`]).
     pub max_namespace_bytes: usize,
-    /// The bytes of memory that this member has, if the driver measures them. Members may differ in it.
+    /// The bytes of memory that this member has, if the driver measures them. Members may differ in
+    /// it.
     pub memory: Option<u64>,
     /// The cluster CA's certificate, PEM: the content of `kube-root-ca.crt`.
     pub ca_certificate: String,
-    /// The driver's X.509 parser. Without one, the server checks only the PEM framing in a CertificateSigningRequest.
+    /// The driver's X.509 parser. Without one, the server checks only the PEM framing in a
+    /// CertificateSigningRequest.
     pub x509: Option<X509Parser>,
-    /// The authority that signs the front proxy's certificate, PEM. Empty where the driver reaches no aggregated API server.
+    /// The authority that signs the front proxy's certificate, PEM. Empty where the driver reaches
+    /// no aggregated API server.
     pub front_proxy_ca_certificate: String,
     /// The discovery documents of aggregated API servers.
     pub documents: Arc<crate::extension::aggregator::Documents>,

@@ -1,4 +1,5 @@
-//! Parses a request: the path and the method read as Kubernetes' `RequestInfo`, and the query as typed options.
+//! Parses a request: the path and the method read as Kubernetes' `RequestInfo`, and the query as
+//! typed options.
 //!
 //! Nothing here looks at a view or at a body.
 
@@ -42,7 +43,9 @@ impl Verb {
         let collection = path.name.is_empty();
         Some(match request.method {
             Method::Get | Method::Head if !collection => Self::Get,
-            Method::Get | Method::Head if path.watch || options::flag(request, "watch") => Self::Watch,
+            Method::Get | Method::Head if path.watch || options::flag(request, "watch") => {
+                Self::Watch
+            }
             Method::Get | Method::Head => Self::List,
             Method::Post => Self::Create,
             Method::Put => Self::Update,
@@ -76,7 +79,9 @@ impl Verb {
         match self {
             Self::List | Self::Watch | Self::DeleteCollection => path.name.is_empty(),
             Self::Create => path.name.is_empty() != subresource,
-            Self::Get | Self::Update | Self::Patch | Self::Delete | Self::Options => !path.name.is_empty(),
+            Self::Get | Self::Update | Self::Patch | Self::Delete | Self::Options => {
+                !path.name.is_empty()
+            }
         }
     }
 }

@@ -24,17 +24,27 @@ use crate::request::path::{
 use crate::step::Step;
 use crate::{discovery, health, store_quota, subresource, verb};
 
-/// Whether a client may make a request, judged by its path, query and headers. A driver that asks this first need not read the body of
-/// a request that is refused.
+/// Whether a client may make a request, judged by its path, query and headers. A driver that asks
+/// this first need not read the body of a request that is refused.
 ///
 /// # Errors
 ///
 /// The refusal that the request gets regardless of its body.
-pub fn check_request(options: &ServerOptions, view: &View, request: &Request) -> Result<(), Status> {
+pub fn check_request(
+    options: &ServerOptions,
+    view: &View,
+    request: &Request,
+) -> Result<(), Status> {
     let access = options.access(view);
     let user = effective_user(access, request)?;
     match path::parse(&request.path) {
-        Target::Path => access.check(&user, &Attributes::Path { verb: request.method.as_verb(), path: &request.path }),
+        Target::Path => access.check(
+            &user,
+            &Attributes::Path {
+                verb: request.method.as_verb(),
+                path: &request.path,
+            },
+        ),
         Target::Resource(path) => {
             let verb = Verb::of(request, &path).ok_or_else(Status::method_not_allowed)?;
             authorize(access, &user, request, &path, verb)
@@ -74,15 +84,26 @@ fn without_resource(run: &Run<'_>) -> Result<Response, Status> {
 }
 
 fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Routed>), Status> {
-    let Some(verb) = Verb::of(run.request, &path) else { return Err(Status::method_not_allowed()) };
-    authorize(run.options.access(run.view), &run.request.user, run.request, &path, verb)?;
+    let Some(verb) = Verb::of(run.request, &path) else {
+        return Err(Status::method_not_allowed());
+    };
+    authorize(
+        run.options.access(run.view),
+        &run.request.user,
+        run.request,
+        &path,
+        verb,
+    )?;
     if let Some(tunnel) = aggregator::pass_on(run.view, run.request)? {
         return Ok((Step::Tunnel(tunnel), None));
     }
     if let Some(answer) = review::answer(run, &path, verb) {
         return Ok((answer?, None));
     }
-    let resource = match run.registry.by_path(&path.group, &path.version, &path.resource) {
+    let resource = match run
+        .registry
+        .by_path(&path.group, &path.version, &path.resource)
+    {
         Some(resource) => resource,
         None => custom::unserved(run.registry, &path, &run.request.user.name)?,
     };
@@ -103,15 +124,31 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
         _ if path.group.is_empty() && path.resource == "bindings" => Shown::Plain,
         _ => Shown::Object,
     };
-    let encoding =
-        if subresource::is_stream(&path.subresource) { Encoding::JSON } else { negotiate(run.request, shown)? };
+    let encoding = if subresource::is_stream(&path.subresource) {
+        Encoding::JSON
+    } else {
+        negotiate(run.request, shown)?
+    };
     let custom = Custom::of(run.registry, resource);
     let (registry, strategy) = match custom.as_ref().map(Custom::version) {
-        Some(version) => (run.registry.with_schema(Arc::clone(&version.schema)), Arc::clone(&version.rules)),
-        None => (run.registry.clone(), Arc::clone(builtin::rules_of(&resource.published()))),
+        Some(version) => (
+            run.registry.with_schema(Arc::clone(&version.schema)),
+            Arc::clone(&version.rules),
+        ),
+        None => (
+            run.registry.clone(),
+            Arc::clone(builtin::rules_of(&resource.published())),
+        ),
     };
-    run.warnings.extend(strategy.deprecation.as_deref().map(str::to_owned));
-    let routed = Routed { registry, strategy, custom, path, encoding };
+    run.warnings
+        .extend(strategy.deprecation.as_deref().map(str::to_owned));
+    let routed = Routed {
+        registry,
+        strategy,
+        custom,
+        path,
+        encoding,
+    };
     let mut context = routed.context(run);
     let mut step = if routed.path.subresource.is_empty() {
         on_object(&mut context, verb)?
@@ -127,7 +164,8 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
     Ok((step, Some(routed)))
 }
 
-/// Calls `look` with the request's authorization attributes. A selector of one name asks for that object, as `watch` of one does.
+/// Calls `look` with the request's authorization attributes. A selector of one name asks for that
+/// object, as `watch` of one does.
 pub(crate) fn resource_attributes<T>(
     request: &Request,
     path: &ResourcePath,
@@ -135,17 +173,28 @@ pub(crate) fn resource_attributes<T>(
     look: impl FnOnce(&Attributes<'_>) -> T,
 ) -> T {
     let fields = match verb {
-        Verb::List | Verb::Watch => request.param("fieldSelector").and_then(|text| FieldSelector::parse(text).ok()),
+        Verb::List | Verb::Watch => request
+            .param("fieldSelector")
+            .and_then(|text| FieldSelector::parse(text).ok()),
         _ => None,
     };
-    let exact = |field: &str| fields.as_ref().and_then(|fields| fields.exact(field)).unwrap_or_default();
+    let exact = |field: &str| {
+        fields
+            .as_ref()
+            .and_then(|fields| fields.exact(field))
+            .unwrap_or_default()
+    };
     look(&Attributes::Resource(ResourceAttributes {
         verb: verb.as_str(),
         group: &path.group,
         resource: &path.resource,
         subresource: &path.subresource,
         namespace: path.scope(),
-        name: if path.name.is_empty() { exact("metadata.name") } else { &path.name },
+        name: if path.name.is_empty() {
+            exact("metadata.name")
+        } else {
+            &path.name
+        },
         node_name: exact("spec.nodeName"),
     }))
 }
@@ -159,13 +208,19 @@ fn authorize(
     verb: Verb,
 ) -> Result<(), Status> {
     resource_attributes(request, path, verb, |attributes| {
-        access.check(user, attributes).map_err(|status| Stage::Authorization.mark(request, status, ""))?;
+        access
+            .check(user, attributes)
+            .map_err(|status| Stage::Authorization.mark(request, status, ""))?;
         // A stream into a pod changes it, whichever method opens it: a WebSocket is a GET.
         match attributes {
             Attributes::Resource(asked)
-                if verb == Verb::Get && matches!(asked.subresource, "exec" | "attach" | "portforward") =>
+                if verb == Verb::Get
+                    && matches!(asked.subresource, "exec" | "attach" | "portforward") =>
             {
-                let create = ResourceAttributes { verb: "create", ..*asked };
+                let create = ResourceAttributes {
+                    verb: "create",
+                    ..*asked
+                };
                 access.check(user, &Attributes::Resource(create))
             }
             _ => Ok(()),
@@ -191,7 +246,8 @@ fn on_object(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status> {
     }
 }
 
-/// A path with a namespace is for a namespaced resource, and one object of such a resource has a namespace.
+/// A path with a namespace is for a namespaced resource, and one object of such a resource has a
+/// namespace.
 fn check_scope(resource: &Resource, path: &ResourcePath, verb: Verb) -> Result<(), Status> {
     if !resource.namespaced && !path.namespace.is_empty() {
         return Err(Status::unknown_path());
@@ -199,21 +255,34 @@ fn check_scope(resource: &Resource, path: &ResourcePath, verb: Verb) -> Result<(
     if resource.namespaced && path.namespace.is_empty() {
         return match verb {
             Verb::List | Verb::Watch => Ok(()),
-            Verb::Create | Verb::DeleteCollection if path.name.is_empty() => Err(Status::method_not_allowed()),
+            Verb::Create | Verb::DeleteCollection if path.name.is_empty() => {
+                Err(Status::method_not_allowed())
+            }
             _ => Err(Status::unknown_path()),
         };
     }
     Ok(())
 }
 
-/// Authorizes a non-resource path that the driver serves itself. Returns the user, after impersonation.
+/// Authorizes a non-resource path that the driver serves itself. Returns the user, after
+/// impersonation.
 ///
 /// # Errors
 ///
 /// A 403 that names the forbidden action.
-pub fn check_path(options: &ServerOptions, view: &View, request: &Request) -> Result<UserInfo, Status> {
+pub fn check_path(
+    options: &ServerOptions,
+    view: &View,
+    request: &Request,
+) -> Result<UserInfo, Status> {
     let access = options.access(view);
     let user = effective_user(access, request)?;
-    access.check(&user, &Attributes::Path { verb: request.method.as_verb(), path: &request.path })?;
+    access.check(
+        &user,
+        &Attributes::Path {
+            verb: request.method.as_verb(),
+            path: &request.path,
+        },
+    )?;
     Ok(user)
 }

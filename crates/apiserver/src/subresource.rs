@@ -41,7 +41,9 @@ pub(crate) fn run(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status>
         ("status" | "finalize" | "ephemeralcontainers" | "resize" | "approval", Verb::Update) => {
             update::update(context)
         }
-        ("status" | "ephemeralcontainers" | "resize" | "approval", Verb::Patch) => patch::patch(context),
+        ("status" | "ephemeralcontainers" | "resize" | "approval", Verb::Patch) => {
+            patch::patch(context)
+        }
         ("scale", Verb::Get) => scale::get(context),
         ("scale", Verb::Update) => scale::update(context),
         ("scale", Verb::Patch) => scale::patch(context),
@@ -52,6 +54,9 @@ pub(crate) fn run(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status>
         ("proxy", _) => tunnel::proxy(context),
         ("exec" | "attach", _) => tunnel::session(context),
         ("token", Verb::Create) => token::create(context),
-        _ => Err(error::not_here(&format!("subresource {subresource:?} of {}", context.resource.group_resource))),
+        _ => Err(error::not_here(&format!(
+            "subresource {subresource:?} of {}",
+            context.resource.group_resource
+        ))),
     }
 }

@@ -58,7 +58,8 @@ pub enum TunnelSpec {
         /// The kubelet's path of the page, such as `/metrics/resource`.
         path: String,
     },
-    /// A port-forward session of a pod (WebSocket with SPDY inside, or WebSocket channels with `ports`).
+    /// A port-forward session of a pod (WebSocket with SPDY inside, or WebSocket channels with
+    /// `ports`).
     PortForward {
         /// The node that runs it.
         node: String,

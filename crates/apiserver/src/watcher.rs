@@ -1,6 +1,7 @@
 //! A watch as a machine: it pulls changes out of views at its own pace and turns them into frames.
 //!
-//! Nothing in the brain knows of it: a driver polls it when [`Watcher::last_change`] has moved or its time has come.
+//! Nothing in the brain knows of it: a driver polls it when [`Watcher::last_change`] has moved or
+//! its time has come.
 
 mod custom;
 mod frame;
@@ -27,7 +28,8 @@ use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
 use crate::{answer, error};
 
-/// At most this many events in one poll: a slow client's backlog is sent in slices, so that no poll takes long.
+/// At most this many events in one poll: a slow client's backlog is sent in slices, so that no poll
+/// takes long.
 const EVENTS_MAX: usize = 256;
 /// At most about this many bytes in one poll.
 const BYTES_MAX: usize = 1 << 20;
@@ -38,7 +40,8 @@ const LAST_BOOKMARK: Duration = Duration::from_secs(2);
 /// How often a watch looks at the nodes' heartbeats: twice in their usual interval.
 const LEASES_EVERY: Duration = Duration::from_secs(5);
 
-/// The nodes' Leases in a watch. They change without a revision, so the watch compares each Lease with its last sent version.
+/// The nodes' Leases in a watch. They change without a revision, so the watch compares each Lease
+/// with its last sent version.
 #[derive(Debug)]
 struct NodeLeases {
     /// Until the first poll: the revision whose Nodes the client knows.
@@ -65,7 +68,8 @@ pub struct WatchPoll {
     pub frames: Vec<Bytes>,
     /// The watch is over: end the stream after these frames.
     pub closed: bool,
-    /// Poll again at this time at the latest, even if nothing changes; it may be now, when there is more than one poll returns.
+    /// Poll again at this time at the latest, even if nothing changes; it may be now, when there is
+    /// more than one poll returns.
     pub wake_at: Option<Instant>,
 }
 
@@ -121,13 +125,19 @@ impl Watcher {
         match begin {
             Begin::After(revision) => watcher.position = revision,
             Begin::WithCurrent => {
-                let all = context.view.list(&watcher.resource.group_resource, watcher.namespace.as_deref());
+                let all = context.view.list(
+                    &watcher.resource.group_resource,
+                    watcher.namespace.as_deref(),
+                );
                 // The selectors see a custom object only after its conversion.
                 let taken = all.filter(|object| context.custom.is_some() || watcher.takes(object));
                 watcher.initial = Some(taken.cloned().collect());
             }
         }
-        if node_lease::are_among(&watcher.resource.group_resource, watcher.namespace.as_deref()) {
+        if node_lease::are_among(
+            &watcher.resource.group_resource,
+            watcher.namespace.as_deref(),
+        ) {
             let heartbeats = context.heartbeats.clone();
             let sent = watcher.node_leases(context.heartbeats, context.view);
             if let Some(initial) = &mut watcher.initial {
@@ -135,26 +145,56 @@ impl Watcher {
             }
             let resumes = watcher.initial.is_none().then_some(watcher.position);
             let due = context.now.mono + LEASES_EVERY;
-            watcher.leases = Some(NodeLeases { heartbeats, sent, unsent: Vec::new(), due, resumes });
+            watcher.leases = Some(NodeLeases {
+                heartbeats,
+                sent,
+                unsent: Vec::new(),
+                due,
+                resumes,
+            });
         }
         watcher
     }
 
-    fn node_leases(&self, heartbeats: &Heartbeats, view: &View) -> BTreeMap<ObjectKey, Arc<Object>> {
-        let all = heartbeats.leases(view, &self.resource.group_resource, None).into_iter();
-        all.filter(|lease| self.takes(lease)).map(|lease| (lease.key().clone(), lease)).collect()
+    fn node_leases(
+        &self,
+        heartbeats: &Heartbeats,
+        view: &View,
+    ) -> BTreeMap<ObjectKey, Arc<Object>> {
+        let all = heartbeats
+            .leases(view, &self.resource.group_resource, None)
+            .into_iter();
+        all.filter(|lease| self.takes(lease))
+            .map(|lease| (lease.key().clone(), lease))
+            .collect()
     }
 
     fn emit_leases(&mut self, view: &View, now: Now, output: &mut Output) {
-        let Some(mut leases) = self.leases.take_if(|_| !output.closed) else { return };
-        match leases.resumes.take().map_or(Ok(Vec::new()), |known| view.changes_after(&NODES, known)) {
+        let Some(mut leases) = self.leases.take_if(|_| !output.closed) else {
+            return;
+        };
+        match leases
+            .resumes
+            .take()
+            .map_or(Ok(Vec::new()), |known| view.changes_after(&NODES, known))
+        {
             Ok(missed) => {
                 // Undoing the missed changes gives the Leases that the client has.
-                for change in missed.iter().rev().filter(|change| change.old.is_none() || change.new.is_none()) {
-                    let lease = change.object().and_then(|node| Heartbeats::lease_of(view, node, now.wall));
-                    let Some(lease) = lease.filter(|lease| self.takes(lease)) else { continue };
+                for change in missed
+                    .iter()
+                    .rev()
+                    .filter(|change| change.old.is_none() || change.new.is_none())
+                {
+                    let lease = change
+                        .object()
+                        .and_then(|node| Heartbeats::lease_of(view, node, now.wall));
+                    let Some(lease) = lease.filter(|lease| self.takes(lease)) else {
+                        continue;
+                    };
                     leases.sent.remove(lease.key());
-                    leases.sent.extend(change.new.is_none().then(|| (lease.key().clone(), lease)));
+                    leases
+                        .sent
+                        .extend(change.new.is_none().then(|| (lease.key().clone(), lease)));
                     leases.due = now.mono;
                 }
             }
@@ -164,14 +204,19 @@ impl Watcher {
             }
         }
         if leases.unsent.is_empty() && now.mono >= leases.due {
-            let mut before = std::mem::replace(&mut leases.sent, self.node_leases(&leases.heartbeats, view));
+            let mut before =
+                std::mem::replace(&mut leases.sent, self.node_leases(&leases.heartbeats, view));
             for (key, lease) in &leases.sent {
                 match before.remove(key) {
                     Some(old) if old.body() == lease.body() => {}
-                    old => leases.unsent.push((old.map_or("ADDED", |_| "MODIFIED"), Arc::clone(lease))),
+                    old => leases
+                        .unsent
+                        .push((old.map_or("ADDED", |_| "MODIFIED"), Arc::clone(lease))),
                 }
             }
-            leases.unsent.extend(before.into_values().map(|lease| ("DELETED", lease)));
+            leases
+                .unsent
+                .extend(before.into_values().map(|lease| ("DELETED", lease)));
             leases.due = now.mono + LEASES_EVERY;
         }
         while let Some((kind, lease)) = leases.unsent.pop_if(|_| !output.is_full()) {
@@ -184,17 +229,28 @@ impl Watcher {
         self.leases = Some(leases);
     }
 
-    /// The last change in a view that concerns this watch: of its resource, or of a definition. Poll when it has moved.
+    /// The last change in a view that concerns this watch: of its resource, or of a definition.
+    /// Poll when it has moved.
     pub fn last_change(&self, view: &View) -> Revision {
         let own = view.last_change(&self.resource.group_resource);
-        if self.converter.is_some() { own.max(view.last_change(&CUSTOM_RESOURCE_DEFINITIONS)) } else { own }
+        if self.converter.is_some() {
+            own.max(view.last_change(&CUSTOM_RESOURCE_DEFINITIONS))
+        } else {
+            own
+        }
     }
 
     /// The headers of the answer that the frames follow, names in lower case.
     pub fn headers(&self) -> Vec<(&'static str, String)> {
-        let mut headers =
-            vec![("content-type", self.content_type().to_owned()), ("cache-control", "no-cache, private".to_owned())];
-        headers.extend(self.warnings.iter().map(|warning| ("warning", answer::warning(warning))));
+        let mut headers = vec![
+            ("content-type", self.content_type().to_owned()),
+            ("cache-control", "no-cache, private".to_owned()),
+        ];
+        headers.extend(
+            self.warnings
+                .iter()
+                .map(|warning| ("warning", answer::warning(warning))),
+        );
         headers
     }
 
@@ -222,31 +278,60 @@ impl Watcher {
             }
         }
         if now.mono >= self.deadline {
-            return WatchPoll { frames: output.frames, closed: true, wake_at: None };
+            return WatchPoll {
+                frames: output.frames,
+                closed: true,
+                wake_at: None,
+            };
         }
         if converts {
-            return WatchPoll { frames: output.frames, closed: false, wake_at: Some(self.deadline) };
+            return WatchPoll {
+                frames: output.frames,
+                closed: false,
+                wake_at: Some(self.deadline),
+            };
         }
-        if !output.full && !output.closed && self.options.bookmarks && now.mono >= self.next_bookmark {
+        if !output.full
+            && !output.closed
+            && self.options.bookmarks
+            && now.mono >= self.next_bookmark
+        {
             let frame = self.bookmark(now, frame::InitialEventsEnd::No);
             output.push(frame);
             self.next_bookmark = self.bookmark_after(now.mono);
         }
-        let next = if self.options.bookmarks { self.deadline.min(self.next_bookmark) } else { self.deadline };
-        let next = self.leases.as_ref().map_or(next, |leases| next.min(leases.due));
+        let next = if self.options.bookmarks {
+            self.deadline.min(self.next_bookmark)
+        } else {
+            self.deadline
+        };
+        let next = self
+            .leases
+            .as_ref()
+            .map_or(next, |leases| next.min(leases.due));
         let wake_at = if output.full { now.mono } else { next };
-        WatchPoll { frames: output.frames, closed: output.closed, wake_at: (!output.closed).then_some(wake_at) }
+        WatchPoll {
+            frames: output.frames,
+            closed: output.closed,
+            wake_at: (!output.closed).then_some(wake_at),
+        }
     }
 
     /// The next bookmark's time: in a minute, or shortly before the end where that comes first.
     fn bookmark_after(&self, now: Instant) -> Instant {
         let left = self.deadline.saturating_since(now);
         let last = now + left.saturating_sub(LAST_BOOKMARK);
-        if last > now { (now + BOOKMARK_EVERY).min(last) } else { self.deadline }
+        if last > now {
+            (now + BOOKMARK_EVERY).min(last)
+        } else {
+            self.deadline
+        }
     }
 
     fn emit_initial(&mut self, now: Now, output: &mut Output) {
-        let Some(mut waiting) = self.initial.take() else { return };
+        let Some(mut waiting) = self.initial.take() else {
+            return;
+        };
         while let Some(object) = waiting.pop_front() {
             let frame = self.event("ADDED", &object, now);
             output.push(frame);
@@ -302,13 +387,21 @@ impl Watcher {
     }
 
     fn takes(&self, object: &Object) -> bool {
-        self.namespace.as_deref().is_none_or(|namespace| &*object.key().namespace == namespace)
+        self.namespace
+            .as_deref()
+            .is_none_or(|namespace| &*object.key().namespace == namespace)
             && self.options.matches(object)
     }
 
     fn presenter(&self, now: Now) -> Presenter<'_> {
         // Only lists and Scales need the definition.
-        Presenter { resource: &self.resource, strategy: &self.strategy, custom: None, encoding: self.encoding, now }
+        Presenter {
+            resource: &self.resource,
+            strategy: &self.strategy,
+            custom: None,
+            encoding: self.encoding,
+            now,
+        }
     }
 }
 

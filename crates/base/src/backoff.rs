@@ -13,12 +13,19 @@ pub struct Backoff {
 impl Backoff {
     /// A back-off that has not waited yet.
     pub const fn new(initial: Duration, max: Duration) -> Self {
-        Self { initial, max, current: None }
+        Self {
+            initial,
+            max,
+            current: None,
+        }
     }
 
     /// The next wait: `initial` at first, then twice the one before, at most `max`.
     pub fn next_wait(&mut self) -> Duration {
-        let wait = self.current.map_or(self.initial, |current| current.saturating_mul(2)).min(self.max);
+        let wait = self
+            .current
+            .map_or(self.initial, |current| current.saturating_mul(2))
+            .min(self.max);
         self.current = Some(wait);
         wait
     }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Instant;
 
-/// Keys with the instant at which each is due; a key has one instant at most, and ties go in key order.
+/// Keys with the instant at which each is due; a key has one instant at most, and ties go in key
+/// order.
 #[derive(Clone, Debug)]
 pub struct DelayQueue<K> {
     by_instant: BTreeSet<(Instant, K)>,
@@ -13,7 +14,10 @@ pub struct DelayQueue<K> {
 
 impl<K> Default for DelayQueue<K> {
     fn default() -> Self {
-        Self { by_instant: BTreeSet::new(), by_key: BTreeMap::new() }
+        Self {
+            by_instant: BTreeSet::new(),
+            by_key: BTreeMap::new(),
+        }
     }
 }
 

@@ -3,10 +3,11 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Does a piece of work; `Err` has the text of the panic that ended it. The panic hook has reported the place in the program by then.
+/// Does a piece of work; `Err` has the text of the panic that ended it. The panic hook has reported
+/// the place in the program by then.
 ///
-/// The work may leave its data half changed. So the caller passes nothing mutable, or discards that data afterwards. Where panics
-/// abort the process, this function does not return.
+/// The work may leave its data half changed. So the caller passes nothing mutable, or discards that
+/// data afterwards. Where panics abort the process, this function does not return.
 ///
 /// # Errors
 ///
@@ -17,8 +18,10 @@ pub fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 
 /// The message of a `panic!`. Other payloads have no text.
 fn text(panic: &(dyn Any + Send)) -> String {
-    let text =
-        panic.downcast_ref::<&str>().map(ToString::to_string).or_else(|| panic.downcast_ref::<String>().cloned());
+    let text = panic
+        .downcast_ref::<&str>()
+        .map(ToString::to_string)
+        .or_else(|| panic.downcast_ref::<String>().cloned());
     text.unwrap_or_else(|| "a panic without a text".into())
 }
 
@@ -31,7 +34,13 @@ mod tests {
         assert_eq!(caught(|| 1), Ok(1));
         assert_eq!(caught(|| panic!("plain")), Err::<(), _>("plain".to_owned()));
         let number = 7;
-        assert_eq!(caught(|| panic!("with {number}")), Err::<(), _>("with 7".to_owned()));
-        assert_eq!(caught(|| std::panic::panic_any(7)), Err::<(), _>("a panic without a text".to_owned()));
+        assert_eq!(
+            caught(|| panic!("with {number}")),
+            Err::<(), _>("with 7".to_owned())
+        );
+        assert_eq!(
+            caught(|| std::panic::panic_any(7)),
+            Err::<(), _>("a panic without a text".to_owned())
+        );
     }
 }

@@ -4,7 +4,8 @@
 #[derive(Clone, Debug)]
 pub struct Rng(fastrand::Rng);
 
-/// The letters and digits of Kubernetes' generated names: no vowels, and nothing that looks like another.
+/// The letters and digits of Kubernetes' generated names: no vowels, and nothing that looks like
+/// another.
 const NAME_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
 impl Rng {
@@ -31,7 +32,9 @@ impl Rng {
 
     /// The random end of a generated name (`metadata.generateName`), `length` characters long.
     pub fn name_suffix(&mut self, length: usize) -> String {
-        (0..length).map(|_| char::from(NAME_ALPHABET[self.0.usize(..NAME_ALPHABET.len())])).collect()
+        (0..length)
+            .map(|_| char::from(NAME_ALPHABET[self.0.usize(..NAME_ALPHABET.len())]))
+            .collect()
     }
 
     /// A version 4 UUID (RFC 9562), in lower case.
@@ -40,12 +43,22 @@ impl Rng {
         let bits = (bits & !(0xf << 76)) | (0x4 << 76);
         let bits = (bits & !(0x3 << 62)) | (0x2 << 62);
         let hex = format!("{bits:032x}");
-        format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
+        format!(
+            "{}-{}-{}-{}-{}",
+            &hex[..8],
+            &hex[8..12],
+            &hex[12..16],
+            &hex[16..20],
+            &hex[20..]
+        )
     }
 
     /// A UUID that depends only on `source`, so that all members compute the same one.
     pub fn uuid_of(source: &str) -> String {
-        Self::seeded(source.bytes().fold(0, |seed, byte| Self::seeded(seed ^ u64::from(byte)).next_u64())).uuid()
+        Self::seeded(source.bytes().fold(0, |seed, byte| {
+            Self::seeded(seed ^ u64::from(byte)).next_u64()
+        }))
+        .uuid()
     }
 }
 

@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A monotonic reading, in nanoseconds since an origin that the driver chose; comparable within one process only.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// A monotonic reading, in nanoseconds since an origin that the driver chose; comparable within one
+/// process only.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Instant(u64);
 
 impl Instant {
@@ -76,9 +79,13 @@ impl Timestamp {
 
     /// Reads an RFC 3339 time with any offset and any number of fractional digits.
     pub fn parse(text: &str) -> Result<Self, ParseTimestampError> {
-        let error = || ParseTimestampError { text: text.to_owned() };
+        let error = || ParseTimestampError {
+            text: text.to_owned(),
+        };
         let parsed: jiff::Timestamp = text.parse().map_err(|_| error())?;
-        i64::try_from(parsed.as_nanosecond()).map(Self).map_err(|_| error())
+        i64::try_from(parsed.as_nanosecond())
+            .map(Self)
+            .map_err(|_| error())
     }
 
     /// `metav1.Time`: seconds, as in `2026-11-22T10:31:34Z`.
@@ -99,7 +106,11 @@ impl Timestamp {
     /// The time from `earlier` to this one; zero when `earlier` is later.
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         let nanos = self.0.saturating_sub(earlier.0);
-        if nanos < 0 { Duration::ZERO } else { Duration::from_nanos(nanos.cast_unsigned()) }
+        if nanos < 0 {
+            Duration::ZERO
+        } else {
+            Duration::from_nanos(nanos.cast_unsigned())
+        }
     }
 
     /// Drops fractions of a second, as `metav1.Time` does.
@@ -123,7 +134,10 @@ impl Add<Duration> for Timestamp {
     type Output = Self;
 
     fn add(self, rhs: Duration) -> Self {
-        Self(self.0.saturating_add(i64::try_from(rhs.as_nanos()).unwrap_or(i64::MAX)))
+        Self(
+            self.0
+                .saturating_add(i64::try_from(rhs.as_nanos()).unwrap_or(i64::MAX)),
+        )
     }
 }
 
@@ -131,7 +145,10 @@ impl Sub<Duration> for Timestamp {
     type Output = Self;
 
     fn sub(self, rhs: Duration) -> Self {
-        Self(self.0.saturating_sub(i64::try_from(rhs.as_nanos()).unwrap_or(i64::MAX)))
+        Self(
+            self.0
+                .saturating_sub(i64::try_from(rhs.as_nanos()).unwrap_or(i64::MAX)),
+        )
     }
 }
 
@@ -160,7 +177,10 @@ impl Now {
     /// Both readings `duration` later.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
-        Self { mono: self.mono + duration, wall: self.wall + duration }
+        Self {
+            mono: self.mono + duration,
+            wall: self.wall + duration,
+        }
     }
 }
 
@@ -171,7 +191,11 @@ pub fn human_duration(duration: Duration) -> String {
     let hours = seconds / 3600;
     let days = seconds / 86400;
     let two = |big: u64, big_unit: char, small: u64, small_unit: char| {
-        if small == 0 { format!("{big}{big_unit}") } else { format!("{big}{big_unit}{small}{small_unit}") }
+        if small == 0 {
+            format!("{big}{big_unit}")
+        } else {
+            format!("{big}{big_unit}{small}{small_unit}")
+        }
     };
     if seconds < 120 {
         format!("{seconds}s")
@@ -209,8 +233,15 @@ mod tests {
 
     #[test]
     fn ages_are_shortened_as_kubectl_shows_them() {
-        let ages =
-            [(0, "0s"), (119, "119s"), (120, "2m"), (330, "5m30s"), (3600, "60m"), (3 * 3600, "3h"), (86400, "24h")];
+        let ages = [
+            (0, "0s"),
+            (119, "119s"),
+            (120, "2m"),
+            (330, "5m30s"),
+            (3600, "60m"),
+            (3 * 3600, "3h"),
+            (86400, "24h"),
+        ];
         for (seconds, text) in ages {
             assert_eq!(human_duration(Duration::from_secs(seconds)), text);
         }
@@ -220,7 +251,13 @@ mod tests {
 
     #[test]
     fn seconds_beyond_the_range_saturate() {
-        assert_eq!(Timestamp::from_secs(253_402_300_799).rfc3339(), "2262-04-11T23:47:16Z");
-        assert_eq!(Timestamp::from_secs(i64::MIN).truncate_to_secs().as_nanos(), i64::MIN);
+        assert_eq!(
+            Timestamp::from_secs(253_402_300_799).rfc3339(),
+            "2262-04-11T23:47:16Z"
+        );
+        assert_eq!(
+            Timestamp::from_secs(i64::MIN).truncate_to_secs().as_nanos(),
+            i64::MIN
+        );
     }
 }

@@ -37,7 +37,11 @@ mod tests {
         let mut bucket = TokenBucket::<3, 100>::default();
         for (millis, tokens) in [(0, 3), (99, 0), (250, 2), (300, 1), (9_000, 3)] {
             let now = Instant::ZERO + Duration::from_millis(millis);
-            assert_eq!((0..10).filter(|_| bucket.take(now)).count(), tokens, "after {millis} ms");
+            assert_eq!(
+                (0..10).filter(|_| bucket.take(now)).count(),
+                tokens,
+                "after {millis} ms"
+            );
         }
     }
 }

@@ -1,15 +1,19 @@
-//! The binary encoding of the log, snapshots, backups and peer messages: [postcard](https://postcard.jamesmunns.com/wire-format).
+//! The binary encoding of the log, snapshots, backups and peer messages:
+//! [postcard](https://postcard.jamesmunns.com/wire-format).
 //!
-//! The bytes name no field and no variant. So the order of an encoded type's fields and variants is part of its format.
-//! A change of that order needs a new format version, and a test of each format pins its bytes.
+//! The bytes name no field and no variant. So the order of an encoded type's fields and variants is
+//! part of its format. A change of that order needs a new format version, and a test of each format
+//! pins its bytes.
 //!
-//! Decoding trusts nothing: damaged input is a [`Damage`], never a panic. A length beyond the input allocates nothing.
+//! Decoding trusts nothing: damaged input is a [`Damage`], never a panic. A length beyond the input
+//! allocates nothing.
 
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// Why encoding cannot fail: postcard refuses only sequences of unknown length, and no encoded type has one.
+/// Why encoding cannot fail: postcard refuses only sequences of unknown length, and no encoded type
+/// has one.
 const ENCODABLE: &str = "the value has a known length";
 
 /// A defect in encoded bytes.
@@ -29,7 +33,8 @@ impl From<String> for Damage {
     }
 }
 
-/// Encodes a value into a buffer of its exact size. A format with a version encodes the pair `(version, value)`.
+/// Encodes a value into a buffer of its exact size. A format with a version encodes the pair
+/// `(version, value)`.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     // A buffer that grows would copy every large value again.
     let size = postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default());
@@ -43,14 +48,19 @@ pub fn append(bytes: &mut Vec<u8>, value: &impl Serialize) {
     postcard::to_io(value, bytes).expect(ENCODABLE);
 }
 
-/// Decodes a value that takes all of `bytes`. A decoded `Bytes` is a copy, so it does not keep the input in memory.
+/// Decodes a value that takes all of `bytes`. A decoded `Bytes` is a copy, so it does not keep the
+/// input in memory.
 ///
 /// # Errors
 ///
 /// When the bytes end early, are malformed, or continue after the value.
 pub fn decode<'a, T: Deserialize<'a>>(mut bytes: &'a [u8]) -> Result<T, Damage> {
     let value = take(&mut bytes)?;
-    if bytes.is_empty() { Ok(value) } else { Err(format!("{} bytes are left over", bytes.len()).into()) }
+    if bytes.is_empty() {
+        Ok(value)
+    } else {
+        Err(format!("{} bytes are left over", bytes.len()).into())
+    }
 }
 
 /// Decodes one value from the front of `bytes`, and leaves the rest there.
@@ -75,7 +85,11 @@ pub fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, Damage> {
 /// When the version is missing or is not `known`.
 pub fn strip_version(known: u8, mut bytes: &[u8]) -> Result<&[u8], Damage> {
     let version: u8 = take(&mut bytes)?;
-    if version == known { Ok(bytes) } else { Err(format!("its format version is {version}, not {known}").into()) }
+    if version == known {
+        Ok(bytes)
+    } else {
+        Err(format!("its format version is {version}, not {known}").into())
+    }
 }
 
 #[cfg(test)]
@@ -86,7 +100,16 @@ mod tests {
 
     #[test]
     fn numbers_of_any_size_are_read_as_written_and_longer_ones_refused() {
-        for number in [0, 1, 127, 128, 16_383, 16_384, u64::from(u32::MAX), u64::MAX] {
+        for number in [
+            0,
+            1,
+            127,
+            128,
+            16_383,
+            16_384,
+            u64::from(u32::MAX),
+            u64::MAX,
+        ] {
             assert_eq!(decode(&encode(&number)), Ok(number));
         }
         assert!(decode::<u64>(&[0xff; 10]).is_err());
@@ -106,7 +129,10 @@ mod tests {
     fn what_was_written_is_read_in_order() {
         let mut bytes = encode(&(7_u8, "a"));
         append(&mut bytes, &vec![Some(-7_i64), None]);
-        assert_eq!(strip_version(8, &bytes), Err("its format version is 7, not 8".into()));
+        assert_eq!(
+            strip_version(8, &bytes),
+            Err("its format version is 7, not 8".into())
+        );
         let mut rest = strip_version(7, &bytes).unwrap();
         assert_eq!(decode::<&str>(rest), Err("4 bytes are left over".into()));
         assert_eq!(take(&mut rest), Ok("a"));

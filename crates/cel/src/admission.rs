@@ -1,6 +1,7 @@
 //! The variables of match conditions and admission policies.
 //!
-//! Source of the types: <https://kubernetes.io/docs/reference/access-authn-authz/validating-admission-policy/#validation-expression>.
+//! Source of the types:
+//! <https://kubernetes.io/docs/reference/access-authn-authz/validating-admission-policy/#validation-expression>.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -69,7 +70,9 @@ pub struct Admission<'a> {
 
 impl fmt::Debug for Admission<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Admission").field("request", self.request).finish_non_exhaustive()
+        f.debug_struct("Admission")
+            .field("request", self.request)
+            .finish_non_exhaustive()
     }
 }
 
@@ -89,8 +92,8 @@ impl<'a> Admission<'a> {
 }
 
 impl Env {
-    /// Declares `object`, `oldObject`, `request`, `namespaceObject`, `authorizer` and `authorizer.requestResource`.
-    /// A policy with parameters declares `params` next.
+    /// Declares `object`, `oldObject`, `request`, `namespaceObject`, `authorizer` and
+    /// `authorizer.requestResource`. A policy with parameters declares `params` next.
     pub fn admission() -> Self {
         static ADMISSION: LazyLock<Env> = LazyLock::new(|| {
             Env::new()
@@ -99,7 +102,10 @@ impl Env {
                 .variable("request", request())
                 .variable("namespaceObject", namespace())
                 .variable("authorizer", Type::new(Kind::Opaque(AUTHORIZER)))
-                .variable("authorizer.requestResource", Type::new(Kind::Opaque(RESOURCE_CHECK)))
+                .variable(
+                    "authorizer.requestResource",
+                    Type::new(Kind::Opaque(RESOURCE_CHECK)),
+                )
         });
         ADMISSION.clone()
     }
@@ -108,8 +114,14 @@ impl Env {
     #[must_use]
     pub fn without_authorizer(self) -> Self {
         let mut inputs = self.inputs.to_vec();
-        inputs.iter_mut().filter(|input| input.name.starts_with("authorizer")).for_each(|input| input.name = "");
-        Self { inputs: inputs.into(), ..self }
+        inputs
+            .iter_mut()
+            .filter(|input| input.name.starts_with("authorizer"))
+            .for_each(|input| input.name = "");
+        Self {
+            inputs: inputs.into(),
+            ..self
+        }
     }
 }
 
@@ -119,9 +131,20 @@ fn object(name: &str, strings: &[&'static str], mut others: Vec<(&'static str, T
 }
 
 fn request() -> Type {
-    let kind = object("GroupVersionKind", &["group", "version", "kind"], Vec::new());
-    let resource = object("GroupVersionResource", &["group", "version", "resource"], Vec::new());
-    let user = vec![("groups", Type::STRING.list()), ("extra", Type::map(Type::STRING, Type::STRING.list()))];
+    let kind = object(
+        "GroupVersionKind",
+        &["group", "version", "kind"],
+        Vec::new(),
+    );
+    let resource = object(
+        "GroupVersionResource",
+        &["group", "version", "resource"],
+        Vec::new(),
+    );
+    let user = vec![
+        ("groups", Type::STRING.list()),
+        ("extra", Type::map(Type::STRING, Type::STRING.list())),
+    ];
     let fields = vec![
         ("kind", kind.clone()),
         ("requestKind", kind),
@@ -131,7 +154,17 @@ fn request() -> Type {
         ("dryRun", Type::BOOL),
         ("options", Type::DYN),
     ];
-    object("AdmissionRequest", &["subResource", "requestSubResource", "name", "namespace", "operation"], fields)
+    object(
+        "AdmissionRequest",
+        &[
+            "subResource",
+            "requestSubResource",
+            "name",
+            "namespace",
+            "operation",
+        ],
+        fields,
+    )
 }
 
 fn namespace() -> Type {
@@ -145,15 +178,42 @@ fn namespace() -> Type {
         ("generation", Type::INT),
         ("finalizers", Type::STRING.list()),
     ];
-    let condition =
-        object("NamespaceCondition", &["status", "type", "message", "reason"], vec![("lastTransitionTime", TIME)]);
+    let condition = object(
+        "NamespaceCondition",
+        &["status", "type", "message", "reason"],
+        vec![("lastTransitionTime", TIME)],
+    );
     let fields = vec![
         (
             "metadata",
-            object("NamespaceMetadata", &["name", "generateName", "namespace", "UID", "resourceVersion"], metadata),
+            object(
+                "NamespaceMetadata",
+                &[
+                    "name",
+                    "generateName",
+                    "namespace",
+                    "UID",
+                    "resourceVersion",
+                ],
+                metadata,
+            ),
         ),
-        ("spec", object("NamespaceSpec", &[], vec![("finalizers", Type::STRING.list())])),
-        ("status", object("NamespaceStatus", &["phase"], vec![("conditions", condition.list())])),
+        (
+            "spec",
+            object(
+                "NamespaceSpec",
+                &[],
+                vec![("finalizers", Type::STRING.list())],
+            ),
+        ),
+        (
+            "status",
+            object(
+                "NamespaceStatus",
+                &["phase"],
+                vec![("conditions", condition.list())],
+            ),
+        ),
     ];
     object("Namespace", &[], fields)
 }

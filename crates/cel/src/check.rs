@@ -1,4 +1,5 @@
-//! The type checker. One pass over the syntax tree gives the tree to evaluate, its type and its estimated cost.
+//! The type checker. One pass over the syntax tree gives the tree to evaluate, its type and its
+//! estimated cost.
 
 use crate::error::{ISSUES_MAX, Issue};
 use crate::node::{Access, Literal, Node, Select};
@@ -55,8 +56,15 @@ impl Checked<'_> {
             Val::Type(_) => Kind::Type,
             _ => Kind::Null,
         };
-        let estimate = Estimate { size: Some(literal.value().size()), ..Estimate::default() };
-        Self { node: Node::Literal(literal), of: Type::new(kind), estimate }
+        let estimate = Estimate {
+            size: Some(literal.value().size()),
+            ..Estimate::default()
+        };
+        Self {
+            node: Node::Literal(literal),
+            of: Type::new(kind),
+            estimate,
+        }
     }
 }
 
@@ -72,7 +80,8 @@ struct Checker<'e> {
     locals: Vec<(&'e str, Type, Origin<'e>)>,
     used: Vec<bool>,
     issues: Vec<Issue>,
-    /// Parts of literals with the type that they must have after inference: the place, the expected and the actual type.
+    /// Parts of literals with the type that they must have after inference: the place, the expected
+    /// and the actual type.
     alike: Vec<(usize, Type, Type)>,
     /// The first constant that has no value.
     bad_constant: Option<String>,
@@ -99,7 +108,10 @@ pub(crate) fn compile(env: &Env, source: &str) -> Result<Program, CompileError> 
     }
     let result = checker.inference.finish(&checked.of);
     if checker.inference.is_exhausted() {
-        checker.issues = vec![Issue { at: None, message: "the types of the expression are too complex".into() }];
+        checker.issues = vec![Issue {
+            at: None,
+            message: "the types of the expression are too complex".into(),
+        }];
     }
     if !checker.issues.is_empty() {
         return Err(CompileError::of(source, checker.issues));
@@ -109,7 +121,14 @@ pub(crate) fn compile(env: &Env, source: &str) -> Result<Program, CompileError> 
     }
     let inputs = env.inputs.clone();
     let used = checker.used.into();
-    Ok(Program { root: checked.node, result, inputs, used, cost_max: checked.estimate.cost, height: expr.height })
+    Ok(Program {
+        root: checked.node,
+        result,
+        inputs,
+        used,
+        cost_max: checked.estimate.cost,
+        height: expr.height,
+    })
 }
 
 impl<'e> Checker<'e> {
@@ -117,15 +136,28 @@ impl<'e> Checker<'e> {
         if self.issues.len() < ISSUES_MAX {
             self.issues.push(Issue::new(at, message));
         }
-        Checked { of: Type::ERROR, ..Checked::literal(Literal::Scalar(Val::Null)) }
+        Checked {
+            of: Type::ERROR,
+            ..Checked::literal(Literal::Scalar(Val::Null))
+        }
     }
 
     fn undeclared(&mut self, at: usize, name: &str) -> Checked<'e> {
-        self.report(at, format!("undeclared reference to '{name}' (in container '')"))
+        self.report(
+            at,
+            format!("undeclared reference to '{name}' (in container '')"),
+        )
     }
 
     fn mismatch(&mut self, at: usize, expected: &Type, actual: &Type) {
-        self.report(at, format!("expected type '{}' but found '{}'", expected.short_name(), actual.short_name()));
+        self.report(
+            at,
+            format!(
+                "expected type '{}' but found '{}'",
+                expected.short_name(),
+                actual.short_name()
+            ),
+        );
     }
 
     fn expect(&mut self, at: usize, expected: &Type, actual: &Type) {
@@ -137,12 +169,16 @@ impl<'e> Checker<'e> {
     fn check(&mut self, expr: &'e Expr<'e>) -> Checked<'e> {
         let mut checked = match &expr.form {
             Form::Literal(literal) => Checked::literal(literal.clone()),
-            Form::Identifier(name) => self.name(name).unwrap_or_else(|| self.undeclared(expr.at, name)),
+            Form::Identifier(name) => self
+                .name(name)
+                .unwrap_or_else(|| self.undeclared(expr.at, name)),
             Form::Select(field) => match self.global_name(expr).and_then(|name| self.name(&name)) {
                 Some(variable) => variable,
                 None => self.select(&expr.operands[0], field, Access::Value, expr.at),
             },
-            Form::OptionalSelect(field) => self.select(&expr.operands[0], field, Access::Optional, expr.at),
+            Form::OptionalSelect(field) => {
+                self.select(&expr.operands[0], field, Access::Optional, expr.at)
+            }
             Form::Call(name) => self.function(name, expr),
             Form::Method(name) => self.method(name, expr),
             Form::List(optional) => self.collection(expr, optional, 1),
@@ -161,29 +197,61 @@ impl<'e> Checker<'e> {
         all
     }
 
-    /// The qualified name that an expression spells, unless the name starts with a macro's variable. No name has over three parts.
+    /// The qualified name that an expression spells, unless the name starts with a macro's
+    /// variable. No name has over three parts.
     fn global_name(&self, expr: &Expr<'_>) -> Option<String> {
-        let name = Some(expr).filter(|expr| expr.height <= 3)?.qualified_name()?;
+        let name = Some(expr)
+            .filter(|expr| expr.height <= 3)?
+            .qualified_name()?;
         let first = name.split('.').next()?;
-        self.locals.iter().all(|(local, ..)| *local != first).then_some(name)
+        self.locals
+            .iter()
+            .all(|(local, ..)| *local != first)
+            .then_some(name)
     }
 
     fn name(&mut self, name: &str) -> Option<Checked<'e>> {
-        if let Some((index, (_, of, origin))) = self.locals.iter().rev().enumerate().find(|(_, local)| local.0 == name)
+        if let Some((index, (_, of, origin))) = self
+            .locals
+            .iter()
+            .rev()
+            .enumerate()
+            .find(|(_, local)| local.0 == name)
         {
-            return Some(Checked { node: Node::Local(index), of: of.clone(), estimate: Estimate::at(1, *origin) });
+            return Some(Checked {
+                node: Node::Local(index),
+                of: of.clone(),
+                estimate: Estimate::at(1, *origin),
+            });
         }
         let estimate = Estimate::at(1, Origin::At(self.root));
         if let Some(index) = self.env.inputs.iter().position(|input| input.name == name) {
             self.used[index] = true;
-            return Some(Checked { node: Node::Input(index), of: self.env.inputs[index].of.clone(), estimate });
+            return Some(Checked {
+                node: Node::Input(index),
+                of: self.env.inputs[index].of.clone(),
+                estimate,
+            });
         }
         let name = TYPE_NAMES.into_iter().find(|known| *known == name)?;
-        Some(Checked { estimate, ..Checked::literal(Literal::Scalar(Val::Type(name))) })
+        Some(Checked {
+            estimate,
+            ..Checked::literal(Literal::Scalar(Val::Type(name)))
+        })
     }
 
-    fn select(&mut self, operand: &'e Expr<'e>, field: &str, access: Access, at: usize) -> Checked<'e> {
-        if self.env.composed.is_some() && self.global_name(operand).is_some_and(|name| name == "variables") {
+    fn select(
+        &mut self,
+        operand: &'e Expr<'e>,
+        field: &str,
+        access: Access,
+        at: usize,
+    ) -> Checked<'e> {
+        if self.env.composed.is_some()
+            && self
+                .global_name(operand)
+                .is_some_and(|name| name == "variables")
+        {
             return self.composed(field, access, at);
         }
         let operand = self.check(operand);
@@ -191,11 +259,19 @@ impl<'e> Checker<'e> {
     }
 
     fn composed(&mut self, name: &str, access: Access, at: usize) -> Checked<'e> {
-        let Some((index, of)) = self.env.composed.as_ref().and_then(|composed| composed.by_name.get(name)) else {
+        let Some((index, of)) = self
+            .env
+            .composed
+            .as_ref()
+            .and_then(|composed| composed.by_name.get(name))
+        else {
             return self.report(at, format!("undefined field '{name}'"));
         };
-        let variable =
-            Checked { node: Node::Composed(*index), of: of.clone(), estimate: Estimate::at(2, Origin::Lost) };
+        let variable = Checked {
+            node: Node::Composed(*index),
+            of: of.clone(),
+            estimate: Estimate::at(2, Origin::Lost),
+        };
         match access {
             Access::Value => variable,
             Access::Optional => self.apply("optional.of", false, vec![variable], at),
@@ -203,26 +279,51 @@ impl<'e> Checker<'e> {
         }
     }
 
-    fn select_from(&mut self, operand: Checked<'e>, field: &str, access: Access, at: usize) -> Checked<'e> {
+    fn select_from(
+        &mut self,
+        operand: Checked<'e>,
+        field: &str,
+        access: Access,
+        at: usize,
+    ) -> Checked<'e> {
         let (target, is_optional) = match &operand.of.kind {
             Kind::Optional(inner) => (&**inner, true),
             _ => (&operand.of, access == Access::Optional),
         };
         let (field, hint, of) = match &target.kind {
             Kind::Object(object) if !object.is_open => match object.position(&unescape(field)) {
-                Some(position) => (&*object.fields[position].0, position, object.fields[position].1.clone()),
-                None => (field, 0, self.report(at, format!("undefined field '{field}'")).of),
+                Some(position) => (
+                    &*object.fields[position].0,
+                    position,
+                    object.fields[position].1.clone(),
+                ),
+                None => (
+                    field,
+                    0,
+                    self.report(at, format!("undefined field '{field}'")).of,
+                ),
             },
             Kind::Map(pair) => (field, 0, pair[1].clone()),
             Kind::Object(_) | Kind::Dyn | Kind::Error | Kind::Parameter(_) => (field, 0, Type::DYN),
-            _ => return self.report(at, format!("type '{}' does not support field selection", target.short_name())),
+            _ => {
+                return self.report(
+                    at,
+                    format!(
+                        "type '{}' does not support field selection",
+                        target.short_name()
+                    ),
+                );
+            }
         };
         let (cost, origin) = match access {
             Access::Presence => (0, Origin::Computed),
             Access::Optional => (1, Origin::Computed),
             Access::Value => (
                 u64::from(matches!(operand.of.kind, Kind::Object(_) | Kind::Map(_))),
-                operand.estimate.origin.step(self.root, |of| of.property(field).or(of.element())),
+                operand
+                    .estimate
+                    .origin
+                    .step(self.root, |of| of.property(field).or(of.element())),
             ),
         };
         let of = match access {
@@ -230,7 +331,16 @@ impl<'e> Checker<'e> {
             _ if is_optional => of.optional(),
             _ => of,
         };
-        let node = Node::Select(Box::new(Select { operand: operand.node, field: field.into(), hint, access }));
-        Checked { node, of, estimate: Estimate::at(operand.estimate.cost.saturating_add(cost), origin) }
+        let node = Node::Select(Box::new(Select {
+            operand: operand.node,
+            field: field.into(),
+            hint,
+            access,
+        }));
+        Checked {
+            node,
+            of,
+            estimate: Estimate::at(operand.estimate.cost.saturating_add(cost), origin),
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Equality, order, and the concatenation of lists. A list of type `set` or `map` ignores its order, as in Kubernetes.
+//! Equality, order, and the concatenation of lists. A list of type `set` or `map` ignores its
+//! order, as in Kubernetes.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -21,7 +22,9 @@ fn partial_order(a: Val<'_>, b: Val<'_>) -> Option<Ordering> {
         (Val::Double(a), Val::Double(b)) => a.partial_cmp(&b)?,
         (Val::Double(a), Val::Int(b)) => a.partial_cmp(&(b as f64))?,
         (Val::Double(a), Val::Uint(b)) => a.partial_cmp(&(b as f64))?,
-        (Val::Uint(_), Val::Int(_)) | (Val::Int(_) | Val::Uint(_), Val::Double(_)) => partial_order(b, a)?.reverse(),
+        (Val::Uint(_), Val::Int(_)) | (Val::Int(_) | Val::Uint(_), Val::Double(_)) => {
+            partial_order(b, a)?.reverse()
+        }
         _ => return None,
     })
 }
@@ -29,7 +32,11 @@ fn partial_order(a: Val<'_>, b: Val<'_>) -> Option<Ordering> {
 pub(crate) fn order<'a>(a: Val<'a>, b: Val<'a>) -> Outcome<'a, Ordering> {
     partial_order(a, b).ok_or_else(|| {
         let is_nan = |value| matches!(value, Val::Double(number) if number.is_nan());
-        if is_nan(a) || is_nan(b) { Fault::Failed("NaN values cannot be ordered") } else { NO_OVERLOAD }
+        if is_nan(a) || is_nan(b) {
+            Fault::Failed("NaN values cannot be ordered")
+        } else {
+            NO_OVERLOAD
+        }
     })
 }
 
@@ -52,7 +59,9 @@ pub(crate) fn equal<'a>(m: &Meter<'a>, a: Val<'a>, b: Val<'a>) -> Outcome<'a, bo
 fn equal_at<'a>(m: &Meter<'a>, a: Val<'a>, b: Val<'a>, depth: usize) -> Outcome<'a, bool> {
     m.work(a.steps().min(b.steps()))?;
     Ok(match (a, b) {
-        (Val::Str(a), Val::Str(b)) | (Val::Type(a), Val::Type(b)) | (Val::Format(a), Val::Format(b)) => a == b,
+        (Val::Str(a), Val::Str(b))
+        | (Val::Type(a), Val::Type(b))
+        | (Val::Format(a), Val::Format(b)) => a == b,
         (Val::Null, Val::Null) | (Val::Optional(None), Val::Optional(None)) => true,
         (Val::Optional(Some(a)), Val::Optional(Some(b))) => equal_at(m, *a, *b, deeper(depth)?)?,
         (Val::List(a), Val::List(b)) => a.len() == b.len() && equal_lists(m, a, b, deeper(depth)?)?,
@@ -79,7 +88,9 @@ fn equal_lists<'a>(m: &Meter<'a>, a: List<'a>, b: List<'a>, depth: usize) -> Out
     while same < a.len() && equal_at(m, a.at(m, same)?, b.at(m, same)?, depth)? {
         same += 1;
     }
-    let Some(keys) = keys_of(a).filter(|_| same < a.len()) else { return Ok(same == a.len()) };
+    let Some(keys) = keys_of(a).filter(|_| same < a.len()) else {
+        return Ok(same == a.len());
+    };
     let positions = positions(m, a, keys)?;
     for index in same..b.len() {
         let item = b.at(m, index)?;
@@ -103,14 +114,19 @@ fn identity<'a>(m: &Meter<'a>, item: Val<'a>, keys: &'a [String]) -> Outcome<'a,
     let text = |value: Val<'a>| value.to_json(m, None, 0).map(|json| json.to_string() + ",");
     m.work(1 + keys.len())?;
     match item {
-        Val::Map(map) if !keys.is_empty() => {
-            keys.iter().map(|key| text(map.field(m, key, 0)?.unwrap_or(Val::Null))).collect()
-        }
+        Val::Map(map) if !keys.is_empty() => keys
+            .iter()
+            .map(|key| text(map.field(m, key, 0)?.unwrap_or(Val::Null)))
+            .collect(),
         _ => text(item),
     }
 }
 
-fn positions<'a>(m: &Meter<'a>, list: List<'a>, keys: &'a [String]) -> Outcome<'a, BTreeMap<String, usize>> {
+fn positions<'a>(
+    m: &Meter<'a>,
+    list: List<'a>,
+    keys: &'a [String],
+) -> Outcome<'a, BTreeMap<String, usize>> {
     let mut positions = BTreeMap::new();
     for (index, item) in list.iter(m).enumerate() {
         positions.insert(identity(m, item?, keys)?, index);
@@ -118,13 +134,18 @@ fn positions<'a>(m: &Meter<'a>, list: List<'a>, keys: &'a [String]) -> Outcome<'
     Ok(positions)
 }
 
-/// `a + b`. In a `set` or `map` list an item of `b` replaces the item of `a` with the same identity.
+/// `a + b`. In a `set` or `map` list an item of `b` replaces the item of `a` with the same
+/// identity.
 pub(crate) fn concatenate<'a>(m: &Meter<'a>, a: List<'a>, b: List<'a>) -> Outcome<'a> {
-    let Some(keys) = keys_of(a) else { return m.list(&m.gather(&mut a.iter(m).chain(b.iter(m)))?) };
+    let Some(keys) = keys_of(a) else {
+        return m.list(&m.gather(&mut a.iter(m).chain(b.iter(m)))?);
+    };
     let mut items = m.gather(&mut a.iter(m))?;
     let mut positions = positions(m, a, keys)?;
     for item in b.iter(m) {
-        let position = *positions.entry(identity(m, item?, keys)?).or_insert(items.len());
+        let position = *positions
+            .entry(identity(m, item?, keys)?)
+            .or_insert(items.len());
         match items.get_mut(position) {
             Some(place) => *place = item?,
             None => items.push(item?),

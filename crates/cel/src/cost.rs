@@ -1,6 +1,8 @@
-//! Kubernetes' prices of functions and macros, and the charge at run time. `check/estimate.rs` applies the same prices to bounds.
+//! Kubernetes' prices of functions and macros, and the charge at run time. `check/estimate.rs`
+//! applies the same prices to bounds.
 //!
-//! A price here is never above Kubernetes' price. The meter also counts the real work, which those prices may miss.
+//! A price here is never above Kubernetes' price. The meter also counts the real work, which those
+//! prices may miss.
 
 use crate::Type;
 use crate::meter::{Meter, Outcome};
@@ -64,7 +66,9 @@ pub(crate) fn pass(size: u64) -> u64 {
 impl Cost {
     /// The class for one overload of a function.
     pub(crate) fn of_overload(self, parameters: &[Type]) -> Self {
-        let (Some(first), Some(last)) = (parameters.first(), parameters.last()) else { return self };
+        let (Some(first), Some(last)) = (parameters.first(), parameters.last()) else {
+            return self;
+        };
         let applies = match self {
             Self::Concatenate if matches!(first.kind, Kind::List(_)) => return Self::Append,
             Self::Concatenate | Self::Order | Self::Parse => first.is_text(),
@@ -86,9 +90,13 @@ impl Cost {
             Self::Equal | Self::Order => pass(a.min(b)),
             Self::Concatenate => pass(a.saturating_add(b)),
             Self::Member => b,
-            Self::ToBytes | Self::ToString | Self::Parse | Self::Copy | Self::Quote | Self::Traverse | Self::Join => {
-                pass(a)
-            }
+            Self::ToBytes
+            | Self::ToString
+            | Self::Parse
+            | Self::Copy
+            | Self::Quote
+            | Self::Traverse
+            | Self::Join => pass(a),
             Self::Affix => pass(b),
             Self::Contains => pass(a).saturating_mul(pass(b)),
             Self::Match => pass(a.saturating_add(1)).saturating_mul(b.div_ceil(4)),
@@ -97,14 +105,19 @@ impl Cost {
             Self::Square => new_list(a.saturating_mul(a).saturating_mul(2)),
             Self::Rebuild | Self::Slice | Self::Range => new_list(a),
             Self::Validate => pass(b).saturating_mul(32),
-            Self::Selector => b.div_ceil(2).saturating_mul(LIST_COST + OBJECT_COST).saturating_add(LIST_COST + pass(b)),
+            Self::Selector => b
+                .div_ceil(2)
+                .saturating_mul(LIST_COST + OBJECT_COST)
+                .saturating_add(LIST_COST + pass(b)),
             Self::Authorize => 350_000,
         }
     }
 
     /// Charges a call before it runs.
     pub(crate) fn charge<'a>(self, m: &Meter<'a>, arguments: &[Val<'a>]) -> Outcome<'a, ()> {
-        if let (Self::Equal | Self::Order | Self::Affix, [Val::Str(a), Val::Str(b)]) = (self, arguments) {
+        if let (Self::Equal | Self::Order | Self::Affix, [Val::Str(a), Val::Str(b)]) =
+            (self, arguments)
+        {
             return m.charge(pass(Val::Str(if a.len() < b.len() { a } else { b }).size()));
         }
         m.work(arguments.iter().map(|argument| argument.steps()).sum())?;
@@ -123,7 +136,8 @@ impl Cost {
 }
 
 impl Macro {
-    /// The price of one turn of the loop that cel-go expands this macro to, without the caller's expressions.
+    /// The price of one turn of the loop that cel-go expands this macro to, without the caller's
+    /// expressions.
     pub(crate) fn cost_of_step(self) -> u64 {
         match self {
             Self::ExistsOne | Self::TransformMapEntry | Self::OptFlatMap => 2,

@@ -19,14 +19,19 @@ pub(crate) struct Issue {
 
 impl Issue {
     pub(crate) fn new(at: usize, message: String) -> Self {
-        Self { at: Some(at), message }
+        Self {
+            at: Some(at),
+            message,
+        }
     }
 }
 
-/// The reason why an expression does not compile. `Display` gives the whole detail of Kubernetes' field error.
+/// The reason why an expression does not compile. `Display` gives the whole detail of Kubernetes'
+/// field error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompileError {
-    /// Mistakes of syntax or types: `ERROR: <input>:1:5: undefined field 'x'`, each with its line of the source.
+    /// Mistakes of syntax or types: `ERROR: <input>:1:5: undefined field 'x'`, each with its line
+    /// of the source.
     Issues(String),
     /// A constant has no value, as in `int('x')`.
     Instantiation(String),
@@ -36,14 +41,19 @@ impl CompileError {
     pub(crate) fn of(source: &str, mut issues: Vec<Issue>) -> Self {
         issues.sort_by_key(|issue| issue.at);
         let report = |Issue { at, message }: &Issue| {
-            let Some(at) = *at else { return format!("ERROR: <input>:-1:0: {message}") };
+            let Some(at) = *at else {
+                return format!("ERROR: <input>:-1:0: {message}");
+            };
             let start = source[..at].rfind('\n').map_or(0, |newline| newline + 1);
             let number = source[..start].matches('\n').count() + 1;
             let column = source[start..at].chars().count() + usize::from(!source.is_empty());
             let mut text = format!("ERROR: <input>:{number}:{column}: {message}");
             let line = source[start..].split('\n').next().unwrap_or_default();
             if !source.is_empty() && line.len() <= SNIPPET_MAX {
-                let dots: String = source[start..at].chars().map(|c| if c.is_ascii() { '.' } else { '．' }).collect();
+                let dots: String = source[start..at]
+                    .chars()
+                    .map(|c| if c.is_ascii() { '.' } else { '．' })
+                    .collect();
                 let _ = write!(text, "\n | {}\n | {dots}^", line.replace('\t', " "));
             }
             text

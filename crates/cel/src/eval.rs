@@ -16,11 +16,13 @@ use crate::types::Kind;
 use crate::value::{Map, Val};
 use crate::{Error, Input, Program, Type, Variable};
 
-/// The memory for the values that an [`Activation`] builds. It allocates nothing before the first value.
+/// The memory for the values that an [`Activation`] builds. It allocates nothing before the first
+/// value.
 #[derive(Debug, Default)]
 pub struct Arena(Bump);
 
-/// The inputs of several programs, with a policy's variables. A variable runs once, when the first program reads it.
+/// The inputs of several programs, with a policy's variables. A variable runs once, when the first
+/// program reads it.
 pub struct Activation<'a> {
     meter: Meter<'a>,
     inputs: &'a [Input<'a>],
@@ -34,7 +36,9 @@ pub struct Activation<'a> {
 
 impl fmt::Debug for Activation<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Activation").field("inputs", &self.inputs).finish_non_exhaustive()
+        f.debug_struct("Activation")
+            .field("inputs", &self.inputs)
+            .finish_non_exhaustive()
     }
 }
 
@@ -47,11 +51,17 @@ struct Scope<'s, 'a> {
 
 impl<'a> Scope<'_, 'a> {
     fn with(&self, local: Val<'a>) -> Scope<'_, 'a> {
-        Scope { program: self.program, local, outer: Some(self) }
+        Scope {
+            program: self.program,
+            local,
+            outer: Some(self),
+        }
     }
 
     fn local(&self, index: usize) -> Val<'a> {
-        (0..index).fold(self, |scope, _| scope.outer.unwrap_or(scope)).local
+        (0..index)
+            .fold(self, |scope, _| scope.outer.unwrap_or(scope))
+            .local
     }
 }
 
@@ -63,7 +73,11 @@ fn truth(outcome: Outcome<'_>) -> Outcome<'_, bool> {
 }
 
 /// `||` or `&&` over `count` terms. A deciding term wins over an error in any other term.
-fn decide<'a>(deciding: bool, count: usize, mut term: impl FnMut(usize) -> Outcome<'a>) -> Outcome<'a> {
+fn decide<'a>(
+    deciding: bool,
+    count: usize,
+    mut term: impl FnMut(usize) -> Outcome<'a>,
+) -> Outcome<'a> {
     let mut failure = None;
     for index in 0..count {
         match truth(term(index)) {
@@ -80,7 +94,14 @@ impl<'a> Activation<'a> {
     /// `inputs` and `variables` have the order in which the [`Env`](crate::Env) declared them.
     pub fn new(arena: &'a Arena, inputs: &'a [Input<'a>], variables: &'a [Variable]) -> Self {
         let values = vec![Cell::new(None); variables.len()];
-        Self { meter: Meter::new(&arena.0), inputs, variables, values, budget: Cell::new(None), height: Cell::new(0) }
+        Self {
+            meter: Meter::new(&arena.0),
+            inputs,
+            variables,
+            values,
+            budget: Cell::new(None),
+            height: Cell::new(0),
+        }
     }
 
     /// Like [`Program::eval`]. The budget also pays for the variables that run for the first time.
@@ -100,12 +121,23 @@ impl<'a> Activation<'a> {
     }
 
     fn spend(&self, cost: u64) -> Option<u64> {
-        self.budget.set(self.budget.get().and_then(|budget| budget.checked_sub(cost)));
+        self.budget.set(
+            self.budget
+                .get()
+                .and_then(|budget| budget.checked_sub(cost)),
+        );
         self.budget.get()
     }
 
     fn start(&self, program: &'a Program) -> Outcome<'a> {
-        self.run(&program.root, &Scope { program, local: Val::Null, outer: None })
+        self.run(
+            &program.root,
+            &Scope {
+                program,
+                local: Val::Null,
+                outer: None,
+            },
+        )
     }
 
     fn run(&self, node: &'a Node, scope: &Scope<'_, 'a>) -> Outcome<'a> {
@@ -118,8 +150,17 @@ impl<'a> Activation<'a> {
             Node::Composed(index) => self.variable(*index),
             Node::Select(select) => self.select(select, self.run(&select.operand, scope)?),
             Node::Call(function, cost, operands) => self.call(function, *cost, operands, scope),
-            Node::Logic(deciding, terms) => decide(*deciding, terms.len(), |index| self.run(&terms[index], scope)),
-            Node::Conditional(parts) => self.run(&parts[if truth(self.run(&parts[0], scope))? { 1 } else { 2 }], scope),
+            Node::Logic(deciding, terms) => decide(*deciding, terms.len(), |index| {
+                self.run(&terms[index], scope)
+            }),
+            Node::Conditional(parts) => self.run(
+                &parts[if truth(self.run(&parts[0], scope))? {
+                    1
+                } else {
+                    2
+                }],
+                scope,
+            ),
             Node::Alternative(unwraps, operands) => match self.run(&operands[0], scope)? {
                 Val::Optional(None) => self.run(&operands[1], scope),
                 Val::Optional(Some(value)) if *unwraps => Ok(*value),
@@ -127,20 +168,29 @@ impl<'a> Activation<'a> {
                 _ => Err(NO_OVERLOAD),
             },
             Node::OneOf(wanted, items) => {
-                let found = position(m, &mut items.iter().map(|item| self.run(item, scope)), self.run(wanted, scope)?);
+                let found = position(
+                    m,
+                    &mut items.iter().map(|item| self.run(item, scope)),
+                    self.run(wanted, scope)?,
+                );
                 found.map(|found| Val::Bool(found.is_some()))
             }
             Node::Bind(parts) => self.run(&parts[1], &scope.with(self.run(&parts[0], scope)?)),
             Node::List(list) => self.list(list, scope),
             Node::Map(map) => self.map(map, scope),
-            Node::Macro(comprehension) => self.comprehend(comprehension, self.run(&comprehension.range, scope)?, scope),
+            Node::Macro(comprehension) => {
+                self.comprehend(comprehension, self.run(&comprehension.range, scope)?, scope)
+            }
         }
     }
 
     fn input(&self, index: usize, of: &'a Type) -> Outcome<'a> {
         let m = &self.meter;
         m.charge(1)?;
-        match (self.inputs.get(index).copied().unwrap_or(Input::Absent), &of.kind) {
+        match (
+            self.inputs.get(index).copied().unwrap_or(Input::Absent),
+            &of.kind,
+        ) {
             (Input::Json(json), Kind::Optional(of)) => m.optional(Some(Val::of_json(m, json, of)?)),
             (Input::Json(json), _) => Val::of_json(m, json, of),
             (Input::Dynamic(json), _) => Val::of_json(m, json, Type::UNTYPED),
@@ -156,13 +206,16 @@ impl<'a> Activation<'a> {
     fn variable(&self, index: usize) -> Outcome<'a> {
         let m = &self.meter;
         m.charge(2)?;
-        let Variable { name, program } =
-            self.variables.get(index).ok_or(Fault::Failed("no such attribute(s): variables"))?;
+        let Variable { name, program } = self
+            .variables
+            .get(index)
+            .ok_or(Fault::Failed("no such attribute(s): variables"))?;
         if let Some(known) = self.values[index].get() {
             return known;
         }
-        let program =
-            program.as_ref().map_err(|error| fault!(m, "composited variable {name:?} fails to compile: {error}"))?;
+        let program = program
+            .as_ref()
+            .map_err(|error| fault!(m, "composited variable {name:?} fails to compile: {error}"))?;
         let height = self.height.get();
         if height + program.height > HEIGHT_MAX {
             return Err(Fault::Failed("variables are nested too deeply"));
@@ -172,7 +225,10 @@ impl<'a> Activation<'a> {
         self.height.set(height);
         self.spend(cost).ok_or(Fault::Limit)?;
         let outcome = outcome.map_err(|fault| match fault {
-            Fault::Failed(message) => fault!(m, "composited variable {name:?} fails to evaluate: {message}"),
+            Fault::Failed(message) => fault!(
+                m,
+                "composited variable {name:?} fails to evaluate: {message}"
+            ),
             Fault::Limit => Fault::Limit,
         });
         self.values[index].set(Some(outcome));
@@ -184,7 +240,9 @@ impl<'a> Activation<'a> {
         let field = &*select.field;
         m.work(field.len() / BYTES_PER_STEP)?;
         let found = match operand {
-            Val::Map(map) | Val::Optional(Some(&Val::Map(map))) => map.field(m, field, select.hint)?,
+            Val::Map(map) | Val::Optional(Some(&Val::Map(map))) => {
+                map.field(m, field, select.hint)?
+            }
             _ => None,
         };
         if select.access == Access::Presence {
@@ -197,7 +255,13 @@ impl<'a> Activation<'a> {
         found.ok_or_else(|| fault!(m, "no such key: {field}"))
     }
 
-    fn call(&self, function: &Function, cost: Cost, operands: &'a [Node], scope: &Scope<'_, 'a>) -> Outcome<'a> {
+    fn call(
+        &self,
+        function: &Function,
+        cost: Cost,
+        operands: &'a [Node],
+        scope: &Scope<'_, 'a>,
+    ) -> Outcome<'a> {
         let mut arguments = [Val::Null; Function::ARGUMENTS_MAX];
         for (argument, operand) in arguments.iter_mut().zip(operands) {
             *argument = self.run(operand, scope)?;
@@ -208,11 +272,18 @@ impl<'a> Activation<'a> {
     }
 
     /// The value of an item or an entry; `None` if it is optional and absent.
-    fn part(&self, node: &'a Node, is_optional: bool, scope: &Scope<'_, 'a>) -> Outcome<'a, Option<Val<'a>>> {
+    fn part(
+        &self,
+        node: &'a Node,
+        is_optional: bool,
+        scope: &Scope<'_, 'a>,
+    ) -> Outcome<'a, Option<Val<'a>>> {
         match self.run(node, scope)? {
             value if !is_optional => Ok(Some(value)),
             Val::Optional(value) => Ok(value.copied()),
-            _ => Err(Fault::Failed("cannot initialize optional entry from non-optional value")),
+            _ => Err(Fault::Failed(
+                "cannot initialize optional entry from non-optional value",
+            )),
         }
     }
 
@@ -230,29 +301,48 @@ impl<'a> Activation<'a> {
         let mut entries = Vec::with_capacity(map.optional.len());
         for (pair, is_optional) in map.operands.chunks(2).zip(&map.optional) {
             let key = self.run(&pair[0], scope)?;
-            entries.extend(self.part(&pair[1], *is_optional, scope)?.map(|value| (key, value)));
+            entries.extend(
+                self.part(&pair[1], *is_optional, scope)?
+                    .map(|value| (key, value)),
+            );
         }
         Map::build(&self.meter, entries, &map.of).map(Val::Map)
     }
 
-    fn comprehend(&self, of: &'a Comprehension, range: Val<'a>, scope: &Scope<'_, 'a>) -> Outcome<'a> {
+    fn comprehend(
+        &self,
+        of: &'a Comprehension,
+        range: Val<'a>,
+        scope: &Scope<'_, 'a>,
+    ) -> Outcome<'a> {
         let m = &self.meter;
         m.charge(1)?;
         let (count, entries) = match (of.kind, range) {
             (Macro::OptMap | Macro::OptFlatMap, _) => return self.map_optional(of, range, scope),
             (_, Val::List(list)) => (list.len(), Vec::new()),
             (_, Val::Map(map)) => (map.len(), map.entries(m)?),
-            _ => return Err(fault!(m, "got '{}', expected iterable type", range.type_name())),
+            _ => {
+                return Err(fault!(
+                    m,
+                    "got '{}', expected iterable type",
+                    range.type_name()
+                ));
+            }
         };
         let entry = |index: usize| match range {
             Val::List(list) => list.at(m, index).map(|item| (Val::Int(index as i64), item)),
             _ => Ok(entries[index]),
         };
-        // The checker reserves two variables for every loop. A loop with one variable names the inner one.
+        // The checker reserves two variables for every loop. A loop with one variable names the
+        // inner one.
         let step = |index: usize| {
             let (key, value) = entry(index)?;
             let outer = scope.with(key);
-            let scope = outer.with(if of.has_two_variables || matches!(range, Val::List(_)) { value } else { key });
+            let scope = outer.with(if of.has_two_variables || matches!(range, Val::List(_)) {
+                value
+            } else {
+                key
+            });
             if let Some(filter) = &of.filter
                 && !truth(self.run(filter, &scope))?
             {
@@ -262,7 +352,9 @@ impl<'a> Activation<'a> {
             self.run(&of.body, &scope).map(Some)
         };
         if matches!(of.kind, Macro::All | Macro::Exists) {
-            return decide(of.kind == Macro::Exists, count, |index| step(index)?.ok_or(NO_OVERLOAD));
+            return decide(of.kind == Macro::Exists, count, |index| {
+                step(index)?.ok_or(NO_OVERLOAD)
+            });
         }
         let mut results = Vec::new();
         for index in 0..count {
@@ -275,11 +367,24 @@ impl<'a> Activation<'a> {
         finish(m, of.kind, results)
     }
 
-    fn map_optional(&self, of: &'a Comprehension, optional: Val<'a>, scope: &Scope<'_, 'a>) -> Outcome<'a> {
-        let Val::Optional(content) = optional else { return Err(NO_OVERLOAD) };
-        let Some(content) = content else { return Ok(optional) };
+    fn map_optional(
+        &self,
+        of: &'a Comprehension,
+        optional: Val<'a>,
+        scope: &Scope<'_, 'a>,
+    ) -> Outcome<'a> {
+        let Val::Optional(content) = optional else {
+            return Err(NO_OVERLOAD);
+        };
+        let Some(content) = content else {
+            return Ok(optional);
+        };
         let result = self.run(&of.body, &scope.with(Val::Null).with(*content))?;
-        if of.kind == Macro::OptMap { self.meter.optional(Some(result)) } else { Ok(result) }
+        if of.kind == Macro::OptMap {
+            self.meter.optional(Some(result))
+        } else {
+            Ok(result)
+        }
     }
 }
 
@@ -292,14 +397,25 @@ fn finish<'a>(m: &Meter<'a>, kind: Macro, results: Vec<(Val<'a>, Val<'a>)>) -> O
         Macro::TransformMapEntry => {
             let mut entries = Vec::new();
             for (_, result) in results {
-                let Val::Map(map) = result else { return Err(NO_OVERLOAD) };
+                let Val::Map(map) = result else {
+                    return Err(NO_OVERLOAD);
+                };
                 entries.extend(map.entries(m)?);
                 m.fits(size_of_val(&entries[..]))?;
             }
             let count = entries.len();
             let map = Map::build(m, entries, Type::UNTYPED)?;
-            if map.len() == count { Ok(Val::Map(map)) } else { Err(Fault::Failed("insert failed: key already exists")) }
+            if map.len() == count {
+                Ok(Val::Map(map))
+            } else {
+                Err(Fault::Failed("insert failed: key already exists"))
+            }
         }
-        _ => m.list(&results.iter().map(|(_, result)| *result).collect::<Vec<_>>()),
+        _ => m.list(
+            &results
+                .iter()
+                .map(|(_, result)| *result)
+                .collect::<Vec<_>>(),
+        ),
     }
 }

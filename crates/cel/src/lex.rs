@@ -34,7 +34,11 @@ pub(crate) fn tokens(source: &str) -> Result<Vec<Token<'_>>, Issue> {
         rest = rest.trim_ascii_start();
         let at = source.len() - rest.len();
         if rest.is_empty() {
-            tokens.push(Token { class: Class::End, text: "<EOF>", at });
+            tokens.push(Token {
+                class: Class::End,
+                text: "<EOF>",
+                at,
+            });
             return Ok(tokens);
         }
         if rest.starts_with("//") {
@@ -43,9 +47,16 @@ pub(crate) fn tokens(source: &str) -> Result<Vec<Token<'_>>, Issue> {
         }
         let (class, length) = next(rest).map_err(|length| {
             let text = rest[..rest.ceil_char_boundary(length)].replace('\n', "\\n");
-            Issue::new(at, format!("Syntax error: token recognition error at: '{text}'"))
+            Issue::new(
+                at,
+                format!("Syntax error: token recognition error at: '{text}'"),
+            )
         })?;
-        tokens.push(Token { class, text: &rest[..length], at });
+        tokens.push(Token {
+            class,
+            text: &rest[..length],
+            at,
+        });
         rest = &rest[length..];
     }
 }
@@ -58,11 +69,23 @@ fn next(text: &str) -> Result<(Class, usize), usize> {
         [b'b' | b'B', b'r' | b'R', b'\'' | b'"', ..] => quoted(text, 2),
         bytes @ ([b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..]) => Ok(number(bytes)),
         [b'a'..=b'z' | b'A'..=b'Z' | b'_', ..] => {
-            let length = text.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count();
+            let length = text
+                .bytes()
+                .take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
+                .count();
             let is_keyword = matches!(&text[..length], "in" | "true" | "false" | "null");
-            Ok((if is_keyword { Class::Symbol } else { Class::Identifier }, length))
+            Ok((
+                if is_keyword {
+                    Class::Symbol
+                } else {
+                    Class::Identifier
+                },
+                length,
+            ))
         }
-        [b'=' | b'!' | b'<' | b'>', b'=', ..] | [b'&', b'&', ..] | [b'|', b'|', ..] => Ok((Class::Symbol, 2)),
+        [b'=' | b'!' | b'<' | b'>', b'=', ..] | [b'&', b'&', ..] | [b'|', b'|', ..] => {
+            Ok((Class::Symbol, 2))
+        }
         [byte, ..] if b"<>[]{}().,-!?:+*/%".contains(byte) => Ok((Class::Symbol, 1)),
         [b'=' | b'&' | b'|', ..] => Err(2),
         _ => Err(1),
@@ -70,16 +93,30 @@ fn next(text: &str) -> Result<(Class, usize), usize> {
 }
 
 fn number(bytes: &[u8]) -> (Class, usize) {
-    let digits = |from: usize| from + bytes[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let digits = |from: usize| {
+        from + bytes[from..]
+            .iter()
+            .take_while(|byte| byte.is_ascii_digit())
+            .count()
+    };
     let whole = |end: usize| match bytes.get(end) {
         Some(b'u' | b'U') => (Class::Uint, end + 1),
         _ => (Class::Int, end),
     };
     if matches!(bytes, [b'0', b'x', digit, ..] if digit.is_ascii_hexdigit()) {
-        return whole(2 + bytes[2..].iter().take_while(|byte| byte.is_ascii_hexdigit()).count());
+        return whole(
+            2 + bytes[2..]
+                .iter()
+                .take_while(|byte| byte.is_ascii_hexdigit())
+                .count(),
+        );
     }
     let whole_end = digits(0);
-    let end = if matches!(bytes[whole_end..], [b'.', b'0'..=b'9', ..]) { digits(whole_end + 1) } else { whole_end };
+    let end = if matches!(bytes[whole_end..], [b'.', b'0'..=b'9', ..]) {
+        digits(whole_end + 1)
+    } else {
+        whole_end
+    };
     match bytes[end..] {
         [b'e' | b'E', b'0'..=b'9', ..] | [b'e' | b'E', b'+' | b'-', b'0'..=b'9', ..] => {
             (Class::Double, digits(end + 2))
@@ -94,7 +131,11 @@ fn quoted(text: &str, prefix: usize) -> Result<(Class, usize), usize> {
     let (letters, rest) = text.split_at(prefix);
     let is_raw = letters.contains(['r', 'R']);
     let is_bytes = letters.contains(['b', 'B']);
-    let quote = &rest.as_bytes()[..if rest.starts_with("'''") || rest.starts_with("\"\"\"") { 3 } else { 1 }];
+    let quote = &rest.as_bytes()[..if rest.starts_with("'''") || rest.starts_with("\"\"\"") {
+        3
+    } else {
+        1
+    }];
     let bytes = text.as_bytes();
     let mut at = prefix + quote.len();
     let mut value = Vec::new();
@@ -104,12 +145,18 @@ fn quoted(text: &str, prefix: usize) -> Result<(Class, usize), usize> {
             [b'\n' | b'\r', ..] if quote.len() == 1 => return Err(at + 1),
             [b'\r', b'\n', ..] => {}
             [b'\r', ..] => value.push(b'\n'),
-            [b'\\', ..] if !is_raw => at += escape(&text[at + 1..], is_bytes, &mut value).ok_or(at + 2)?,
+            [b'\\', ..] if !is_raw => {
+                at += escape(&text[at + 1..], is_bytes, &mut value).ok_or(at + 2)?
+            }
             [byte, ..] => value.push(byte),
         }
         at += 1;
     }
-    let class = if is_bytes { Class::Bytes(value) } else { Class::String(String::from_utf8(value).or(Err(at))?) };
+    let class = if is_bytes {
+        Class::Bytes(value)
+    } else {
+        Class::String(String::from_utf8(value).or(Err(at))?)
+    };
     Ok((class, at + quote.len()))
 }
 
@@ -121,12 +168,19 @@ fn escape(text: &str, is_bytes: bool, value: &mut Vec<u8>) -> Option<usize> {
         b'U' if !is_bytes => (1, 9, 16),
         b'0'..=b'3' => (0, 3, 8),
         letter => {
-            let index = b"abfnrtv\\'\"`?".iter().position(|known| *known == letter)?;
+            let index = b"abfnrtv\\'\"`?"
+                .iter()
+                .position(|known| *known == letter)?;
             value.push(b"\x07\x08\x0c\n\r\t\x0b\\'\"`?"[index]);
             return Some(1);
         }
     };
-    let code = u32::from_str_radix(text.get(start..end).filter(|digits| !digits.starts_with('+'))?, radix).ok()?;
+    let code = u32::from_str_radix(
+        text.get(start..end)
+            .filter(|digits| !digits.starts_with('+'))?,
+        radix,
+    )
+    .ok()?;
     if is_bytes {
         value.push(code as u8);
     } else {

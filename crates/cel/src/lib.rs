@@ -1,8 +1,10 @@
-//! The Common Expression Language (CEL) as Kubernetes 1.36 has it: its libraries, its type check, its costs and its messages.
+//! The Common Expression Language (CEL) as Kubernetes 1.36 has it: its libraries, its type check,
+//! its costs and its messages.
 //!
-//! An [`Env`] declares variables and compiles an expression into a [`Program`]. The program runs over `serde_json` values and
-//! does not copy them. The same inputs give the same result and the same cost: a loop visits a map in the order of its keys.
-//! This crate knows no store and no request. `docs/reference/cel.md` lists the functions and the limits.
+//! An [`Env`] declares variables and compiles an expression into a [`Program`]. The program runs
+//! over `serde_json` values and does not copy them. The same inputs give the same result and the
+//! same cost: a loop visits a map in the order of its keys. This crate knows no store and no
+//! request. `docs/reference/cel.md` lists the functions and the limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -80,7 +82,8 @@ impl Env {
         Self::default()
     }
 
-    /// Declares the next input, or changes the type of a declared one. Cost estimates take their bounds from the first input.
+    /// Declares the next input, or changes the type of a declared one. Cost estimates take their
+    /// bounds from the first input.
     #[must_use]
     pub fn variable(self, name: &'static str, of: Type) -> Self {
         let mut inputs = self.inputs.to_vec();
@@ -88,53 +91,80 @@ impl Env {
             Some(input) => input.of = of,
             None => inputs.push(Declaration { name, of }),
         }
-        Self { inputs: inputs.into(), ..self }
+        Self {
+            inputs: inputs.into(),
+            ..self
+        }
     }
 
-    /// Allows `Object{..}`, `JSONPatch{..}` and `jsonpatch.escapeKey`, for the mutations of a policy.
+    /// Allows `Object{..}`, `JSONPatch{..}` and `jsonpatch.escapeKey`, for the mutations of a
+    /// policy.
     #[must_use]
     pub fn with_initialisers(self) -> Self {
-        Self { has_initialisers: true, ..self }
+        Self {
+            has_initialisers: true,
+            ..self
+        }
     }
 
     /// Allows `cel.bind(name, value, expression)`, for the selectors of devices.
     #[must_use]
     pub fn with_bind(self) -> Self {
-        Self { has_bind: true, ..self }
+        Self {
+            has_bind: true,
+            ..self
+        }
     }
 
-    /// Leaves the check of a pattern with wide classes to the evaluation, which has a budget. For expressions of untrusted users.
+    /// Leaves the check of a pattern with wide classes to the evaluation, which has a budget. For
+    /// expressions of untrusted users.
     #[must_use]
     pub fn deferring_costly_patterns(self) -> Self {
-        Self { defers_costly_patterns: true, ..self }
+        Self {
+            defers_costly_patterns: true,
+            ..self
+        }
     }
 
     /// Declares `variables`, without a field until [`Env::compose`] adds one.
     #[must_use]
     pub fn with_variables(self) -> Self {
-        Self { composed: Some(self.composed.unwrap_or_default()), ..self }
+        Self {
+            composed: Some(self.composed.unwrap_or_default()),
+            ..self
+        }
     }
 
-    /// Compiles an expression and declares it as `variables.<name>`. An [`Activation`] needs all results, in their order.
+    /// Compiles an expression and declares it as `variables.<name>`. An [`Activation`] needs all
+    /// results, in their order.
     pub fn compose(&mut self, name: &str, source: &str) -> Variable {
         /// Kubernetes keeps only the types of scalars, lists and maps for a variable.
         fn published(of: &Type) -> Type {
             match of.kind {
-                types::Kind::Object(_) | types::Kind::Opaque(_) | types::Kind::Optional(_) | types::Kind::Type => {
-                    Type::DYN
-                }
+                types::Kind::Object(_)
+                | types::Kind::Opaque(_)
+                | types::Kind::Optional(_)
+                | types::Kind::Type => Type::DYN,
                 _ => of.with_arguments(&mut published),
             }
         }
         let program = self.compile(source);
-        let of = program.as_ref().map_or(Type::DYN, |program| published(&program.result));
+        let of = program
+            .as_ref()
+            .map_or(Type::DYN, |program| published(&program.result));
         let composed = self.composed.get_or_insert_default();
-        composed.by_name.insert(name.to_owned(), (composed.count, of));
+        composed
+            .by_name
+            .insert(name.to_owned(), (composed.count, of));
         composed.count += 1;
-        Variable { name: name.to_owned(), program }
+        Variable {
+            name: name.to_owned(),
+            program,
+        }
     }
 
-    /// Parses an expression of at most 100,000 code points, checks its types and its constants, and estimates its cost.
+    /// Parses an expression of at most 100,000 code points, checks its types and its constants, and
+    /// estimates its cost.
     pub fn compile(&self, source: &str) -> Result<Program, CompileError> {
         check::compile(self, source)
     }
@@ -143,13 +173,15 @@ impl Env {
 /// The value of a declared variable.
 #[derive(Clone, Copy)]
 pub enum Input<'a> {
-    /// A value that the declared type interprets: formats, list types, escaped names. An optional variable gets `optional.of(..)`.
+    /// A value that the declared type interprets: formats, list types, escaped names. An optional
+    /// variable gets `optional.of(..)`.
     Json(&'a Value),
     /// A value as plain JSON, regardless of the declared type.
     Dynamic(&'a Value),
     /// No value. An optional variable gets `optional.none()`; to read another variable is an error.
     Absent,
-    /// An authorizer. With an AdmissionRequest, the value is a check for the resource of that request.
+    /// An authorizer. With an AdmissionRequest, the value is a check for the resource of that
+    /// request.
     Authorizer(&'a dyn Authorizer, Option<&'a Value>),
 }
 
@@ -182,7 +214,10 @@ impl Program {
 
     /// Whether the expression names an input. A rule that uses `oldSelf` is a transition rule.
     pub fn uses(&self, variable: &str) -> bool {
-        self.inputs.iter().zip(&self.used).any(|(input, used)| *used && input.name == variable)
+        self.inputs
+            .iter()
+            .zip(&self.used)
+            .any(|(input, used)| *used && input.name == variable)
     }
 
     /// The estimated cost of one evaluation at most. It saturates at `u64::MAX`.
@@ -190,7 +225,8 @@ impl Program {
         self.cost_max
     }
 
-    /// Evaluates the expression with `inputs` in the order of their declarations, and subtracts the cost from `budget`.
+    /// Evaluates the expression with `inputs` in the order of their declarations, and subtracts the
+    /// cost from `budget`.
     ///
     /// A result without a form in JSON, such as a quantity, is an error.
     pub fn eval(&self, inputs: &[Input<'_>], budget: &mut u64) -> Result<Value, Error> {

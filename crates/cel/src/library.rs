@@ -1,4 +1,5 @@
-//! The table of functions. A row has a function's signatures, its price and its code; the first compilation reads the signatures.
+//! The table of functions. A row has a function's signatures, its price and its code; the first
+//! compilation reads the signatures.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -9,7 +10,8 @@ use crate::meter::{Meter, Outcome};
 use crate::types::{Kind, OPAQUE};
 use crate::value::Val;
 
-/// Defines `FUNCTIONS`. Each row is `name, signatures, cost { arguments => result, .. }`; other arguments are `no such overload`.
+/// Defines `FUNCTIONS`. Each row is `name, signatures, cost { arguments => result, .. }`; other
+/// arguments are `no such overload`.
 macro_rules! functions {
     ($m:ident; $($name:literal, $signatures:expr, $cost:ident { $($arguments:pat $(if $guard:expr)? => $result:expr),* $(,)? })*) => {
         pub(super) static FUNCTIONS: &[$crate::library::Function] = &[$($crate::library::Function {
@@ -43,8 +45,9 @@ pub(crate) mod url;
 #[derive(Debug)]
 pub(crate) struct Function {
     pub(crate) name: &'static str,
-    /// Overloads between semicolons: `(int, int) bool`, or `string.(int) bool` for a method. `A` and `B` are type parameters.
-    /// `T: int uint: ..` repeats an overload with each of these types for `T`; `ordered` stands for all types with an order.
+    /// Overloads between semicolons: `(int, int) bool`, or `string.(int) bool` for a method. `A`
+    /// and `B` are type parameters. `T: int uint: ..` repeats an overload with each of these types
+    /// for `T`; `ordered` stands for all types with an order.
     signatures: &'static str,
     pub(crate) cost: Cost,
     pub(crate) run: for<'a> fn(&Meter<'a>, &[Val<'a>]) -> Outcome<'a>,
@@ -84,20 +87,43 @@ pub(crate) fn find(name: &str) -> Option<(&'static Function, &'static [Overload]
         }
         table
     });
-    TABLE.get(name).map(|(function, overloads)| (*function, &overloads[..]))
+    TABLE
+        .get(name)
+        .map(|(function, overloads)| (*function, &overloads[..]))
 }
 
 fn overloads(signatures: &str) -> Vec<Overload> {
     let mut all = Vec::new();
-    for text in signatures.replace("ordered", "int uint double bool string bytes duration timestamp").split("; ") {
-        let (choices, text) = text.strip_prefix("T: ").and_then(|rest| rest.split_once(": ")).unwrap_or(("T", text));
+    for text in signatures
+        .replace(
+            "ordered",
+            "int uint double bool string bytes duration timestamp",
+        )
+        .split("; ")
+    {
+        let (choices, text) = text
+            .strip_prefix("T: ")
+            .and_then(|rest| rest.split_once(": "))
+            .unwrap_or(("T", text));
         for text in choices.split(' ').map(|choice| text.replace('T', choice)) {
-            let words = || text.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| !word.is_empty());
+            let words = || {
+                text.split(|c: char| !c.is_ascii_alphabetic())
+                    .filter(|word| !word.is_empty())
+            };
             let mut rest = words();
             let mut parameters: Vec<Type> = std::iter::from_fn(|| read_type(&mut rest)).collect();
             let result = parameters.pop().expect("a signature has a result");
-            let type_parameters = if words().any(|word| word == "A") { 2 } else { 0 };
-            all.push(Overload { is_method: !text.starts_with('('), type_parameters, parameters, result });
+            let type_parameters = if words().any(|word| word == "A") {
+                2
+            } else {
+                0
+            };
+            all.push(Overload {
+                is_method: !text.starts_with('('),
+                type_parameters,
+                parameters,
+                result,
+            });
         }
     }
     all
@@ -120,8 +146,11 @@ fn read_type(words: &mut dyn Iterator<Item = &str>) -> Option<Type> {
         "timestamp" => Kind::Timestamp,
         "type" => Kind::Type,
         "uint" => Kind::Uint,
-        word => {
-            Kind::Opaque(OPAQUE.into_iter().find(|name| name.ends_with(word)).expect("a signature names known types"))
-        }
+        word => Kind::Opaque(
+            OPAQUE
+                .into_iter()
+                .find(|name| name.ends_with(word))
+                .expect("a signature names known types"),
+        ),
     }))
 }

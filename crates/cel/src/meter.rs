@@ -1,4 +1,5 @@
-//! The accounts of an evaluation: Kubernetes' cost, the real work, and memory. Every loop and allocation passes through here.
+//! The accounts of an evaluation: Kubernetes' cost, the real work, and memory. Every loop and
+//! allocation passes through here.
 
 use std::cell::Cell;
 use std::fmt;
@@ -10,7 +11,8 @@ use crate::{Authorizer, CALL_COST_MAX, Type};
 
 /// The bytes that the values of one activation take at most: twenty times the largest request.
 const MEMORY_MAX: usize = 64 << 20;
-/// Kubernetes' cost ignores some work, such as the depth of a comparison. So this many steps also count as one unit of cost.
+/// Kubernetes' cost ignores some work, such as the depth of a comparison. So this many steps also
+/// count as one unit of cost.
 const STEPS_PER_COST: u64 = 8;
 /// To read or copy this many bytes is one step.
 pub(crate) const BYTES_PER_STEP: usize = 32;
@@ -38,7 +40,13 @@ pub(crate) struct Meter<'a> {
 
 impl<'a> Meter<'a> {
     pub(crate) fn new(arena: &'a Bump) -> Self {
-        Self { arena, authorizer: Cell::new(None), cost: Cell::new(0), steps: Cell::new(0), bytes: Cell::new(0) }
+        Self {
+            arena,
+            authorizer: Cell::new(None),
+            cost: Cell::new(0),
+            steps: Cell::new(0),
+            bytes: Cell::new(0),
+        }
     }
 
     /// Runs one program on accounts of its own, and returns its cost too.
@@ -46,24 +54,41 @@ impl<'a> Meter<'a> {
         let cost = self.cost.take();
         let steps = self.steps.take();
         let result = run();
-        let spent = self.cost.replace(cost).max(self.steps.replace(steps) / STEPS_PER_COST);
+        let spent = self
+            .cost
+            .replace(cost)
+            .max(self.steps.replace(steps) / STEPS_PER_COST);
         // A call that exceeds the limit does not run, so the budget does not pay its whole price.
         (result, spent.min(CALL_COST_MAX))
     }
 
     pub(crate) fn charge(&self, cost: u64) -> Outcome<'a, ()> {
         self.cost.set(self.cost.get().saturating_add(cost));
-        if self.cost.get() > CALL_COST_MAX { Err(Fault::Limit) } else { Ok(()) }
+        if self.cost.get() > CALL_COST_MAX {
+            Err(Fault::Limit)
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn work(&self, steps: usize) -> Outcome<'a, ()> {
-        self.steps.set(self.steps.get().saturating_add(steps as u64));
-        if self.steps.get() > CALL_COST_MAX * STEPS_PER_COST { Err(Fault::Limit) } else { Ok(()) }
+        self.steps
+            .set(self.steps.get().saturating_add(steps as u64));
+        if self.steps.get() > CALL_COST_MAX * STEPS_PER_COST {
+            Err(Fault::Limit)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Fails unless this many further bytes fit. A function asks before it builds a value that may outgrow its arguments.
+    /// Fails unless this many further bytes fit. A function asks before it builds a value that may
+    /// outgrow its arguments.
     pub(crate) fn fits(&self, bytes: usize) -> Outcome<'a, ()> {
-        if self.bytes.get().saturating_add(bytes) > MEMORY_MAX { self.charge(CALL_COST_MAX + 1) } else { Ok(()) }
+        if self.bytes.get().saturating_add(bytes) > MEMORY_MAX {
+            self.charge(CALL_COST_MAX + 1)
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn reserve(&self, bytes: usize) -> Outcome<'a, ()> {
@@ -92,11 +117,17 @@ impl<'a> Meter<'a> {
     }
 
     pub(crate) fn list(&self, items: &[Val<'a>]) -> Outcome<'a> {
-        Ok(Val::List(List::Built(self.keep_slice(items)?, Type::UNTYPED)))
+        Ok(Val::List(List::Built(
+            self.keep_slice(items)?,
+            Type::UNTYPED,
+        )))
     }
 
     /// Collects values, and stops when they no longer fit.
-    pub(crate) fn gather(&self, items: &mut dyn Iterator<Item = Outcome<'a>>) -> Outcome<'a, Vec<Val<'a>>> {
+    pub(crate) fn gather(
+        &self,
+        items: &mut dyn Iterator<Item = Outcome<'a>>,
+    ) -> Outcome<'a, Vec<Val<'a>>> {
         let mut all = Vec::new();
         for item in items {
             all.push(item?);
@@ -106,11 +137,14 @@ impl<'a> Meter<'a> {
     }
 
     pub(crate) fn optional(&self, value: Option<Val<'a>>) -> Outcome<'a> {
-        Ok(Val::Optional(value.map(|value| self.keep(value)).transpose()?))
+        Ok(Val::Optional(
+            value.map(|value| self.keep(value)).transpose()?,
+        ))
     }
 
     pub(crate) fn fault(&self, message: fmt::Arguments<'_>) -> Fault<'a> {
-        self.keep_str(&message.to_string()).map_or(Fault::Limit, Fault::Failed)
+        self.keep_str(&message.to_string())
+            .map_or(Fault::Limit, Fault::Failed)
     }
 }
 

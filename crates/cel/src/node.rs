@@ -1,4 +1,5 @@
-//! The checked tree that the evaluator walks: names are indexes, functions are resolved, and macros are nodes.
+//! The checked tree that the evaluator walks: names are indexes, functions are resolved, and macros
+//! are nodes.
 
 use std::sync::Arc;
 

@@ -7,7 +7,8 @@ use crate::lex::{Class, Token, tokens};
 use crate::node::Literal;
 use crate::value::Val;
 
-/// The height of a tree at most, so that the recursive passes fit a thread's stack. A chain of `&&` or `||` is one level.
+/// The height of a tree at most, so that the recursive passes fit a thread's stack. A chain of `&&`
+/// or `||` is one level.
 pub(crate) const HEIGHT_MAX: usize = 100;
 /// The code points of an expression at most, as in cel-go.
 const LENGTH_MAX: usize = 100_000;
@@ -43,7 +44,9 @@ pub(crate) fn is_reserved(word: &str) -> bool {
 /// Whether a text can name a variable.
 pub fn is_identifier(text: &str) -> bool {
     text.starts_with(|c: char| !c.is_ascii_digit())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         && !is_reserved(text)
 }
 
@@ -91,10 +94,15 @@ impl Expr<'_> {
 pub(crate) fn parse(source: &str) -> Parsed<'_> {
     let length = source.chars().count();
     if length > LENGTH_MAX {
-        let message = format!("expression code point size exceeds limit: size: {length}, limit {LENGTH_MAX}");
+        let message =
+            format!("expression code point size exceeds limit: size: {length}, limit {LENGTH_MAX}");
         return Err(Issue { at: None, message });
     }
-    let mut parser = Parser { tokens: tokens(source)?, next: 0, depth: 0 };
+    let mut parser = Parser {
+        tokens: tokens(source)?,
+        next: 0,
+        depth: 0,
+    };
     let expr = parser.expression()?;
     match parser.peek(0).class {
         Class::End => Ok(expr),
@@ -111,12 +119,28 @@ struct Parser<'s> {
 }
 
 fn too_deep() -> Issue {
-    Issue { at: None, message: format!("expression recursion limit exceeded: {HEIGHT_MAX}") }
+    Issue {
+        at: None,
+        message: format!("expression recursion limit exceeded: {HEIGHT_MAX}"),
+    }
 }
 
 fn node<'s>(form: Form<'s>, at: usize, operands: Vec<Expr<'s>>) -> Parsed<'s> {
-    let height = 1 + operands.iter().map(|operand| operand.height).max().unwrap_or(0);
-    if height > HEIGHT_MAX { Err(too_deep()) } else { Ok(Expr { form, operands, at, height }) }
+    let height = 1 + operands
+        .iter()
+        .map(|operand| operand.height)
+        .max()
+        .unwrap_or(0);
+    if height > HEIGHT_MAX {
+        Err(too_deep())
+    } else {
+        Ok(Expr {
+            form,
+            operands,
+            at,
+            height,
+        })
+    }
 }
 
 /// The precedence and the function of a binary operator.
@@ -142,7 +166,10 @@ fn operator(text: &str) -> Option<(u8, &'static str)> {
 
 fn starts_expression(token: &Token<'_>) -> bool {
     !matches!(token.class, Class::Symbol | Class::End)
-        || matches!(token.text, "[" | "{" | "(" | "." | "-" | "!" | "true" | "false" | "null")
+        || matches!(
+            token.text,
+            "[" | "{" | "(" | "." | "-" | "!" | "true" | "false" | "null"
+        )
 }
 
 impl<'s> Parser<'s> {
@@ -158,15 +185,25 @@ impl<'s> Parser<'s> {
 
     fn unexpected(&self, expected: &str, is_extraneous: bool) -> Issue {
         let Token { text, at, .. } = self.peek(0);
-        let word = if is_extraneous { "extraneous" } else { "mismatched" };
-        Issue::new(*at, format!("Syntax error: {word} input '{text}' expecting {expected}"))
+        let word = if is_extraneous {
+            "extraneous"
+        } else {
+            "mismatched"
+        };
+        Issue::new(
+            *at,
+            format!("Syntax error: {word} input '{text}' expecting {expected}"),
+        )
     }
 
     fn expect(&mut self, symbol: &str) -> Result<(), Issue> {
         if self.take(symbol) {
             Ok(())
         } else if self.peek(0).class == Class::End && symbol != ":" {
-            Err(Issue::new(self.peek(0).at, format!("Syntax error: missing '{symbol}' at '<EOF>'")))
+            Err(Issue::new(
+                self.peek(0).at,
+                format!("Syntax error: missing '{symbol}' at '<EOF>'"),
+            ))
         } else {
             Err(self.unexpected(&format!("'{symbol}'"), self.peek(1).text == symbol))
         }
@@ -182,8 +219,9 @@ impl<'s> Parser<'s> {
             }
             _ => "'[', '{', '(', '.', '-', '!'",
         };
-        let expected =
-            format!("{{{symbols}, 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}}");
+        let expected = format!(
+            "{{{symbols}, 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}}"
+        );
         self.unexpected(&expected, starts_expression(self.peek(1)))
     }
 
@@ -208,7 +246,9 @@ impl<'s> Parser<'s> {
             return Err(too_deep());
         }
         let mut left = self.unary()?;
-        while let Some((precedence, name)) = operator(self.peek(0).text).filter(|(found, _)| *found >= precedence_min) {
+        while let Some((precedence, name)) =
+            operator(self.peek(0).text).filter(|(found, _)| *found >= precedence_min)
+        {
             let Token { text, at, .. } = *self.peek(0);
             let mut operands = vec![left];
             while (operands.len() == 1 || precedence <= 2) && self.take(text) {
@@ -222,7 +262,8 @@ impl<'s> Parser<'s> {
 
     fn unary(&mut self) -> Parsed<'s> {
         let Token { text, at, .. } = *self.peek(0);
-        let is_operator = text == "!" || (text == "-" && !matches!(self.peek(1).class, Class::Int | Class::Double));
+        let is_operator = text == "!"
+            || (text == "-" && !matches!(self.peek(1).class, Class::Int | Class::Double));
         let mut is_odd = false;
         while is_operator && self.take(text) {
             is_odd = !is_odd;
@@ -231,13 +272,23 @@ impl<'s> Parser<'s> {
         while matches!(self.peek(0).text, "." | "[" | "{") {
             expr = self.suffix(expr)?;
         }
-        if is_odd { node(Form::Call(if text == "!" { "!_" } else { "-_" }), at, vec![expr]) } else { Ok(expr) }
+        if is_odd {
+            node(
+                Form::Call(if text == "!" { "!_" } else { "-_" }),
+                at,
+                vec![expr],
+            )
+        } else {
+            Ok(expr)
+        }
     }
 
     fn suffix(&mut self, operand: Expr<'s>) -> Parsed<'s> {
         let Token { text, at, .. } = *self.peek(0);
         if text == "{" {
-            let name = operand.qualified_name().ok_or_else(|| self.unexpected("<EOF>", false))?;
+            let name = operand
+                .qualified_name()
+                .ok_or_else(|| self.unexpected("<EOF>", false))?;
             return self.aggregate(Some(name));
         }
         self.next += 1;
@@ -245,7 +296,11 @@ impl<'s> Parser<'s> {
         if text == "[" {
             let index = self.expression()?;
             self.expect("]")?;
-            return node(Form::Call(if is_optional { "_[?_]" } else { "_[_]" }), at, vec![operand, index]);
+            return node(
+                Form::Call(if is_optional { "_[?_]" } else { "_[_]" }),
+                at,
+                vec![operand, index],
+            );
         }
         let name = self.name_after_dot()?;
         match self.peek(0).text {
@@ -256,10 +311,17 @@ impl<'s> Parser<'s> {
     }
 
     fn name_after_dot(&mut self) -> Result<&'s str, Issue> {
-        let Token { ref class, text, at } = *self.peek(0);
+        let Token {
+            ref class,
+            text,
+            at,
+        } = *self.peek(0);
         if *class != Class::Identifier {
             let text = if *class == Class::End { "" } else { text };
-            return Err(Issue::new(at, format!("Syntax error: no viable alternative at input '.{text}'")));
+            return Err(Issue::new(
+                at,
+                format!("Syntax error: no viable alternative at input '.{text}'"),
+            ));
         }
         self.next += 1;
         Ok(text)
@@ -288,7 +350,11 @@ impl<'s> Parser<'s> {
         while has_more && self.peek(0).text != close {
             optional.push(self.take("?"));
             if open == "{" {
-                operands.push(if type_name.is_some() { self.field_name() } else { self.expression() }?);
+                operands.push(if type_name.is_some() {
+                    self.field_name()
+                } else {
+                    self.expression()
+                }?);
                 self.expect(":")?;
             }
             operands.push(self.expression()?);
@@ -304,7 +370,12 @@ impl<'s> Parser<'s> {
     }
 
     fn field_name(&mut self) -> Parsed<'s> {
-        let Token { class: Class::Identifier, text, .. } = *self.peek(0) else {
+        let Token {
+            class: Class::Identifier,
+            text,
+            ..
+        } = *self.peek(0)
+        else {
             return Err(self.unexpected("{'}', ',', '?', IDENTIFIER, ESC_IDENTIFIER}", false));
         };
         self.next += 1;
@@ -324,7 +395,9 @@ impl<'s> Parser<'s> {
             return node(Form::Literal(self.literal()?), at, Vec::new());
         }
         match self.name_after_dot()? {
-            name if is_reserved(name) => Err(Issue::new(at, format!("reserved identifier: {name}"))),
+            name if is_reserved(name) => {
+                Err(Issue::new(at, format!("reserved identifier: {name}")))
+            }
             name if self.peek(0).text == "(" => self.arguments(Form::Call(name), Vec::new()),
             name => node(Form::Identifier(name), at, Vec::new()),
         }
@@ -332,25 +405,40 @@ impl<'s> Parser<'s> {
 
     fn literal(&mut self) -> Result<Literal, Issue> {
         let at = self.peek(0).at;
-        let sign: i8 = if matches!(self.peek(1).class, Class::Int | Class::Double) && self.take("-") { -1 } else { 1 };
+        let sign: i8 = if matches!(self.peek(1).class, Class::Int | Class::Double) && self.take("-")
+        {
+            -1
+        } else {
+            1
+        };
         let Token { class, text, .. } = self.peek(0);
         let digits = text.trim_end_matches(['u', 'U']);
-        let whole =
-            || digits.strip_prefix("0x").map_or_else(|| digits.parse(), |hex| u64::from_str_radix(hex, 16)).ok();
+        let whole = || {
+            digits
+                .strip_prefix("0x")
+                .map_or_else(|| digits.parse(), |hex| u64::from_str_radix(hex, 16))
+                .ok()
+        };
         let number = |value: Option<Val<'static>>, of: &str| {
-            value.map(Literal::Scalar).ok_or_else(|| Issue::new(at, format!("invalid {of} literal")))
+            value
+                .map(Literal::Scalar)
+                .ok_or_else(|| Issue::new(at, format!("invalid {of} literal")))
         };
         let literal = match (class, *text) {
             (Class::String(value), _) => Literal::String(value.as_str().into()),
             (Class::Bytes(value), _) => Literal::Bytes(value.as_slice().into()),
             (Class::Uint, _) => number(whole().map(Val::Uint), "uint")?,
             (Class::Int, _) => {
-                let value = whole().and_then(|value| i64::try_from(i128::from(value) * i128::from(sign)).ok());
+                let value = whole()
+                    .and_then(|value| i64::try_from(i128::from(value) * i128::from(sign)).ok());
                 number(value.map(Val::Int), "int")?
             }
             (Class::Double, _) => {
                 let value = text.parse::<f64>().ok().filter(|value| value.is_finite());
-                number(value.map(|value| Val::Double(value * f64::from(sign))), "double")?
+                number(
+                    value.map(|value| Val::Double(value * f64::from(sign))),
+                    "double",
+                )?
             }
             (_, "true" | "false") => Literal::Scalar(Val::Bool(*text == "true")),
             (_, "null") => Literal::Scalar(Val::Null),

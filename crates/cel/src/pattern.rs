@@ -1,7 +1,8 @@
 //! Regular expressions in Go's syntax, on the `regex` crate.
 //!
-//! The two syntaxes differ in details that published schemas use. In Go, `\d`, `\w`, `\s` and `\b` are ASCII. A brace without a
-//! count is a literal, and a class knows neither nested classes nor set operations. This module rewrites those details.
+//! The two syntaxes differ in details that published schemas use. In Go, `\d`, `\w`, `\s` and `\b`
+//! are ASCII. A brace without a count is a literal, and a class knows neither nested classes nor
+//! set operations. This module rewrites those details.
 
 use std::fmt::Write as _;
 use std::sync::OnceLock;
@@ -11,14 +12,17 @@ use regex_syntax::hir::{Class, Hir, HirKind};
 
 /// The bytes of a pattern at most.
 const LENGTH_MAX: usize = 64 << 10;
-/// The ranges of characters in a pattern at most, with repetitions written out. `[\p{L}\p{N}]{1,256}` has about 200,000.
+/// The ranges of characters in a pattern at most, with repetitions written out.
+/// `[\p{L}\p{N}]{1,256}` has about 200,000.
 pub(crate) const WEIGHT_MAX: usize = 500_000;
 /// The count of a repetition at most, as in Go.
 const COUNT_MAX: u32 = 1000;
-/// The depth of groups, repetitions and classes at most, because the compiler of `regex` is recursive.
+/// The depth of groups, repetitions and classes at most, because the compiler of `regex` is
+/// recursive.
 const DEPTH_MAX: u32 = 64;
 
-/// A valid regular expression. The first search compiles it, so an unused pattern takes only its text.
+/// A valid regular expression. The first search compiles it, so an unused pattern takes only its
+/// text.
 #[derive(Debug)]
 pub struct Pattern {
     source: Box<str>,
@@ -36,14 +40,23 @@ impl Pattern {
         if source.len() > LENGTH_MAX || weight_of_text(source) > WEIGHT_MAX {
             return Err(error("expression too large"));
         }
-        let mut parser = regex_syntax::ParserBuilder::new().nest_limit(DEPTH_MAX).build();
-        let tree = parser.parse(&translate(source).map_err(error)?).map_err(|cause| error(reason(&cause)))?;
+        let mut parser = regex_syntax::ParserBuilder::new()
+            .nest_limit(DEPTH_MAX)
+            .build();
+        let tree = parser
+            .parse(&translate(source).map_err(error)?)
+            .map_err(|cause| error(reason(&cause)))?;
         let weight = measure(&tree, true).max(weight_of_text(source));
         let positions = measure(&tree, false);
         if weight > WEIGHT_MAX {
             return Err(error("expression too large"));
         }
-        Ok(Self { source: source.into(), weight, positions, compiled: OnceLock::new() })
+        Ok(Self {
+            source: source.into(),
+            weight,
+            positions,
+            compiled: OnceLock::new(),
+        })
     }
 
     /// The text that [`Pattern::new`] got.
@@ -56,21 +69,39 @@ impl Pattern {
         self.regex().is_some_and(|regex| regex.is_match(text))
     }
 
-    /// Never `None` in practice: `new` has parsed the same text, and its weight replaces the library's limit on size.
+    /// Never `None` in practice: `new` has parsed the same text, and its weight replaces the
+    /// library's limit on size.
     pub(crate) fn regex(&self) -> Option<&Regex> {
-        let compile = || RegexBuilder::new(&translate(&self.source).ok()?).size_limit(usize::MAX).build().ok();
+        let compile = || {
+            RegexBuilder::new(&translate(&self.source).ok()?)
+                .size_limit(usize::MAX)
+                .build()
+                .ok()
+        };
         self.compiled.get_or_init(compile).as_ref()
     }
 }
 
-/// The work of the parser in units of weight, from the text alone. The parser expands each Unicode class, and under the flag `i`
-/// it visits every character of a wide class.
+/// The work of the parser in units of weight, from the text alone. The parser expands each Unicode
+/// class, and under the flag `i` it visits every character of a wide class.
 pub(crate) fn weight_of_text(source: &str) -> usize {
-    let count = |parts: &[&str]| parts.iter().map(|part| source.matches(part).count()).sum::<usize>();
+    let count = |parts: &[&str]| {
+        parts
+            .iter()
+            .map(|part| source.matches(part).count())
+            .sum::<usize>()
+    };
     let unicode = count(&["\\p", "\\P"]);
-    let folds_case = source.split("(?").skip(1).any(|flags| flags.trim_start_matches(['m', 's', 'U']).starts_with('i'));
+    let folds_case = source
+        .split("(?")
+        .skip(1)
+        .any(|flags| flags.trim_start_matches(['m', 's', 'U']).starts_with('i'));
     let wide = || {
-        let ranges = source.split('-').skip(1).filter(|end| end.starts_with(|c: char| !c.is_ascii())).count();
+        let ranges = source
+            .split('-')
+            .skip(1)
+            .filter(|end| end.starts_with(|c: char| !c.is_ascii()))
+            .count();
         unicode + ranges + count(&["\\D", "\\S", "\\W", "[:^", "-\\x{"])
     };
     source.len() + unicode * 1000 + if folds_case { wide() * 20_000 } else { 0 }
@@ -78,11 +109,15 @@ pub(crate) fn weight_of_text(source: &str) -> usize {
 
 fn reason(error: &regex_syntax::Error) -> &'static str {
     use regex_syntax::ast::ErrorKind;
-    let regex_syntax::Error::Parse(error) = error else { return "invalid character class range" };
+    let regex_syntax::Error::Parse(error) = error else {
+        return "invalid character class range";
+    };
     match error.kind() {
         ErrorKind::GroupUnclosed => "missing closing )",
         ErrorKind::GroupUnopened => "unexpected )",
-        ErrorKind::ClassRangeInvalid | ErrorKind::ClassRangeLiteral => "invalid character class range",
+        ErrorKind::ClassRangeInvalid | ErrorKind::ClassRangeLiteral => {
+            "invalid character class range"
+        }
         ErrorKind::RepetitionMissing => "missing argument to repetition operator",
         ErrorKind::RepetitionCountInvalid => "invalid repeat count",
         ErrorKind::NestLimitExceeded(_) => "expression nests too deeply",
@@ -91,7 +126,9 @@ fn reason(error: &regex_syntax::Error) -> &'static str {
 }
 
 fn measure(tree: &Hir, counts_ranges: bool) -> usize {
-    let parts = tree.kind().subs().iter().fold(0, |sum: usize, part| sum.saturating_add(measure(part, counts_ranges)));
+    let parts = tree.kind().subs().iter().fold(0, |sum: usize, part| {
+        sum.saturating_add(measure(part, counts_ranges))
+    });
     match tree.kind() {
         HirKind::Literal(literal) => literal.0.len(),
         HirKind::Class(Class::Unicode(class)) if counts_ranges => class.ranges().len(),
@@ -136,25 +173,39 @@ fn translate(mut rest: &str) -> Result<String, &'static str> {
             '\\' => drop(escape(&mut rest, &mut out)?),
             '[' => class(&mut rest, &mut out)?,
             '(' => {
-                let flags = rest.strip_prefix('?').map(|flags| flags.trim_start_matches(['i', 'm', 's', 'U', '-']));
+                let flags = rest
+                    .strip_prefix('?')
+                    .map(|flags| flags.trim_start_matches(['i', 'm', 's', 'U', '-']));
                 if flags.is_some_and(|after| !after.starts_with([':', ')', 'P', '<'])) {
                     return Err("invalid or unsupported Perl syntax");
                 }
                 // Nothing reads a group's name, and Go allows names that `regex` refuses.
                 let name = rest.strip_prefix("?P<").or(rest.strip_prefix("?<"));
-                let after = name.map(|name| name.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_'));
+                let after = name.map(|name| {
+                    name.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_')
+                });
                 let body = after.and_then(|after| after.strip_prefix('>'));
                 rest = body.unwrap_or(rest);
-                // After a bare bracket, a `?` behind a dropped name or an empty quotation would set flags that nothing has weighed.
-                out.push_str(if flags.is_none() || body.is_some() { "(?:" } else { "(" });
+                // After a bare bracket, a `?` behind a dropped name or an empty quotation would set
+                // flags that nothing has weighed.
+                out.push_str(if flags.is_none() || body.is_some() {
+                    "(?:"
+                } else {
+                    "("
+                });
             }
             '{' => {
-                let counts = &rest[..rest.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b',').count()];
+                let counts = &rest[..rest
+                    .bytes()
+                    .take_while(|byte| byte.is_ascii_digit() || *byte == b',')
+                    .count()];
                 let is_repetition = counts.starts_with(|c| c != ',')
                     && counts.matches(',').count() <= 1
                     && rest[counts.len()..].starts_with('}');
                 if is_repetition
-                    && !counts.split_terminator(',').all(|count| count.parse().is_ok_and(|n: u32| n <= COUNT_MAX))
+                    && !counts
+                        .split_terminator(',')
+                        .all(|count| count.parse().is_ok_and(|n: u32| n <= COUNT_MAX))
                 {
                     return Err("invalid repeat count");
                 }
@@ -183,12 +234,30 @@ fn escape(rest: &mut &str, out: &mut String) -> Result<bool, &'static str> {
         'p' | 'P' | 'x' => {
             out.extend(['\\', c]);
             let short = rest.ceil_char_boundary(if c == 'x' { 2 } else { 1 });
-            copy(if rest.starts_with('{') { rest.find('}').ok_or(INVALID)? + 1 } else { short }, rest, out);
+            copy(
+                if rest.starts_with('{') {
+                    rest.find('}').ok_or(INVALID)? + 1
+                } else {
+                    short
+                },
+                rest,
+                out,
+            );
         }
         '0'..='7' if c == '0' || rest.starts_with(|c: char| c.is_digit(8)) => {
             let mut digits = String::from(c);
-            copy(rest.chars().take(2).take_while(|c| c.is_digit(8)).count(), rest, &mut digits);
-            literal(u32::from_str_radix(&digits, 8).ok().and_then(char::from_u32).ok_or(INVALID)?, out);
+            copy(
+                rest.chars().take(2).take_while(|c| c.is_digit(8)).count(),
+                rest,
+                &mut digits,
+            );
+            literal(
+                u32::from_str_radix(&digits, 8)
+                    .ok()
+                    .and_then(char::from_u32)
+                    .ok_or(INVALID)?,
+                out,
+            );
         }
         'a' | 'f' | 'n' | 'r' | 't' | 'v' => out.extend(['\\', c]),
         _ if c.is_ascii() && !c.is_ascii_alphanumeric() => literal(c, out),
@@ -209,8 +278,9 @@ fn class(rest: &mut &str, out: &mut String) -> Result<(), &'static str> {
     out.push('[');
     copy(usize::from(rest.starts_with('^')), rest, out);
     loop {
-        let name =
-            rest.strip_prefix("[:").map(|name| name.trim_start_matches(|c: char| c.is_ascii_lowercase() || c == '^'));
+        let name = rest
+            .strip_prefix("[:")
+            .map(|name| name.trim_start_matches(|c: char| c.is_ascii_lowercase() || c == '^'));
         if let Some(after) = name.and_then(|end| end.strip_prefix(":]")) {
             copy(rest.len() - after.len(), rest, out);
         } else if member(rest, out)? && rest.starts_with('-') && !rest.starts_with("-]") {

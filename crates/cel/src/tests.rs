@@ -4,12 +4,18 @@ use super::*;
 
 fn env(schema: &Value) -> Env {
     let of = Type::of_schema(schema, false).unwrap_or(Type::DYN);
-    Env::new().variable("self", of.clone()).variable("oldSelf", of.optional())
+    Env::new()
+        .variable("self", of.clone())
+        .variable("oldSelf", of.optional())
 }
 
 fn run(schema: &Value, value: &Value, source: &str) -> Result<Value, String> {
-    let program = env(schema).compile(source).map_err(|error| error.to_string())?;
-    program.eval(&[Input::Json(value), Input::Absent], &mut { BUDGET }).map_err(|error| error.to_string())
+    let program = env(schema)
+        .compile(source)
+        .map_err(|error| error.to_string())?;
+    program
+        .eval(&[Input::Json(value), Input::Absent], &mut { BUDGET })
+        .map_err(|error| error.to_string())
 }
 
 /// Each line is a true expression, or an expression with ` ~> ` and a part of its error.
@@ -83,8 +89,14 @@ fn the_libraries_of_kubernetes_are_there() {
 
 #[test]
 fn a_mistake_is_reported_in_the_words_of_kubernetes() {
-    let error = Env::admission().compile("true &&\n request.nope").unwrap_err().to_string();
-    assert_eq!(error, "compilation failed: ERROR: <input>:2:9: undefined field 'nope'\n |  request.nope\n | ........^");
+    let error = Env::admission()
+        .compile("true &&\n request.nope")
+        .unwrap_err()
+        .to_string();
+    assert_eq!(
+        error,
+        "compilation failed: ERROR: <input>:2:9: undefined field 'nope'\n |  request.nope\n | ........^"
+    );
     check(
         r"
         a b ~> 1:3: Syntax error: extraneous input 'b' expecting <EOF>
@@ -129,14 +141,35 @@ fn a_schema_gives_names_formats_and_the_equality_of_lists() {
 
 #[test]
 fn the_estimate_follows_the_bounds_and_the_budget_pays_the_actual_cost() {
-    let compile = |schema: Value| env(&schema).compile("self.all(x, x.contains('a'))").unwrap();
-    assert!(compile(json!({"type": "array", "items": {"type": "string"}})).cost_max() > 100 * BUDGET);
-    let bounded = compile(json!({"type": "array", "maxItems": 10, "items": {"type": "string", "maxLength": 5}}));
-    assert_eq!((bounded.cost_max(), bounded.uses("self"), bounded.uses("oldSelf")), (62, true, false));
+    let compile = |schema: Value| {
+        env(&schema)
+            .compile("self.all(x, x.contains('a'))")
+            .unwrap()
+    };
+    assert!(
+        compile(json!({"type": "array", "items": {"type": "string"}})).cost_max() > 100 * BUDGET
+    );
+    let bounded = compile(
+        json!({"type": "array", "maxItems": 10, "items": {"type": "string", "maxLength": 5}}),
+    );
+    assert_eq!(
+        (
+            bounded.cost_max(),
+            bounded.uses("self"),
+            bounded.uses("oldSelf")
+        ),
+        (62, true, false)
+    );
     let value = json!(["a", "ba"]);
     let mut budget = 20;
-    assert_eq!((bounded.eval(&[Input::Json(&value)], &mut budget), budget), (Ok(json!(true)), 8));
-    assert_eq!(bounded.eval(&[Input::Json(&value)], &mut budget), Err(Error::OutOfBudget));
+    assert_eq!(
+        (bounded.eval(&[Input::Json(&value)], &mut budget), budget),
+        (Ok(json!(true)), 8)
+    );
+    assert_eq!(
+        bounded.eval(&[Input::Json(&value)], &mut budget),
+        Err(Error::OutOfBudget)
+    );
 }
 
 #[test]
@@ -150,9 +183,20 @@ fn a_pattern_means_what_it_means_in_go() {
         (r"(?i)^(?P<1>[[:alpha:]+--])\b", "A", "1"),
     ] {
         let compiled = Pattern::new(pattern).unwrap();
-        assert!(compiled.is_match(matching) && !compiled.is_match(other), "{pattern}");
+        assert!(
+            compiled.is_match(matching) && !compiled.is_match(other),
+            "{pattern}"
+        );
     }
-    for refused in ["(?=a)", r"(a)\1", "a{1001}", "(a{1000}){1000}", "[a", "(?x)a", &r"(?i)\pL".repeat(30)] {
+    for refused in [
+        "(?=a)",
+        r"(a)\1",
+        "a{1001}",
+        "(a{1000}){1000}",
+        "[a",
+        "(?x)a",
+        &r"(?i)\pL".repeat(30),
+    ] {
         assert!(Pattern::new(refused).is_err(), "{refused}");
     }
 }
@@ -170,7 +214,11 @@ fn the_deepest_expressions_fit_the_stack_and_deeper_ones_are_refused() {
     ];
     for (open, close) in shapes {
         let nested = |count: usize| format!("{}self.n{}", open.repeat(count), close.repeat(count));
-        let count = if close == "}" { 60 } else { parse::HEIGHT_MAX - 3 };
+        let count = if close == "}" {
+            60
+        } else {
+            parse::HEIGHT_MAX - 3
+        };
         check(&format!("({}) != self", nested(count)));
         check(&format!("{} ~> recursion limit exceeded", nested(500)));
     }
@@ -195,18 +243,35 @@ fn a_variable_runs_once_and_a_long_chain_of_variables_fails() {
     let mut env = Env::new();
     let mut variables = vec![env.compose("v0", "1")];
     for index in 0..200 {
-        variables.push(env.compose(&format!("v{}", index + 1), &format!("variables.v{index} + variables.v{index}")));
+        variables.push(env.compose(
+            &format!("v{}", index + 1),
+            &format!("variables.v{index} + variables.v{index}"),
+        ));
     }
-    let eval =
-        |source| Activation::new(&Arena::default(), &[], &variables).eval(&env.compile(source).unwrap(), &mut 9999);
+    let eval = |source| {
+        Activation::new(&Arena::default(), &[], &variables)
+            .eval(&env.compile(source).unwrap(), &mut 9999)
+    };
     assert_eq!(eval("variables.v30"), Ok(json!(1 << 30)));
-    assert!(eval("variables.v200").unwrap_err().to_string().ends_with("variables are nested too deeply"));
+    assert!(
+        eval("variables.v200")
+            .unwrap_err()
+            .to_string()
+            .ends_with("variables are nested too deeply")
+    );
 }
 
 #[test]
 fn bind_names_a_value_only_where_the_environment_allows_it() {
     let source = "[1].map(x, cel.bind(y, x + 1, [x, y]))";
-    assert_eq!(Env::new().with_bind().compile(source).unwrap().eval(&[], &mut 99), Ok(json!([[1, 2]])));
+    assert_eq!(
+        Env::new()
+            .with_bind()
+            .compile(source)
+            .unwrap()
+            .eval(&[], &mut 99),
+        Ok(json!([[1, 2]]))
+    );
     assert!(Env::new().compile(source).is_err());
 }
 
@@ -214,7 +279,10 @@ fn bind_names_a_value_only_where_the_environment_allows_it() {
 fn no_beginning_of_an_expression_panics() {
     for line in LANGUAGE.lines().chain(LIBRARIES.lines()) {
         for (end, _) in line.char_indices().step_by(3) {
-            let _ = (run(&Value::Null, &Value::Null, &line[..end]), Pattern::new(&line[end..]));
+            let _ = (
+                run(&Value::Null, &Value::Null, &line[..end]),
+                Pattern::new(&line[end..]),
+            );
         }
     }
 }
@@ -222,9 +290,18 @@ fn no_beginning_of_an_expression_panics() {
 #[test]
 fn a_pattern_cannot_hide_its_flags() {
     for source in [r"(\Q\E?i)a", "(?P<n>?i)a"] {
-        assert!(Pattern::new(source).unwrap_err().contains("missing argument"), "{source}");
+        assert!(
+            Pattern::new(source)
+                .unwrap_err()
+                .contains("missing argument"),
+            "{source}"
+        );
     }
-    assert!(Pattern::new("^(?i)(?P<n>a)(b|c)+()$").unwrap().is_match("ABC"));
+    assert!(
+        Pattern::new("^(?i)(?P<n>a)(b|c)+()$")
+            .unwrap()
+            .is_match("ABC")
+    );
 }
 
 #[test]

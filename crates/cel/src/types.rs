@@ -42,14 +42,16 @@ pub(crate) enum Kind {
     Object(Arc<Object>),
     /// A type that the checker has yet to infer.
     Parameter(usize),
-    /// The type of an expression with a reported mistake. It fits everywhere, so that a mistake appears once.
+    /// The type of an expression with a reported mistake. It fits everywhere, so that a mistake
+    /// appears once.
     Error,
 }
 
 #[derive(Debug)]
 pub(crate) struct ListOf {
     pub(crate) item: Type,
-    /// The fields that identify an item of a `map` list; empty for a `set`; `None` where the order counts.
+    /// The fields that identify an item of a `map` list; empty for a `set`; `None` where the order
+    /// counts.
     pub(crate) keys: Option<Vec<String>>,
 }
 
@@ -84,11 +86,17 @@ impl PartialEq for Object {
 
 impl Object {
     pub(crate) fn position(&self, name: &str) -> Option<usize> {
-        self.fields.binary_search_by(|(field, _)| (**field).cmp(name)).ok()
+        self.fields
+            .binary_search_by(|(field, _)| (**field).cmp(name))
+            .ok()
     }
 
     pub(crate) fn name(&self) -> &str {
-        if self.name.is_empty() { "object" } else { &self.name }
+        if self.name.is_empty() {
+            "object"
+        } else {
+            &self.name
+        }
     }
 }
 
@@ -108,13 +116,20 @@ impl Type {
     pub(crate) const UNTYPED: &'static Self = &Self::DYN;
 
     pub(crate) const fn new(kind: Kind) -> Self {
-        Self { kind, size_max: 0, json_min: 2 }
+        Self {
+            kind,
+            size_max: 0,
+            json_min: 2,
+        }
     }
 
     /// `list(self)`.
     #[must_use]
     pub fn list(self) -> Self {
-        Self::new(Kind::List(Arc::new(ListOf { item: self, keys: None })))
+        Self::new(Kind::List(Arc::new(ListOf {
+            item: self,
+            keys: None,
+        })))
     }
 
     /// `map(key, value)`.
@@ -131,13 +146,22 @@ impl Type {
     /// An object with these fields, by their names in JSON.
     pub fn object(name: &str, mut fields: Vec<(&str, Self)>) -> Self {
         fields.sort_by_key(|(name, _)| *name);
-        let fields = fields.into_iter().map(|(name, of)| (name.into(), of)).collect();
-        Self::new(Kind::Object(Arc::new(Object { name: name.into(), fields, is_open: false })))
+        let fields = fields
+            .into_iter()
+            .map(|(name, of)| (name.into(), of))
+            .collect();
+        Self::new(Kind::Object(Arc::new(Object {
+            name: name.into(),
+            fields,
+            is_open: false,
+        })))
     }
 
     /// The type of an object's property, by its name in JSON.
     pub fn property(&self, name: &str) -> Option<&Self> {
-        let Kind::Object(object) = &self.kind else { return None };
+        let Kind::Object(object) = &self.kind else {
+            return None;
+        };
         Some(&object.fields[object.position(name)?].1)
     }
 
@@ -187,7 +211,8 @@ impl Type {
     /// The name in the checker's messages, which differs from `Display` for three types.
     pub(crate) fn short_name(&self) -> String {
         let name = self.to_string().replace("null_type", "null");
-        name.replace(DURATION, "duration").replace(TIMESTAMP, "timestamp")
+        name.replace(DURATION, "duration")
+            .replace(TIMESTAMP, "timestamp")
     }
 }
 
@@ -204,8 +229,19 @@ pub(crate) const PATH_CHECK: &str = "kubernetes.authorization.PathCheck";
 pub(crate) const GROUP_CHECK: &str = "kubernetes.authorization.GroupCheck";
 pub(crate) const RESOURCE_CHECK: &str = "kubernetes.authorization.ResourceCheck";
 pub(crate) const DECISION: &str = "kubernetes.authorization.Decision";
-pub(crate) const OPAQUE: [&str; 11] =
-    [URL, QUANTITY, SEMVER, FORMAT, IP, CIDR, AUTHORIZER, PATH_CHECK, GROUP_CHECK, RESOURCE_CHECK, DECISION];
+pub(crate) const OPAQUE: [&str; 11] = [
+    URL,
+    QUANTITY,
+    SEMVER,
+    FORMAT,
+    IP,
+    CIDR,
+    AUTHORIZER,
+    PATH_CHECK,
+    GROUP_CHECK,
+    RESOURCE_CHECK,
+    DECISION,
+];
 
 impl fmt::Display for Type {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

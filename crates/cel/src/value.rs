@@ -1,4 +1,5 @@
-//! Values at run time. A value borrows from the input's JSON, from the program or from the arena, and owns nothing.
+//! Values at run time. A value borrows from the input's JSON, from the program or from the arena,
+//! and owns nothing.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -69,7 +70,11 @@ pub(crate) enum Map<'a> {
 
 /// The depth of a value's parts.
 pub(crate) fn deeper(depth: usize) -> Outcome<'static, usize> {
-    if depth < DEPTH_MAX { Ok(depth + 1) } else { Err(Fault::Failed("value is nested too deeply")) }
+    if depth < DEPTH_MAX {
+        Ok(depth + 1)
+    } else {
+        Err(Fault::Failed("value is nested too deeply"))
+    }
 }
 
 impl<'a> Val<'a> {
@@ -78,13 +83,17 @@ impl<'a> Val<'a> {
         Ok(match (json, &of.kind) {
             (Value::Null, _) => Self::Null,
             (Value::String(text), Kind::String | Kind::Dyn) => Self::Str(text),
-            (Value::Object(map), Kind::Object(_) | Kind::Map(_) | Kind::Dyn) => Self::Map(Map::Json(map, of)),
+            (Value::Object(map), Kind::Object(_) | Kind::Map(_) | Kind::Dyn) => {
+                Self::Map(Map::Json(map, of))
+            }
             (Value::Array(items), Kind::List(_) | Kind::Dyn) => Self::List(List::Json(items, of)),
             (Value::Bool(value), Kind::Bool | Kind::Dyn) => Self::Bool(*value),
             (Value::Number(number), Kind::Int | Kind::Dyn) if number.is_i64() => {
                 Self::Int(number.as_i64().unwrap_or(0))
             }
-            (Value::Number(number), Kind::Double | Kind::Dyn) => Self::Double(number.as_f64().unwrap_or(f64::NAN)),
+            (Value::Number(number), Kind::Double | Kind::Dyn) => {
+                Self::Double(number.as_f64().unwrap_or(f64::NAN))
+            }
             _ => return Self::of_formatted(m, json, of),
         })
     }
@@ -92,16 +101,17 @@ impl<'a> Val<'a> {
     fn of_formatted(m: &Meter<'a>, json: &'a Value, of: &Type) -> Outcome<'a> {
         m.work(json.as_str().map_or(0, str::len) / 4)?;
         match (json, &of.kind) {
-            (Value::String(text), Kind::Bytes) => match STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)) {
-                Ok(bytes) => m.keep_slice(&bytes).map(Self::Bytes),
-                Err(_) => Err(fault!(m, "Invalid byte formatted string {text}")),
-            },
-            (Value::String(text), Kind::Duration) => {
-                time::schema_duration(text).map(Self::Duration).ok_or_else(|| fault!(m, "Invalid duration {text}"))
+            (Value::String(text), Kind::Bytes) => {
+                match STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)) {
+                    Ok(bytes) => m.keep_slice(&bytes).map(Self::Bytes),
+                    Err(_) => Err(fault!(m, "Invalid byte formatted string {text}")),
+                }
             }
-            (Value::String(text), Kind::Timestamp) => {
-                time::schema_timestamp(text).ok_or_else(|| fault!(m, "Invalid date-time formatted string {text}"))
-            }
+            (Value::String(text), Kind::Duration) => time::schema_duration(text)
+                .map(Self::Duration)
+                .ok_or_else(|| fault!(m, "Invalid duration {text}")),
+            (Value::String(text), Kind::Timestamp) => time::schema_timestamp(text)
+                .ok_or_else(|| fault!(m, "Invalid date-time formatted string {text}")),
             _ => Err(fault!(
                 m,
                 "invalid data, expected {of}, got {}",
@@ -159,8 +169,14 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// The value as JSON. `path` is the type name that an `Object` initialiser must have here, inside another initialiser.
-    pub(crate) fn to_json(self, m: &Meter<'a>, path: Option<&str>, depth: usize) -> Outcome<'a, Value> {
+    /// The value as JSON. `path` is the type name that an `Object` initialiser must have here,
+    /// inside another initialiser.
+    pub(crate) fn to_json(
+        self,
+        m: &Meter<'a>,
+        path: Option<&str>,
+        depth: usize,
+    ) -> Outcome<'a, Value> {
         /// The bytes of the smallest node of a `serde_json::Map`.
         const MAP_BYTES: usize = 640;
         m.reserve(size_of::<Value>() + self.steps() * BYTES_PER_STEP)?;
@@ -173,7 +189,9 @@ impl<'a> Val<'a> {
             Self::Bytes(bytes) => STANDARD.encode(bytes).into(),
             Self::Optional(Some(value)) => value.to_json(m, path, deeper(depth)?)?,
             Self::List(list) => {
-                let items = list.iter(m).map(|item| item?.to_json(m, path, deeper(depth)?));
+                let items = list
+                    .iter(m)
+                    .map(|item| item?.to_json(m, path, deeper(depth)?));
                 Value::Array(items.collect::<Result<_, _>>()?)
             }
             Self::Map(map) => {
@@ -181,22 +199,38 @@ impl<'a> Val<'a> {
                 let name = map.object_name().filter(|name| name.starts_with("Object"));
                 if let Some((name, path)) = name.zip(path).filter(|(name, path)| name != path) {
                     let rule = "which matches field name path from root Object type";
-                    return Err(fault!(m, "type mismatch: unexpected type name {name:?}, expected {path:?}, {rule}"));
+                    return Err(fault!(
+                        m,
+                        "type mismatch: unexpected type name {name:?}, expected {path:?}, {rule}"
+                    ));
                 }
                 let mut object = serde_json::Map::new();
                 for (key, value) in map.entries(m)? {
                     let Self::Str(key) = key else {
-                        return Err(fault!(m, "map key is of type {}, not string", key.type_name()));
+                        return Err(fault!(
+                            m,
+                            "map key is of type {}, not string",
+                            key.type_name()
+                        ));
                     };
                     m.reserve(size_of::<String>() + key.len() + name.map_or(0, str::len))?;
                     let below = name.map(|name| format!("{name}.{key}"));
-                    object.insert(key.to_owned(), value.to_json(m, below.as_deref().or(path), deeper(depth)?)?);
+                    object.insert(
+                        key.to_owned(),
+                        value.to_json(m, below.as_deref().or(path), deeper(depth)?)?,
+                    );
                 }
                 Value::Object(object)
             }
             _ => match convert::text(self) {
                 Some(text) => text.into(),
-                None => return Err(fault!(m, "type conversion error from '{}' to JSON", self.type_name())),
+                None => {
+                    return Err(fault!(
+                        m,
+                        "type conversion error from '{}' to JSON",
+                        self.type_name()
+                    ));
+                }
             },
         })
     }
@@ -219,7 +253,9 @@ impl<'a> List<'a> {
     pub(crate) fn at(self, m: &Meter<'a>, index: usize) -> Outcome<'a> {
         m.work(1)?;
         match self {
-            Self::Json(items, of) => Val::of_json(m, &items[index], of.element().unwrap_or(Type::UNTYPED)),
+            Self::Json(items, of) => {
+                Val::of_json(m, &items[index], of.element().unwrap_or(Type::UNTYPED))
+            }
             Self::Built(items, _) => Ok(items[index]),
         }
     }
@@ -231,7 +267,11 @@ impl<'a> List<'a> {
 
 impl<'a> Map<'a> {
     /// A map of these entries. Of two entries with equal keys the later one stays.
-    pub(crate) fn build(m: &Meter<'a>, mut entries: Vec<(Val<'a>, Val<'a>)>, of: &'a Type) -> Outcome<'a, Self> {
+    pub(crate) fn build(
+        m: &Meter<'a>,
+        mut entries: Vec<(Val<'a>, Val<'a>)>,
+        of: &'a Type,
+    ) -> Outcome<'a, Self> {
         for (key, _) in &entries {
             if !matches!(key, Val::Str(_) | Val::Int(_) | Val::Uint(_) | Val::Bool(_)) {
                 return Err(fault!(m, "unsupported key type: {}", key.type_name()));
@@ -254,38 +294,76 @@ impl<'a> Map<'a> {
     /// The type's name, for the result of an initialiser.
     pub(crate) fn object_name(self) -> Option<&'a str> {
         match self {
-            Self::Built(_, Type { kind: Kind::Object(object), .. }) => Some(object.name()),
+            Self::Built(
+                _,
+                Type {
+                    kind: Kind::Object(object),
+                    ..
+                },
+            ) => Some(object.name()),
             _ => None,
         }
     }
 
     /// The value of a field. `hint` is the field's probable position in an object's type.
-    pub(crate) fn field(self, m: &Meter<'a>, name: &'a str, hint: usize) -> Outcome<'a, Option<Val<'a>>> {
-        let Self::Json(map, Type { kind: Kind::Object(object), .. }) = self else {
+    pub(crate) fn field(
+        self,
+        m: &Meter<'a>,
+        name: &'a str,
+        hint: usize,
+    ) -> Outcome<'a, Option<Val<'a>>> {
+        let Self::Json(
+            map,
+            Type {
+                kind: Kind::Object(object),
+                ..
+            },
+        ) = self
+        else {
             return self.find(m, Val::Str(name));
         };
-        let hinted = object.fields.get(hint).filter(|(field, _)| **field == *name);
-        let Some((name, of)) = hinted.or_else(|| object.fields.get(object.position(&unescape(name))?)) else {
+        let hinted = object
+            .fields
+            .get(hint)
+            .filter(|(field, _)| **field == *name);
+        let Some((name, of)) =
+            hinted.or_else(|| object.fields.get(object.position(&unescape(name))?))
+        else {
             return Ok(None);
         };
         // Kubernetes treats a property that is null as absent.
-        map.get(&**name).filter(|value| !value.is_null()).map(|value| Val::of_json(m, value, of)).transpose()
+        map.get(&**name)
+            .filter(|value| !value.is_null())
+            .map(|value| Val::of_json(m, value, of))
+            .transpose()
     }
 
     pub(crate) fn find(self, m: &Meter<'a>, key: Val<'a>) -> Outcome<'a, Option<Val<'a>>> {
         match (self, key) {
-            (Self::Json(_, Type { kind: Kind::Object(_), .. }), Val::Str(name)) => self.field(m, name, 0),
-            (Self::Json(map, of), Val::Str(key)) => {
-                map.get(key).map(|value| Val::of_json(m, value, of.element().unwrap_or(Type::UNTYPED))).transpose()
-            }
+            (
+                Self::Json(
+                    _,
+                    Type {
+                        kind: Kind::Object(_),
+                        ..
+                    },
+                ),
+                Val::Str(name),
+            ) => self.field(m, name, 0),
+            (Self::Json(map, of), Val::Str(key)) => map
+                .get(key)
+                .map(|value| Val::of_json(m, value, of.element().unwrap_or(Type::UNTYPED)))
+                .transpose(),
             (Self::Json(..), _) => Ok(None),
-            (Self::Built(entries, _), _) => {
-                Ok(entries.binary_search_by(|entry| order_of_keys(entry.0, key)).ok().map(|index| entries[index].1))
-            }
+            (Self::Built(entries, _), _) => Ok(entries
+                .binary_search_by(|entry| order_of_keys(entry.0, key))
+                .ok()
+                .map(|index| entries[index].1)),
         }
     }
 
-    /// All entries in the order of their keys, with the fields that a schema preserves but does not know.
+    /// All entries in the order of their keys, with the fields that a schema preserves but does not
+    /// know.
     pub(crate) fn entries(self, m: &Meter<'a>) -> Outcome<'a, Vec<(Val<'a>, Val<'a>)>> {
         m.work(2 * self.len())?;
         match self {
@@ -293,7 +371,10 @@ impl<'a> Map<'a> {
             Self::Json(map, of) => {
                 let mut entries = Vec::with_capacity(map.len());
                 for (key, value) in map {
-                    let of = of.element().or_else(|| of.property(key)).unwrap_or(Type::UNTYPED);
+                    let of = of
+                        .element()
+                        .or_else(|| of.property(key))
+                        .unwrap_or(Type::UNTYPED);
                     entries.push((Val::Str(key), Val::of_json(m, value, of)?));
                 }
                 // An embedding program may turn on serde_json's feature `preserve_order`.

@@ -67,7 +67,8 @@ pub(crate) enum Command {
     Version(Which),
     /// Print the completion script for a shell
     ///
-    /// Put `source <(coracle completion bash)` into ~/.bashrc, and likewise for zsh. In fish: `coracle completion fish | source`.
+    /// Put `source <(coracle completion bash)` into ~/.bashrc, and likewise for zsh. In fish:
+    /// `coracle completion fish | source`.
     Completion {
         /// The shell
         shell: Shell,
@@ -105,7 +106,8 @@ pub(crate) enum Command {
     Dashboard(crate::command::dashboard::Dashboard),
     /// Make a KUBEBUILDER_ASSETS folder in which Coracle stands in for etcd and kube-apiserver
     ///
-    /// The command prints the folder: `KUBEBUILDER_ASSETS=$(coracle envtest bin/coracle) go test ./...`
+    /// The command prints the folder: `KUBEBUILDER_ASSETS=$(coracle envtest bin/coracle) go test
+    /// ./...`
     Envtest(envtest::Envtest),
     /// The programs of such a folder
     #[command(hide = true)]
@@ -133,7 +135,8 @@ pub(crate) struct Up {
     /// Apply this manifest, or a folder of *.yaml, *.yml and *.json, once the cluster runs
     #[arg(short = 'f', long = "filename", value_name = "PATH")]
     pub(crate) manifests: Vec<PathBuf>,
-    /// The address for the API and for other members; by default that of the last start, or 127.0.0.1:6443
+    /// The address for the API and for other members; by default that of the last start, or
+    /// 127.0.0.1:6443
     #[arg(long, value_name = "[ADDR:]PORT", value_parser = everyday::listen)]
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
@@ -141,7 +144,8 @@ pub(crate) struct Up {
     /// The name of this member and its node; by default the host name. Later starts keep it
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Notice a lost leader within 0.35 s instead of 1.2 s; set it on all members of a wired network
+    /// Notice a lost leader within 0.35 s instead of 1.2 s; set it on all members of a wired
+    /// network
     #[arg(long, help_heading = "Whole cluster")]
     pub(crate) lan: bool,
     /// The feature level that the program understands.
@@ -162,7 +166,12 @@ pub(crate) struct Up {
     #[command(flatten)]
     pub(crate) pressure: Pressure,
     /// Run 1, 3, 5 or 7 members in this process, to try out failover
-    #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Whole cluster")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        help_heading = "Whole cluster"
+    )]
     pub(crate) members: u64,
     /// How long a node may be silent before it counts as lost: 2s to 1h; 50s in a new cluster
     #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
@@ -176,19 +185,28 @@ pub(crate) struct Up {
     /// The Pod Security level of namespaces without their own: privileged, baseline or restricted
     #[arg(long, value_name = "LEVEL", help_heading = "Whole cluster")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
-    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest voter's memory
+    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest
+    /// voter's memory
     #[arg(long, value_name = "SIZE", value_parser = quota, help_heading = "Whole cluster")]
     pub(crate) store_quota: Option<u64>,
-    /// Let administrators inject faults into the requests and watches of clients, at /coracle/v1/faults; for tests only
+    /// Let administrators inject faults into the requests and watches of clients, at
+    /// /coracle/v1/faults; for tests only
     #[arg(long)]
     pub(crate) allow_faults: bool,
     /// Add fake nodes, which report their pods as running but run nothing
     #[arg(long, value_name = "N", default_value_t = 0, help_heading = "Node")]
     pub(crate) fake_nodes: usize,
-    /// The Docker Engine for containers: `auto`, `off`, or the path of its socket. `auto` uses the default socket on Linux
-    #[arg(long, value_name = "WHERE", default_value = "auto", help_heading = "Node")]
+    /// The Docker Engine for containers: `auto`, `off`, or the path of its socket. `auto` uses the
+    /// default socket on Linux
+    #[arg(
+        long,
+        value_name = "WHERE",
+        default_value = "auto",
+        help_heading = "Node"
+    )]
     pub(crate) docker: Docker,
-    /// A file in the format of k3s' registries.yaml, with mirrors, plain HTTP and certificate authorities
+    /// A file in the format of k3s' registries.yaml, with mirrors, plain HTTP and certificate
+    /// authorities
     #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
@@ -233,42 +251,63 @@ impl std::str::FromStr for Docker {
 #[derive(Clone, Debug, ClapArgs)]
 #[command(next_help_heading = "Network")]
 pub(crate) struct Network {
-    /// Route this machine and its containers to the addresses of Services and pods. `auto` installs one nftables table, two iptables rules and two routes
-    /// while the cluster runs. It needs Linux, and root or Docker Engine
+    /// Route this machine and its containers to the addresses of Services and pods. `auto` installs
+    /// one nftables table, two iptables rules and two routes while the cluster runs. It needs
+    /// Linux, and root or Docker Engine
     #[arg(long = "host-network", value_name = "WHEN", value_enum, default_value_t = HostNetwork::Auto)]
     pub(crate) host: HostNetwork,
-    /// The address for Ingresses over HTTP: ADDR:PORT or off; by default port 80 at the address of the node ports
-    #[arg(long, value_name = "WHERE", default_value = "", hide_default_value = true)]
+    /// The address for Ingresses over HTTP: ADDR:PORT or off; by default port 80 at the address of
+    /// the node ports
+    #[arg(
+        long,
+        value_name = "WHERE",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub(crate) ingress_http: String,
     /// The address for Ingresses over HTTPS: ADDR:PORT or off; by default port 443
-    #[arg(long, value_name = "WHERE", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "WHERE",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub(crate) ingress_https: String,
-    /// The addresses of pods instead of 10.42.0.0/16: /8 to /20, with a /24 for each node; the cluster keeps the range of its first start
+    /// The addresses of pods instead of 10.42.0.0/16: /8 to /20, with a /24 for each node; the
+    /// cluster keeps the range of its first start
     #[arg(long, value_name = "ADDR/BITS", value_parser = range)]
     pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
     /// Serve the cluster's DNS at this address, too
     #[arg(long, value_name = "ADDR:PORT")]
     pub(crate) dns: Option<SocketAddr>,
-    /// Ask this resolver for names outside the cluster instead of the machine's own; may be given several times
+    /// Ask this resolver for names outside the cluster instead of the machine's own; may be given
+    /// several times
     #[arg(long, value_name = "ADDR:PORT")]
     pub(crate) dns_upstream: Vec<SocketAddr>,
-    /// Add a DNS name or an address to the API's certificate, besides the host name and the machine's addresses; may be given several times
+    /// Add a DNS name or an address to the API's certificate, besides the host name and the
+    /// machine's addresses; may be given several times
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub(crate) tls_san: Vec<String>,
 }
 
 fn range(text: &str) -> Result<(Ipv4Addr, u8), String> {
-    let parts = text.split_once('/').and_then(|(network, prefix)| network.parse().ok().zip(prefix.parse().ok()));
+    let parts = text
+        .split_once('/')
+        .and_then(|(network, prefix)| network.parse().ok().zip(prefix.parse().ok()));
     parts.ok_or_else(|| "a range looks like 10.64.0.0/12".to_owned())
 }
 
 impl Network {
-    /// Where Ingresses are served over HTTP, or HTTPS: as it was said, or at the usual port of an address.
+    /// Where Ingresses are served over HTTP, or HTTPS: as it was said, or at the usual port of an
+    /// address.
     pub(crate) fn ingress(said: &str, usual: SocketAddr) -> Result<Option<SocketAddr>, String> {
         match said {
             "" => Ok(Some(usual)),
             "off" => Ok(None),
-            address => address.parse().map(Some).map_err(|_| format!("{address:?} is neither ADDR:PORT nor off")),
+            address => address
+                .parse()
+                .map(Some)
+                .map_err(|_| format!("{address:?} is neither ADDR:PORT nor off")),
         }
     }
 }
@@ -287,14 +326,30 @@ pub(crate) struct Audit {
     /// Log every request to this file, as one Event of audit.k8s.io/v1 a line
     #[arg(id = "audit_log", long = "audit-log", value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// A Policy of audit.k8s.io/v1 that selects the logged requests; by default the metadata of every request
-    #[arg(id = "audit_policy", long = "audit-policy", value_name = "FILE", requires = "audit_log")]
+    /// A Policy of audit.k8s.io/v1 that selects the logged requests; by default the metadata of
+    /// every request
+    #[arg(
+        id = "audit_policy",
+        long = "audit-policy",
+        value_name = "FILE",
+        requires = "audit_log"
+    )]
     pub(crate) policy: Option<PathBuf>,
     /// The size in MiB at which the audit log rotates
-    #[arg(id = "audit_maxsize", long = "audit-log-maxsize", value_name = "N", default_value_t = 100)]
+    #[arg(
+        id = "audit_maxsize",
+        long = "audit-log-maxsize",
+        value_name = "N",
+        default_value_t = 100
+    )]
     pub(crate) maxsize: u64,
     /// How many rotated audit logs to keep
-    #[arg(id = "audit_maxbackup", long = "audit-log-maxbackup", value_name = "N", default_value_t = 10)]
+    #[arg(
+        id = "audit_maxbackup",
+        long = "audit-log-maxbackup",
+        value_name = "N",
+        default_value_t = 10
+    )]
     pub(crate) maxbackup: usize,
 }
 
@@ -303,16 +358,19 @@ pub(crate) struct Join {
     /// The address of any member of the cluster
     #[arg(value_name = "ADDR:PORT")]
     pub(crate) address: String,
-    /// The join token, from `coracle token create` on a member. An existing member needs none: it only looks for the others at the address
+    /// The join token, from `coracle token create` on a member. An existing member needs none: it
+    /// only looks for the others at the address
     #[arg(long, value_name = "TOKEN")]
     pub(crate) token: Option<String>,
     /// Read the token from this file, so that `ps` does not show it; - is the standard input
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Only run pods: the machine gets no vote, none of the cluster's keys, and only its own pods' Secrets
+    /// Only run pods: the machine gets no vote, none of the cluster's keys, and only its own pods'
+    /// Secrets
     #[arg(long)]
     pub(crate) worker: bool,
-    /// The address for the API and for other members; by default that of the last start, or 0.0.0.0:6443
+    /// The address for the API and for other members; by default that of the last start, or
+    /// 0.0.0.0:6443
     #[arg(long, value_name = "[ADDR:]PORT", value_parser = everyday::listen)]
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
@@ -334,10 +392,17 @@ pub(crate) struct Join {
     pub(crate) guest_stack: Option<u64>,
     #[command(flatten)]
     pub(crate) pressure: Pressure,
-    /// The Docker Engine for containers: `auto`, `off`, or the path of its socket. `auto` uses the default socket on Linux
-    #[arg(long, value_name = "WHERE", default_value = "auto", help_heading = "Node")]
+    /// The Docker Engine for containers: `auto`, `off`, or the path of its socket. `auto` uses the
+    /// default socket on Linux
+    #[arg(
+        long,
+        value_name = "WHERE",
+        default_value = "auto",
+        help_heading = "Node"
+    )]
     pub(crate) docker: Docker,
-    /// A file in the format of k3s' registries.yaml, with mirrors, plain HTTP and certificate authorities
+    /// A file in the format of k3s' registries.yaml, with mirrors, plain HTTP and certificate
+    /// authorities
     #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
@@ -392,17 +457,22 @@ pub(crate) enum TokenCommand {
 /// The options of a node whose machine runs short.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Pressure {
-    /// The memory that pods cannot get, as in 512Mi; by default a quarter of the machine's or the cgroup's, and at most 2Gi
+    /// The memory that pods cannot get, as in 512Mi; by default a quarter of the machine's or the
+    /// cgroup's, and at most 2Gi
     #[arg(long, value_name = "SIZE", value_parser = bytes, help_heading = "Node")]
     pub(crate) reserved_memory: Option<u64>,
-    /// When the node reports pressure and evicts pods, as in 'memory.available<200Mi,nodefs.available<5%'
+    /// When the node reports pressure and evicts pods, as in
+    /// 'memory.available<200Mi,nodefs.available<5%'
     #[arg(long, value_name = "LIST", help_heading = "Node")]
     pub(crate) eviction_hard: Option<coracle::EvictionThresholds>,
 }
 
 /// The bytes of a quantity such as `512Mi`.
 fn bytes(text: &str) -> Result<u64, String> {
-    let bytes = text.parse::<coracle::api::Quantity>().ok().and_then(|size| u64::try_from(size.units()).ok());
+    let bytes = text
+        .parse::<coracle::api::Quantity>()
+        .ok()
+        .and_then(|size| u64::try_from(size.units()).ok());
     bytes.ok_or_else(|| "a size is a quantity such as 512Mi or 2Gi".into())
 }
 
@@ -415,7 +485,10 @@ fn seconds(text: &str) -> Result<u64, String> {
         Some((at, 'd')) => (&text[..at], 86_400),
         _ => ("", 1),
     };
-    let seconds = number.parse::<u64>().ok().and_then(|number| number.checked_mul(factor));
+    let seconds = number
+        .parse::<u64>()
+        .ok()
+        .and_then(|number| number.checked_mul(factor));
     seconds.ok_or_else(|| "a time is a number and s, m, h or d, as in 24h".into())
 }
 
@@ -424,8 +497,13 @@ fn quota(text: &str) -> Result<u64, String> {
     if text == "auto" {
         return Ok(0);
     }
-    let bytes = text.parse::<coracle::api::Quantity>().ok().and_then(|size| u64::try_from(size.units()).ok());
-    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| "a size is `auto` or a quantity, as in 512Mi".into())
+    let bytes = text
+        .parse::<coracle::api::Quantity>()
+        .ok()
+        .and_then(|size| u64::try_from(size.units()).ok());
+    bytes
+        .filter(|bytes| *bytes > 0)
+        .ok_or_else(|| "a size is `auto` or a quantity, as in 512Mi".into())
 }
 
 #[derive(Debug, ClapArgs)]
@@ -439,13 +517,16 @@ pub(crate) struct Settings {
     /// How long a voter may be silent before a member without a vote replaces it: 5s to 30d
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) voter_silence: Option<u64>,
-    /// Refuse new `externalIPs` of Services to administrators, too; other users always need a ClusterRole for them
+    /// Refuse new `externalIPs` of Services to administrators, too; other users always need a
+    /// ClusterRole for them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) deny_service_external_ips: Option<bool>,
-    /// The Pod Security level of namespaces without their own, except kube-system: privileged, baseline or restricted
+    /// The Pod Security level of namespaces without their own, except kube-system: privileged,
+    /// baseline or restricted
     #[arg(long, value_name = "LEVEL")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
-    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest voter's memory
+    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest
+    /// voter's memory
     #[arg(long, value_name = "SIZE", value_parser = quota)]
     pub(crate) store_quota: Option<u64>,
     #[command(flatten)]
@@ -473,7 +554,12 @@ pub(crate) struct Down {
     #[arg(short = 'y', long)]
     pub(crate) yes: bool,
     /// The cluster's context, where several clusters run on this machine
-    #[arg(long, value_name = "NAME", conflicts_with = "data_dir", help_heading = "Which cluster")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        conflicts_with = "data_dir",
+        help_heading = "Which cluster"
+    )]
     pub(crate) context: Option<String>,
     #[command(flatten)]
     pub(crate) which: Which,
@@ -487,7 +573,8 @@ pub(crate) struct Image {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// Import an image for all nodes: a WebAssembly module or component, a Spin application, or an archive of `docker save`
+    /// Import an image for all nodes: a WebAssembly module or component, a Spin application, or an
+    /// archive of `docker save`
     Import {
         /// The name that pods use
         name: String,
@@ -496,7 +583,8 @@ pub(crate) enum ImageCommand {
         #[command(flatten)]
         which: Which,
     },
-    /// Push a WebAssembly file to a registry, as the artifact that Wasm runtimes pull; no cluster needs to run
+    /// Push a WebAssembly file to a registry, as the artifact that Wasm runtimes pull; no cluster
+    /// needs to run
     Push {
         /// The name: registry, repository and tag
         name: String,
@@ -592,7 +680,8 @@ pub(crate) struct UserAdd {
     /// The group that the user is in
     #[arg(short, long)]
     pub(crate) group: Option<String>,
-    /// Make the user the admin of this namespace, which is created if needed and gets the Pod Security level baseline
+    /// Make the user the admin of this namespace, which is created if needed and gets the Pod
+    /// Security level baseline
     #[arg(short, long, value_name = "NAME")]
     pub(crate) namespace: Option<String>,
     /// How many days the certificate is valid
@@ -615,8 +704,9 @@ pub(crate) struct Keys {
 pub(crate) enum KeysCommand {
     /// Replace the authorities, the key of ServiceAccounts and all tokens of the running cluster
     ///
-    /// Run this after you have removed a lost machine. Every user's certificate and every token ends at once. Pods keep running and get
-    /// new tokens, and each member rewrites its own kubeconfig.
+    /// Run this after you have removed a lost machine. Every user's certificate and every token
+    /// ends at once. Pods keep running and get new tokens, and each member rewrites its own
+    /// kubeconfig.
     Replace {
         /// Do not ask
         #[arg(short = 'y', long, help_heading = None::<&str>)]
@@ -642,11 +732,13 @@ pub(crate) struct Snapshot {
 pub(crate) enum SnapshotCommand {
     /// Save a backup of the running cluster
     ///
-    /// The file holds every object, Secrets included, and the cluster's own keys. A passphrase encrypts it, or else the cluster's data
-    /// key, which `up` keeps in the configuration directory (`coracle/keys`). A restore needs that key or the passphrase.
-    /// Keep a copy of the key apart from the backup.
+    /// The file holds every object, Secrets included, and the cluster's own keys. A passphrase
+    /// encrypts it, or else the cluster's data key, which `up` keeps in the configuration directory
+    /// (`coracle/keys`). A restore needs that key or the passphrase. Keep a copy of the key apart
+    /// from the backup.
     ///
-    /// The file also holds the imported images and the files of local volumes. The command fails if it lacks one, and keeps the file.
+    /// The file also holds the imported images and the files of local volumes. The command fails if
+    /// it lacks one, and keeps the file.
     Save {
         /// The file to write
         file: PathBuf,
@@ -668,8 +760,8 @@ pub(crate) enum SnapshotCommand {
     },
     /// Create a one-member cluster from a backup, on any machine
     ///
-    /// Clients keep their kubeconfig. Their watches expire, so they list again. Never restart the old members: they would form a
-    /// second cluster with the same keys.
+    /// Clients keep their kubeconfig. Their watches expire, so they list again. Never restart the
+    /// old members: they would form a second cluster with the same keys.
     Restore {
         /// The backup
         file: PathBuf,
@@ -693,8 +785,9 @@ pub(crate) struct BackupKey {
     pub(crate) passphrase_file: Option<PathBuf>,
 }
 
-/// Use it only if the other voters are lost for good. Stop the survivor first. It becomes the only full member, with its whole log, and the
-/// workers stay. Writes that only the lost members had are gone. Never restart those members with their old data.
+/// Use it only if the other voters are lost for good. Stop the survivor first. It becomes the only
+/// full member, with its whole log, and the workers stay. Writes that only the lost members had are
+/// gone. Never restart those members with their old data.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Recover {
     /// Confirm that the other members are permanently lost
@@ -721,7 +814,8 @@ pub(crate) struct Logs {
     /// The namespace
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
-    /// An earlier instance: `first` is the first that failed, and 1 to 5 count back from the latest that ended
+    /// An earlier instance: `first` is the first that failed, and 1 to 5 count back from the latest
+    /// that ended
     #[arg(long, value_name = "first|1..5")]
     pub(crate) instance: Option<String>,
     /// Keep printing new lines

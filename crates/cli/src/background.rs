@@ -1,4 +1,5 @@
-//! `--detach`: the program starts itself again with a file as its output, and repeats that file until the member is up.
+//! `--detach`: the program starts itself again with a file as its output, and repeats that file
+//! until the member is up.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -24,15 +25,29 @@ const INTERVAL: Duration = Duration::from_millis(25);
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 const SIZE_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Runs `up` or `join` in a process that outlives this one. `arguments` has `--detach`; `owner` tells this cluster's output from others.
+/// Runs `up` or `join` in a process that outlives this one. `arguments` has `--detach`; `owner`
+/// tells this cluster's output from others.
 pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) -> Result<()> {
     let path = output_path(owner)?;
     let opened = open(&path).with_context(|| format!("cannot write {}", path.display()));
-    let (output, mut reader) = full_disk::tolerate(opened, &path, "The member's output is lost.")?.unzip();
-    let stream = || output.as_ref().map_or_else(|| Ok(Stdio::null()), |file| file.try_clone().map(Stdio::from));
-    let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
-    command.args(arguments).arg("--unattended").stdin(input).stdout(stream()?).stderr(stream()?);
-    let mut child = process::spawn_detached(&mut command).context("cannot start the background process")?;
+    let (output, mut reader) =
+        full_disk::tolerate(opened, &path, "The member's output is lost.")?.unzip();
+    let stream = || {
+        output.as_ref().map_or_else(
+            || Ok(Stdio::null()),
+            |file| file.try_clone().map(Stdio::from),
+        )
+    };
+    let mut command =
+        Command::new(std::env::current_exe().context("cannot find this program's file")?);
+    command
+        .args(arguments)
+        .arg("--unattended")
+        .stdin(input)
+        .stdout(stream()?)
+        .stderr(stream()?);
+    let mut child =
+        process::spawn_detached(&mut command).context("cannot start the background process")?;
     let mut line = String::new();
     let mut failure = None;
     let mut stop = std::pin::pin!(interrupted());
@@ -57,13 +72,18 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
         match ended {
             Some(status) if status.success() => return Ok(()),
             Some(status) => {
-                bail!(failure.unwrap_or_else(|| format!("the process ended with {status}; see {}", path.display())))
+                bail!(failure.unwrap_or_else(|| format!(
+                    "the process ended with {status}; see {}",
+                    path.display()
+                )))
             }
             None => {}
         }
-        // The awaited line may never reach a full disk. Without a data directory nothing else shows the start's end.
+        // The awaited line may never reach a full disk. Without a data directory nothing else shows
+        // the start's end.
         if (reader.is_none() || full_disk::is_full(&path))
-            && (owner.starts_with(IN_MEMORY) || server_file::read(owner).is_some_and(|server| server.pid == child.id()))
+            && (owner.starts_with(IN_MEMORY)
+                || server_file::read(owner).is_some_and(|server| server.pid == child.id()))
         {
             say(&format!(
                 "Coracle runs in process {}. Its output is lost while the disk of {} is full.",
@@ -73,7 +93,11 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
             return Ok(());
         }
         if tokio::time::timeout(INTERVAL, stop.as_mut()).await.is_ok() {
-            bail!("the start continues in process {}; its output is in {}", child.id(), path.display());
+            bail!(
+                "the start continues in process {}; its output is in {}",
+                child.id(),
+                path.display()
+            );
         }
     }
 }
@@ -90,10 +114,12 @@ pub(crate) fn output_folder() -> Result<PathBuf> {
 
 /// The file is outside the data directory, which only a successful start creates.
 pub(crate) fn output_path(owner: &Path) -> Result<PathBuf> {
-    Ok(output_folder()?.join(fingerprint(std::path::absolute(owner)?.as_os_str().as_encoded_bytes()) + ".log"))
+    Ok(output_folder()?
+        .join(fingerprint(std::path::absolute(owner)?.as_os_str().as_encoded_bytes()) + ".log"))
 }
 
-/// The file for appending, and a reader at its end. The output has a join token, so the file is private.
+/// The file for appending, and a reader at its end. The output has a join token, so the file is
+/// private.
 pub(crate) fn open(path: &Path) -> std::io::Result<(File, BufReader<File>)> {
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     // Otherwise the member would empty the file behind the reader.
@@ -104,7 +130,8 @@ pub(crate) fn open(path: &Path) -> std::io::Result<(File, BufReader<File>)> {
     Ok((output, reader))
 }
 
-/// Runs a member without a terminal, and bounds its output file meanwhile. Under systemd it has no such file.
+/// Runs a member without a terminal, and bounds its output file meanwhile. Under systemd it has no
+/// such file.
 pub(crate) async fn run(owner: &Path, member: impl Future<Output = Result<()>>) -> Result<()> {
     let mut member = std::pin::pin!(member);
     loop {
@@ -118,9 +145,13 @@ pub(crate) async fn run(owner: &Path, member: impl Future<Output = Result<()>>) 
     }
 }
 
-/// Empties an output file that is too large. It goes by the path, because Windows cuts no file through a handle for appending.
+/// Empties an output file that is too large. It goes by the path, because Windows cuts no file
+/// through a handle for appending.
 fn bound(path: &Path) {
-    if path.metadata().is_ok_and(|file| file.len() > OUTPUT_BYTES_MAX) {
+    if path
+        .metadata()
+        .is_ok_and(|file| file.len() > OUTPUT_BYTES_MAX)
+    {
         let _ = OpenOptions::new().write(true).truncate(true).open(path);
     }
 }

@@ -1,10 +1,14 @@
-//! Under `sudo`, the user is its caller, whose later commands run without it. The cluster and its data are root's.
+//! Under `sudo`, the user is its caller, whose later commands run without it. The cluster and its
+//! data are root's.
 
 use std::path::PathBuf;
 
-/// The programs with which `sudo` opens a root session. There the user is root, until the session ends.
+/// The programs with which `sudo` opens a root session. There the user is root, until the session
+/// ends.
 #[cfg(unix)]
-const SESSIONS: [&str; 9] = ["sh", "ash", "bash", "dash", "fish", "ksh", "su", "tcsh", "zsh"];
+const SESSIONS: [&str; 9] = [
+    "sh", "ash", "bash", "dash", "fish", "ksh", "su", "tcsh", "zsh",
+];
 
 /// The home of the user whose kubeconfig it is.
 pub(crate) fn home() -> Option<PathBuf> {
@@ -15,7 +19,8 @@ pub(crate) fn home() -> Option<PathBuf> {
     dirs::home_dir()
 }
 
-/// Root's home, if this process runs under `sudo`. `sudo` may keep the caller's `HOME`, where root-owned data would be in the user's way.
+/// Root's home, if this process runs under `sudo`. `sudo` may keep the caller's `HOME`, where
+/// root-owned data would be in the user's way.
 #[cfg(unix)]
 pub(crate) fn home_of_root() -> Option<PathBuf> {
     caller().and_then(|_| home_of(0))
@@ -29,22 +34,34 @@ pub(crate) fn home_of_root() -> Option<PathBuf> {
 /// The user that ran this command with `sudo`.
 #[cfg(unix)]
 fn caller() -> Option<u32> {
-    caller_in(rustix::process::geteuid().as_raw(), |name| std::env::var(name).ok())
+    caller_in(rustix::process::geteuid().as_raw(), |name| {
+        std::env::var(name).ok()
+    })
 }
 
 #[cfg(unix)]
 fn caller_in(own: u32, variable: impl Fn(&str) -> Option<String>) -> Option<u32> {
-    let caller = variable("SUDO_UID")?.parse().ok().filter(|caller| own == 0 && *caller != 0)?;
+    let caller = variable("SUDO_UID")?
+        .parse()
+        .ok()
+        .filter(|caller| own == 0 && *caller != 0)?;
     let command = variable("SUDO_COMMAND").unwrap_or_default();
     // With arguments it is a script, or one command.
-    let program = command.rsplit('/').next().filter(|_| !command.contains(' ')).unwrap_or_default();
+    let program = command
+        .rsplit('/')
+        .next()
+        .filter(|_| !command.contains(' '))
+        .unwrap_or_default();
     (!SESSIONS.contains(&program)).then_some(caller)
 }
 
 /// A user's home, as the system knows it.
 #[cfg(unix)]
 fn home_of(user: u32) -> Option<PathBuf> {
-    nix::unistd::User::from_uid(nix::unistd::Uid::from_raw(user)).ok().flatten().map(|user| user.dir)
+    nix::unistd::User::from_uid(nix::unistd::Uid::from_raw(user))
+        .ok()
+        .flatten()
+        .map(|user| user.dir)
 }
 
 #[cfg(all(test, unix))]
@@ -61,10 +78,21 @@ mod tests {
 
     #[test]
     fn who_called_sudo_is_the_user_unless_root_has_a_session() {
-        assert_eq!(caller_of(0, "1000", "/usr/local/bin/coracle up --data-dir /srv/bash"), Some(1000));
-        assert_eq!(caller_of(0, "1000", "/usr/bin/bash"), None, "sudo -i and sudo -s");
+        assert_eq!(
+            caller_of(0, "1000", "/usr/local/bin/coracle up --data-dir /srv/bash"),
+            Some(1000)
+        );
+        assert_eq!(
+            caller_of(0, "1000", "/usr/bin/bash"),
+            None,
+            "sudo -i and sudo -s"
+        );
         assert_eq!(caller_of(0, "0", "/usr/local/bin/coracle up"), None);
-        assert_eq!(caller_of(1001, "1000", "/usr/local/bin/coracle up"), None, "sudo -u somebody");
+        assert_eq!(
+            caller_of(1001, "1000", "/usr/local/bin/coracle up"),
+            None,
+            "sudo -u somebody"
+        );
         assert_eq!(caller_in(0, |_| None), None);
     }
 

@@ -54,9 +54,18 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::StandIn(asked) => envtest::stand_in(asked).await,
         Command::Image(image) => image::run(image.command).await,
         Command::Join(join) => {
-            let input =
-                if join.token_file.as_deref() == Some(Path::new("-")) { Stdio::inherit() } else { Stdio::null() };
-            member(join.background, join.which.data_dir.clone(), input, Box::pin(join::run(join))).await
+            let input = if join.token_file.as_deref() == Some(Path::new("-")) {
+                Stdio::inherit()
+            } else {
+                Stdio::null()
+            };
+            member(
+                join.background,
+                join.which.data_dir.clone(),
+                input,
+                Box::pin(join::run(join)),
+            )
+            .await
         }
         Command::Keys(keys) => keys::run(keys.command).await,
         Command::Kubeconfig(kubeconfig) => kubeconfig::run(kubeconfig).await,
@@ -79,11 +88,14 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::Token(token) => token::run(token.command).await,
         Command::User(user) => user::run(user.command).await,
         #[cfg(target_os = "linux")]
-        Command::HostNetworkHelper => coracle::program::help_host_network().await.context("the network helper failed"),
+        Command::HostNetworkHelper => coracle::program::help_host_network()
+            .await
+            .context("the network helper failed"),
     }
 }
 
-/// Runs a member in this process, or has a process in the background run it. `owner` is `None` for the usual data directory.
+/// Runs a member in this process, or has a process in the background run it. `owner` is `None` for
+/// the usual data directory.
 async fn member(
     how: Background,
     owner: Option<PathBuf>,

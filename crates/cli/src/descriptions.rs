@@ -51,9 +51,19 @@ pub(crate) fn text() -> String {
     let mut text = String::new();
     for (name, schema) in schemas() {
         let fields = schema["properties"].as_object().into_iter().flatten();
-        for (field, schema) in fields.map(|(field, schema)| (field.as_str(), schema)).chain([("", &schema)]) {
+        for (field, schema) in fields
+            .map(|(field, schema)| (field.as_str(), schema))
+            .chain([("", &schema)])
+        {
             if let Some(description) = schema["description"].as_str() {
-                text.extend([&name, "\t", field, "\t", &description.replace('\\', r"\\").replace('\n', r"\n"), "\n"]);
+                text.extend([
+                    &name,
+                    "\t",
+                    field,
+                    "\t",
+                    &description.replace('\\', r"\\").replace('\n', r"\n"),
+                    "\n",
+                ]);
             }
         }
     }
@@ -72,8 +82,15 @@ mod tests {
         for resource in coracle::api::Registry::builtin().resources() {
             let group = &resource.gvk.group_version.group;
             let version = &resource.gvk.group_version.version;
-            let end = format!("{}.{version}.{}", group.split('.').next().unwrap(), resource.gvk.kind);
-            assert!(group.starts_with("metrics") || schemas.keys().any(|name| name.ends_with(&end)), "{end}");
+            let end = format!(
+                "{}.{version}.{}",
+                group.split('.').next().unwrap(),
+                resource.gvk.kind
+            );
+            assert!(
+                group.starts_with("metrics") || schemas.keys().any(|name| name.ends_with(&end)),
+                "{end}"
+            );
         }
     }
 
@@ -82,14 +99,38 @@ mod tests {
         let text = text();
         let table = DescriptionTable::of(&text);
         let pod = table.find("io.k8s.api.core.v1.Pod", None).unwrap();
-        assert!(pod.starts_with("Pod is a collection of containers"), "{pod}");
-        let selector = table.find("io.k8s.api.core.v1.PodSpec", Some("nodeSelector")).unwrap();
-        assert!(selector.starts_with("NodeSelector is a selector which must be true"), "{selector}");
-        // A description of several lines, one with quotes, and a property named like a keyword of schemas.
-        assert!(table.find("io.k8s.apimachinery.pkg.api.resource.Quantity", None).unwrap().contains("\n\n"));
-        let ports = table.find("io.k8s.api.core.v1.Container", Some("ports")).unwrap();
-        assert!(ports.contains(r#"the default "0.0.0.0" address"#), "{ports}");
+        assert!(
+            pod.starts_with("Pod is a collection of containers"),
+            "{pod}"
+        );
+        let selector = table
+            .find("io.k8s.api.core.v1.PodSpec", Some("nodeSelector"))
+            .unwrap();
+        assert!(
+            selector.starts_with("NodeSelector is a selector which must be true"),
+            "{selector}"
+        );
+        // A description of several lines, one with quotes, and a property named like a keyword of
+        // schemas.
+        assert!(
+            table
+                .find("io.k8s.apimachinery.pkg.api.resource.Quantity", None)
+                .unwrap()
+                .contains("\n\n")
+        );
+        let ports = table
+            .find("io.k8s.api.core.v1.Container", Some("ports"))
+            .unwrap();
+        assert!(
+            ports.contains(r#"the default "0.0.0.0" address"#),
+            "{ports}"
+        );
         let schema = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceColumnDefinition";
-        assert!(table.find(schema, Some("description")).unwrap().contains("human readable"));
+        assert!(
+            table
+                .find(schema, Some("description"))
+                .unwrap()
+                .contains("human readable")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A member must start and stop on a full disk, because its owner needs it to delete the pod that fills the disk.
+//! A member must start and stop on a full disk, because its owner needs it to delete the pod that
+//! fills the disk.
 
 use std::path::Path;
 
@@ -11,16 +12,24 @@ const FREE_BYTES_MIN: u64 = 1 << 20;
 
 /// Whether the disk of a path is full. The path need not exist.
 pub(crate) fn is_full(path: &Path) -> bool {
-    let Ok(path) = std::path::absolute(path) else { return false };
-    let found = path.ancestors().find_map(|path| coracle_os::disk::space(path).ok());
+    let Ok(path) = std::path::absolute(path) else {
+        return false;
+    };
+    let found = path
+        .ancestors()
+        .find_map(|path| coracle_os::disk::space(path).ok());
     found.is_some_and(|disk| disk.bytes.capacity > 0 && disk.bytes.available < FREE_BYTES_MIN)
 }
 
-/// Turns a failure into a note if the disk of `path` is full. `consequence` is a sentence for the user.
+/// Turns a failure into a note if the disk of `path` is full. `consequence` is a sentence for the
+/// user.
 pub(crate) fn tolerate<T>(result: Result<T>, path: &Path, consequence: &str) -> Result<Option<T>> {
     match result {
         Err(error) if is_full(path) => {
-            note(&format!("The disk of {} is full ({error:#}). {consequence}", path.display()));
+            note(&format!(
+                "The disk of {} is full ({error:#}). {consequence}",
+                path.display()
+            ));
             Ok(None)
         }
         other => other.map(Some),

@@ -1,4 +1,5 @@
-//! The command line as users read it: commands in groups, and examples. Help, man pages and completion all come from [`command`].
+//! The command line as users read it: commands in groups, and examples. Help, man pages and
+//! completion all come from [`command`].
 
 use std::fmt::Write as _;
 
@@ -10,10 +11,27 @@ use crate::args::Args;
 /// The groups of commands. A command that no group names appears in the last one.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Start and stop", &["up", "down", "service"]),
-    ("Programs", &["run", "apply", "delete", "image", "call", "kv"]),
+    (
+        "Programs",
+        &["run", "apply", "delete", "image", "call", "kv"],
+    ),
     ("Look", &["status", "why", "logs", "dashboard"]),
-    ("Several machines", &["join", "token", "members", "settings"]),
-    ("Access and data", &["kubeconfig", "credentials", "user", "snapshot", "volume", "recover", "keys"]),
+    (
+        "Several machines",
+        &["join", "token", "members", "settings"],
+    ),
+    (
+        "Access and data",
+        &[
+            "kubeconfig",
+            "credentials",
+            "user",
+            "snapshot",
+            "volume",
+            "recover",
+            "keys",
+        ],
+    ),
     ("More", &[]),
 ];
 
@@ -26,61 +44,136 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("why deployment/hello", "Explain a failure"),
     ("up -f manifests/", "Start a cluster and apply a folder"),
     ("up --listen 0.0.0.0:6443", "Let other machines join"),
-    ("up --memory --listen 7443", "Start a second cluster that keeps nothing"),
-    ("down --delete-data", "Stop the cluster and delete its state"),
-    ("service install --listen 0.0.0.0:6443", "Start this member with the machine"),
-    ("run nginx --port 80 --replicas 3", "Serve a container image"),
+    (
+        "up --memory --listen 7443",
+        "Start a second cluster that keeps nothing",
+    ),
+    (
+        "down --delete-data",
+        "Stop the cluster and delete its state",
+    ),
+    (
+        "service install --listen 0.0.0.0:6443",
+        "Start this member with the machine",
+    ),
+    (
+        "run nginx --port 80 --replicas 3",
+        "Serve a container image",
+    ),
     ("run hello.wasm -o yaml", "Print the manifest"),
-    ("apply -f shop.yaml --wait", "Apply a file, and wait until its objects are ready"),
+    (
+        "apply -f shop.yaml --wait",
+        "Apply a file, and wait until its objects are ready",
+    ),
     ("delete -f shop.yaml", "Delete the objects of a file"),
-    ("credentials --service-account shop/deployer", "Print a token with one account's rights"),
-    ("image import hello:1 hello.wasm", "Give the cluster an image"),
-    ("call service/pricing 'quote(\"A7\",3)'", "Call a function of a component"),
+    (
+        "credentials --service-account shop/deployer",
+        "Print a token with one account's rights",
+    ),
+    (
+        "image import hello:1 hello.wasm",
+        "Give the cluster an image",
+    ),
+    (
+        "call service/pricing 'quote(\"A7\",3)'",
+        "Call a function of a component",
+    ),
     ("kv list -n shop", "List the buckets of a namespace"),
-    ("kv get deployment.web:default visits", "Print a value that a Deployment has stored"),
-    ("why svc/web -n shop", "Find out why a Service does not answer"),
-    ("logs web --instance first", "Read the first failure of a crash loop"),
-    ("join 192.168.1.10:6443 --token TOKEN -d", "Join, and run in the background"),
+    (
+        "kv get deployment.web:default visits",
+        "Print a value that a Deployment has stored",
+    ),
+    (
+        "why svc/web -n shop",
+        "Find out why a Service does not answer",
+    ),
+    (
+        "logs web --instance first",
+        "Read the first failure of a crash loop",
+    ),
+    (
+        "join 192.168.1.10:6443 --token TOKEN -d",
+        "Join, and run in the background",
+    ),
     ("token create --ttl 10m --uses 1", "Invite one machine"),
     ("members remove kitchen", "Remove a lost machine"),
-    ("settings --node-grace 10s --pod-toleration 20s", "Replace a lost machine's pods sooner"),
-    ("kubeconfig --server laptop", "Point kubectl at another member"),
+    (
+        "settings --node-grace 10s --pod-toleration 20s",
+        "Replace a lost machine's pods sooner",
+    ),
+    (
+        "kubeconfig --server laptop",
+        "Point kubectl at another member",
+    ),
     ("user add jane --group developers", "Write jane.kubeconfig"),
     ("user add joe --namespace shop", "Give joe a namespace"),
     ("user revoke jane", "End jane's certificates"),
     ("keys replace", "Lock out a lost machine after its removal"),
-    ("envtest bin/coracle", "Make the folder for an operator's Go tests"),
-    ("envtest bin/coracle --controllers --fake-nodes 2", "Let Deployments become ready in those tests"),
+    (
+        "envtest bin/coracle",
+        "Make the folder for an operator's Go tests",
+    ),
+    (
+        "envtest bin/coracle --controllers --fake-nodes 2",
+        "Let Deployments become ready in those tests",
+    ),
     ("snapshot save monday.backup", "Back up the running cluster"),
-    ("volume move data --to laptop", "Move a claim to another node"),
-    ("volume restore data --from monday.backup", "Restore one claim"),
+    (
+        "volume move data --to laptop",
+        "Move a claim to another node",
+    ),
+    (
+        "volume restore data --from monday.backup",
+        "Restore one claim",
+    ),
 ];
 
 /// The whole command line.
 pub(crate) fn command() -> Command {
     let command = Args::command().mut_subcommands(|command| {
-        let own = EXAMPLES.iter().filter(|(line, _)| line.split(' ').next() == Some(command.get_name()));
+        let own = EXAMPLES
+            .iter()
+            .filter(|(line, _)| line.split(' ').next() == Some(command.get_name()));
         let own: Vec<_> = own.copied().collect();
-        if own.is_empty() { command } else { command.after_help(examples(&own)) }
+        if own.is_empty() {
+            command
+        } else {
+            command.after_help(examples(&own))
+        }
     });
-    let mut rest: Vec<&Command> = command.get_subcommands().filter(|command| !command.is_hide_set()).collect();
+    let mut rest: Vec<&Command> = command
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+        .collect();
     let mut groups = String::new();
     let literal = *Styles::styled().get_literal();
     for (title, names) in GROUPS {
-        let position = |command: &Command| names.iter().position(|name| *name == command.get_name());
-        let mut group: Vec<&Command> =
-            rest.extract_if(.., |command| names.is_empty() || position(command).is_some()).collect();
+        let position =
+            |command: &Command| names.iter().position(|name| *name == command.get_name());
+        let mut group: Vec<&Command> = rest
+            .extract_if(.., |command| {
+                names.is_empty() || position(command).is_some()
+            })
+            .collect();
         group.sort_by_key(|command| position(command));
         groups.push_str(&heading(title));
         for command in group {
             let about = command.get_about().cloned().unwrap_or_default();
-            let _ = writeln!(groups, "  {literal}{:12}{literal:#}{about}", command.get_name());
+            let _ = writeln!(
+                groups,
+                "  {literal}{:12}{literal:#}{about}",
+                command.get_name()
+            );
         }
         groups.push('\n');
     }
-    let template =
-        format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{}{{options}}{{after-help}}", heading("Options"));
-    command.help_template(template).after_help(examples(&EXAMPLES[..MAIN_EXAMPLES]))
+    let template = format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{}{{options}}{{after-help}}",
+        heading("Options")
+    );
+    command
+        .help_template(template)
+        .after_help(examples(&EXAMPLES[..MAIN_EXAMPLES]))
 }
 
 fn heading(title: &str) -> String {
@@ -89,9 +182,15 @@ fn heading(title: &str) -> String {
 }
 
 fn examples(examples: &[(&str, &str)]) -> String {
-    let width = examples.iter().map(|(line, _)| line.len()).max().unwrap_or(0);
-    let lines: Vec<String> =
-        examples.iter().map(|(line, purpose)| format!("  coracle {line:width$}  # {purpose}")).collect();
+    let width = examples
+        .iter()
+        .map(|(line, _)| line.len())
+        .max()
+        .unwrap_or(0);
+    let lines: Vec<String> = examples
+        .iter()
+        .map(|(line, purpose)| format!("  coracle {line:width$}  # {purpose}"))
+        .collect();
     heading("Examples") + &lines.join("\n")
 }
 
@@ -102,7 +201,9 @@ mod tests {
     #[test]
     fn every_example_is_a_valid_command() {
         for (line, _) in EXAMPLES {
-            command().try_get_matches_from(format!("coracle {line}").split(' ')).expect(line);
+            command()
+                .try_get_matches_from(format!("coracle {line}").split(' '))
+                .expect(line);
         }
     }
 

@@ -1,7 +1,8 @@
-//! The user's kubeconfig: a cluster, a user and a context of one name for each cluster of Coracle, and everything else left as it was.
+//! The user's kubeconfig: a cluster, a user and a context of one name for each cluster of Coracle,
+//! and everything else left as it was.
 //!
-//! A context belongs to a data directory, or to a process whose cluster is only in memory. So a second cluster beside a running one gets a
-//! context of its own, and never takes the first one's.
+//! A context belongs to a data directory, or to a process whose cluster is only in memory. So a
+//! second cluster beside a running one gets a context of its own, and never takes the first one's.
 
 use std::fs;
 use std::io::Write as _;
@@ -42,12 +43,15 @@ impl Owner {
     pub(crate) fn new(data_dir: Option<&Path>) -> Self {
         match data_dir {
             // The directory is there by now, and a link to it is the same directory.
-            Some(directory) => Self::DataDir(fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned())),
+            Some(directory) => {
+                Self::DataDir(fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned()))
+            }
             None => Self::Process(std::process::id()),
         }
     }
 
-    /// Whether the cluster may still come back: a directory is started again, a process in memory is not.
+    /// Whether the cluster may still come back: a directory is started again, a process in memory
+    /// is not.
     fn exists(&self) -> bool {
         match self {
             // Another user's directory cannot be looked into.
@@ -66,10 +70,19 @@ impl Owner {
 
     /// The part of the context's name besides `coracle`.
     fn label(&self) -> String {
-        let Self::DataDir(directory) = self else { return "memory".into() };
+        let Self::DataDir(directory) = self else {
+            return "memory".into();
+        };
         let name = directory.file_name().unwrap_or_default().to_string_lossy();
-        let name: String = name.chars().filter(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')).collect();
-        if name.is_empty() || name == CONTEXT { "data".into() } else { name }
+        let name: String = name
+            .chars()
+            .filter(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
+            .collect();
+        if name.is_empty() || name == CONTEXT {
+            "data".into()
+        } else {
+            name
+        }
     }
 }
 
@@ -83,16 +96,29 @@ struct Process {
     servers: Vec<String>,
 }
 
-/// Identifies this boot of this machine, and the namespaces in which process ids and loopback addresses have their meaning.
+/// Identifies this boot of this machine, and the namespaces in which process ids and loopback
+/// addresses have their meaning.
 fn host() -> String {
     let names = coracle_os::machine::names();
     if names.boot_id.is_empty() {
         // Other systems name no boot, and a laptop's host name may change with its network.
-        return format!("machine={}", if names.machine_id.is_empty() { names.host } else { names.machine_id });
+        return format!(
+            "machine={}",
+            if names.machine_id.is_empty() {
+                names.host
+            } else {
+                names.machine_id
+            }
+        );
     }
-    let [network, processes] =
-        ["net", "pid"].map(|kind| fs::read_link(format!("/proc/self/ns/{kind}")).unwrap_or_default());
-    format!("boot={},{},{}", names.boot_id, network.display(), processes.display())
+    let [network, processes] = ["net", "pid"]
+        .map(|kind| fs::read_link(format!("/proc/self/ns/{kind}")).unwrap_or_default());
+    format!(
+        "boot={},{},{}",
+        names.boot_id,
+        network.display(),
+        processes.display()
+    )
 }
 
 /// A context of Coracle.
@@ -108,20 +134,33 @@ pub(crate) struct Context {
 impl Context {
     /// Whether a process of this machine wrote the context, since the last boot.
     pub(crate) fn is_from_here(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| process.host == host())
+        self.process
+            .as_ref()
+            .is_some_and(|process| process.host == host())
     }
 
     /// The addresses of that process, if it still runs.
     pub(crate) fn running_here(&self) -> Option<Entry> {
-        let process = self.process.as_ref().filter(|process| self.is_from_here() && is_running(process.pid))?;
-        Some(Entry { server: process.servers.first()?.clone(), servers: process.servers.clone(), ..self.entry.clone() })
+        let process = self
+            .process
+            .as_ref()
+            .filter(|process| self.is_from_here() && is_running(process.pid))?;
+        Some(Entry {
+            server: process.servers.first()?.clone(),
+            servers: process.servers.clone(),
+            ..self.entry.clone()
+        })
     }
 }
 
-/// The file: the one that was named, the first of $KUBECONFIG, or ~/.kube/config; under `sudo` that of its caller.
+/// The file: the one that was named, the first of $KUBECONFIG, or ~/.kube/config; under `sudo` that
+/// of its caller.
 pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
     let first = |paths| std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty());
-    match named.map(Path::to_owned).or_else(|| std::env::var_os("KUBECONFIG").and_then(first)) {
+    match named
+        .map(Path::to_owned)
+        .or_else(|| std::env::var_os("KUBECONFIG").and_then(first))
+    {
         Some(path) => Ok(path),
         None => Ok(caller::home()
             .context("this user has no home directory; name a file with --kubeconfig")?
@@ -145,11 +184,14 @@ pub(crate) struct Entry {
 impl Entry {
     /// Whether two lead to the same server as the same user.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        self.server == other.server && self.ca_certificate == other.ca_certificate && self.token == other.token
+        self.server == other.server
+            && self.ca_certificate == other.ca_certificate
+            && self.token == other.token
     }
 }
 
-/// Where a cluster's entry has all its servers: kubectl knows one, and keeps extensions as they are.
+/// Where a cluster's entry has all its servers: kubectl knows one, and keeps extensions as they
+/// are.
 const SERVERS: &str = "servers.coracle.dev";
 /// Where it has its owner, its process, and the context that was the current one before it.
 const OWNER: &str = "owner.coracle.dev";
@@ -193,9 +235,11 @@ fn alone(entry: &Entry, name: &str, user: &Value) -> Value {
     })
 }
 
-/// The lock that kubectl takes, too, while it changes the file: a file beside it. Without it two processes lose each other's changes.
+/// The lock that kubectl takes, too, while it changes the file: a file beside it. Without it two
+/// processes lose each other's changes.
 ///
-/// A killed process leaves the file behind. So Coracle marks its own file and also locks the folder, which the system releases with the process.
+/// A killed process leaves the file behind. So Coracle marks its own file and also locks the
+/// folder, which the system releases with the process.
 struct Lock {
     file: PathBuf,
     _folder: Option<fs::File>,
@@ -207,22 +251,39 @@ impl Lock {
 
     fn take(path: &Path) -> Result<Self> {
         let what = || format!("cannot lock {}", path.display());
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let folder = path
+            .parent()
+            .filter(|folder| !folder.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
         make_folder(folder).with_context(what)?;
         let folder = fs::File::open(folder).ok();
         let file = path.with_added_extension("lock");
         for _ in 0..LOCK_TRIES {
-            let has_folder = folder.as_ref().is_some_and(|folder| folder.try_lock().is_ok());
+            let has_folder = folder
+                .as_ref()
+                .is_some_and(|folder| folder.try_lock().is_ok());
             match Self::make(&file, has_folder) {
-                Ok(()) => return Ok(Self { file, _folder: folder }),
-                Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => std::thread::sleep(LOCK_INTERVAL),
+                Ok(()) => {
+                    return Ok(Self {
+                        file,
+                        _folder: folder,
+                    });
+                }
+                Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+                    std::thread::sleep(LOCK_INTERVAL)
+                }
                 Err(error) => return Err(error).with_context(what),
             }
         }
-        bail!("{} is locked by another program; if none runs, delete {}", path.display(), file.display())
+        bail!(
+            "{} is locked by another program; if none runs, delete {}",
+            path.display(),
+            file.display()
+        )
     }
 
-    /// Only the process that has locked the folder makes a marked file. If that process finds one, its maker is dead.
+    /// Only the process that has locked the folder makes a marked file. If that process finds one,
+    /// its maker is dead.
     fn make(file: &Path, has_folder: bool) -> std::io::Result<()> {
         if has_folder && fs::read_link(file).is_ok_and(|target| target == Path::new(Self::MARK)) {
             return Ok(());
@@ -241,28 +302,48 @@ impl Drop for Lock {
     }
 }
 
-/// Writes the entry of a cluster that starts, under a name that is its own. It becomes the current context where there is none, or where the
-/// current one is of a cluster of Coracle that does not run.
+/// Writes the entry of a cluster that starts, under a name that is its own. It becomes the current
+/// context where there is none, or where the current one is of a cluster of Coracle that does not
+/// run.
 pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written> {
     let _lock = Lock::take(path)?;
     let mut config = read(path)?;
     let context = name_for(&config, entry, owner)?;
     let current = text(&config, "current-context").to_owned();
     // Another user's cluster cannot be looked into. It does not run where this one has its address.
-    let is_displaced =
-        |name: &str| entry_in(&config, name).is_some_and(|other| other.server == entry.server && !other.is_same(entry));
-    let is_idle =
-        |name: &str| owner_of(&config, name).is_some_and(|owner| !owner.runs().unwrap_or_else(|| !is_displaced(name)));
+    let is_displaced = |name: &str| {
+        entry_in(&config, name)
+            .is_some_and(|other| other.server == entry.server && !other.is_same(entry))
+    };
+    let is_idle = |name: &str| {
+        owner_of(&config, name)
+            .is_some_and(|owner| !owner.runs().unwrap_or_else(|| !is_displaced(name)))
+    };
     let mut replaced = replaced_by(&config, &context);
     if current != context && (current.is_empty() || is_idle(&current)) {
         replaced = Some(current.clone()).filter(|current| !current.is_empty());
         config.insert("current-context".into(), context.as_str().into());
     }
-    let servers = if entry.servers.is_empty() { vec![entry.server.clone()] } else { entry.servers.clone() };
-    let process = Process { host: host(), pid: std::process::id(), servers };
-    put_entry(&mut config, &context, entry, (Some(owner), Some(&process)), replaced.as_deref())?;
+    let servers = if entry.servers.is_empty() {
+        vec![entry.server.clone()]
+    } else {
+        entry.servers.clone()
+    };
+    let process = Process {
+        host: host(),
+        pid: std::process::id(),
+        servers,
+    };
+    put_entry(
+        &mut config,
+        &context,
+        entry,
+        (Some(owner), Some(&process)),
+        replaced.as_deref(),
+    )?;
     save(path, &config)?;
-    let current = Some(text(&config, "current-context").to_owned()).filter(|current| *current != context);
+    let current =
+        Some(text(&config, "current-context").to_owned()).filter(|current| *current != context);
     Ok(Written { context, current })
 }
 
@@ -273,7 +354,13 @@ pub(crate) fn update(path: &Path, context: &str, entry: &Entry) -> Result<()> {
     let owner = owner_of(&config, context);
     let replaced = replaced_by(&config, context);
     let process = process_of(&config, context);
-    put_entry(&mut config, context, entry, (owner.as_ref(), process.as_ref()), replaced.as_deref())?;
+    put_entry(
+        &mut config,
+        context,
+        entry,
+        (owner.as_ref(), process.as_ref()),
+        replaced.as_deref(),
+    )?;
     if text(&config, "current-context").is_empty() {
         config.insert("current-context".into(), context.into());
     }
@@ -288,35 +375,61 @@ fn put_entry(
     replaced: Option<&str>,
 ) -> Result<()> {
     let mut cluster = cluster_of(entry);
-    let mut extensions = cluster["extensions"].as_array().cloned().unwrap_or_default();
-    let owner = owner.map(serde_json::to_value).transpose().context("a kubeconfig cannot name the data directory")?;
+    let mut extensions = cluster["extensions"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default();
+    let owner = owner
+        .map(serde_json::to_value)
+        .transpose()
+        .context("a kubeconfig cannot name the data directory")?;
     extensions.extend(owner.map(|owner| json!({"name": OWNER, "extension": owner})));
     extensions.extend(process.map(|process| json!({"name": PROCESS, "extension": process})));
-    extensions.extend(replaced.map(|replaced| json!({"name": REPLACED, "extension": {"context": replaced}})));
+    extensions.extend(
+        replaced.map(|replaced| json!({"name": REPLACED, "extension": {"context": replaced}})),
+    );
     if !extensions.is_empty() {
         cluster["extensions"] = extensions.into();
     }
     put(config, context, "clusters", "cluster", Some(cluster))?;
-    put(config, context, "users", "user", Some(json!({"token": entry.token})))?;
-    put(config, context, "contexts", "context", Some(json!({"cluster": context, "user": context})))
+    put(
+        config,
+        context,
+        "users",
+        "user",
+        Some(json!({"token": entry.token})),
+    )?;
+    put(
+        config,
+        context,
+        "contexts",
+        "context",
+        Some(json!({"cluster": context, "user": context})),
+    )
 }
 
 /// The name of a cluster's context: the one that it has, or the first that no other cluster has.
 fn name_for(config: &Map<String, Value>, entry: &Entry, owner: &Owner) -> Result<String> {
     let names = names(config, "contexts");
-    if let Some(own) = names.iter().find(|name| owner_of(config, name).as_ref() == Some(owner)) {
+    if let Some(own) = names
+        .iter()
+        .find(|name| owner_of(config, name).as_ref() == Some(owner))
+    {
         return Ok((*own).to_owned());
     }
     let label = owner.label();
     let candidates = [CONTEXT.to_owned(), format!("{CONTEXT}-{label}")].into_iter();
-    let mut candidates = candidates.chain((2..NAMES_MAX).map(|number| format!("{CONTEXT}-{label}-{number}")));
+    let mut candidates =
+        candidates.chain((2..NAMES_MAX).map(|number| format!("{CONTEXT}-{label}-{number}")));
     let is_free = |name: &String| {
         let (Some(other), owner) = (entry_in(config, name), owner_of(config, name)) else {
             return !names.contains(&name.as_str());
         };
         owner.is_some_and(|owner| !owner.exists()) || other.is_same(entry)
     };
-    candidates.find(is_free).context("the kubeconfig has too many contexts of Coracle: delete some")
+    candidates
+        .find(is_free)
+        .context("the kubeconfig has too many contexts of Coracle: delete some")
 }
 
 /// The owner that a context's cluster names.
@@ -330,36 +443,67 @@ fn process_of(config: &Map<String, Value>, context: &str) -> Option<Process> {
 
 /// The context that was the current one before this one.
 fn replaced_by(config: &Map<String, Value>, context: &str) -> Option<String> {
-    extension(config, context, REPLACED)?["context"].as_str().map(str::to_owned)
+    extension(config, context, REPLACED)?["context"]
+        .as_str()
+        .map(str::to_owned)
 }
 
 fn extension<'a>(config: &'a Map<String, Value>, context: &str, name: &str) -> Option<&'a Value> {
     let cluster = named(config, "clusters", "cluster", context)?;
-    let found = cluster["extensions"].as_array()?.iter().find(|extension| extension["name"] == name)?;
+    let found = cluster["extensions"]
+        .as_array()?
+        .iter()
+        .find(|extension| extension["name"] == name)?;
     found.get("extension")
 }
 
 fn names<'a>(config: &'a Map<String, Value>, list: &str) -> Vec<&'a str> {
-    let items = config.get(list).and_then(Value::as_array).into_iter().flatten();
+    let items = config
+        .get(list)
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
     items.filter_map(|item| item["name"].as_str()).collect()
 }
 
-fn named<'a>(config: &'a Map<String, Value>, list: &str, field: &str, name: &str) -> Option<&'a Value> {
-    config.get(list)?.as_array()?.iter().find(|item| item["name"] == name)?.get(field)
+fn named<'a>(
+    config: &'a Map<String, Value>,
+    list: &str,
+    field: &str,
+    name: &str,
+) -> Option<&'a Value> {
+    config
+        .get(list)?
+        .as_array()?
+        .iter()
+        .find(|item| item["name"] == name)?
+        .get(field)
 }
 
 fn text<'a>(config: &'a Map<String, Value>, field: &str) -> &'a str {
-    config.get(field).and_then(Value::as_str).unwrap_or_default()
+    config
+        .get(field)
+        .and_then(Value::as_str)
+        .unwrap_or_default()
 }
 
 /// Whether a server is on this machine.
 pub(crate) fn is_here(server: &str) -> bool {
-    let address = server.strip_prefix("https://").and_then(|address| address.parse::<std::net::SocketAddr>().ok());
+    let address = server
+        .strip_prefix("https://")
+        .and_then(|address| address.parse::<std::net::SocketAddr>().ok());
     address.is_some_and(|address| address.ip().is_loopback())
 }
 
-/// Writes a file of its own for another user: the cluster of an entry, and the user's own credentials.
-pub(crate) fn write_new(path: &Path, entry: &Entry, name: &str, user: &Value, namespace: Option<&str>) -> Result<()> {
+/// Writes a file of its own for another user: the cluster of an entry, and the user's own
+/// credentials.
+pub(crate) fn write_new(
+    path: &Path,
+    entry: &Entry,
+    name: &str,
+    user: &Value,
+    namespace: Option<&str>,
+) -> Result<()> {
     let mut config = alone(entry, name, user);
     if let Some(namespace) = namespace {
         config["contexts"][0]["context"]["namespace"] = namespace.into();
@@ -367,7 +511,8 @@ pub(crate) fn write_new(path: &Path, entry: &Entry, name: &str, user: &Value, na
     save(path, &config.as_object().cloned().unwrap_or_default())
 }
 
-/// Takes a context out again. The one that was current before it is current again, as long as it is there.
+/// Takes a context out again. The one that was current before it is current again, as long as it is
+/// there.
 pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
     if !path.exists() {
         return Ok(());
@@ -375,39 +520,58 @@ pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
     let _lock = Lock::take(path)?;
     let mut config = read(path)?;
     let replaced = replaced_by(&config, context);
-    for (list, field) in [("clusters", "cluster"), ("users", "user"), ("contexts", "context")] {
+    for (list, field) in [
+        ("clusters", "cluster"),
+        ("users", "user"),
+        ("contexts", "context"),
+    ] {
         put(&mut config, context, list, field, None)?;
     }
     if text(&config, "current-context") == context {
-        let before = replaced.filter(|replaced| names(&config, "contexts").contains(&replaced.as_str()));
+        let before =
+            replaced.filter(|replaced| names(&config, "contexts").contains(&replaced.as_str()));
         config.insert("current-context".into(), before.unwrap_or_default().into());
     }
     save(path, &config)
 }
 
-/// The contexts of Coracle's clusters: first the current one, if it is among them, then `coracle`, then the others.
+/// The contexts of Coracle's clusters: first the current one, if it is among them, then `coracle`,
+/// then the others.
 pub(crate) fn contexts(path: &Path) -> Result<Vec<Context>> {
     let config = read(path)?;
     let current = text(&config, "current-context");
     let is_ours = |name: &&str| *name == CONTEXT || owner_of(&config, name).is_some();
-    let mut ours: Vec<&str> = names(&config, "contexts").into_iter().filter(is_ours).collect();
+    let mut ours: Vec<&str> = names(&config, "contexts")
+        .into_iter()
+        .filter(is_ours)
+        .collect();
     ours.sort_by_key(|name| (*name != current, *name != CONTEXT));
     let context = |name: &str| {
         let owner = owner_of(&config, name);
         let process = process_of(&config, name);
-        Some(Context { name: name.to_owned(), entry: entry_in(&config, name)?, owner, process })
+        Some(Context {
+            name: name.to_owned(),
+            entry: entry_in(&config, name)?,
+            owner,
+            process,
+        })
     };
     Ok(ours.into_iter().filter_map(context).collect())
 }
 
 /// The names and entries of [`contexts`].
 pub(crate) fn find(path: &Path) -> Result<Vec<(String, Entry)>> {
-    Ok(contexts(path)?.into_iter().map(|context| (context.name, context.entry)).collect())
+    Ok(contexts(path)?
+        .into_iter()
+        .map(|context| (context.name, context.entry))
+        .collect())
 }
 
-/// The name of the context that leads to the same cluster as an entry, by whichever member; `coracle` where there is none yet.
+/// The name of the context that leads to the same cluster as an entry, by whichever member;
+/// `coracle` where there is none yet.
 pub(crate) fn context_of(path: &Path, entry: &Entry) -> Result<String> {
-    let is_same = |other: &Entry| other.ca_certificate == entry.ca_certificate && other.token == entry.token;
+    let is_same =
+        |other: &Entry| other.ca_certificate == entry.ca_certificate && other.token == entry.token;
     let contexts = find(path)?;
     if let Some((name, _)) = contexts.iter().find(|(_, other)| is_same(other)) {
         return Ok(name.clone());
@@ -428,9 +592,17 @@ fn entry_in(config: &Map<String, Value>, context: &str) -> Option<Entry> {
     let ca = from_base64(&text(&cluster["certificate-authority-data"])).unwrap_or_default();
     let extensions = cluster["extensions"].as_array().into_iter().flatten();
     let servers = extensions.filter(|extension| extension["name"] == SERVERS);
-    let servers = servers.flat_map(|extension| extension["extension"].as_array().into_iter().flatten());
-    let servers = servers.filter_map(|server| server.as_str().map(str::to_owned)).collect();
-    Some(Entry { server: text(&cluster["server"]), ca_certificate: ca, token: text(&user["token"]), servers })
+    let servers =
+        servers.flat_map(|extension| extension["extension"].as_array().into_iter().flatten());
+    let servers = servers
+        .filter_map(|server| server.as_str().map(str::to_owned))
+        .collect();
+    Some(Entry {
+        server: text(&cluster["server"]),
+        ca_certificate: ca,
+        token: text(&user["token"]),
+        servers,
+    })
 }
 
 fn read(path: &Path) -> Result<Map<String, Value>> {
@@ -440,25 +612,43 @@ fn read(path: &Path) -> Result<Map<String, Value>> {
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
     let mut documents = yaml::parse_documents(&bytes).with_context(|| {
-        format!("repair the file, or name another with --kubeconfig: {} is not a kubeconfig", path.display())
+        format!(
+            "repair the file, or name another with --kubeconfig: {} is not a kubeconfig",
+            path.display()
+        )
     })?;
-    match if documents.is_empty() { Value::Null } else { documents.swap_remove(0) } {
+    match if documents.is_empty() {
+        Value::Null
+    } else {
+        documents.swap_remove(0)
+    } {
         Value::Null => {
             let empty = json!({"apiVersion": "v1", "kind": "Config", "clusters": [], "contexts": [], "users": [], "preferences": {}});
             Ok(empty.as_object().cloned().unwrap_or_default())
         }
         Value::Object(config) => Ok(config),
-        _ => bail!("repair the file, or name another with --kubeconfig: {} is not a kubeconfig", path.display()),
+        _ => bail!(
+            "repair the file, or name another with --kubeconfig: {} is not a kubeconfig",
+            path.display()
+        ),
     }
 }
 
 /// Puts the entry of one list in its place, or takes it out.
-fn put(config: &mut Map<String, Value>, name: &str, list: &str, field: &str, value: Option<Value>) -> Result<()> {
+fn put(
+    config: &mut Map<String, Value>,
+    name: &str,
+    list: &str,
+    field: &str,
+    value: Option<Value>,
+) -> Result<()> {
     let entry = config.entry(list).or_insert_with(|| json!([]));
     if entry.is_null() {
         *entry = json!([]);
     }
-    let Some(items) = entry.as_array_mut() else { bail!("the kubeconfig's {list} is not a list") };
+    let Some(items) = entry.as_array_mut() else {
+        bail!("the kubeconfig's {list} is not a list")
+    };
     items.retain(|item| item["name"] != name);
     if let Some(value) = value {
         let mut item = Map::new();
@@ -474,13 +664,20 @@ fn save(path: &Path, config: &Map<String, Value>) -> Result<()> {
     write_private(path, &yaml::to_string(&Value::Object(config.clone())))
 }
 
-/// The owner and group of a path, if this process is root. Root gives new files in a user's home to that user.
+/// The owner and group of a path, if this process is root. Root gives new files in a user's home to
+/// that user.
 #[cfg(unix)]
 fn heir(of: &Path) -> Option<(Option<u32>, Option<u32>)> {
     use std::os::unix::fs::MetadataExt as _;
 
-    let of = if of.as_os_str().is_empty() { Path::new(".") } else { of };
-    let found = fs::metadata(of).ok().filter(|_| rustix::process::geteuid().is_root())?;
+    let of = if of.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        of
+    };
+    let found = fs::metadata(of)
+        .ok()
+        .filter(|_| rustix::process::geteuid().is_root())?;
     Some((Some(found.uid()), Some(found.gid())))
 }
 
@@ -500,10 +697,14 @@ fn make_folder(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Replaces a file that only its owner may read, durably. It stays with its owner; a new one gets its folder's owner.
+/// Replaces a file that only its owner may read, durably. It stays with its owner; a new one gets
+/// its folder's owner.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     let what = || format!("cannot write {}", path.display());
-    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
+    if let Some(folder) = path
+        .parent()
+        .filter(|folder| !folder.as_os_str().is_empty())
+    {
         make_folder(folder).with_context(what)?;
     }
     // A link stays a link: the write replaces its target.
@@ -513,7 +714,10 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     if let Some((user, group)) = heir(&target).or_else(|| heir(target.parent()?)) {
         std::os::unix::fs::fchown(new.file(), user, group).with_context(what)?;
     }
-    new.file().write_all(text.as_bytes()).and_then(|()| new.finish()).with_context(what)
+    new.file()
+        .write_all(text.as_bytes())
+        .and_then(|()| new.finish())
+        .with_context(what)
 }
 
 pub(crate) fn base64(bytes: &[u8]) -> String {
@@ -530,8 +734,16 @@ mod tests {
     use crate::server_file::ServerLock;
 
     fn entry() -> Entry {
-        let servers = vec!["https://127.0.0.1:6443".into(), "https://127.0.0.1:7443".into()];
-        Entry { server: "https://127.0.0.1:6443".into(), ca_certificate: "CA".into(), token: "t".into(), servers }
+        let servers = vec![
+            "https://127.0.0.1:6443".into(),
+            "https://127.0.0.1:7443".into(),
+        ];
+        Entry {
+            server: "https://127.0.0.1:6443".into(),
+            ca_certificate: "CA".into(),
+            token: "t".into(),
+            servers,
+        }
     }
 
     fn current(path: &Path) -> String {
@@ -544,13 +756,18 @@ mod tests {
         fs::create_dir_all(&directory).unwrap();
         if runs {
             // The lock lasts until the tests end, as a member's does.
-            std::mem::forget(ServerLock::take(&directory, &["https://127.0.0.1:6443".into()]).unwrap());
+            std::mem::forget(
+                ServerLock::take(&directory, &["https://127.0.0.1:6443".into()]).unwrap(),
+            );
         }
         Owner::new(Some(&directory))
     }
 
     fn other() -> Entry {
-        Entry { token: "other".into(), ..entry() }
+        Entry {
+            token: "other".into(),
+            ..entry()
+        }
     }
 
     #[test]
@@ -558,15 +775,27 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("sub/config");
         let written = write(&path, &entry(), &kept(folder.path(), "coracle", true)).unwrap();
-        assert_eq!(written, Written { context: CONTEXT.into(), current: None });
+        assert_eq!(
+            written,
+            Written {
+                context: CONTEXT.into(),
+                current: None
+            }
+        );
         assert_eq!(find(&path).unwrap(), [(CONTEXT.into(), entry())]);
         let config = read(&path).unwrap();
         assert_eq!(config["current-context"], CONTEXT);
-        assert_eq!(config["clusters"][0]["cluster"]["disable-compression"], true);
+        assert_eq!(
+            config["clusters"][0]["cluster"]["disable-compression"],
+            true
+        );
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt as _;
-            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+            assert_eq!(
+                fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+                0o600
+            );
         }
     }
 
@@ -583,11 +812,18 @@ mod tests {
         let own = folder.path().join("own");
         fs::create_dir(&home).unwrap();
         chown(&home, Some(4321), Some(4322)).unwrap();
-        let owner = |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid())).unwrap();
+        let owner = |path: &Path| {
+            fs::metadata(path)
+                .map(|found| (found.uid(), found.gid()))
+                .unwrap()
+        };
         let path = home.join(".kube/config");
         for _ in 0..2 {
             write(&path, &entry(), &kept(folder.path(), "coracle", true)).unwrap();
-            assert_eq!((owner(&home.join(".kube")), owner(&path)), ((4321, 4322), (4321, 4322)));
+            assert_eq!(
+                (owner(&home.join(".kube")), owner(&path)),
+                ((4321, 4322), (4321, 4322))
+            );
         }
         write_private(&own, "before").unwrap();
         assert_eq!(owner(&own), owner(folder.path()));
@@ -603,7 +839,8 @@ mod tests {
         let other = folder.path().join("other");
         fs::write(&other, "of somebody else").unwrap();
         #[cfg(unix)]
-        std::os::unix::fs::symlink(&other, folder.path().join("config.coracle-unfinished")).unwrap();
+        std::os::unix::fs::symlink(&other, folder.path().join("config.coracle-unfinished"))
+            .unwrap();
         write_private(&path, "text").unwrap();
         assert_eq!(fs::read_to_string(&other).unwrap(), "of somebody else");
         assert_eq!(fs::read_to_string(&path).unwrap(), "text");
@@ -617,13 +854,19 @@ mod tests {
             contexts:\n- name: work\n  context: {cluster: work, user: me}\nusers:\n- name: me\n  user: {token: secret}\n";
         fs::write(&path, other).unwrap();
         let owner = kept(folder.path(), "coracle", true);
-        assert_eq!(write(&path, &entry(), &owner).unwrap().current, Some("work".into()));
+        assert_eq!(
+            write(&path, &entry(), &owner).unwrap().current,
+            Some("work".into())
+        );
         write(&path, &entry(), &owner).unwrap();
         let config = read(&path).unwrap();
         assert_eq!(config["clusters"].as_array().unwrap().len(), 2);
         remove(&path, CONTEXT).unwrap();
         let config = read(&path).unwrap();
-        assert_eq!(config["clusters"], json!([{"name": "work", "cluster": {"server": "https://work"}}]));
+        assert_eq!(
+            config["clusters"],
+            json!([{"name": "work", "cluster": {"server": "https://work"}}])
+        );
         assert_eq!(config["current-context"], "work");
     }
 
@@ -633,12 +876,21 @@ mod tests {
         let path = folder.path().join("config");
         write(&path, &entry(), &kept(folder.path(), "coracle", true)).unwrap();
         let second = write(&path, &other(), &Owner::new(None)).unwrap();
-        assert_eq!(second, Written { context: "coracle-memory".into(), current: Some(CONTEXT.into()) });
+        assert_eq!(
+            second,
+            Written {
+                context: "coracle-memory".into(),
+                current: Some(CONTEXT.into())
+            }
+        );
         assert_eq!(find(&path).unwrap()[0], (CONTEXT.into(), entry()));
         let third = write(&path, &other(), &kept(folder.path(), "lab", true)).unwrap();
         assert_eq!(third.context, "coracle-lab");
         remove(&path, "coracle-memory").unwrap();
-        assert_eq!((current(&path).as_str(), find(&path).unwrap().len()), (CONTEXT, 2));
+        assert_eq!(
+            (current(&path).as_str(), find(&path).unwrap().len()),
+            (CONTEXT, 2)
+        );
     }
 
     #[test]
@@ -647,7 +899,13 @@ mod tests {
         let path = folder.path().join("config");
         write(&path, &entry(), &kept(folder.path(), "coracle", false)).unwrap();
         let temporary = write(&path, &other(), &Owner::new(None)).unwrap();
-        assert_eq!(temporary, Written { context: "coracle-memory".into(), current: None });
+        assert_eq!(
+            temporary,
+            Written {
+                context: "coracle-memory".into(),
+                current: None
+            }
+        );
         update(&path, "coracle-memory", &other()).unwrap();
         remove(&path, "coracle-memory").unwrap();
         assert_eq!(current(&path), CONTEXT);
@@ -662,8 +920,12 @@ mod tests {
                 let folder = folder.path();
                 let path = &path;
                 scope.spawn(move || {
-                    let entry = Entry { token: number.to_string(), ..entry() };
-                    let written = write(path, &entry, &kept(folder, &format!("lab{number}"), true)).unwrap();
+                    let entry = Entry {
+                        token: number.to_string(),
+                        ..entry()
+                    };
+                    let written =
+                        write(path, &entry, &kept(folder, &format!("lab{number}"), true)).unwrap();
                     if number % 2 == 1 {
                         remove(path, &written.context).unwrap();
                     }
@@ -681,7 +943,10 @@ mod tests {
         let gone = kept(folder.path(), "gone", false);
         write(&path, &entry(), &gone).unwrap();
         fs::remove_dir_all(folder.path().join("gone")).unwrap();
-        assert_eq!(write(&path, &other(), &Owner::new(None)).unwrap().context, CONTEXT);
+        assert_eq!(
+            write(&path, &other(), &Owner::new(None)).unwrap().context,
+            CONTEXT
+        );
     }
 
     #[test]
@@ -690,16 +955,26 @@ mod tests {
         let path = folder.path().join("config");
         fs::write(&path, super::text_of(&entry())).unwrap();
         let own = write(&path, &other(), &kept(folder.path(), "coracle", true)).unwrap();
-        assert_eq!(own, Written { context: "coracle-data".into(), current: Some(CONTEXT.into()) });
+        assert_eq!(
+            own,
+            Written {
+                context: "coracle-data".into(),
+                current: Some(CONTEXT.into())
+            }
+        );
     }
 
     #[cfg(unix)]
     #[test]
     fn the_lock_of_a_killed_process_is_taken_over_and_that_of_kubectl_is_not() {
         let folder = tempfile::tempdir().unwrap();
-        let [path, lock, aside] = ["config", "config.lock", "aside"].map(|name| folder.path().join(name));
+        let [path, lock, aside] =
+            ["config", "config.lock", "aside"].map(|name| folder.path().join(name));
         let held = Lock::take(&path).unwrap();
-        assert!(fs::File::create_new(&lock).is_err(), "kubectl sees the lock");
+        assert!(
+            fs::File::create_new(&lock).is_err(),
+            "kubectl sees the lock"
+        );
         fs::rename(&lock, &aside).unwrap();
         drop(held);
         fs::rename(&aside, &lock).unwrap();

@@ -1,7 +1,7 @@
 //! The command line: `args.rs` lists the commands, and `command/` has a module for each.
 //!
-//! It is a program around the library: everything that it does to a cluster goes through the API. Each error prints one
-//! readable line, never a panic or a debug dump.
+//! It is a program around the library: everything that it does to a cluster goes through the API.
+//! Each error prints one readable line, never a panic or a debug dump.
 
 use std::process::ExitCode;
 
@@ -23,8 +23,14 @@ mod terminal;
 
 /// The images that the binary brings along, by name: the example's service in two releases.
 pub const BUILTIN_IMAGES: &[(&str, &[u8])] = &[
-    ("coracle.dev/examples/web:v1", include_bytes!("../images/web.wasm")),
-    ("coracle.dev/examples/web:v2", include_bytes!(concat!(env!("OUT_DIR"), "/web-v2.wasm"))),
+    (
+        "coracle.dev/examples/web:v1",
+        include_bytes!("../images/web.wasm"),
+    ),
+    (
+        "coracle.dev/examples/web:v2",
+        include_bytes!(concat!(env!("OUT_DIR"), "/web-v2.wasm")),
+    ),
 ];
 
 /// Runs the program with the process's arguments.
@@ -32,9 +38,13 @@ pub fn run() -> ExitCode {
     run_at(coracle::program::FEATURE_LEVEL)
 }
 
-/// The same as a version that understands this feature level ([`coracle::program::FEATURE_LEVEL`]): for tests of upgrades.
+/// The same as a version that understands this feature level ([`coracle::program::FEATURE_LEVEL`]):
+/// for tests of upgrades.
 pub fn run_at(feature_level: u32) -> ExitCode {
-    let mut args = match help::command().try_get_matches().and_then(|matches| args::Args::from_arg_matches(&matches)) {
+    let mut args = match help::command()
+        .try_get_matches()
+        .and_then(|matches| args::Args::from_arg_matches(&matches))
+    {
         Ok(args) => args,
         Err(error) => {
             let _ = error.print();
@@ -64,15 +74,16 @@ pub fn run_at(feature_level: u32) -> ExitCode {
     code
 }
 
-/// Raises the open-file limit to the hard limit. Client connections and guests' files share it, and the soft limit only suits programs that use
-/// `select`.
+/// Raises the open-file limit to the hard limit. Client connections and guests' files share it, and
+/// the soft limit only suits programs that use `select`.
 #[cfg(unix)]
 fn allow_all_files() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
         limit.current = limit.maximum;
-        // macOS has no hard limit by default, and may refuse a soft one above `OPEN_MAX` (its `setrlimit(2)`).
+        // macOS has no hard limit by default, and may refuse a soft one above `OPEN_MAX` (its
+        // `setrlimit(2)`).
         if cfg!(target_os = "macos") && setrlimit(Resource::Nofile, limit).is_err() {
             limit.current = getrlimit(Resource::Nofile).current.max(Some(10_240));
         }

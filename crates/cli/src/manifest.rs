@@ -29,7 +29,8 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Manifests> {
     for path in paths {
         let more = if path == Path::new("-") {
             let mut bytes = Vec::new();
-            std::io::copy(&mut std::io::stdin(), &mut bytes).context("cannot read the standard input")?;
+            std::io::copy(&mut std::io::stdin(), &mut bytes)
+                .context("cannot read the standard input")?;
             Manifest::parse(bytes)?
         } else {
             Manifest::read(path)?
@@ -46,7 +47,8 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Manifests> {
 }
 
 fn read_images(folder: &Path, path: &Path, manifests: &mut Manifests) -> Result<()> {
-    let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text =
+        fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     for (number, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -56,7 +58,9 @@ fn read_images(folder: &Path, path: &Path, manifests: &mut Manifests) -> Result<
         let [name, file] = parts.as_slice() else {
             bail!("{}: line {} is not NAME FILE", path.display(), number + 1);
         };
-        manifests.images.push(((*name).to_owned(), folder.join(file)));
+        manifests
+            .images
+            .push(((*name).to_owned(), folder.join(file)));
     }
     Ok(())
 }
@@ -69,13 +73,17 @@ pub(crate) async fn send(
     options: &ApplyOptions,
 ) -> Result<Vec<Applied>> {
     let (path, body) = program::request(verb, manifest, options);
-    let (code, body) = connection.send(http::Method::POST, &path, Some("application/json"), body).await?;
+    let (code, body) = connection
+        .send(http::Method::POST, &path, Some("application/json"), body)
+        .await?;
     let Ok(mut report) = serde_json::from_slice::<Report>(&body) else {
         connection::answer(code, &body)?;
         bail!("the server's answer is not a list of objects");
     };
     if code == 404 && report.objects.is_empty() {
-        bail!("the cluster runs an older Coracle, which takes no whole manifest; restart it, or use kubectl");
+        bail!(
+            "the cluster runs an older Coracle, which takes no whole manifest; restart it, or use kubectl"
+        );
     }
     program::relocate(&mut report, manifest);
     report.lines().for_each(|line| say(&line));
@@ -98,16 +106,34 @@ mod tests {
     fn a_folder_is_read_in_the_order_of_names_with_its_images() {
         let folder = tempfile::tempdir().unwrap();
         let file = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
-        let object = |name: &str| format!("{{kind: Secret, apiVersion: v1, metadata: {{name: {name}}}}}");
-        file("b.yml", &format!("{}\n---\n{}\n---\n", object("b"), object("c")));
-        file("a.yaml", &format!("kind: List\nitems: [{}, {}]\n", object("a1"), object("a2")));
+        let object =
+            |name: &str| format!("{{kind: Secret, apiVersion: v1, metadata: {{name: {name}}}}}");
+        file(
+            "b.yml",
+            &format!("{}\n---\n{}\n---\n", object("b"), object("c")),
+        );
+        file(
+            "a.yaml",
+            &format!("kind: List\nitems: [{}, {}]\n", object("a1"), object("a2")),
+        );
         file("notes.txt", "kind: [");
         file("images.txt", "# guests\nweb:1 web.wasm\n");
         let manifests = read(&[folder.path().to_owned()]).unwrap();
-        assert_eq!(format!("{:?}", manifests.objects), r#"["Secret/a1", "Secret/a2", "Secret/b", "Secret/c"]"#);
-        assert_eq!(manifests.images, [("web:1".into(), folder.path().join("web.wasm"))]);
+        assert_eq!(
+            format!("{:?}", manifests.objects),
+            r#"["Secret/a1", "Secret/a2", "Secret/b", "Secret/c"]"#
+        );
+        assert_eq!(
+            manifests.images,
+            [("web:1".into(), folder.path().join("web.wasm"))]
+        );
         file("images.txt", "web:1\n");
-        assert!(read(&[folder.path().to_owned()]).unwrap_err().to_string().ends_with("line 1 is not NAME FILE"));
+        assert!(
+            read(&[folder.path().to_owned()])
+                .unwrap_err()
+                .to_string()
+                .ends_with("line 1 is not NAME FILE")
+        );
     }
 
     #[test]
@@ -115,7 +141,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("bad.yaml");
         for (text, why) in [
-            ("kind: Secret\napiVersion: v1\n", "column 1: the object has no metadata.name"),
+            (
+                "kind: Secret\napiVersion: v1\n",
+                "column 1: the object has no metadata.name",
+            ),
             (
                 "{kind: Gadget, apiVersion: v1, metadata: {name: x}}",
                 "column 2: no matches for kind \"Gadget\" in version \"v1\"; Coracle does not serve Gadget",
@@ -123,7 +152,10 @@ mod tests {
         ] {
             fs::write(&path, text).unwrap();
             let error = read(std::slice::from_ref(&path)).unwrap_err();
-            assert_eq!(format!("{error:#}"), format!("{}, document 1, line 1, {why}", path.display()));
+            assert_eq!(
+                format!("{error:#}"),
+                format!("{}, document 1, line 1, {why}", path.display())
+            );
         }
     }
 }

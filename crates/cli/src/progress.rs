@@ -1,4 +1,5 @@
-//! Shows the progress of applied objects: a line that changes on a terminal, a line a change elsewhere.
+//! Shows the progress of applied objects: a line that changes on a terminal, a line a change
+//! elsewhere.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,14 +18,17 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// How long `up` waits without progress before it stops waiting and tells the user.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// Waits until every Deployment and Pod among the objects is ready, or nothing has changed for a minute.
+/// Waits until every Deployment and Pod among the objects is ready, or nothing has changed for a
+/// minute.
 pub(crate) async fn until_ready(
     connection: &Connection,
     objects: &[Applied],
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
     let registry = Registry::builtin();
-    let shown = objects.iter().filter(|object| matches!(object.kind.as_str(), "Deployment" | "Pod" | "ReplicaSet"));
+    let shown = objects
+        .iter()
+        .filter(|object| matches!(object.kind.as_str(), "Deployment" | "Pod" | "ReplicaSet"));
     let watched: Vec<(&Resource, &Applied)> = shown
         .filter_map(|object| Some((registry.by_name(&object.kind)?, object)))
         .filter(|(resource, object)| resource.gvk.api_version() == object.api_version)
@@ -77,13 +81,23 @@ fn spinner() -> ProgressBar {
     bar
 }
 
-fn show(bar: Option<&ProgressBar>, states: &BTreeMap<String, String>, last: &BTreeMap<String, String>) {
+fn show(
+    bar: Option<&ProgressBar>,
+    states: &BTreeMap<String, String>,
+    last: &BTreeMap<String, String>,
+) {
     if let Some(bar) = bar {
-        let lines: Vec<String> = states.iter().map(|(title, text)| format!("{title}: {text}")).collect();
+        let lines: Vec<String> = states
+            .iter()
+            .map(|(title, text)| format!("{title}: {text}"))
+            .collect();
         bar.set_message(lines.join("; "));
         return;
     }
-    for (title, text) in states.iter().filter(|(title, text)| last.get(*title) != Some(text)) {
+    for (title, text) in states
+        .iter()
+        .filter(|(title, text)| last.get(*title) != Some(text))
+    {
         say(&format!("{title}: {text}"));
     }
 }
@@ -96,12 +110,18 @@ struct State {
 
 async fn state(connection: &Connection, resource: &Resource, object: &Applied) -> Result<State> {
     let name = &object.name;
-    let now = connection.get(&resource.path(object.namespace.as_deref().unwrap_or_default(), name)).await?;
+    let now = connection
+        .get(&resource.path(object.namespace.as_deref().unwrap_or_default(), name))
+        .await?;
     let title = format!("{}/{name}", object.kind.to_lowercase());
     let ready = coracle::program::is_ready(&resource.group_resource, &now);
     if object.kind == "Pod" {
         let serves = coracle::api::typed::Pod(&now).is_ready();
-        let text = if serves { "ready".to_owned() } else { waiting(std::slice::from_ref(&now)) };
+        let text = if serves {
+            "ready".to_owned()
+        } else {
+            waiting(std::slice::from_ref(&now))
+        };
         return Ok(State { title, text, ready });
     }
     let number = |value: &Value| value.as_i64().unwrap_or(0);
@@ -111,11 +131,19 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
     if !ready {
         let pods = pods_of(connection, &now).await?;
         let mut why = waiting(&pods);
-        if why.is_empty() && pods.iter().any(|pod| pod["metadata"]["deletionTimestamp"].is_string()) {
+        if why.is_empty()
+            && pods
+                .iter()
+                .any(|pod| pod["metadata"]["deletionTimestamp"].is_string())
+        {
             // No container waits, so the rollout may wait for an old pod.
-            let [kind, namespace] =
-                [&now["kind"], &now["metadata"]["namespace"]].map(|text| text.as_str().unwrap_or_default());
-            why = connection.why(kind, namespace, name).await.map(|found| found.cause).unwrap_or_default();
+            let [kind, namespace] = [&now["kind"], &now["metadata"]["namespace"]]
+                .map(|text| text.as_str().unwrap_or_default());
+            why = connection
+                .why(kind, namespace, name)
+                .await
+                .map(|found| found.cause)
+                .unwrap_or_default();
         }
         if !why.is_empty() {
             text = format!("{text} ({why})");
@@ -127,9 +155,16 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
 async fn pods_of(connection: &Connection, owner: &Value) -> Result<Vec<Value>> {
     let namespace = owner["metadata"]["namespace"].as_str().unwrap_or("default");
     let labels = owner["spec"]["selector"]["matchLabels"].as_object();
-    let pairs = labels.into_iter().flatten().filter_map(|(key, value)| Some(format!("{key}%3D{}", value.as_str()?)));
+    let pairs = labels
+        .into_iter()
+        .flatten()
+        .filter_map(|(key, value)| Some(format!("{key}%3D{}", value.as_str()?)));
     let selector = pairs.collect::<Vec<_>>().join("%2C");
-    let list = connection.get(&format!("/api/v1/namespaces/{namespace}/pods?labelSelector={selector}")).await?;
+    let list = connection
+        .get(&format!(
+            "/api/v1/namespaces/{namespace}/pods?labelSelector={selector}"
+        ))
+        .await?;
     Ok(list["items"].as_array().cloned().unwrap_or_default())
 }
 

@@ -1,7 +1,9 @@
-//! `server.json` in a data directory: the address of the member that runs there. Its process locks the file while it serves.
+//! `server.json` in a data directory: the address of the member that runs there. Its process locks
+//! the file while it serves.
 //!
-//! The contents count only while the file is locked, and no lock survives a power cut. So the file needs no sync, and damage to it
-//! is harmless. It stays after a stop and is overwritten in place, because a start on a full disk could not create it.
+//! The contents count only while the file is locked, and no lock survives a power cut. So the file
+//! needs no sync, and damage to it is harmless. It stays after a stop and is overwritten in place,
+//! because a start on a full disk could not create it.
 
 use std::fs::{
     File, OpenOptions, TryLockError, {self},
@@ -48,16 +50,27 @@ impl ServerLock {
     /// Records this process and the URLs of its members, of which there is at least one.
     pub(crate) fn take(data_dir: &Path, servers: &[String]) -> Result<Self> {
         let (server, others) = servers.split_first().context("the member has no address")?;
-        let contents = ServerFile { server: server.clone(), others: others.to_vec(), pid: std::process::id() };
+        let contents = ServerFile {
+            server: server.clone(),
+            others: others.to_vec(),
+            pid: std::process::id(),
+        };
         let path = path(data_dir);
         let text = serde_json::to_vec(&contents)?;
-        let written = OpenOptions::new().write(true).create(true).truncate(false).open(&path).and_then(|mut file| {
-            file.write_all(&text)?;
-            file.set_len(text.len() as u64)?;
-            // Windows lets no handle write a locked file, or read one with an exclusive lock.
-            file.lock_shared().map(|()| file)
-        });
-        Ok(Self { _file: written.with_context(|| format!("cannot write {}", path.display()))? })
+        let written = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path)
+            .and_then(|mut file| {
+                file.write_all(&text)?;
+                file.set_len(text.len() as u64)?;
+                // Windows lets no handle write a locked file, or read one with an exclusive lock.
+                file.lock_shared().map(|()| file)
+            });
+        Ok(Self {
+            _file: written.with_context(|| format!("cannot write {}", path.display()))?,
+        })
     }
 }
 
@@ -65,7 +78,8 @@ pub(crate) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("server.json")
 }
 
-/// Whether a process serves a data directory. An error leaves that open, as for another user's directory.
+/// Whether a process serves a data directory. An error leaves that open, as for another user's
+/// directory.
 pub(crate) fn is_held(data_dir: &Path) -> io::Result<bool> {
     let file = match File::open(path(data_dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -78,7 +92,8 @@ pub(crate) fn is_held(data_dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// The file of a data directory. `None` if no member runs there, or if the file does not say where it listens.
+/// The file of a data directory. `None` if no member runs there, or if the file does not say where
+/// it listens.
 pub(crate) fn read(data_dir: &Path) -> Option<ServerFile> {
     if !is_held(data_dir).ok()? {
         return None;
@@ -88,20 +103,28 @@ pub(crate) fn read(data_dir: &Path) -> Option<ServerFile> {
 
 /// The member that runs on a data directory, if any.
 ///
-/// Waits while a process holds the directory and does not answer. A stopping member closes its API before it removes its containers.
+/// Waits while a process holds the directory and does not answer. A stopping member closes its API
+/// before it removes its containers.
 pub(crate) async fn running(data_dir: &Path) -> Result<Option<(Entry, Connection)>> {
     let began = Instant::now();
     let mut told = false;
-    while let (Some(ServerFile { pid, .. }), Some(entry)) = (read(data_dir), connection::entry_of(data_dir)?) {
+    while let (Some(ServerFile { pid, .. }), Some(entry)) =
+        (read(data_dir), connection::entry_of(data_dir)?)
+    {
         let connection = Connection::to(&entry)?;
         if connection.is_alive().await {
             return Ok(Some((entry, connection)));
         }
         if began.elapsed() > END_WAIT {
-            bail!("process {pid} does not answer and still uses {}; end it, and try again", data_dir.display());
+            bail!(
+                "process {pid} does not answer and still uses {}; end it, and try again",
+                data_dir.display()
+            );
         }
         if began.elapsed() > SLOW_STOP && !std::mem::replace(&mut told, true) {
-            note(&format!("Waiting for process {pid}, which does not answer."));
+            note(&format!(
+                "Waiting for process {pid}, which does not answer."
+            ));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -118,7 +141,10 @@ mod tests {
         fs::write(path(folder.path()), [0; 700]).unwrap();
         assert!(read(folder.path()).is_none());
         let lock = ServerLock::take(folder.path(), &["https://127.0.0.1:6443".into()]).unwrap();
-        assert_eq!(read(folder.path()).unwrap().server, "https://127.0.0.1:6443");
+        assert_eq!(
+            read(folder.path()).unwrap().server,
+            "https://127.0.0.1:6443"
+        );
         drop(lock);
         assert!(read(folder.path()).is_none() && !is_held(folder.path()).unwrap());
     }

@@ -16,16 +16,28 @@ pub(crate) fn say(line: &str) {
 /// Rows of cells in columns, the titles first, on standard output.
 pub(crate) fn table<const N: usize>(rows: &[[String; N]]) {
     for (index, line) in columns(rows).into_iter().enumerate() {
-        say(&if index == 0 { paint(Tone::Strong, &line) } else { line });
+        say(&if index == 0 {
+            paint(Tone::Strong, &line)
+        } else {
+            line
+        });
     }
 }
 
 /// Rows of cells as lines with aligned columns.
 pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
-    let widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+    let widths: [usize; N] = std::array::from_fn(|column| {
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .max()
+            .unwrap_or(0)
+    });
     let line = |row: &[String; N]| {
-        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        let cells: Vec<String> = row
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| format!("{cell:width$}"))
+            .collect();
         cells.join("   ").trim_end().to_owned()
     };
     rows.iter().map(line).collect()
@@ -34,8 +46,16 @@ pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
 /// Documents for a program to read, on standard output.
 pub(crate) fn data(output: Output, documents: &[serde_json::Value]) {
     let text = match output {
-        Output::Json => documents.iter().map(|document| format!("{document:#}")).collect::<Vec<_>>().join("\n"),
-        Output::Yaml => documents.iter().map(coracle::api::codec::yaml::to_string).collect::<Vec<_>>().join("---\n"),
+        Output::Json => documents
+            .iter()
+            .map(|document| format!("{document:#}"))
+            .collect::<Vec<_>>()
+            .join("\n"),
+        Output::Yaml => documents
+            .iter()
+            .map(coracle::api::codec::yaml::to_string)
+            .collect::<Vec<_>>()
+            .join("---\n"),
     };
     say(text.trim_end());
 }
@@ -126,11 +146,15 @@ pub(crate) fn ask(question: &str) -> bool {
 
 /// Sets the log up: on standard error, warnings unless RUST_LOG says otherwise.
 pub(crate) fn log(format: LogFormat) {
-    // A cluster that is not there is no error of the program's: the client library's own report of it is left out.
-    let filter =
-        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn,kube_client=off,hickory_net=error"));
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    // The library would report a failed write with `eprintln!`, which panics when the output's disk is full.
+    // A cluster that is not there is no error of the program's: the client library's own report of
+    // it is left out.
+    let filter = EnvFilter::try_from_default_env()
+        .unwrap_or_else(|_| EnvFilter::new("warn,kube_client=off,hickory_net=error"));
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr);
+    // The library would report a failed write with `eprintln!`, which panics when the output's disk
+    // is full.
     let builder = builder.log_internal_errors(false);
     let lively = is_lively();
     // A second call (in tests) finds a subscriber in place, which is as well.

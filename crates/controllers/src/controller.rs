@@ -1,4 +1,5 @@
-//! The controller interface: the resources that wake it, and a function from a view and a key to actions.
+//! The controller interface: the resources that wake it, and a function from a view and a key to
+//! actions.
 
 use std::fmt;
 use std::time::Duration;
@@ -36,7 +37,8 @@ impl Watched {
 pub struct Watch {
     /// The resource.
     pub on: Watched,
-    /// Maps a changed object to the keys to reconcile. The manager calls it for the old and the new state when they differ.
+    /// Maps a changed object to the keys to reconcile. The manager calls it for the old and the new
+    /// state when they differ.
     pub keys: fn(&View, &Object) -> Vec<ObjectKey>,
     pub(crate) on_update: OnUpdate,
 }
@@ -55,27 +57,51 @@ pub(crate) enum OnUpdate {
 impl Watch {
     /// A watch of one resource.
     pub fn of(resource: GroupResource, keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
-        Self { on: Watched::Resource(resource), keys, on_update: OnUpdate::Both }
+        Self {
+            on: Watched::Resource(resource),
+            keys,
+            on_update: OnUpdate::Both,
+        }
     }
 
     /// A watch of one resource whose `keys` reads only an object's key and metadata.
-    pub fn of_metadata(resource: GroupResource, keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
-        Self { on_update: OnUpdate::EachMetadata, ..Self::of(resource, keys) }
+    pub fn of_metadata(
+        resource: GroupResource,
+        keys: fn(&View, &Object) -> Vec<ObjectKey>,
+    ) -> Self {
+        Self {
+            on_update: OnUpdate::EachMetadata,
+            ..Self::of(resource, keys)
+        }
     }
 
-    /// A watch of one resource whose `keys` loses no key through an update. For example, a pod keeps its node and its claims.
-    pub(crate) fn of_latest(resource: GroupResource, keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
-        Self { on_update: OnUpdate::New, ..Self::of(resource, keys) }
+    /// A watch of one resource whose `keys` loses no key through an update. For example, a pod
+    /// keeps its node and its claims.
+    pub(crate) fn of_latest(
+        resource: GroupResource,
+        keys: fn(&View, &Object) -> Vec<ObjectKey>,
+    ) -> Self {
+        Self {
+            on_update: OnUpdate::New,
+            ..Self::of(resource, keys)
+        }
     }
 
     /// A watch of every resource, whose `keys` reads only an object's key and metadata.
     pub fn every(keys: fn(&View, &Object) -> Vec<ObjectKey>) -> Self {
-        Self { on: Watched::Every, keys, on_update: OnUpdate::EachMetadata }
+        Self {
+            on: Watched::Every,
+            keys,
+            on_update: OnUpdate::EachMetadata,
+        }
     }
 
     /// The same watch, which ignores an update unless the old and the new state `differ`.
     pub(crate) fn when(self, differ: fn(&Object, &Object) -> bool) -> Self {
-        Self { on_update: OnUpdate::BothIf(differ), ..self }
+        Self {
+            on_update: OnUpdate::BothIf(differ),
+            ..self
+        }
     }
 
     /// A watch of the controller's own kind: it reconciles the changed object's key.
@@ -83,20 +109,33 @@ impl Watch {
         Self::of_metadata(resource, |_, object| vec![object.key().clone()])
     }
 
-    /// The keys for the changes after `seen`. Without `seen`, or beyond the watch window, the keys for all watched objects.
+    /// The keys for the changes after `seen`. Without `seen`, or beyond the watch window, the keys
+    /// for all watched objects.
     pub fn keys_after(&self, view: &View, seen: Option<Revision>) -> Vec<ObjectKey> {
-        let changed = view.changed_after(seen.unwrap_or_default()).filter(|resource| self.on.includes(resource));
-        let states = changed.flat_map(|resource| match seen.and_then(|seen| view.changes_after(resource, seen).ok()) {
-            Some(changes) => changes.into_iter().flat_map(|change| [change.old, change.new]).flatten().collect(),
-            None => view.list(resource, None).cloned().collect::<Vec<_>>(),
+        let changed = view
+            .changed_after(seen.unwrap_or_default())
+            .filter(|resource| self.on.includes(resource));
+        let states = changed.flat_map(|resource| {
+            match seen.and_then(|seen| view.changes_after(resource, seen).ok()) {
+                Some(changes) => changes
+                    .into_iter()
+                    .flat_map(|change| [change.old, change.new])
+                    .flatten()
+                    .collect(),
+                None => view.list(resource, None).cloned().collect::<Vec<_>>(),
+            }
         });
-        states.flat_map(|object| (self.keys)(view, &object)).collect()
+        states
+            .flat_map(|object| (self.keys)(view, &object))
+            .collect()
     }
 }
 
 impl fmt::Debug for Watch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch").field("on", &self.on).finish_non_exhaustive()
+        f.debug_struct("Watch")
+            .field("on", &self.on)
+            .finish_non_exhaustive()
     }
 }
 
@@ -136,7 +175,8 @@ pub enum Action {
         key: ObjectKey,
         /// `status`, `scale`, or none.
         subresource: Option<&'static str>,
-        /// The patch; with `metadata.uid` or `metadata.resourceVersion` in a merge patch as preconditions.
+        /// The patch; with `metadata.uid` or `metadata.resourceVersion` in a merge patch as
+        /// preconditions.
         patch: Patch,
     },
     /// DELETE an object.
@@ -161,7 +201,8 @@ pub enum Action {
         /// The node.
         node: String,
     },
-    /// GET data that no view has, such as metrics. [`Controller::fetched`] gets the answer, a refusal too.
+    /// GET data that no view has, such as metrics. [`Controller::fetched`] gets the answer, a
+    /// refusal too.
     Get {
         /// The object that the data is for.
         key: ObjectKey,
@@ -182,14 +223,19 @@ pub enum Action {
 }
 
 impl Action {
-    /// The same action, which goes out only if all earlier writes of its list to these objects succeed.
+    /// The same action, which goes out only if all earlier writes of its list to these objects
+    /// succeed.
     ///
-    /// An object without such a write holds nothing back. An Event that reports a success needs the write as its prerequisite.
+    /// An object without such a write holds nothing back. An Event that reports a success needs the
+    /// write as its prerequisite.
     #[must_use]
     pub fn after(self, objects: impl IntoIterator<Item = ObjectKey>) -> Self {
         let (mut prerequisites, action) = self.into_parts();
         prerequisites.extend(objects);
-        Self::After { prerequisites, action: Box::new(action) }
+        Self::After {
+            prerequisites,
+            action: Box::new(action),
+        }
     }
 
     /// This write, and an action that depends on it.
@@ -199,13 +245,20 @@ impl Action {
     }
 
     pub(crate) fn prerequisites(&self) -> &[ObjectKey] {
-        if let Self::After { prerequisites, .. } = self { prerequisites } else { &[] }
+        if let Self::After { prerequisites, .. } = self {
+            prerequisites
+        } else {
+            &[]
+        }
     }
 
     /// The prerequisites, and the action without them.
     pub(crate) fn into_parts(self) -> (Vec<ObjectKey>, Self) {
         match self {
-            Self::After { prerequisites, action } => (prerequisites, *action),
+            Self::After {
+                prerequisites,
+                action,
+            } => (prerequisites, *action),
             action => (Vec::new(), action),
         }
     }
@@ -245,11 +298,22 @@ impl From<EventWrite> for Action {
         match write {
             EventWrite::Create { namespace, object } => {
                 let name = object["metadata"]["name"].as_str().unwrap_or_default();
-                Self::Create { key: ObjectKey::new(EVENTS, &namespace, name), object }
+                Self::Create {
+                    key: ObjectKey::new(EVENTS, &namespace, name),
+                    object,
+                }
             }
-            EventWrite::Count { namespace, name, patch } => {
+            EventWrite::Count {
+                namespace,
+                name,
+                patch,
+            } => {
                 let key = ObjectKey::new(EVENTS, &namespace, &name);
-                Self::Patch { key, subresource: None, patch: Patch::Merge(patch) }
+                Self::Patch {
+                    key,
+                    subresource: None,
+                    patch: Patch::Merge(patch),
+                }
             }
         }
     }
@@ -278,19 +342,22 @@ impl Verb {
 /// The result of one reconcile.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// The actions. Each may fail alone, unless [`Action::after`] ties it to others.
-    /// A key is not reconciled again until all of them are finished; at most 100 are taken at a time.
+    /// The actions. Each may fail alone, unless [`Action::after`] ties it to others. A key is not
+    /// reconciled again until all of them are finished; at most 100 are taken at a time.
     pub actions: Vec<Action>,
     /// Reconcile again after this time even if nothing changes.
     pub requeue_after: Option<Duration>,
-    /// The least time until the next reconcile, so that a costly one takes many changes at once. A failure and a cut at
-    /// 100 actions ignore it.
+    /// The least time until the next reconcile, so that a costly one takes many changes at once. A
+    /// failure and a cut at 100 actions ignore it.
     pub rest: Duration,
 }
 
 impl From<Vec<Action>> for Outcome {
     fn from(actions: Vec<Action>) -> Self {
-        Self { actions, ..Self::default() }
+        Self {
+            actions,
+            ..Self::default()
+        }
     }
 }
 
@@ -309,34 +376,40 @@ pub struct Context<'a> {
 
 /// A controller: a name, its watches, and a pure function.
 pub trait Controller: fmt::Debug + Send {
-    /// The name, as in `deployment-controller`: the user is `system:controller:<name>`, and events name it as their source.
+    /// The name, as in `deployment-controller`: the user is `system:controller:<name>`, and events
+    /// name it as their source.
     fn name(&self) -> &'static str;
 
     /// The watches that wake it. The first watch is of its own kind.
     fn watches(&self) -> Vec<Watch>;
 
-    /// Decides for one key; the object may be gone. `&mut self` is for state that may be lost with the leader.
+    /// Decides for one key; the object may be gone. `&mut self` is for state that may be lost with
+    /// the leader.
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome;
 
     /// The Event about a lasting refusal of a write for `object`; `None` leaves it to the log.
     ///
-    /// The default is `FailedCreate`, `FailedDelete` or `FailedUpdate`. A controller overrides it where Kubernetes has other words.
+    /// The default is `FailedCreate`, `FailedDelete` or `FailedUpdate`. A controller overrides it
+    /// where Kubernetes has other words.
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
         failure.warning(object)
     }
 
-    /// Gets the answer to the [`Action::Get`] at this index of the key's last actions. The key is reconciled again after the last answer.
+    /// Gets the answer to the [`Action::Get`] at this index of the key's last actions. The key is
+    /// reconciled again after the last answer.
     ///
     /// Returns other keys to reconcile, which the answer serves too.
     fn fetched(&mut self, _key: &ObjectKey, _index: usize, _response: &Response) -> Vec<ObjectKey> {
         Vec::new()
     }
 
-    /// A reconcile of this key panicked: drops all that is remembered of the key, because it may be half changed. A controller that
-    /// remembers something of each key implements this method; what it remembers of others is untouched by a reconcile.
+    /// A reconcile of this key panicked: drops all that is remembered of the key, because it may be
+    /// half changed. A controller that remembers something of each key implements this method; what
+    /// it remembers of others is untouched by a reconcile.
     fn forget(&mut self, _key: &ObjectKey) {}
 
-    /// Takes the last state of an object that the store has deleted. Only the garbage collector listens.
+    /// Takes the last state of an object that the store has deleted. Only the garbage collector
+    /// listens.
     fn deleted(&mut self, _view: &View, _object: &Object) {}
 
     /// Takes a node's heartbeat. Only node lifecycle listens.

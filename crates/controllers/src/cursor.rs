@@ -8,9 +8,14 @@ use coracle_store::{Change, View};
 pub(crate) struct Cursor(Option<Revision>);
 
 impl Cursor {
-    /// The changes since the last call. `None` at the first call and after the window expired: the caller must rebuild its state.
+    /// The changes since the last call. `None` at the first call and after the window expired: the
+    /// caller must rebuild its state.
     pub(crate) fn advance(&mut self, view: &View, resource: &GroupResource) -> Option<Vec<Change>> {
         let seen = self.0.replace(view.revision())?;
-        if seen == view.revision() { Some(Vec::new()) } else { view.changes_after(resource, seen).ok() }
+        if seen == view.revision() {
+            Some(Vec::new())
+        } else {
+            view.changes_after(resource, seen).ok()
+        }
     }
 }

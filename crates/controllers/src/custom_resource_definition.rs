@@ -1,6 +1,8 @@
-//! CustomResourceDefinitions: one controller accepts their names, and another deletes their objects before they go.
+//! CustomResourceDefinitions: one controller accepts their names, and another deletes their objects
+//! before they go.
 //!
-//! Both read the view's registry and never parse a schema. Reasons and messages are those of `k8s.io/apiextensions-apiserver`.
+//! Both read the view's registry and never parse a schema. Reasons and messages are those of
+//! `k8s.io/apiextensions-apiserver`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,10 +20,12 @@ use crate::manager::ACTIONS_MAX;
 use crate::object::{condition, delete, is_held_by, patch, set_condition};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// A reconcile reads all names of a group. The controller rests this long for each hundred definitions in the group.
+/// A reconcile reads all names of a group. The controller rests this long for each hundred
+/// definitions in the group.
 const REST: Duration = Duration::from_millis(2);
 
-/// Sets `status.acceptedNames` and the conditions `NamesAccepted`, `Established` and `KubernetesAPIApprovalPolicyConformant`.
+/// Sets `status.acceptedNames` and the conditions `NamesAccepted`, `Established` and
+/// `KubernetesAPIApprovalPolicyConformant`.
 ///
 /// Its key is the API group, so that two definitions never get the same name.
 #[derive(Debug, Default)]
@@ -34,7 +38,11 @@ impl Controller for CrdNamingController {
 
     fn watches(&self) -> Vec<Watch> {
         vec![Watch::of(CUSTOM_RESOURCE_DEFINITIONS, |_, definition| {
-            let group = definition.key().name.split_once('.').map_or("", |(_, group)| group);
+            let group = definition
+                .key()
+                .name
+                .split_once('.')
+                .map_or("", |(_, group)| group);
             vec![ObjectKey::new(CUSTOM_RESOURCE_DEFINITIONS, "", group)]
         })]
     }
@@ -44,13 +52,24 @@ impl Controller for CrdNamingController {
         let group = registry.definitions_of(&key.name);
         let mut taken = None;
         let open = group.iter().filter(|definition| !is_up_to_date(definition));
-        let open = context.refusals.pick(open, usize::MAX, |definition| definition.object.key());
+        let open = context
+            .refusals
+            .pick(open, usize::MAX, |definition| definition.object.key());
         let actions = open.into_iter().filter_map(|definition| {
-            let all = || group.iter().flat_map(|other| names_in(&other.status["acceptedNames"])).collect();
+            let all = || {
+                group
+                    .iter()
+                    .flat_map(|other| names_in(&other.status["acceptedNames"]))
+                    .collect()
+            };
             accept(definition, taken.get_or_insert_with(all), context.now.wall)
         });
         let rest = REST * (group.len() / 100) as u32;
-        Outcome { actions: actions.take(ACTIONS_MAX).collect(), requeue_after: None, rest }
+        Outcome {
+            actions: actions.take(ACTIONS_MAX).collect(),
+            requeue_after: None,
+            rest,
+        }
     }
 }
 
@@ -67,43 +86,68 @@ const NAMES: [(&str, &str); 5] = [
 ];
 
 fn names_at<'a>(names: &'a Value, field: &'static str) -> impl Iterator<Item = Name<'a>> {
-    let all = items(names, field).iter().chain([&names[field]]).filter_map(Value::as_str);
+    let all = items(names, field)
+        .iter()
+        .chain([&names[field]])
+        .filter_map(Value::as_str);
     all.map(move |name| (matches!(field, "kind" | "listKind"), name))
 }
 
 fn names_in(names: &Value) -> impl Iterator<Item = Name<'_>> {
-    NAMES.into_iter().flat_map(|(field, _)| names_at(names, field))
+    NAMES
+        .into_iter()
+        .flat_map(|(field, _)| names_at(names, field))
 }
 
 const APPROVAL: &str = "KubernetesAPIApprovalPolicyConformant";
 
 fn is_up_to_date(definition: &Definition) -> bool {
     let recorded = || condition(items(&definition.status, "conditions"), APPROVAL).message();
-    definition.is_accepted() && approval(definition).is_none_or(|(.., message)| recorded() == message)
+    definition.is_accepted()
+        && approval(definition).is_none_or(|(.., message)| recorded() == message)
 }
 
 /// Status, reason and message of the approval that the groups of the Kubernetes project need.
 fn approval(definition: &Definition) -> Option<(&'static str, &'static str, String)> {
-    const ANNOTATION: Fields = Fields::Only(&[("annotations", Fields::Only(&[(Definition::APPROVAL, Fields::All)]))]);
+    const ANNOTATION: Fields = Fields::Only(&[(
+        "annotations",
+        Fields::Only(&[(Definition::APPROVAL, Fields::All)]),
+    )]);
     if !Definition::needs_approval(&definition.group_resource.group) {
         return None;
     }
     let metadata = ANNOTATION.read(definition.object.metadata_json()).ok()?;
-    Some(match ObjectMeta(&metadata).annotations().get(Definition::APPROVAL)? {
-        why if why.starts_with("unapproved") => ("False", "UnapprovedAnnotation", format!("not approved: {why:?}")),
-        url => ("True", "ApprovedAnnotation", format!("approved in {url}")),
-    })
+    Some(
+        match ObjectMeta(&metadata)
+            .annotations()
+            .get(Definition::APPROVAL)?
+        {
+            why if why.starts_with("unapproved") => (
+                "False",
+                "UnapprovedAnnotation",
+                format!("not approved: {why:?}"),
+            ),
+            url => ("True", "ApprovedAnnotation", format!("approved in {url}")),
+        },
+    )
 }
 
-/// Gives a definition each name that is free. A name that the definition gives up stays taken until the next reconcile.
-fn accept<'a>(definition: &'a Definition, taken: &mut BTreeSet<Name<'a>>, now: Timestamp) -> Option<Action> {
+/// Gives a definition each name that is free. A name that the definition gives up stays taken until
+/// the next reconcile.
+fn accept<'a>(
+    definition: &'a Definition,
+    taken: &mut BTreeSet<Name<'a>>,
+    now: Timestamp,
+) -> Option<Action> {
     let wanted = &definition.names;
     let before = &definition.status["acceptedNames"];
     let mut own: BTreeSet<Name<'_>> = names_in(before).collect();
     let mut accepted = json!({"categories": wanted["categories"]});
     let mut conflict = None;
     for (field, reason) in NAMES {
-        if let Some((_, name)) = names_at(wanted, field).find(|name| taken.contains(name) && !own.contains(name)) {
+        if let Some((_, name)) =
+            names_at(wanted, field).find(|name| taken.contains(name) && !own.contains(name))
+        {
             conflict = Some((reason, format!("{name:?} is already in use")));
         } else {
             accepted[field] = wanted[field].clone();
@@ -112,25 +156,45 @@ fn accept<'a>(definition: &'a Definition, taken: &mut BTreeSet<Name<'a>>, now: T
     }
     taken.extend(own);
     let mut conditions = items(&definition.status, "conditions").to_vec();
-    let mut set =
-        |name, status, reason, message: &str| set_condition(&mut conditions, name, status, reason, message, now);
+    let mut set = |name, status, reason, message: &str| {
+        set_condition(&mut conditions, name, status, reason, message, now)
+    };
     if let Some((reason, message)) = conflict {
         set("NamesAccepted", "False", reason, &message);
         if !definition.has_condition("Established") {
-            set("Established", "False", "NotAccepted", "not all names are accepted");
+            set(
+                "Established",
+                "False",
+                "NotAccepted",
+                "not all names are accepted",
+            );
         }
     } else {
         set("NamesAccepted", "True", "NoConflicts", "no conflicts found");
         if definition.waits_for_ca_bundle() {
-            set("Established", "False", "InvalidCABundle", "The conversion webhook CABundle is invalid");
+            set(
+                "Established",
+                "False",
+                "InvalidCABundle",
+                "The conversion webhook CABundle is invalid",
+            );
         } else {
-            set("Established", "True", "InitialNamesAccepted", "the initial names have been accepted");
+            set(
+                "Established",
+                "True",
+                "InitialNamesAccepted",
+                "the initial names have been accepted",
+            );
         }
     }
     if let Some((status, reason, message)) = approval(definition) {
         set(APPROVAL, status, reason, &message);
     }
-    let renamed = accepted.as_object().into_iter().flatten().any(|(field, name)| before[field] != *name);
+    let renamed = accepted
+        .as_object()
+        .into_iter()
+        .flatten()
+        .any(|(field, name)| before[field] != *name);
     (renamed || conditions != items(&definition.status, "conditions")).then(|| {
         let status = json!({"status": {"acceptedNames": accepted, "conditions": conditions}});
         patch(&definition.object, Some("status"), status)
@@ -147,41 +211,100 @@ impl Controller for CrdFinalizer {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(CUSTOM_RESOURCE_DEFINITIONS), Watch::every(terminating_definition_of)]
+        vec![
+            Watch::own(CUSTOM_RESOURCE_DEFINITIONS),
+            Watch::every(terminating_definition_of),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Context { view, now, refusals, .. } = context;
-        let Some(object) = view.object(key).filter(|object| is_held_by(object, Definition::FINALIZER)) else {
+        let Context {
+            view,
+            now,
+            refusals,
+            ..
+        } = context;
+        let Some(object) = view
+            .object(key)
+            .filter(|object| is_held_by(object, Definition::FINALIZER))
+        else {
             return Outcome::default();
         };
         let registry = view.registry();
         if let Some(definition) = registry.definition_named(&key.name) {
-            let remain = definition.storage().is_some() && view.count(&definition.group_resource, None) > 0;
-            let all = view.list(&definition.group_resource, None).take_while(|_| remain);
+            let remain =
+                definition.storage().is_some() && view.count(&definition.group_resource, None) > 0;
+            let all = view
+                .list(&definition.group_resource, None)
+                .take_while(|_| remain);
             let standing = all.filter(|object| !object.is_terminating());
             let batch = refusals.pick(standing, ACTIONS_MAX, |object| object.key());
-            // A batch has refused objects only when no others are left, and then not always the same ones.
-            let is_refused = batch.iter().any(|object| refusals.message(object.key()).is_some());
-            let all = view.list(&definition.group_resource, None).take_while(|_| is_refused);
-            let refusal = all.map(|object| object.key()).find_map(|object| refusals.message(object));
+            // A batch has refused objects only when no others are left, and then not always the
+            // same ones.
+            let is_refused = batch
+                .iter()
+                .any(|object| refusals.message(object.key()).is_some());
+            let all = view
+                .list(&definition.group_resource, None)
+                .take_while(|_| is_refused);
+            let refusal = all
+                .map(|object| object.key())
+                .find_map(|object| refusals.message(object));
             let (status, reason, message) = match refusal {
-                _ if !remain => ("False", "InstanceDeletionCompleted", "removed all instances".into()),
-                Some(why) => ("True", "InstanceDeletionFailed", format!("could not issue all deletes: {why}")),
-                None => ("True", "InstanceDeletionInProgress", "CustomResource deletion is in progress".into()),
+                _ if !remain => (
+                    "False",
+                    "InstanceDeletionCompleted",
+                    "removed all instances".into(),
+                ),
+                Some(why) => (
+                    "True",
+                    "InstanceDeletionFailed",
+                    format!("could not issue all deletes: {why}"),
+                ),
+                None => (
+                    "True",
+                    "InstanceDeletionInProgress",
+                    "CustomResource deletion is in progress".into(),
+                ),
             };
             let mut conditions = items(&definition.status, "conditions").to_vec();
-            set_condition(&mut conditions, "Terminating", status, reason, &message, now.wall);
+            set_condition(
+                &mut conditions,
+                "Terminating",
+                status,
+                reason,
+                &message,
+                now.wall,
+            );
             let is_news = conditions != items(&definition.status, "conditions");
             if is_news || remain {
-                let status =
-                    is_news.then(|| patch(object, Some("status"), json!({"status": {"conditions": conditions}})));
+                let status = is_news.then(|| {
+                    patch(
+                        object,
+                        Some("status"),
+                        json!({"status": {"conditions": conditions}}),
+                    )
+                });
                 let deletions = batch.into_iter().map(|object| delete(object, None));
-                return status.into_iter().chain(deletions).collect::<Vec<_>>().into();
+                return status
+                    .into_iter()
+                    .chain(deletions)
+                    .collect::<Vec<_>>()
+                    .into();
             }
         }
-        let kept: Vec<_> = object.metadata().finalizers.iter().filter(|name| *name != Definition::FINALIZER).collect();
-        vec![patch(object, None, json!({"metadata": {"finalizers": kept}}))].into()
+        let kept: Vec<_> = object
+            .metadata()
+            .finalizers
+            .iter()
+            .filter(|name| *name != Definition::FINALIZER)
+            .collect();
+        vec![patch(
+            object,
+            None,
+            json!({"metadata": {"finalizers": kept}}),
+        )]
+        .into()
     }
 }
 
@@ -192,7 +315,11 @@ fn terminating_definition_of(view: &View, object: &Object) -> Vec<ObjectKey> {
         return Vec::new();
     }
     let registry = view.registry();
-    let terminating =
-        registry.definition(resource).filter(|definition| is_held_by(&definition.object, Definition::FINALIZER));
-    terminating.map(|definition| definition.object.key().clone()).into_iter().collect()
+    let terminating = registry
+        .definition(resource)
+        .filter(|definition| is_held_by(&definition.object, Definition::FINALIZER));
+    terminating
+        .map(|definition| definition.object.key().clone())
+        .into_iter()
+        .collect()
 }

@@ -1,4 +1,5 @@
-//! The rule by which a list of actions goes to the API server: an action waits only for the actions that it depends on.
+//! The rule by which a list of actions goes to the API server: an action waits only for the actions
+//! that it depends on.
 //!
 //! The leader and the controllers' test harness both use it. It sends nothing itself.
 
@@ -8,13 +9,14 @@ use coracle_api::{ObjectKey, Status};
 
 use crate::{Action, Verb};
 
-/// The result of an action; `None` if it was not sent, because a write that it depends on did not succeed.
+/// The result of an action; `None` if it was not sent, because a write that it depends on did not
+/// succeed.
 pub type ActionResult = Option<Result<(), Status>>;
 
 /// The actions of one reconcile or one scheduling decision, on their way.
 ///
-/// An [`Action::After`] goes out once its prerequisites have succeeded. Writes to one object go out one after the other, also after a
-/// refusal. All other actions go out at once.
+/// An [`Action::After`] goes out once its prerequisites have succeeded. Writes to one object go out
+/// one after the other, also after a refusal. All other actions go out at once.
 #[derive(Debug)]
 pub struct Execution {
     steps: Vec<Step>,
@@ -39,7 +41,12 @@ impl Execution {
         let mut writes: BTreeMap<ObjectKey, Vec<usize>> = BTreeMap::new();
         let steps = actions.into_iter().enumerate().map(|(index, action)| {
             let (objects, action) = action.into_parts();
-            let prerequisites = objects.iter().filter_map(|object| writes.get(object)).flatten().copied().collect();
+            let prerequisites = objects
+                .iter()
+                .filter_map(|object| writes.get(object))
+                .flatten()
+                .copied()
+                .collect();
             let verb = action.verb();
             let mut previous = None;
             if verb.is_write() {
@@ -47,12 +54,22 @@ impl Execution {
                 previous = earlier.last().copied();
                 earlier.push(index);
             }
-            Step { verb, previous, prerequisites, action: Some(action), is_finished: false, result: None }
+            Step {
+                verb,
+                previous,
+                prerequisites,
+                action: Some(action),
+                is_finished: false,
+                result: None,
+            }
         });
-        Self { steps: steps.collect() }
+        Self {
+            steps: steps.collect(),
+        }
     }
 
-    /// Takes the first action that may go out now, with its index. It is never an [`Action::After`].
+    /// Takes the first action that may go out now, with its index. It is never an
+    /// [`Action::After`].
     pub fn next_ready(&mut self) -> Option<(usize, Action)> {
         for index in 0..self.steps.len() {
             let step = &self.steps[index];
@@ -60,7 +77,10 @@ impl Execution {
             if step.action.is_none() || awaited.any(|other| !self.steps[*other].is_finished) {
                 continue;
             }
-            let may_go = step.prerequisites.iter().all(|other| self.steps[*other].result == Some(Ok(())));
+            let may_go = step
+                .prerequisites
+                .iter()
+                .all(|other| self.steps[*other].result == Some(Ok(())));
             let step = &mut self.steps[index];
             let action = step.action.take();
             if may_go {
@@ -71,15 +91,18 @@ impl Execution {
         None
     }
 
-    /// Takes the answer to the action of an index. The deletion of an object that is gone already counts as a success.
+    /// Takes the answer to the action of an index. The deletion of an object that is gone already
+    /// counts as a success.
     pub fn answered(&mut self, index: usize, result: Result<(), Status>) {
         let step = &mut self.steps[index];
-        let is_gone = step.verb == Verb::Delete && result.as_ref().is_err_and(|status| status.code == 404);
+        let is_gone =
+            step.verb == Verb::Delete && result.as_ref().is_err_and(|status| status.code == 404);
         step.is_finished = true;
         step.result = Some(if is_gone { Ok(()) } else { result });
     }
 
-    /// Whether every action is answered or dropped. Ask after [`Self::next_ready`] has returned `None`.
+    /// Whether every action is answered or dropped. Ask after [`Self::next_ready`] has returned
+    /// `None`.
     pub fn is_finished(&self) -> bool {
         self.steps.iter().all(|step| step.is_finished)
     }
@@ -96,11 +119,19 @@ mod tests {
     use crate::testing::key_of;
 
     fn delete(name: &str) -> Action {
-        Action::Delete { key: key_of(name), uid: None, revision: None, propagation: None, grace_period: None }
+        Action::Delete {
+            key: key_of(name),
+            uid: None,
+            revision: None,
+            propagation: None,
+            grace_period: None,
+        }
     }
 
     fn ready(execution: &mut Execution) -> Vec<usize> {
-        std::iter::from_fn(|| execution.next_ready()).map(|(index, _)| index).collect()
+        std::iter::from_fn(|| execution.next_ready())
+            .map(|(index, _)| index)
+            .collect()
     }
 
     #[test]

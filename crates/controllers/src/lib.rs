@@ -1,9 +1,13 @@
 //! One pure reconciler per controller, and the queue that feeds them.
 //!
-//! A controller reads a [`coracle_store::View`] and returns [`Action`]s: it cannot write, wait or read a clock.
-//! The engine passes its actions through the API server like any client's, as `system:controller:<name>`.
+//! A controller reads a [`coracle_store::View`] and returns [`Action`]s: it cannot write, wait or
+//! read a clock. The engine passes its actions through the API server like any client's, as
+//! `system:controller:<name>`.
 
-#![cfg_attr(test, expect(clippy::needless_raw_string_hashes, reason = "expect-test writes them"))]
+#![cfg_attr(
+    test,
+    expect(clippy::needless_raw_string_hashes, reason = "expect-test writes them")
+)]
 
 mod controller;
 mod cursor;
@@ -57,7 +61,9 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
     vec![
         Box::new(apps::deployment::DeploymentController),
         Box::new(apps::replica_set::ReplicaSetController::new(rng.fork())),
-        Box::new(networking::endpoint_slice::EndpointSliceController::new(rng.fork())),
+        Box::new(networking::endpoint_slice::EndpointSliceController::new(
+            rng.fork(),
+        )),
         Box::new(networking::endpoints::EndpointsController),
         Box::new(cleanup::namespace::NamespaceController),
         Box::new(service_account::ServiceAccountController),
@@ -76,7 +82,9 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(custom_resource_definition::CrdNamingController),
         Box::new(custom_resource_definition::CrdFinalizer),
         Box::new(cleanup::garbage_collector::GarbageCollector::default()),
-        Box::new(networking::endpoint_slice_mirroring::EndpointSliceMirroringController::new(rng.fork())),
+        Box::new(
+            networking::endpoint_slice_mirroring::EndpointSliceMirroringController::new(rng.fork()),
+        ),
         Box::new(batch::job::JobController::new(rng.fork())),
         Box::new(batch::cron_job::CronJobController),
         Box::new(apps::stateful_set::StatefulSetController::default()),

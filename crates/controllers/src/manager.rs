@@ -1,10 +1,13 @@
-//! Runs all controllers: it takes changes and returns actions, and never has two reconciles of one key in flight.
+//! Runs all controllers: it takes changes and returns actions, and never has two reconciles of one
+//! key in flight.
 //!
-//! The engine executes the actions and reports their results to the manager. A lasting refusal gets an Event, and the key is retried.
+//! The engine executes the actions and reports their results to the manager. A lasting refusal gets
+//! an Event, and the key is retried.
 //!
-//! A controller that panics on one object loses that object and nothing else. The object gets an Event, and the controller tries again
-//! as after a failure, with a back-off. State stays sound, because a reconcile changes only its controller's state for that key, which
-//! the manager drops ([`Controller::forget`]).
+//! A controller that panics on one object loses that object and nothing else. The object gets an
+//! Event, and the controller tries again as after a failure, with a back-off. State stays sound,
+//! because a reconcile changes only its controller's state for that key, which the manager drops
+//! ([`Controller::forget`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +23,8 @@ use crate::object::warning;
 use crate::queue::{Queue, QueueStatistics, Slot};
 use crate::{Action, ActionResult, Context, Controller, Failure, PodIndex, Refusals, Verb, Watch};
 
-/// How many actions of one key are taken at a time: a step that turns them into requests stays under a millisecond.
+/// How many actions of one key are taken at a time: a step that turns them into requests stays
+/// under a millisecond.
 pub(crate) const ACTIONS_MAX: usize = 100;
 /// How many objects of a resync are looked at in one call, for the same reason.
 const OBJECTS_PER_SLICE: usize = 256;
@@ -73,7 +77,8 @@ pub struct Manager {
     /// Lasting refusals, which [`Self::next`] turns into Events.
     unreported: Vec<(Slot, Failure)>,
     next_id: u64,
-    /// Objects that a watch (its place in `watches`) panicked on: the watch is asked about them again.
+    /// Objects that a watch (its place in `watches`) panicked on: the watch is asked about them
+    /// again.
     unheard: Queue,
     /// Events about panics and refusals, which go out with the next work. No key waits for them.
     faults: Vec<Work>,
@@ -87,7 +92,12 @@ impl Manager {
         let watches = controllers
             .iter()
             .enumerate()
-            .flat_map(|(index, controller)| controller.watches().into_iter().map(move |watch| (index, watch)))
+            .flat_map(|(index, controller)| {
+                controller
+                    .watches()
+                    .into_iter()
+                    .map(move |watch| (index, watch))
+            })
             .collect();
         Self {
             controllers,
@@ -125,7 +135,11 @@ impl Manager {
 
     /// Queues every object, as a new leader must. [`Self::next`] visits them one slice at a time.
     pub fn resync(&mut self, view: &View) {
-        let wanted = |resource: &GroupResource| self.watches.iter().any(|(_, watch)| watch.on.includes(resource));
+        let wanted = |resource: &GroupResource| {
+            self.watches
+                .iter()
+                .any(|(_, watch)| watch.on.includes(resource))
+        };
         self.sweep = Sweep::of(view.resources().into_iter().filter(wanted));
     }
 
@@ -134,7 +148,8 @@ impl Manager {
         !self.pods.is_complete() || !self.sweep.is_over()
     }
 
-    /// The machine slept, or its clock was set: everything is reconciled anew, with deadlines from the stored objects.
+    /// The machine slept, or its clock was set: everything is reconciled anew, with deadlines from
+    /// the stored objects.
     pub fn clock_jumped(&mut self, view: &View, now: Now) {
         for controller in &mut self.controllers {
             controller.clock_jumped(now);
@@ -167,7 +182,9 @@ impl Manager {
         }
         let mut works = Vec::new();
         for _ in 0..budget {
-            let Some(slot) = self.queue.pop(now.mono) else { break };
+            let Some(slot) = self.queue.pop(now.mono) else {
+                break;
+            };
             if let Some(changed) = self.busy.get_mut(&slot) {
                 *changed = true;
                 continue;
@@ -178,7 +195,8 @@ impl Manager {
         works
     }
 
-    /// The action at `index` of `id` was answered. The controller hears only of the answers to its reads.
+    /// The action at `index` of `id` was answered. The controller hears only of the answers to its
+    /// reads.
     pub fn answered(&mut self, id: WorkId, index: usize, response: &Response) {
         if let Some(InFlight { slot, attempts, .. }) = self.in_flight.get(&id)
             && matches!(attempts.get(index), Some((Verb::Get, _)))
@@ -190,17 +208,33 @@ impl Manager {
         }
     }
 
-    /// Takes the results of the actions of `id`, in their order. The manager ignores an unknown id, such as that of an earlier leader.
+    /// Takes the results of the actions of `id`, in their order. The manager ignores an unknown id,
+    /// such as that of an earlier leader.
     pub fn finished(&mut self, now: Now, id: WorkId, results: Vec<ActionResult>) {
         self.now = now.mono;
-        let Some(InFlight { slot, attempts, cut }) = self.in_flight.remove(&id) else { return };
+        let Some(InFlight {
+            slot,
+            attempts,
+            cut,
+        }) = self.in_flight.remove(&id)
+        else {
+            return;
+        };
         let changed = self.busy.remove(&slot).unwrap_or(false);
         let mut written = Vec::new();
         let mut failures = Vec::new();
-        for ((verb, target), result) in attempts.into_iter().zip(results).filter(|((verb, _), _)| verb.is_write()) {
+        for ((verb, target), result) in attempts
+            .into_iter()
+            .zip(results)
+            .filter(|((verb, _), _)| verb.is_write())
+        {
             match result {
                 Some(Ok(())) => written.push(target),
-                Some(Err(status)) => failures.push(Failure { verb, target, status }),
+                Some(Err(status)) => failures.push(Failure {
+                    verb,
+                    target,
+                    status,
+                }),
                 None => {}
             }
         }
@@ -216,10 +250,19 @@ impl Manager {
         }
         // One Event stands for all refusals of a verb on a resource.
         let mut kinds = BTreeSet::new();
-        let news = failures.iter().filter(|one| one.is_lasting() && kinds.insert((one.verb, &one.target.resource)));
-        self.unreported.extend(news.map(|failure| (slot.clone(), failure.clone())));
+        let news = failures
+            .iter()
+            .filter(|one| one.is_lasting() && kinds.insert((one.verb, &one.target.resource)));
+        self.unreported
+            .extend(news.map(|failure| (slot.clone(), failure.clone())));
         // A newly refused object goes last next time, which may make room for another.
-        if self.refusals.entry(slot.clone()).or_default().note(&written, failures) || changed {
+        if self
+            .refusals
+            .entry(slot.clone())
+            .or_default()
+            .note(&written, failures)
+            || changed
+        {
             self.queue.add_at(slot.clone(), now.mono + BUSY_BACKOFF_MAX);
         }
         self.queue.add_after_failure(slot, BACKOFF, now.mono);
@@ -230,12 +273,19 @@ impl Manager {
         if self.is_resyncing() || !self.faults.is_empty() || !self.unreported.is_empty() {
             return Some(Instant::ZERO);
         }
-        [self.queue.next_wakeup(), self.unheard.next_wakeup()].into_iter().flatten().min()
+        [self.queue.next_wakeup(), self.unheard.next_wakeup()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// The figures of each controller's queue, by its name.
     pub fn statistics(&self) -> Vec<(&'static str, QueueStatistics)> {
-        self.controllers.iter().enumerate().map(|(index, one)| (one.name(), self.queue.statistics(index))).collect()
+        self.controllers
+            .iter()
+            .enumerate()
+            .map(|(index, one)| (one.name(), self.queue.statistics(index)))
+            .collect()
     }
 
     /// The places in `watches` of a resource's watches.
@@ -243,9 +293,14 @@ impl Manager {
         if let Some(known) = self.interested.get(resource) {
             return Arc::clone(known);
         }
-        let watches = self.watches.iter().enumerate().filter(|(_, (_, watch))| watch.on.includes(resource));
+        let watches = self
+            .watches
+            .iter()
+            .enumerate()
+            .filter(|(_, (_, watch))| watch.on.includes(resource));
         let places: Arc<[usize]> = watches.map(|(at, _)| at).collect();
-        self.interested.insert(resource.clone(), Arc::clone(&places));
+        self.interested
+            .insert(resource.clone(), Arc::clone(&places));
         places
     }
 
@@ -293,28 +348,41 @@ impl Manager {
         }
     }
 
-    /// Asks again about the objects on which a watch panicked: the object or the view may have changed since.
+    /// Asks again about the objects on which a watch panicked: the object or the view may have
+    /// changed since.
     fn ask_again(&mut self, view: &View, budget: usize) {
         for _ in 0..budget {
-            let Some((at, key)) = self.unheard.pop(self.now) else { return };
-            if view.object(&key).is_none_or(|object| self.ask(view, at, object)) {
+            let Some((at, key)) = self.unheard.pop(self.now) else {
+                return;
+            };
+            if view
+                .object(&key)
+                .is_none_or(|object| self.ask(view, at, object))
+            {
                 self.unheard.forget_failures(&(at, key));
             }
         }
     }
 
-    /// Tells of a panic in the log, and by an Event on the object. The text of the panic may quote other objects, so only the log has it.
+    /// Tells of a panic in the log, and by an Event on the object. The text of the panic may quote
+    /// other objects, so only the log has it.
     fn say_panicked(&mut self, view: &View, index: usize, key: &ObjectKey, panic: &str) {
         let name = self.controllers[index].name();
         tracing::error!(controller = name, %key, panic, "a controller panicked on an object, and will try again");
-        let Some(object) = view.object(key) else { return };
+        let Some(object) = view.object(key) else {
+            return;
+        };
         let message = format!(
             "{name} panicked on this object because of a bug, and will try again. \
              The log of the cluster's leader says more"
         );
 
         let id = self.new_id();
-        self.faults.push(Work { id, controller: name, actions: vec![warning(object, "ControllerPanicked", message)] });
+        self.faults.push(Work {
+            id,
+            controller: name,
+            actions: vec![warning(object, "ControllerPanicked", message)],
+        });
     }
 
     /// Tells of a refusal by an Event on the reconciled object, or else in the log.
@@ -326,7 +394,11 @@ impl Manager {
         match caught(|| controller.report(object?, failure)) {
             Ok(Some(event)) => {
                 let id = self.new_id();
-                self.faults.push(Work { id, controller: name, actions: vec![event] });
+                self.faults.push(Work {
+                    id,
+                    controller: name,
+                    actions: vec![event],
+                });
             }
             Ok(None) if failure.status.code == 409 => {}
             Ok(None) => {
@@ -343,9 +415,16 @@ impl Manager {
 
     fn reconcile(&mut self, view: &View, now: Now, slot: Slot) -> Option<Work> {
         let controller = &mut self.controllers[slot.0];
-        let _span = tracing::debug_span!("reconcile", controller = controller.name(), key = %slot.1).entered();
+        let _span =
+            tracing::debug_span!("reconcile", controller = controller.name(), key = %slot.1)
+                .entered();
         let mut refusals = self.refusals.remove(&slot).unwrap_or_default();
-        let context = Context { view, pods: &self.pods, now, refusals: &refusals };
+        let context = Context {
+            view,
+            pods: &self.pods,
+            now,
+            refusals: &refusals,
+        };
         let mut outcome = match caught(|| controller.reconcile(context, &slot.1)) {
             Ok(outcome) => outcome,
             Err(panic) => {
@@ -374,15 +453,30 @@ impl Manager {
         if !refusals.is_empty() {
             self.refusals.insert(slot.clone(), refusals);
         }
-        let attempts = outcome.actions.iter().map(|action| (action.verb(), action.target().clone())).collect();
+        let attempts = outcome
+            .actions
+            .iter()
+            .map(|action| (action.verb(), action.target().clone()))
+            .collect();
         let name = controller.name();
         let id = self.new_id();
         if !outcome.rest.is_zero() && !cut {
             self.queue.rest(slot.clone(), now.mono + outcome.rest);
         }
         self.busy.insert(slot.clone(), false);
-        self.in_flight.insert(id, InFlight { slot, attempts, cut });
-        Some(Work { id, controller: name, actions: outcome.actions })
+        self.in_flight.insert(
+            id,
+            InFlight {
+                slot,
+                attempts,
+                cut,
+            },
+        );
+        Some(Work {
+            id,
+            controller: name,
+            actions: outcome.actions,
+        })
     }
 }
 

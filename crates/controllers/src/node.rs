@@ -1,4 +1,5 @@
-//! The controllers' view of a Node. It is narrow, because each change of a pod reads the pod's node.
+//! The controllers' view of a Node. It is narrow, because each change of a pod reads the pod's
+//! node.
 
 use std::sync::Arc;
 
@@ -39,7 +40,10 @@ impl From<Parts> for NodeHealth {
         let spec = node.spec.unwrap_or_default();
         let status = node.status.unwrap_or_default();
         Self {
-            ready: List::from_json(&status.conditions).of_type(READY).status().to_owned(),
+            ready: List::from_json(&status.conditions)
+                .of_type(READY)
+                .status()
+                .to_owned(),
             evicts: List::from_json(&spec.taints).any(|taint: Taint| taint.effect == "NoExecute"),
         }
     }

@@ -1,8 +1,9 @@
 //! Silent nodes, and the effects of a node's conditions on its pods.
 //!
-//! Heartbeats are not objects: the engine calls [`Controller::heartbeat`], and only a transition is written. A new leader has no
-//! heartbeats yet, so every node gets a whole grace period from then, and again after the clock jumped. A node that is heard of
-//! again reports its own conditions; this controller never writes that one is ready.
+//! Heartbeats are not objects: the engine calls [`Controller::heartbeat`], and only a transition is
+//! written. A new leader has no heartbeats yet, so every node gets a whole grace period from then,
+//! and again after the clock jumped. A node that is heard of again reports its own conditions; this
+//! controller never writes that one is ready.
 
 pub(crate) mod taint_eviction;
 
@@ -26,12 +27,15 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// How long a new node may take to report for the first time.
 const STARTUP_GRACE: Duration = Duration::from_mins(1);
-/// A check that comes this late shows a busy leader, which may not have taken its heartbeats either.
+/// A check that comes this late shows a busy leader, which may not have taken its heartbeats
+/// either.
 const LATE: Duration = Duration::from_secs(2);
-/// How far apart evictions of nodes are (0.1 nodes a second), and in a large cluster of which more than half is ill (0.01).
+/// How far apart evictions of nodes are (0.1 nodes a second), and in a large cluster of which more
+/// than half is ill (0.01).
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
 const EVICTION_INTERVAL_ILL: Duration = Duration::from_secs(100);
-/// A cluster is unhealthy when more than two nodes, and this share of all, are not ready. A small unhealthy cluster evicts nothing.
+/// A cluster is unhealthy when more than two nodes, and this share of all, are not ready. A small
+/// unhealthy cluster evicts nothing.
 const ILL_PERCENT: usize = 55;
 const SMALL_CLUSTER: usize = 50;
 /// How many pods are marked at once, with an event each: this fits the manager's bound.
@@ -42,15 +46,24 @@ const PRESSURES: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
-    ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
+    (
+        "NetworkUnavailable",
+        "node.kubernetes.io/network-unavailable",
+    ),
 ];
 
-/// Labels with their names from before Kubernetes 1.14, which every node still has: old manifests choose nodes by them.
-const OLD_LABELS: [(&str, &str); 2] =
-    [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
+/// Labels with their names from before Kubernetes 1.14, which every node still has: old manifests
+/// choose nodes by them.
+const OLD_LABELS: [(&str, &str); 2] = [
+    ("kubernetes.io/os", "beta.kubernetes.io/os"),
+    ("kubernetes.io/arch", "beta.kubernetes.io/arch"),
+];
 
 /// The fields to read of a node.
-const FIELDS: Fields = Fields::Only(&[("spec", Fields::All), ("status", Fields::Only(&[("conditions", Fields::All)]))]);
+const FIELDS: Fields = Fields::Only(&[
+    ("spec", Fields::All),
+    ("status", Fields::Only(&[("conditions", Fields::All)])),
+]);
 
 /// The node lifecycle controller.
 #[derive(Debug, Default)]
@@ -78,7 +91,11 @@ impl Controller for NodeLifecycleController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(NODES), Watch::of_latest(PODS, silent_node_of_pod), Watch::of(SETTINGS, all_nodes)]
+        vec![
+            Watch::own(NODES),
+            Watch::of_latest(PODS, silent_node_of_pod),
+            Watch::of(SETTINGS, all_nodes),
+        ]
     }
 
     fn heartbeat(&mut self, node: &str, now: Now) {
@@ -101,34 +118,53 @@ impl Controller for NodeLifecycleController {
         };
         if let Some(deadline) = self.healthy_until(context, object) {
             self.due.insert(Arc::clone(&key.name), deadline);
-            return Outcome { requeue_after: Some(deadline.saturating_since(context.now.mono)), ..Outcome::default() };
+            return Outcome {
+                requeue_after: Some(deadline.saturating_since(context.now.mono)),
+                ..Outcome::default()
+            };
         }
         // The values of thousands of nodes would displace all others in the view's cache.
         let value = object.fields(FIELDS);
         let node = Node(&value);
         let mut actions = Vec::new();
-        if self.registered.insert(name.to_owned(), object.metadata().uid.clone()) != Some(object.metadata().uid.clone())
+        if self
+            .registered
+            .insert(name.to_owned(), object.metadata().uid.clone())
+            != Some(object.metadata().uid.clone())
         {
             let message = format!("Node {name} event: Registered Node {name} in Controller");
             actions.push(notice(object, "RegisteredNode", message));
         }
         let ready = node.ready().status();
         let before = self.ready.insert(name.to_owned(), ready.to_owned());
-        let heard = self.heard.entry(name.to_owned()).or_insert(context.now.mono);
+        let heard = self
+            .heard
+            .entry(name.to_owned())
+            .or_insert(context.now.mono);
         if before.is_some_and(|before| before != ready) && ready != "Unknown" {
-            // Only the node itself says whether it is ready: that is a sign of life, though its next heartbeat is still to come.
+            // Only the node itself says whether it is ready: that is a sign of life, though its
+            // next heartbeat is still to come.
             *heard = context.now.mono;
         }
         let never_reported = !node.ready().exists();
-        let grace = if never_reported { STARTUP_GRACE } else { context.view.settings().node_grace() };
-        let is_late = self.due.remove(name).is_some_and(|due| context.now.mono > due + LATE);
+        let grace = if never_reported {
+            STARTUP_GRACE
+        } else {
+            context.view.settings().node_grace()
+        };
+        let is_late = self
+            .due
+            .remove(name)
+            .is_some_and(|due| context.now.mono > due + LATE);
         let deadline = *heard + grace;
         if deadline > context.now.mono {
             self.due.insert(Arc::clone(&key.name), deadline);
         } else if is_late {
-            // The node gets the time for one more heartbeat. That check has no entry in `due`, so a busy leader still finds dead nodes.
-            *heard =
-                *heard + context.now.mono.saturating_since(deadline) + context.view.settings().heartbeat_interval();
+            // The node gets the time for one more heartbeat. That check has no entry in `due`, so a
+            // busy leader still finds dead nodes.
+            *heard = *heard
+                + context.now.mono.saturating_since(deadline)
+                + context.view.settings().heartbeat_interval();
         }
         let silence = context.now.mono.saturating_since(*heard);
         if silence >= grace
@@ -154,10 +190,15 @@ impl Controller for NodeLifecycleController {
             actions.extend(mark_pods(context, name));
         }
         if ready == "True" && actions.is_empty() {
-            self.healthy.insert(Arc::clone(&key.name), object.revision());
+            self.healthy
+                .insert(Arc::clone(&key.name), object.revision());
         }
         let silent_at = grace.checked_sub(silence).filter(|left| !left.is_zero());
-        Outcome { actions, requeue_after: [silent_at, wait].into_iter().flatten().min(), rest: Duration::ZERO }
+        Outcome {
+            actions,
+            requeue_after: [silent_at, wait].into_iter().flatten().min(),
+            rest: Duration::ZERO,
+        }
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -172,20 +213,35 @@ impl Controller for NodeLifecycleController {
 
 /// The settings concern every node.
 fn all_nodes(view: &View, _settings: &Object) -> Vec<ObjectKey> {
-    view.list(&NODES, None).map(|node| node.key().clone()).collect()
+    view.list(&NODES, None)
+        .map(|node| node.key().clone())
+        .collect()
 }
 
 /// A pod of a node that is not ready: it may have come to the node after that, or turned ready.
 fn silent_node_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
-    let silent = NodeHealth::under(view, pod).is_some_and(|node| !node.ready.is_empty() && node.ready != "True");
-    if silent { Vec::from_iter(node_key(pod)) } else { Vec::new() }
+    let silent = NodeHealth::under(view, pod)
+        .is_some_and(|node| !node.ready.is_empty() && node.ready != "True");
+    if silent {
+        Vec::from_iter(node_key(pod))
+    } else {
+        Vec::new()
+    }
 }
 
 /// The conditions of a silent node; `None` when they are unknown already.
-fn mark_unknown(context: Context<'_>, node: &Object, value: &Value, never_reported: bool) -> Option<Action> {
+fn mark_unknown(
+    context: Context<'_>,
+    node: &Object,
+    value: &Value,
+    never_reported: bool,
+) -> Option<Action> {
     let now = context.now.wall.rfc3339();
     let (reason, message) = if never_reported {
-        ("NodeStatusNeverUpdated", "Kubelet never posted node status.")
+        (
+            "NodeStatusNeverUpdated",
+            "Kubelet never posted node status.",
+        )
     } else {
         ("NodeStatusUnknown", "Kubelet stopped posting node status.")
     };
@@ -195,7 +251,10 @@ fn mark_unknown(context: Context<'_>, node: &Object, value: &Value, never_report
             "type": r#type, "status": "Unknown", "reason": reason, "message": message,
             "lastHeartbeatTime": now, "lastTransitionTime": now,
         });
-        match conditions.iter_mut().find(|condition| condition["type"] == r#type) {
+        match conditions
+            .iter_mut()
+            .find(|condition| condition["type"] == r#type)
+        {
             Some(old) if old["status"] == "Unknown" => {}
             Some(old) => {
                 let heartbeat = old["lastHeartbeatTime"].clone();
@@ -209,15 +268,20 @@ fn mark_unknown(context: Context<'_>, node: &Object, value: &Value, never_report
 }
 
 impl NodeLifecycleController {
-    /// The end of the grace of an unchanged, healthy node, unless it has passed. Such a node needs no decoding.
+    /// The end of the grace of an unchanged, healthy node, unless it has passed. Such a node needs
+    /// no decoding.
     fn healthy_until(&self, context: Context<'_>, node: &Object) -> Option<Instant> {
         let name: &str = &node.key().name;
-        let heard = self.heard.get(name).filter(|_| self.healthy.get(name) == Some(&node.revision()))?;
+        let heard = self
+            .heard
+            .get(name)
+            .filter(|_| self.healthy.get(name) == Some(&node.revision()))?;
         let deadline = *heard + context.view.settings().node_grace();
         (deadline > context.now.mono).then_some(deadline)
     }
 
-    /// How many nodes are not ready or silent. It reads only the nodes that changed since the last count.
+    /// How many nodes are not ready or silent. It reads only the nodes that changed since the last
+    /// count.
     fn count_ill(&mut self, view: &View) -> usize {
         let changes = self.cursor.advance(view, &NODES);
         let nodes: Vec<&Arc<Object>> = if let Some(changes) = &changes {
@@ -228,7 +292,9 @@ impl NodeLifecycleController {
         };
         for node in nodes {
             let key = node.key();
-            if view.typed::<NodeHealth>(key).is_some_and(|health| matches!(health.ready.as_str(), "False" | "Unknown"))
+            if view
+                .typed::<NodeHealth>(key)
+                .is_some_and(|health| matches!(health.ready.as_str(), "False" | "Unknown"))
             {
                 self.ill.insert(Arc::clone(&key.name));
             } else {
@@ -240,7 +306,9 @@ impl NodeLifecycleController {
 
     /// Whether pods may be driven off this node now, and when to ask again.
     fn may_evict(&mut self, context: Context<'_>, node: Node<'_>) -> (bool, Option<Duration>) {
-        let Some(key) = silence_taint(node) else { return (false, None) };
+        let Some(key) = silence_taint(node) else {
+            return (false, None);
+        };
         if has_taint(node, key, "NoExecute") {
             return (true, None);
         }
@@ -255,7 +323,12 @@ impl NodeLifecycleController {
         if now < self.next_eviction {
             return (false, Some(self.next_eviction.saturating_since(now)));
         }
-        self.next_eviction = now + if mostly_ill { EVICTION_INTERVAL_ILL } else { EVICTION_INTERVAL };
+        self.next_eviction = now
+            + if mostly_ill {
+                EVICTION_INTERVAL_ILL
+            } else {
+                EVICTION_INTERVAL
+            };
         (true, None)
     }
 }
@@ -270,20 +343,25 @@ fn silence_taint(node: Node<'_>) -> Option<&'static str> {
 }
 
 fn has_taint(node: Node<'_>, key: &str, effect: &str) -> bool {
-    node.spec().taints().any(|taint| taint.key == key && taint.effect == effect)
+    node.spec()
+        .taints()
+        .any(|taint| taint.key == key && taint.effect == effect)
 }
 
 /// The labels of old names that a node lacks, or that say something else than the new ones.
 fn old_labels(node: &Object) -> Option<Value> {
     let labels = &node.metadata().labels;
-    let wrong =
-        OLD_LABELS.iter().filter(|(name, old)| labels.contains_key(*name) && labels.get(*name) != labels.get(*old));
-    let missing: serde_json::Map<String, Value> =
-        wrong.map(|(name, old)| ((*old).to_owned(), labels[*name].as_str().into())).collect();
+    let wrong = OLD_LABELS
+        .iter()
+        .filter(|(name, old)| labels.contains_key(*name) && labels.get(*name) != labels.get(*old));
+    let missing: serde_json::Map<String, Value> = wrong
+        .map(|(name, old)| ((*old).to_owned(), labels[*name].as_str().into()))
+        .collect();
     (!missing.is_empty()).then(|| missing.into())
 }
 
-/// The taints of a node with those that its conditions stand for; all others stay. `None` when it has just these.
+/// The taints of a node with those that its conditions stand for; all others stay. `None` when it
+/// has just these.
 fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
     // Until it reports it keeps the taint that it registered with.
     node.ready().present()?;
@@ -294,49 +372,87 @@ fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
             wanted.push((key, "NoExecute"));
         }
     }
-    let pressures = PRESSURES.iter().filter(|(pressure, _)| node.status().conditions().of_type(pressure).is_true());
+    let pressures = PRESSURES
+        .iter()
+        .filter(|(pressure, _)| node.status().conditions().of_type(pressure).is_true());
     wanted.extend(pressures.map(|(_, key)| (*key, "NoSchedule")));
     if node.spec().unschedulable() {
         wanted.push((UNSCHEDULABLE, "NoSchedule"));
     }
     let ours = |key: &str, effect: &str| match key {
         NOT_READY | UNREACHABLE => matches!(effect, "NoSchedule" | "NoExecute"),
-        _ => effect == "NoSchedule" && (key == UNSCHEDULABLE || PRESSURES.iter().any(|(_, own)| *own == key)),
+        _ => {
+            effect == "NoSchedule"
+                && (key == UNSCHEDULABLE || PRESSURES.iter().any(|(_, own)| *own == key))
+        }
     };
-    let stays = |Taint { key, effect, .. }| !ours(&key, &effect) || wanted.contains(&(&key, &effect));
+    let stays =
+        |Taint { key, effect, .. }| !ours(&key, &effect) || wanted.contains(&(&key, &effect));
     let before = node.spec().taints().json();
-    let mut after: Vec<Value> = before.iter().filter(|taint| stays(Taint::from_json(taint))).cloned().collect();
+    let mut after: Vec<Value> = before
+        .iter()
+        .filter(|taint| stays(Taint::from_json(taint)))
+        .cloned()
+        .collect();
     for (key, effect) in wanted {
         if !has_taint(node, key, effect) {
-            after.push(json!({"key": key, "effect": effect, "timeAdded": context.now.wall.rfc3339()}));
+            after.push(
+                json!({"key": key, "effect": effect, "timeAdded": context.now.wall.rfc3339()}),
+            );
         }
     }
     if before == after.as_slice() {
         return None;
     }
-    Some(if after.is_empty() { Value::Null } else { after.into() })
+    Some(if after.is_empty() {
+        Value::Null
+    } else {
+        after.into()
+    })
 }
 
 /// Pods of a silent node count as not ready, so that services leave them out.
 fn mark_pods(context: Context<'_>, node: &str) -> Vec<Action> {
-    let pods = context.view.by_attribute(&PODS, "spec.nodeName", node).into_iter().flatten();
+    let pods = context
+        .view
+        .by_attribute(&PODS, "spec.nodeName", node)
+        .into_iter()
+        .flatten();
     let mut actions = Vec::new();
-    for object in context.refusals.pick(pods.filter(|object| is_ready(context, object)), PODS_MAX, |pod| pod.key()) {
-        let Some(value) = value_of(context.view, object) else { continue };
+    for object in context.refusals.pick(
+        pods.filter(|object| is_ready(context, object)),
+        PODS_MAX,
+        |pod| pod.key(),
+    ) {
+        let Some(value) = value_of(context.view, object) else {
+            continue;
+        };
         let mut conditions = conditions_of(&value);
-        for ready in conditions.iter_mut().filter(|condition| Condition(condition).r#type() == READY) {
+        for ready in conditions
+            .iter_mut()
+            .filter(|condition| Condition(condition).r#type() == READY)
+        {
             ready["status"] = "False".into();
             ready["lastTransitionTime"] = context.now.wall.rfc3339().into();
         }
 
-        actions.extend(patch_status(object, &value, json!({ "conditions": conditions })));
-        actions.push(warning(object, "NodeNotReady", "Node is not ready").after([object.key().clone()]));
+        actions.extend(patch_status(
+            object,
+            &value,
+            json!({ "conditions": conditions }),
+        ));
+        actions.push(
+            warning(object, "NodeNotReady", "Node is not ready").after([object.key().clone()]),
+        );
     }
     actions
 }
 
 fn is_ready(context: Context<'_>, pod: &Object) -> bool {
-    context.pods.pod(pod.key()).is_some_and(|entry| entry.pod.is_ready())
+    context
+        .pods
+        .pod(pod.key())
+        .is_some_and(|entry| entry.pod.is_ready())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Small things that every controller does with objects: owner references, conditions, and patches of the differences.
+//! Small things that every controller does with objects: owner references, conditions, and patches
+//! of the differences.
 
 use std::sync::Arc;
 
@@ -25,13 +26,20 @@ pub(crate) fn read(view: &View, key: &ObjectKey) -> Option<(Arc<Object>, Arc<Val
 
 /// The value of a label, empty without it.
 pub(crate) fn label<'a>(object: &'a Object, name: &str) -> &'a str {
-    object.metadata().labels.get(name).map_or("", String::as_str)
+    object
+        .metadata()
+        .labels
+        .get(name)
+        .map_or("", String::as_str)
 }
 
 /// A new object with the labels, the annotations and the spec of a template.
 pub(crate) fn from_template(template: &Value, gvk: &Gvk, name: &str) -> Value {
     let mut metadata = json!({"name": name});
-    for field in ["labels", "annotations"].into_iter().filter(|field| template["metadata"][field].is_object()) {
+    for field in ["labels", "annotations"]
+        .into_iter()
+        .filter(|field| template["metadata"][field].is_object())
+    {
         metadata[field] = template["metadata"][field].clone();
     }
     json!({"apiVersion": gvk.api_version(), "kind": gvk.kind, "metadata": metadata, "spec": template["spec"]})
@@ -49,24 +57,47 @@ pub(crate) fn controller_reference(owner: &Object, gvk: &Gvk) -> Value {
     })
 }
 
-/// The owner references that `keep` accepts, as values; null where there are none left, which a merge patch takes for absent.
-pub(crate) fn owner_references(object: &Object, keep: impl Fn(&OwnerReference) -> bool, more: Option<Value>) -> Value {
-    let kept = object.metadata().owner_references.iter().filter(|reference| keep(reference));
-    let values = kept.filter_map(|reference| serde_json::to_value(reference).ok()).map(|mut value| {
-        if let Some(map) = value.as_object_mut() {
-            map.retain(|_, field| !field.is_null());
-        }
-        value
-    });
+/// The owner references that `keep` accepts, as values; null where there are none left, which a
+/// merge patch takes for absent.
+pub(crate) fn owner_references(
+    object: &Object,
+    keep: impl Fn(&OwnerReference) -> bool,
+    more: Option<Value>,
+) -> Value {
+    let kept = object
+        .metadata()
+        .owner_references
+        .iter()
+        .filter(|reference| keep(reference));
+    let values = kept
+        .filter_map(|reference| serde_json::to_value(reference).ok())
+        .map(|mut value| {
+            if let Some(map) = value.as_object_mut() {
+                map.retain(|_, field| !field.is_null());
+            }
+            value
+        });
     let values: Vec<Value> = values.chain(more).collect();
-    if values.is_empty() { Value::Null } else { values.into() }
+    if values.is_empty() {
+        Value::Null
+    } else {
+        values.into()
+    }
 }
 
-/// A list of finalizers with or without `name`; null where it is empty, which a merge patch takes for absent.
+/// A list of finalizers with or without `name`; null where it is empty, which a merge patch takes
+/// for absent.
 pub(crate) fn finalizers(list: &[String], name: &str, present: bool) -> Value {
-    let others = list.iter().map(String::as_str).filter(|other| *other != name);
+    let others = list
+        .iter()
+        .map(String::as_str)
+        .filter(|other| *other != name);
     let all: Vec<&str> = others.chain(present.then_some(name)).collect();
-    if all.is_empty() { Value::Null } else { all.into() }
+    if all.is_empty() {
+        Value::Null
+    } else {
+        all.into()
+    }
 }
 
 /// Whether an object is being deleted and this finalizer still holds it.
@@ -76,11 +107,19 @@ pub(crate) fn is_held_by(object: &Object, finalizer: &str) -> bool {
 
 /// A patch that adds or removes one finalizer.
 pub(crate) fn set_finalizer(object: &Object, name: &str, present: bool) -> Action {
-    patch(object, None, json!({"metadata": {"finalizers": finalizers(&object.metadata().finalizers, name, present)}}))
+    patch(
+        object,
+        None,
+        json!({"metadata": {"finalizers": finalizers(&object.metadata().finalizers, name, present)}}),
+    )
 }
 
 /// The key of the managing controller, where it is of this kind.
-pub(crate) fn controller_key(object: &Object, resource: &GroupResource, kind: &str) -> Option<ObjectKey> {
+pub(crate) fn controller_key(
+    object: &Object,
+    resource: &GroupResource,
+    kind: &str,
+) -> Option<ObjectKey> {
     let reference = object.metadata().controller()?;
     (reference.kind == kind).then(|| ObjectKey {
         resource: resource.clone(),
@@ -100,18 +139,23 @@ impl From<Value> for Selector {
     }
 }
 
-/// The possible adopters of an orphan: the objects of its namespace whose `spec.selector` matches its labels.
+/// The possible adopters of an orphan: the objects of its namespace whose `spec.selector` matches
+/// its labels.
 pub(crate) fn selecting(view: &View, resource: &GroupResource, orphan: &Object) -> Vec<ObjectKey> {
     let labels = &orphan.metadata().labels;
     view.list(resource, Some(&orphan.key().namespace))
-        .filter(|object| view.decode::<Selector>(object).is_some_and(|selector| selector.0.matches(labels)))
+        .filter(|object| {
+            view.decode::<Selector>(object)
+                .is_some_and(|selector| selector.0.matches(labels))
+        })
         .map(|object| object.key().clone())
         .collect()
 }
 
 /// `spec.selector`; one that cannot be read matches nothing.
 pub(crate) fn selector_of(value: &Value) -> LabelSelector {
-    LabelSelector::of_workload(Workload(value).spec().selector()).unwrap_or_else(|_| LabelSelector::nothing())
+    LabelSelector::of_workload(Workload(value).spec().selector())
+        .unwrap_or_else(|_| LabelSelector::nothing())
 }
 
 /// A merge patch that holds only if the object is as it was read.
@@ -123,21 +167,34 @@ pub(crate) fn patch(object: &Object, subresource: Option<&'static str>, mut body
     if let Some(uid) = &object.metadata().uid {
         body["metadata"]["uid"] = uid.as_str().into();
     }
-    Action::Patch { key: object.key().clone(), subresource, patch: Patch::Merge(body) }
+    Action::Patch {
+        key: object.key().clone(),
+        subresource,
+        patch: Patch::Merge(body),
+    }
 }
 
-/// A patch of `status` to the wanted fields, where null means absent; `None` when all of them are so already.
+/// A patch of `status` to the wanted fields, where null means absent; `None` when all of them are
+/// so already.
 pub(crate) fn patch_status(object: &Object, value: &Value, wanted: Value) -> Option<Action> {
     let status = &value["status"];
-    let Value::Object(wanted) = wanted else { return None };
-    let changed: Map<String, Value> =
-        wanted.into_iter().filter(|(key, wanted)| status[key.as_str()] != *wanted).collect();
+    let Value::Object(wanted) = wanted else {
+        return None;
+    };
+    let changed: Map<String, Value> = wanted
+        .into_iter()
+        .filter(|(key, wanted)| status[key.as_str()] != *wanted)
+        .collect();
     (!changed.is_empty()).then(|| patch(object, Some("status"), json!({ "status": changed })))
 }
 
 /// A number of a status: zero is left out, as `omitempty` does.
 pub(crate) fn count(number: i64) -> Value {
-    if number == 0 { Value::Null } else { number.into() }
+    if number == 0 {
+        Value::Null
+    } else {
+        number.into()
+    }
 }
 
 /// Deletes an object that still is the one that was read.
@@ -155,17 +212,35 @@ pub(crate) fn delete(object: &Object, propagation: Option<&'static str>) -> Acti
 pub(crate) fn delete_unchanged(object: &Object, propagation: Option<&'static str>) -> Action {
     let key = object.key().clone();
     let uid = object.metadata().uid.clone();
-    Action::Delete { key, uid, revision: Some(object.revision()), propagation, grace_period: None }
+    Action::Delete {
+        key,
+        uid,
+        revision: Some(object.revision()),
+        propagation,
+        grace_period: None,
+    }
 }
 
 /// An Event of type `Normal` about an object.
 pub(crate) fn notice(object: &Object, reason: &'static str, message: impl Into<String>) -> Action {
-    Action::Event(EventRecord::new(object.key(), object.metadata().uid.as_ref(), EventType::Normal, reason, message))
+    Action::Event(EventRecord::new(
+        object.key(),
+        object.metadata().uid.as_ref(),
+        EventType::Normal,
+        reason,
+        message,
+    ))
 }
 
 /// An Event of type `Warning` about an object.
 pub(crate) fn warning(object: &Object, reason: &'static str, message: impl Into<String>) -> Action {
-    Action::Event(EventRecord::new(object.key(), object.metadata().uid.as_ref(), EventType::Warning, reason, message))
+    Action::Event(EventRecord::new(
+        object.key(),
+        object.metadata().uid.as_ref(),
+        EventType::Warning,
+        reason,
+        message,
+    ))
 }
 
 /// A copy of an object's `status.conditions`, to change it.
@@ -183,7 +258,8 @@ pub(crate) fn remove_condition(conditions: &mut Vec<Value>, r#type: &str) {
     conditions.retain(|condition| Condition(condition).r#type() != r#type);
 }
 
-/// Sets a condition; its `lastTransitionTime` stays when its status does, and nothing changes when all but the times is equal.
+/// Sets a condition; its `lastTransitionTime` stays when its status does, and nothing changes when
+/// all but the times is equal.
 pub(crate) fn set_condition(
     conditions: &mut Vec<Value>,
     r#type: &str,
@@ -195,7 +271,10 @@ pub(crate) fn set_condition(
     let mut new = json!({
         "type": r#type, "status": status, "reason": reason, "message": message, "lastTransitionTime": now.rfc3339(),
     });
-    let Some(old) = conditions.iter_mut().find(|condition| condition["type"] == r#type) else {
+    let Some(old) = conditions
+        .iter_mut()
+        .find(|condition| condition["type"] == r#type)
+    else {
         conditions.push(new);
         return;
     };

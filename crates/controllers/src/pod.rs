@@ -89,14 +89,18 @@ struct ContainerStatus {
 }
 
 /// Null counts as absent, as everywhere in Kubernetes.
-fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
+fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 /// Reads only the condition `Ready`. The others would take most of a cached pod's memory.
 fn ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Condition>, D::Error> {
     let conditions: Vec<Condition> = nullable(deserializer)?;
-    Ok(conditions.into_iter().find(|condition| condition.r#type == READY))
+    Ok(conditions
+        .into_iter()
+        .find(|condition| condition.r#type == READY))
 }
 
 impl Pod {
@@ -105,14 +109,18 @@ impl Pod {
         Self::of_parts(object).map_or_else(|| object.decode(), Ok)
     }
 
-    /// Reads only the annotations, the spec and the status, which skips the largest part, the managed fields.
+    /// Reads only the annotations, the spec and the status, which skips the largest part, the
+    /// managed fields.
     fn of_parts(object: &Object) -> Option<Self> {
         let outline = object.outline();
         let text = |name: &str| std::str::from_utf8(outline.text(name)?).ok();
         let spec = text("spec")?;
         let status = text("status")?;
         let metadata = outline.child("metadata");
-        let annotations = metadata.text("annotations").map_or(Ok(BTreeMap::new()), serde_json::from_slice).ok()?;
+        let annotations = metadata
+            .text("annotations")
+            .map_or(Ok(BTreeMap::new()), serde_json::from_slice)
+            .ok()?;
         Some(Self {
             metadata: PodMetadata { annotations },
             spec: serde_json::from_str(spec).ok()?,
@@ -128,16 +136,24 @@ impl Pod {
 
     /// Whether the condition `Ready` is true.
     pub(crate) fn is_ready(&self) -> bool {
-        self.status.ready.as_ref().is_some_and(|condition| condition.status == "True")
+        self.status
+            .ready
+            .as_ref()
+            .is_some_and(|condition| condition.status == "True")
     }
 
     /// Since when it is ready.
     pub(crate) fn ready_since(&self) -> Option<Timestamp> {
-        let condition = self.status.ready.as_ref().filter(|condition| condition.status == "True")?;
+        let condition = self
+            .status
+            .ready
+            .as_ref()
+            .filter(|condition| condition.status == "True")?;
         Timestamp::parse(condition.last_transition_time.as_deref()?).ok()
     }
 
-    /// When it counts as available: ready for `min_ready` without a break. `None` while it is not ready.
+    /// When it counts as available: ready for `min_ready` without a break. `None` while it is not
+    /// ready.
     pub(crate) fn available_at(&self, min_ready: Duration) -> Option<Timestamp> {
         match self.ready_since() {
             Some(since) => Some(since + min_ready),
@@ -148,17 +164,32 @@ impl Pod {
 
     /// How often its containers were restarted, at most.
     pub(crate) fn restarts(&self) -> i64 {
-        self.status.container_statuses.iter().map(|status| status.restart_count).max().unwrap_or(0)
+        self.status
+            .container_statuses
+            .iter()
+            .map(|status| status.restart_count)
+            .max()
+            .unwrap_or(0)
     }
 
     /// The number in an annotation, where it is one from 0 to `i32::MAX`.
     pub(crate) fn annotated_number(&self, name: &str) -> Option<i64> {
-        self.metadata.annotations.get(name)?.parse::<i32>().ok().filter(|number| *number >= 0).map(i64::from)
+        self.metadata
+            .annotations
+            .get(name)?
+            .parse::<i32>()
+            .ok()
+            .filter(|number| *number >= 0)
+            .map(i64::from)
     }
 
     /// The cost of its deletion; zero where the annotation is absent or no number.
     pub(crate) fn deletion_cost(&self) -> i64 {
-        self.metadata.annotations.get(DELETION_COST).and_then(|text| text.parse().ok()).unwrap_or(0)
+        self.metadata
+            .annotations
+            .get(DELETION_COST)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0)
     }
 }
 
@@ -172,7 +203,11 @@ pub(crate) struct PodEntry {
 impl PodEntry {
     /// Its share of quotas, computed when the first quota asks.
     pub(crate) fn usage(&self) -> Arc<Usage> {
-        Arc::clone(self.pod.usage.get_or_init(|| Arc::new(Usage::of(&PODS, &self.object.value(None)))))
+        Arc::clone(
+            self.pod
+                .usage
+                .get_or_init(|| Arc::new(Usage::of(&PODS, &self.object.value(None)))),
+        )
     }
 
     /// Neither ended nor going away.
@@ -200,7 +235,10 @@ mod tests {
 
     #[test]
     fn a_pod_reads_the_same_in_parts_as_whole() {
-        for volume in [json!({}), json!({"metadata": {}, "spec": {"nodeName": "other"}})] {
+        for volume in [
+            json!({}),
+            json!({"metadata": {}, "spec": {"nodeName": "other"}}),
+        ] {
             let value = json!({
                 "metadata": {"name": "p", "annotations": {"a": "1"}, "labels": {"annotations": "b"}},
                 "spec": {"nodeName": "n", "volumes": [volume]},
@@ -208,7 +246,10 @@ mod tests {
             });
             let object = Object::new(key_of("pod/p"), Revision(1), value, Attributes::new());
             assert!(Pod::of_parts(&object).is_some());
-            assert_eq!(format!("{:?}", Pod::of(&object)), format!("{:?}", object.decode::<Pod>()));
+            assert_eq!(
+                format!("{:?}", Pod::of(&object)),
+                format!("{:?}", object.decode::<Pod>())
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The leader's index of pods: each decoded once for all controllers, and counted as it changes.
 //!
-//! Pods with the same controller and labels form a cohort. A selector is matched once for a cohort, and a status reads its counts.
-//! The index has one entry for each stored pod. A new leader builds it in slices, and so does one that missed changes.
+//! Pods with the same controller and labels form a cohort. A selector is matched once for a cohort,
+//! and a status reads its counts. The index has one entry for each stored pod. A new leader builds
+//! it in slices, and so does one that missed changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -79,44 +80,84 @@ impl PodIndex {
 
     /// The pod of a key.
     pub(crate) fn pod(&self, key: &ObjectKey) -> Option<&PodEntry> {
-        self.namespaces.get(&key.namespace)?.pods.get(&NameKey::of(&key.name))
+        self.namespaces
+            .get(&key.namespace)?
+            .pods
+            .get(&NameKey::of(&key.name))
     }
 
     /// The cohorts that an object controls.
     pub(crate) fn controlled_by(&self, owner: &Object) -> Vec<(&Labels, &Cohort)> {
         let namespace = self.namespaces.get(&owner.key().namespace);
         let uid = &owner.metadata().uid;
-        namespace.and_then(|one| one.cohorts.get(uid)).filter(|_| uid.is_some()).into_iter().flatten().collect()
+        namespace
+            .and_then(|one| one.cohorts.get(uid))
+            .filter(|_| uid.is_some())
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// The pods without a controller that a selector matches, in name order.
     pub(crate) fn orphans(&self, namespace: &str, selector: &LabelSelector) -> Vec<PodEntry> {
-        let cohorts = self.namespaces.get(namespace).and_then(|one| one.cohorts.get(&None::<Uid>));
-        members(cohorts.into_iter().flatten().filter(|(labels, _)| selector.matches(labels)))
+        let cohorts = self
+            .namespaces
+            .get(namespace)
+            .and_then(|one| one.cohorts.get(&None::<Uid>));
+        members(
+            cohorts
+                .into_iter()
+                .flatten()
+                .filter(|(labels, _)| selector.matches(labels)),
+        )
     }
 
     /// The pods that a selector matches, in name order.
     pub(crate) fn selected(&self, namespace: &str, selector: &LabelSelector) -> Vec<PodEntry> {
-        let Some(namespace) = self.namespaces.get(namespace) else { return Vec::new() };
-        members(namespace.cohorts.values().flatten().filter(|(labels, _)| selector.matches(labels)))
+        let Some(namespace) = self.namespaces.get(namespace) else {
+            return Vec::new();
+        };
+        members(
+            namespace
+                .cohorts
+                .values()
+                .flatten()
+                .filter(|(labels, _)| selector.matches(labels)),
+        )
     }
 
     /// The label sets of the pods that a selector matches.
-    pub(crate) fn label_sets(&self, namespace: &str, selector: &LabelSelector) -> impl Iterator<Item = &Labels> {
-        let cohorts = self.namespaces.get(namespace).into_iter().flat_map(|one| one.cohorts.values());
-        cohorts.flat_map(BTreeMap::keys).filter(|labels| selector.matches(labels))
+    pub(crate) fn label_sets(
+        &self,
+        namespace: &str,
+        selector: &LabelSelector,
+    ) -> impl Iterator<Item = &Labels> {
+        let cohorts = self
+            .namespaces
+            .get(namespace)
+            .into_iter()
+            .flat_map(|one| one.cohorts.values());
+        cohorts
+            .flat_map(BTreeMap::keys)
+            .filter(|labels| selector.matches(labels))
     }
 
     fn put(&mut self, object: &Arc<Object>) {
         let key = object.key();
         let entry = match Pod::of(object) {
-            Ok(pod) => PodEntry { object: Arc::clone(object), pod: Arc::new(pod) },
+            Ok(pod) => PodEntry {
+                object: Arc::clone(object),
+                pod: Arc::new(pod),
+            },
             Err(error) => {
                 tracing::error!(source = %error.source, "{error}");
                 return self.remove(key);
             }
         };
-        let namespace = self.namespaces.entry(Arc::clone(&key.namespace)).or_default();
+        let namespace = self
+            .namespaces
+            .entry(Arc::clone(&key.namespace))
+            .or_default();
         if let Some(old) = namespace.pods.insert(NameKey::of(&key.name), entry.clone())
             && old.object.metadata() != object.metadata()
         {
@@ -126,12 +167,17 @@ impl PodIndex {
         let labels = &object.metadata().labels;
         match cohorts.get_mut(labels) {
             Some(cohort) => cohort.add(&entry),
-            None => cohorts.entry(Labels::clone(labels)).or_default().add(&entry),
+            None => cohorts
+                .entry(Labels::clone(labels))
+                .or_default()
+                .add(&entry),
         }
     }
 
     fn remove(&mut self, key: &ObjectKey) {
-        let Some(namespace) = self.namespaces.get_mut(&key.namespace) else { return };
+        let Some(namespace) = self.namespaces.get_mut(&key.namespace) else {
+            return;
+        };
         if let Some(old) = namespace.pods.remove(&NameKey::of(&key.name)) {
             namespace.leave(&old);
         }
@@ -142,14 +188,21 @@ impl PodIndex {
 }
 
 /// The pods of some cohorts, in name order.
-pub(crate) fn members<'a>(cohorts: impl IntoIterator<Item = (&'a Labels, &'a Cohort)>) -> Vec<PodEntry> {
-    let mut pods: Vec<_> = cohorts.into_iter().flat_map(|(_, cohort)| &cohort.pods).collect();
+pub(crate) fn members<'a>(
+    cohorts: impl IntoIterator<Item = (&'a Labels, &'a Cohort)>,
+) -> Vec<PodEntry> {
+    let mut pods: Vec<_> = cohorts
+        .into_iter()
+        .flat_map(|(_, cohort)| &cohort.pods)
+        .collect();
     pods.sort_by_key(|(name, _)| *name);
     pods.into_iter().map(|(_, entry)| entry.clone()).collect()
 }
 
 fn controller_of(pod: &Object) -> Option<Uid> {
-    pod.metadata().controller().map(|reference| reference.uid.clone())
+    pod.metadata()
+        .controller()
+        .map(|reference| reference.uid.clone())
 }
 
 impl Namespace {
@@ -157,8 +210,12 @@ impl Namespace {
     fn leave(&mut self, entry: &PodEntry) {
         let controller = controller_of(&entry.object);
         let labels: &Labels = &entry.object.metadata().labels;
-        let Some(cohorts) = self.cohorts.get_mut(&controller) else { return };
-        let Some(cohort) = cohorts.get_mut(labels) else { return };
+        let Some(cohorts) = self.cohorts.get_mut(&controller) else {
+            return;
+        };
+        let Some(cohort) = cohorts.get_mut(labels) else {
+            return;
+        };
         cohort.pods.remove(&NameKey::of(&entry.object.key().name));
         cohort.discount(entry);
         if cohort.pods.is_empty() {
@@ -182,12 +239,21 @@ impl Cohort {
     }
 
     /// How many active pods have been ready for `min_ready`, and the time until the next one has.
-    pub(crate) fn available(&self, min_ready: Duration, now: Timestamp) -> (usize, Option<Duration>) {
-        let undated = self.ready_since.get(&None::<Timestamp>).filter(|_| !min_ready.is_zero());
+    pub(crate) fn available(
+        &self,
+        min_ready: Duration,
+        now: Timestamp,
+    ) -> (usize, Option<Duration>) {
+        let undated = self
+            .ready_since
+            .get(&None::<Timestamp>)
+            .filter(|_| !min_ready.is_zero());
         let mut available = self.ready - undated.copied().unwrap_or(0);
         let mut next = None;
         for (since, count) in self.ready_since.iter().rev() {
-            let Some(at) = since.map(|since| since + min_ready).filter(|at| *at > now) else { break };
+            let Some(at) = since.map(|since| since + min_ready).filter(|at| *at > now) else {
+                break;
+            };
             available -= count;
             next = Some(at.saturating_since(now));
         }

@@ -1,4 +1,5 @@
-//! The work queue of all controllers: each key at most once, in the order of first need, with timers and back-off.
+//! The work queue of all controllers: each key at most once, in the order of first need, with
+//! timers and back-off.
 //!
 //! It knows no controller and no object: only slots.
 
@@ -7,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use coracle_api::ObjectKey;
 use coracle_base::{Backoff, DelayQueue, Instant};
 
-/// How many keys of one controller stand in the common line. A deleted owner wakes all its pods, which must not delay other controllers.
+/// How many keys of one controller stand in the common line. A deleted owner wakes all its pods,
+/// which must not delay other controllers.
 const SHARE_MAX: usize = 256;
 
 /// A controller's number and a key of it.
@@ -72,9 +74,14 @@ impl Queue {
         self.delayed.set_earlier(slot, instant);
     }
 
-    /// Asks for a slot after its next wait. `backoff` gives the waits of a slot that has not failed before.
+    /// Asks for a slot after its next wait. `backoff` gives the waits of a slot that has not failed
+    /// before.
     pub fn add_after_failure(&mut self, slot: Slot, backoff: Backoff, now: Instant) {
-        let wait = self.backoffs.entry(slot.clone()).or_insert(backoff).next_wait();
+        let wait = self
+            .backoffs
+            .entry(slot.clone())
+            .or_insert(backoff)
+            .next_wait();
         self.shares.entry(slot.0).or_default().retries += 1;
         self.add_at(slot, now + wait);
     }
@@ -116,16 +123,30 @@ impl Queue {
         if !self.ready.is_empty() {
             return Some(Instant::ZERO);
         }
-        let rested = if self.woken.is_empty() { None } else { self.resting.next() };
+        let rested = if self.woken.is_empty() {
+            None
+        } else {
+            self.resting.next()
+        };
         [self.delayed.next(), rested].into_iter().flatten().min()
     }
 
     /// The figures of the controller with this number.
     pub fn statistics(&self, controller: usize) -> QueueStatistics {
-        let Some(Share { in_line, backlog, adds, retries }) = self.shares.get(&controller) else {
+        let Some(Share {
+            in_line,
+            backlog,
+            adds,
+            retries,
+        }) = self.shares.get(&controller)
+        else {
             return QueueStatistics::default();
         };
-        QueueStatistics { depth: in_line + backlog.len(), adds: *adds, retries: *retries }
+        QueueStatistics {
+            depth: in_line + backlog.len(),
+            adds: *adds,
+            retries: *retries,
+        }
     }
 }
 
@@ -137,14 +158,26 @@ mod tests {
     #[test]
     fn a_flood_of_one_controller_keeps_its_order_and_delays_another_by_one_share() {
         let mut queue = Queue::default();
-        let mut slots: Vec<Slot> = (0..1000).map(|n| (0, key_of(&format!("pod/p{n}")))).collect();
+        let mut slots: Vec<Slot> = (0..1000)
+            .map(|n| (0, key_of(&format!("pod/p{n}"))))
+            .collect();
         for slot in &slots {
             queue.add(slot.clone());
         }
         queue.add((1, key_of("node/a")));
         slots.insert(SHARE_MAX, (1, key_of("node/a")));
         assert_eq!(queue.queued.len(), slots.len());
-        assert_eq!(queue.statistics(0), QueueStatistics { depth: 1000, adds: 1000, retries: 0 });
-        assert_eq!(std::iter::from_fn(|| queue.pop(Instant::ZERO)).collect::<Vec<_>>(), slots);
+        assert_eq!(
+            queue.statistics(0),
+            QueueStatistics {
+                depth: 1000,
+                adds: 1000,
+                retries: 0
+            }
+        );
+        assert_eq!(
+            std::iter::from_fn(|| queue.pop(Instant::ZERO)).collect::<Vec<_>>(),
+            slots
+        );
     }
 }

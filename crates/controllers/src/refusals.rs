@@ -1,6 +1,8 @@
-//! The writes that the API server refused for one key, as the manager remembers them for the controller.
+//! The writes that the API server refused for one key, as the manager remembers them for the
+//! controller.
 //!
-//! A reconcile has room for a limited number of actions. Refused ones go last, so that they never take all of that room.
+//! A reconcile has room for a limited number of actions. Refused ones go last, so that they never
+//! take all of that room.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,15 +29,21 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Whether the refusal deserves an Event. A conflict, a lost leader and a terminating namespace do not.
+    /// Whether the refusal deserves an Event. A conflict, a lost leader and a terminating namespace
+    /// do not.
     pub fn is_lasting(&self) -> bool {
-        let mut causes = self.status.details.iter().flat_map(|details| &details.causes);
+        let mut causes = self
+            .status
+            .details
+            .iter()
+            .flat_map(|details| &details.causes);
         self.status.reason == Some(Reason::AlreadyExists)
             || !(matches!(self.status.code, 404 | 409 | 503 | 504)
                 || causes.any(|cause| cause.reason == "NamespaceTerminating"))
     }
 
-    /// `FailedCreate`, `FailedDelete` or `FailedUpdate`, and a message. For pods these are Kubernetes' words.
+    /// `FailedCreate`, `FailedDelete` or `FailedUpdate`, and a message. For pods these are
+    /// Kubernetes' words.
     pub(crate) fn describe(&self) -> (&'static str, String) {
         let (reason, doing) = match self.verb {
             Verb::Create => ("FailedCreate", "creating"),
@@ -58,7 +66,8 @@ impl Failure {
     /// The Warning in the words of [`Self::describe`]. A name that a client took first needs none.
     pub(crate) fn warning(&self, object: &Object) -> Option<Action> {
         let (reason, message) = self.describe();
-        (self.status.reason != Some(Reason::AlreadyExists)).then(|| warning(object, reason, message))
+        (self.status.reason != Some(Reason::AlreadyExists))
+            .then(|| warning(object, reason, message))
     }
 }
 
@@ -78,7 +87,8 @@ struct Refused {
     /// The round of the last attempt.
     round: u64,
     code: u16,
-    /// The first message with that code. A condition that quoted each new message would wake its controller without end.
+    /// The first message with that code. A condition that quoted each new message would wake its
+    /// controller without end.
     message: String,
 }
 
@@ -95,10 +105,13 @@ impl Refusals {
 
     /// Why the API server keeps refusing to change or delete an object.
     pub(crate) fn message(&self, object: &ObjectKey) -> Option<&str> {
-        self.objects.get(object).map(|refused| refused.message.as_str())
+        self.objects
+            .get(object)
+            .map(|refused| refused.message.as_str())
     }
 
-    /// At most `most` of these items: first those without a refusal, then those whose refusal is the oldest.
+    /// At most `most` of these items: first those without a refusal, then those whose refusal is
+    /// the oldest.
     pub(crate) fn pick<T>(
         &self,
         items: impl IntoIterator<Item = T>,
@@ -120,14 +133,19 @@ impl Refusals {
         picked
     }
 
-    /// Cuts a list to [`ACTIONS_MAX`]. The writes to refused objects, and the actions that depend on those, are cut first.
+    /// Cuts a list to [`ACTIONS_MAX`]. The writes to refused objects, and the actions that depend
+    /// on those, are cut first.
     pub(crate) fn cut(&self, actions: Vec<Action>) -> Vec<Action> {
         let mut deferred = BTreeSet::new();
         let (late, mut first): (Vec<_>, Vec<_>) = actions.into_iter().partition(|action| {
             let target = action.target();
             let is_write = action.verb().is_write();
-            let is_late = (is_write && (self.objects.contains_key(target) || deferred.contains(target)))
-                || action.prerequisites().iter().any(|object| deferred.contains(object));
+            let is_late = (is_write
+                && (self.objects.contains_key(target) || deferred.contains(target)))
+                || action
+                    .prerequisites()
+                    .iter()
+                    .any(|object| deferred.contains(object));
             if is_late && is_write {
                 deferred.insert(target.clone());
             }
@@ -140,17 +158,34 @@ impl Refusals {
 
     /// Takes the results of a reconcile's writes. Returns whether one more object is refused.
     pub(crate) fn note(&mut self, written: &[ObjectKey], failures: Vec<Failure>) -> bool {
-        for object in written.iter().filter(|object| failures.iter().all(|failure| failure.target != **object)) {
+        for object in written
+            .iter()
+            .filter(|object| failures.iter().all(|failure| failure.target != **object))
+        {
             self.objects.remove(object);
         }
         let before = self.objects.len();
         self.rounds += 1;
-        for Failure { target, status, .. } in failures.iter().filter(|one| one.verb != Verb::Create && one.is_lasting())
+        for Failure { target, status, .. } in failures
+            .iter()
+            .filter(|one| one.verb != Verb::Create && one.is_lasting())
         {
-            let known = self.objects.remove(target).filter(|known| known.code == status.code);
-            let message =
-                known.map_or_else(|| status.message.chars().take(MESSAGE_CHARS_MAX).collect(), |one| one.message);
-            self.objects.insert(target.clone(), Refused { round: self.rounds, code: status.code, message });
+            let known = self
+                .objects
+                .remove(target)
+                .filter(|known| known.code == status.code);
+            let message = known.map_or_else(
+                || status.message.chars().take(MESSAGE_CHARS_MAX).collect(),
+                |one| one.message,
+            );
+            self.objects.insert(
+                target.clone(),
+                Refused {
+                    round: self.rounds,
+                    code: status.code,
+                    message,
+                },
+            );
         }
         self.last = failures;
         self.objects.len() > before
@@ -159,7 +194,8 @@ impl Refusals {
     /// Forgets the refusals that a reconcile has seen, and the objects that are gone.
     pub(crate) fn prune(&mut self, view: &View) {
         self.last.clear();
-        self.objects.retain(|object, _| view.object(object).is_some());
+        self.objects
+            .retain(|object, _| view.object(object).is_some());
     }
 }
 

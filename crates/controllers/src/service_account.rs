@@ -1,4 +1,5 @@
-//! The objects that pods need in every namespace: the ServiceAccount `default` and the cluster's root certificate.
+//! The objects that pods need in every namespace: the ServiceAccount `default` and the cluster's
+//! root certificate.
 
 use coracle_api::cluster::settings::{CLUSTERS, NAME};
 use coracle_api::resources::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS};
@@ -31,7 +32,10 @@ impl Controller for ServiceAccountController {
 
     fn watches(&self) -> Vec<Watch> {
         let namespace = |view: &View, object: &Object| namespace_of(view, object, DEFAULT);
-        vec![Watch::own(NAMESPACES), Watch::of(SERVICE_ACCOUNTS, namespace)]
+        vec![
+            Watch::own(NAMESPACES),
+            Watch::of(SERVICE_ACCOUNTS, namespace),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -42,11 +46,16 @@ impl Controller for ServiceAccountController {
         let object = json!({
             "kind": "ServiceAccount", "apiVersion": "v1", "metadata": {"name": DEFAULT, "namespace": &*key.name},
         });
-        vec![Action::Create { key: account, object }].into()
+        vec![Action::Create {
+            key: account,
+            object,
+        }]
+        .into()
     }
 }
 
-/// Keeps the ConfigMap `kube-root-ca.crt` in every namespace. After a replacement of the keys it also updates [`AUTHENTICATION`].
+/// Keeps the ConfigMap `kube-root-ca.crt` in every namespace. After a replacement of the keys it
+/// also updates [`AUTHENTICATION`].
 #[derive(Debug)]
 pub(crate) struct RootCaPublisher {
     certificate: String,
@@ -55,7 +64,9 @@ pub(crate) struct RootCaPublisher {
 impl RootCaPublisher {
     /// Publishes this certificate (PEM), until the cluster's record has another.
     pub(crate) fn new(certificate: impl Into<String>) -> Self {
-        Self { certificate: certificate.into() }
+        Self {
+            certificate: certificate.into(),
+        }
     }
 }
 
@@ -75,7 +86,9 @@ impl Controller for RootCaPublisher {
             if &*record.key().name != NAME || public_keys(record).is_null() {
                 return Vec::new();
             }
-            view.list(&NAMESPACES, None).map(|namespace| namespace.key().clone()).collect()
+            view.list(&NAMESPACES, None)
+                .map(|namespace| namespace.key().clone())
+                .collect()
         };
         vec![
             Watch::own(NAMESPACES),
@@ -90,8 +103,11 @@ impl Controller for RootCaPublisher {
             return Outcome::default();
         }
         let keys = current_keys(context.view);
-        let mut actions =
-            Vec::from_iter(root_ca(context.view, key, keys["authority"].as_str().unwrap_or(&self.certificate)));
+        let mut actions = Vec::from_iter(root_ca(
+            context.view,
+            key,
+            keys["authority"].as_str().unwrap_or(&self.certificate),
+        ));
         if &*key.name == SYSTEM && !keys.is_null() {
             actions.extend(authentication(context.view, &keys));
         }
@@ -102,9 +118,11 @@ impl Controller for RootCaPublisher {
 /// The write that gives aggregated API servers the authorities of these public keys.
 fn authentication(view: &View, keys: &Value) -> Option<Action> {
     let (object, stored) = read(view, &ObjectKey::new(CONFIG_MAPS, SYSTEM, AUTHENTICATION))?;
-    let data =
-        json!({"client-ca-file": keys["authority"], "requestheader-client-ca-file": keys["frontProxyAuthority"]});
-    let differs = data.as_object()?.iter().any(|(name, wanted)| stored["data"][name] != *wanted);
+    let data = json!({"client-ca-file": keys["authority"], "requestheader-client-ca-file": keys["frontProxyAuthority"]});
+    let differs = data
+        .as_object()?
+        .iter()
+        .any(|(name, wanted)| stored["data"][name] != *wanted);
     differs.then(|| patch(&object, None, json!({"data": data})))
 }
 
@@ -122,15 +140,25 @@ fn root_ca(view: &View, key: &ObjectKey, certificate: &str) -> Option<Action> {
         return Some(Action::Create { key: map, object });
     };
     let stored = ConfigMap(&value);
-    if *stored.data().json() == data && stored.metadata().annotations().get(DESCRIPTION) == Some(ABOUT) {
+    if *stored.data().json() == data
+        && stored.metadata().annotations().get(DESCRIPTION) == Some(ABOUT)
+    {
         return None;
     }
     // The controller removes keys that other writers added.
     let mut wanted = data;
-    for (name, _) in stored.data().entries().filter(|(name, _)| *name != "ca.crt") {
+    for (name, _) in stored
+        .data()
+        .entries()
+        .filter(|(name, _)| *name != "ca.crt")
+    {
         wanted[name] = Value::Null;
     }
-    Some(patch(&object, None, json!({"metadata": {"annotations": {DESCRIPTION: ABOUT}}, "data": wanted})))
+    Some(patch(
+        &object,
+        None,
+        json!({"metadata": {"annotations": {DESCRIPTION: ABOUT}}, "data": wanted}),
+    ))
 }
 
 /// The public keys in the cluster's record; null until their first replacement.
@@ -139,16 +167,22 @@ fn public_keys(record: &Object) -> Value {
 }
 
 fn current_keys(view: &View) -> Value {
-    view.object(&ObjectKey::new(CLUSTERS, "", NAME)).map_or(Value::Null, |record| public_keys(record))
+    view.object(&ObjectKey::new(CLUSTERS, "", NAME))
+        .map_or(Value::Null, |record| public_keys(record))
 }
 
 fn namespace_of(_: &View, object: &Object, name: &str) -> Vec<ObjectKey> {
-    if &*object.key().name == name { vec![ObjectKey::new(NAMESPACES, "", &object.key().namespace)] } else { Vec::new() }
+    if &*object.key().name == name {
+        vec![ObjectKey::new(NAMESPACES, "", &object.key().namespace)]
+    } else {
+        Vec::new()
+    }
 }
 
 /// Whether things may still be created in the namespace.
 fn is_open(view: &View, namespace: &ObjectKey) -> bool {
-    view.object(namespace).is_some_and(|object| !object.is_terminating())
+    view.object(namespace)
+        .is_some_and(|object| !object.is_terminating())
 }
 
 #[cfg(test)]

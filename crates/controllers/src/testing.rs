@@ -1,6 +1,8 @@
-//! A store with just enough of an API server in front of it to carry controllers' actions out, and fixtures as text.
+//! A store with just enough of an API server in front of it to carry controllers' actions out, and
+//! fixtures as text.
 //!
-//! A fixture is a line an object: `kind/name` and then `path=value` pairs, where `label`s, owners and readiness have short forms.
+//! A fixture is a line an object: `kind/name` and then `path=value` pairs, where `label`s, owners
+//! and readiness have short forms.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -9,14 +11,16 @@ use std::time::Duration;
 use coracle_api::registry::Registry;
 use coracle_api::typed::Volume;
 use coracle_api::{
-    Attributes, GroupResource, Gvk, Metadata, ObjectKey, Reason, Response, Revision, Status, canonical_json,
-    resources as r, storage,
+    Attributes, GroupResource, Gvk, Metadata, ObjectKey, Reason, Response, Revision, Status,
+    canonical_json, resources as r, storage,
 };
 use coracle_base::{Instant, Now, Timestamp};
 use coracle_store::{Change, Entry, Store, StoreOptions, Transaction, View, Write as StoreWrite};
 use serde_json::{Value, json};
 
-use crate::{Action, ActionResult, Context, Controller, Execution, Manager, Patch, PodIndex, Refusals, Work};
+use crate::{
+    Action, ActionResult, Context, Controller, Execution, Manager, Patch, PodIndex, Refusals, Work,
+};
 
 /// Rounds after which a reconciler that still has actions is not going to end.
 const ROUNDS_MAX: usize = 200;
@@ -28,7 +32,11 @@ const KINDS: [(&str, GroupResource, Gvk); 30] = [
     ("deployment", r::DEPLOYMENTS, r::DEPLOYMENT),
     ("endpoints", r::ENDPOINTS, r::ENDPOINTS_KIND),
     ("slice", r::ENDPOINT_SLICES, r::ENDPOINT_SLICE),
-    ("hpa", r::HORIZONTAL_POD_AUTOSCALERS, r::HORIZONTAL_POD_AUTOSCALER),
+    (
+        "hpa",
+        r::HORIZONTAL_POD_AUTOSCALERS,
+        r::HORIZONTAL_POD_AUTOSCALER,
+    ),
     ("job", r::JOBS, r::JOB),
     ("cronjob", r::CRON_JOBS, r::CRON_JOB),
     ("ds", r::DAEMON_SETS, r::DAEMON_SET),
@@ -40,18 +48,42 @@ const KINDS: [(&str, GroupResource, Gvk); 30] = [
     ("rs", r::REPLICA_SETS, r::REPLICA_SET),
     ("service", r::SERVICES, r::SERVICE),
     ("sa", r::SERVICE_ACCOUNTS, r::SERVICE_ACCOUNT),
-    ("csr", r::CERTIFICATE_SIGNING_REQUESTS, r::CERTIFICATE_SIGNING_REQUEST),
-    ("pvc", r::PERSISTENT_VOLUME_CLAIMS, r::PERSISTENT_VOLUME_CLAIM),
-    ("vac", r::VOLUME_ATTRIBUTES_CLASSES, r::VOLUME_ATTRIBUTES_CLASS),
+    (
+        "csr",
+        r::CERTIFICATE_SIGNING_REQUESTS,
+        r::CERTIFICATE_SIGNING_REQUEST,
+    ),
+    (
+        "pvc",
+        r::PERSISTENT_VOLUME_CLAIMS,
+        r::PERSISTENT_VOLUME_CLAIM,
+    ),
+    (
+        "vac",
+        r::VOLUME_ATTRIBUTES_CLASSES,
+        r::VOLUME_ATTRIBUTES_CLASS,
+    ),
     ("pv", r::PERSISTENT_VOLUMES, r::PERSISTENT_VOLUME),
     ("class", r::STORAGE_CLASSES, r::STORAGE_CLASS),
     ("rc", r::REPLICATION_CONTROLLERS, r::REPLICATION_CONTROLLER),
     ("pdb", r::POD_DISRUPTION_BUDGETS, r::POD_DISRUPTION_BUDGET),
     ("quota", r::RESOURCE_QUOTAS, r::RESOURCE_QUOTA),
-    ("policy", r::VALIDATING_ADMISSION_POLICIES, r::VALIDATING_ADMISSION_POLICY),
+    (
+        "policy",
+        r::VALIDATING_ADMISSION_POLICIES,
+        r::VALIDATING_ADMISSION_POLICY,
+    ),
     ("event", r::EVENTS, r::EVENT),
-    ("crd", r::CUSTOM_RESOURCE_DEFINITIONS, r::CUSTOM_RESOURCE_DEFINITION),
-    ("widget", GroupResource::builtin("example.com", "widgets"), Gvk::builtin("example.com", "v1", "Widget")),
+    (
+        "crd",
+        r::CUSTOM_RESOURCE_DEFINITIONS,
+        r::CUSTOM_RESOURCE_DEFINITION,
+    ),
+    (
+        "widget",
+        GroupResource::builtin("example.com", "widgets"),
+        Gvk::builtin("example.com", "v1", "Widget"),
+    ),
 ];
 
 impl PodIndex {
@@ -73,17 +105,32 @@ pub(crate) struct World {
     pub(crate) log: String,
     /// The [`summary`] of each action that succeeded.
     pub(crate) done: BTreeSet<String>,
-    /// The actions whose [`summary`] begins with the first text are refused, with the second as the message.
+    /// The actions whose [`summary`] begins with the first text are refused, with the second as the
+    /// message.
     pub(crate) refuse: Option<(String, &'static str)>,
 }
 
 impl World {
     #[track_caller]
     pub(crate) fn new(fixture: &str) -> Self {
-        let now = Now { mono: Instant::ZERO, wall: Timestamp::parse("2026-11-22T10:00:00Z").unwrap() };
+        let now = Now {
+            mono: Instant::ZERO,
+            wall: Timestamp::parse("2026-11-22T10:00:00Z").unwrap(),
+        };
         let store = Store::new(StoreOptions::default());
-        let mut world = Self { store, now, uids: 0, log: String::new(), done: BTreeSet::new(), refuse: None };
-        for line in fixture.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        let mut world = Self {
+            store,
+            now,
+            uids: 0,
+            log: String::new(),
+            done: BTreeSet::new(),
+            refuse: None,
+        };
+        for line in fixture
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty())
+        {
             world.apply_line(line);
         }
         world
@@ -120,7 +167,12 @@ impl World {
             "template": {"metadata": {"labels": {"app": name}}, "spec": {"containers": [{"name": "c", "image": "v1"}]}},
         });
         match &*key.resource.resource {
-            "replicasets" | "replicationcontrollers" | "deployments" | "jobs" | "statefulsets" | "daemonsets" => {
+            "replicasets"
+            | "replicationcontrollers"
+            | "deployments"
+            | "jobs"
+            | "statefulsets"
+            | "daemonsets" => {
                 value["metadata"]["labels"] = json!({"app": name});
                 value["spec"] = workload;
             }
@@ -141,7 +193,8 @@ impl World {
                 let owner = key_of(text);
                 let view = self.view();
                 let owner = view.object(&owner).expect("the owner is listed before");
-                let reference = crate::object::controller_reference(owner, &gvk(&owner.key().resource));
+                let reference =
+                    crate::object::controller_reference(owner, &gvk(&owner.key().resource));
                 value["metadata"]["labels"]["app"] = (*owner.key().name).into();
                 value["metadata"]["ownerReferences"] = json!([reference]);
             }
@@ -152,13 +205,11 @@ impl World {
             "image" => value["spec"]["template"]["spec"]["containers"][0]["image"] = parsed,
             "ready" => {
                 let status = if text == "true" { "True" } else { "False" };
-                value["status"]["conditions"] =
-                    json!([{"type": "Ready", "status": status, "lastTransitionTime": self.now.wall.rfc3339()}]);
+                value["status"]["conditions"] = json!([{"type": "Ready", "status": status, "lastTransitionTime": self.now.wall.rfc3339()}]);
                 value["status"]["phase"] = "Running".into();
             }
             "Ready" => {
-                value["status"]["conditions"] =
-                    json!([{"type": "Ready", "status": text, "lastTransitionTime": self.now.wall.rfc3339()}]);
+                value["status"]["conditions"] = json!([{"type": "Ready", "status": text, "lastTransitionTime": self.now.wall.rfc3339()}]);
             }
             "going" => value["metadata"]["deletionTimestamp"] = self.now.wall.rfc3339().into(),
             "ip" => value["status"]["podIP"] = parsed,
@@ -166,13 +217,16 @@ impl World {
             "node" => value["spec"]["nodeName"] = parsed,
             "replicas" => value["spec"]["replicas"] = parsed,
             path => {
-                let pointer = path.split('.').fold(value, |value, field| &mut value[field]);
+                let pointer = path
+                    .split('.')
+                    .fold(value, |value, field| &mut value[field]);
                 *pointer = parsed;
             }
         }
     }
 
-    /// Writes an object: uid, creation time and generation are kept or made, and one that only waited for finalizers goes.
+    /// Writes an object: uid, creation time and generation are kept or made, and one that only
+    /// waited for finalizers goes.
     fn write(&mut self, key: &ObjectKey, mut value: Value) -> Vec<Change> {
         let before = self.view().revision();
         let old = self.view().object(key).map(|object| object.value(None));
@@ -182,7 +236,9 @@ impl World {
             meta["uid"] = format!("uid-{}", self.uids).into();
             meta["creationTimestamp"] = self.now.wall.rfc3339().into();
         }
-        let generation = old.as_ref().map_or(0, |old| old["metadata"]["generation"].as_i64().unwrap_or(0));
+        let generation = old
+            .as_ref()
+            .map_or(0, |old| old["metadata"]["generation"].as_i64().unwrap_or(0));
         let changed = old.as_ref().is_none_or(|old| old["spec"] != value["spec"]);
         if !value["spec"].is_null() {
             value["metadata"]["generation"] = (generation + i64::from(changed)).into();
@@ -190,16 +246,34 @@ impl World {
         let metadata = Metadata::of(&value);
         let gone = metadata.deletion_timestamp.is_some()
             && metadata.finalizers.is_empty()
-            && value["spec"]["finalizers"].as_array().is_none_or(Vec::is_empty)
-            && old.as_ref().is_some_and(|old| !old["metadata"]["deletionTimestamp"].is_null());
+            && value["spec"]["finalizers"]
+                .as_array()
+                .is_none_or(Vec::is_empty)
+            && old
+                .as_ref()
+                .is_some_and(|old| !old["metadata"]["deletionTimestamp"].is_null());
         let mut attributes = Attributes::new();
-        attributes.insert("spec.nodeName".into(), value["spec"]["nodeName"].as_str().unwrap_or_default().into());
+        attributes.insert(
+            "spec.nodeName".into(),
+            value["spec"]["nodeName"]
+                .as_str()
+                .unwrap_or_default()
+                .into(),
+        );
         attributes.insert("spec.type".into(), text(&value["spec"]["type"]).into());
-        attributes.insert("status.phase".into(), text(&value["status"]["phase"]).into());
+        attributes.insert(
+            "status.phase".into(),
+            text(&value["status"]["phase"]).into(),
+        );
         let volumes = list(&value["spec"]["volumes"]);
-        let claims: Vec<String> =
-            volumes.iter().filter_map(|volume| storage::claim_name(&key.name, Volume(volume))).collect();
-        attributes.insert(storage::attribute::CLAIMS.into(), claims.join(",").as_str().into());
+        let claims: Vec<String> = volumes
+            .iter()
+            .filter_map(|volume| storage::claim_name(&key.name, Volume(volume)))
+            .collect();
+        attributes.insert(
+            storage::attribute::CLAIMS.into(),
+            claims.join(",").as_str().into(),
+        );
         if let Some(claim) = value["spec"].get("claimRef") {
             let claim = format!("{}/{}", text(&claim["namespace"]), text(&claim["name"]));
             attributes.insert(storage::attribute::CLAIM.into(), claim.as_str().into());
@@ -215,7 +289,11 @@ impl World {
         let write = if gone {
             StoreWrite::Delete { key: key.clone() }
         } else {
-            StoreWrite::Put { key: key.clone(), body: canonical_json(&value).into(), attributes }
+            StoreWrite::Put {
+                key: key.clone(),
+                body: canonical_json(&value).into(),
+                attributes,
+            }
         };
         self.commit(write);
         self.view().changes_after(&key.resource, before).unwrap()
@@ -223,7 +301,10 @@ impl World {
 
     fn commit(&mut self, write: StoreWrite) {
         let mut entry = Entry::at(self.now.wall);
-        entry.transactions.push(Transaction { writes: vec![write], ..Transaction::default() });
+        entry.transactions.push(Transaction {
+            writes: vec![write],
+            ..Transaction::default()
+        });
         for result in self.store.apply(1, &entry) {
             result.unwrap();
         }
@@ -235,7 +316,11 @@ impl World {
     }
 
     /// Deletes as the API server does.
-    pub(crate) fn delete(&mut self, key: &ObjectKey, propagation: Option<&str>) -> Result<(), Status> {
+    pub(crate) fn delete(
+        &mut self,
+        key: &ObjectKey,
+        propagation: Option<&str>,
+    ) -> Result<(), Status> {
         let Some(mut value) = self.view().object(key).map(|object| object.value(None)) else {
             return Err(Status::not_found(&key.resource, &key.name));
         };
@@ -245,12 +330,19 @@ impl World {
             _ => None,
         };
         if let Some(finalizer) = finalizer {
-            let mut finalizers = value["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();
+            let mut finalizers = value["metadata"]["finalizers"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
             finalizers.push(finalizer.into());
             value["metadata"]["finalizers"] = finalizers.into();
         }
-        let waits = value["metadata"]["finalizers"].as_array().is_some_and(|list| !list.is_empty())
-            || value["spec"]["finalizers"].as_array().is_some_and(|list| !list.is_empty());
+        let waits = value["metadata"]["finalizers"]
+            .as_array()
+            .is_some_and(|list| !list.is_empty())
+            || value["spec"]["finalizers"]
+                .as_array()
+                .is_some_and(|list| !list.is_empty());
         if waits {
             value["metadata"]["deletionTimestamp"] = self.now.wall.rfc3339().into();
             if key.resource == r::NAMESPACES {
@@ -277,7 +369,11 @@ impl World {
     pub(crate) fn act(&mut self, action: &Action) -> Result<(), Status> {
         writeln!(self.log, "{}", describe(action)).unwrap();
         let summary = summary(action);
-        if let Some((_, message)) = self.refuse.as_ref().filter(|(start, _)| summary.starts_with(start)) {
+        if let Some((_, message)) = self
+            .refuse
+            .as_ref()
+            .filter(|(start, _)| summary.starts_with(start))
+        {
             return Err(Status::failure(403, Some(Reason::Forbidden), *message));
         }
         match action {
@@ -287,31 +383,49 @@ impl World {
                 }
                 self.write(key, object.clone());
             }
-            Action::Update { key, subresource, object } => {
+            Action::Update {
+                key,
+                subresource,
+                object,
+            } => {
                 assert_eq!(*subresource, Some("finalize"));
                 self.write(key, object.clone());
             }
-            Action::Patch { key, subresource, patch } => {
+            Action::Patch {
+                key,
+                subresource,
+                patch,
+            } => {
                 let Some(object) = self.view().object(key).cloned() else {
                     return Err(Status::not_found(&key.resource, &key.name));
                 };
                 let patch = match patch {
                     Patch::Merge(patch) => patch,
                     Patch::Json(patch) => {
-                        self.write(key, coracle_api::patch::json_patch(&object.value(None), patch).unwrap());
+                        self.write(
+                            key,
+                            coracle_api::patch::json_patch(&object.value(None), patch).unwrap(),
+                        );
                         self.done.insert(summary);
                         return Ok(());
                     }
                     Patch::Strategic(_) => panic!("no controller sends a strategic merge patch"),
                 };
-                let asked = patch["metadata"]["resourceVersion"].as_str().and_then(Revision::parse);
+                let asked = patch["metadata"]["resourceVersion"]
+                    .as_str()
+                    .and_then(Revision::parse);
                 if asked.is_some_and(|asked| asked != object.revision()) {
-                    return Err(Status::conflict(&key.resource, &key.name, "the object has been modified"));
+                    return Err(Status::conflict(
+                        &key.resource,
+                        &key.name,
+                        "the object has been modified",
+                    ));
                 }
                 let patch = match subresource {
                     // Annotations may be written with the status; a null status would take it away.
                     Some("status") => {
-                        let mut kept = json!({"metadata": {"annotations": patch["metadata"]["annotations"]}});
+                        let mut kept =
+                            json!({"metadata": {"annotations": patch["metadata"]["annotations"]}});
                         if kept["metadata"]["annotations"].is_null() {
                             kept = json!({});
                         }
@@ -325,10 +439,19 @@ impl World {
                 let value = coracle_api::patch::merge_patch(&object.value(None), &patch).unwrap();
                 self.write(key, value);
             }
-            Action::Delete { key, propagation, revision, .. } => {
+            Action::Delete {
+                key,
+                propagation,
+                revision,
+                ..
+            } => {
                 let at = self.view().object(key).map(|object| object.revision());
                 if revision.is_some() && *revision != at {
-                    return Err(Status::conflict(&key.resource, &key.name, "the object has been modified"));
+                    return Err(Status::conflict(
+                        &key.resource,
+                        &key.name,
+                        "the object has been modified",
+                    ));
                 }
                 self.delete(key, *propagation)?;
             }
@@ -343,25 +466,46 @@ impl World {
     #[track_caller]
     pub(crate) fn field(&self, key: &str, path: &str) -> String {
         let view = self.view();
-        let value = view.object(&key_of(key)).expect("the object is there").value(None);
+        let value = view
+            .object(&key_of(key))
+            .expect("the object is there")
+            .value(None);
         let value = path.split('.').fold(&value, |value, field| &value[field]);
-        value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned)
     }
 
     /// `Type=Status Reason` of every condition.
     #[track_caller]
     pub(crate) fn conditions(&self, key: &str) -> String {
         let view = self.view();
-        let value = view.object(&key_of(key)).expect("the object is there").value(None);
-        let one = |c: &Value| format!("{}={} {}", text(&c["type"]), text(&c["status"]), text(&c["reason"]));
-        let mut all: Vec<String> = list(&value["status"]["conditions"]).iter().map(one).collect();
+        let value = view
+            .object(&key_of(key))
+            .expect("the object is there")
+            .value(None);
+        let one = |c: &Value| {
+            format!(
+                "{}={} {}",
+                text(&c["type"]),
+                text(&c["status"]),
+                text(&c["reason"])
+            )
+        };
+        let mut all: Vec<String> = list(&value["status"]["conditions"])
+            .iter()
+            .map(one)
+            .collect();
         all.sort();
         all.join(", ")
     }
 
     /// The names of a resource's objects.
     pub(crate) fn names(&self, resource: &GroupResource) -> Vec<String> {
-        self.view().list(resource, None).map(|object| object.key().name.to_string()).collect()
+        self.view()
+            .list(resource, None)
+            .map(|object| object.key().name.to_string())
+            .collect()
     }
 }
 
@@ -373,8 +517,14 @@ fn gvk(resource: &GroupResource) -> Gvk {
 #[track_caller]
 pub(crate) fn key_of(text: &str) -> ObjectKey {
     let (kind, name) = text.split_once('/').unwrap();
-    let (_, resource, _) = KINDS.into_iter().find(|(short, ..)| *short == kind).expect("a kind of the table");
-    if Registry::builtin().by_group_resource(&resource).is_some_and(|served| !served.namespaced) {
+    let (_, resource, _) = KINDS
+        .into_iter()
+        .find(|(short, ..)| *short == kind)
+        .expect("a kind of the table");
+    if Registry::builtin()
+        .by_group_resource(&resource)
+        .is_some_and(|served| !served.namespaced)
+    {
         return ObjectKey::new(resource, "", name);
     }
     let (namespace, name) = name.split_once('/').unwrap_or(("default", name));
@@ -384,24 +534,36 @@ pub(crate) fn key_of(text: &str) -> ObjectKey {
 /// An action in one line.
 pub(crate) fn describe(action: &Action) -> String {
     let target = action.target();
-    let kind = r::kind_of(&target.resource).map_or_else(|| target.resource.to_string(), |gvk| gvk.kind.to_string());
+    let kind = r::kind_of(&target.resource)
+        .map_or_else(|| target.resource.to_string(), |gvk| gvk.kind.to_string());
     let name = format!("{kind}/{}", target.name);
     match action {
         Action::Create { .. } => format!("create {name}"),
-        Action::Update { subresource, .. } => format!("update {name} {}", subresource.unwrap_or_default()),
-        Action::Patch { subresource, patch: Patch::Merge(patch), .. } => {
+        Action::Update { subresource, .. } => {
+            format!("update {name} {}", subresource.unwrap_or_default())
+        }
+        Action::Patch {
+            subresource,
+            patch: Patch::Merge(patch),
+            ..
+        } => {
             let mut patch = patch.clone();
             if let Some(metadata) = patch["metadata"].as_object_mut() {
                 metadata.remove("resourceVersion");
                 metadata.remove("uid");
             }
-            let shown = if subresource.is_some() { patch["status"].clone() } else { patch };
+            let shown = if subresource.is_some() {
+                patch["status"].clone()
+            } else {
+                patch
+            };
             let mut line = format!("{} {name}", subresource.unwrap_or("patch"));
             for (field, value) in shown.as_object().into_iter().flatten() {
                 if *field == "conditions" {
                     let types = value.as_array().into_iter().flatten();
-                    let types: Vec<String> =
-                        types.map(|c| format!("{}:{}", text(&c["type"]), text(&c["status"]))).collect();
+                    let types: Vec<String> = types
+                        .map(|c| format!("{}:{}", text(&c["type"]), text(&c["status"])))
+                        .collect();
                     write!(line, " conditions={}", types.join(",")).unwrap();
                 } else if value.as_object().is_none_or(|map| !map.is_empty()) {
                     write!(line, " {field}={value}").unwrap();
@@ -413,32 +575,49 @@ pub(crate) fn describe(action: &Action) -> String {
         Action::Delete { .. } => format!("delete {name}"),
         Action::Get { path, .. } => format!("get {path}"),
         Action::Bind { node, .. } => format!("bind {name} {node}"),
-        Action::Event(event) => format!("event {name} {} {} {}", event.event_type, event.reason, event.message),
+        Action::Event(event) => format!(
+            "event {name} {} {} {}",
+            event.event_type, event.reason, event.message
+        ),
         Action::After { action, .. } => describe(action),
     }
 }
 
-/// The verb and the object of an action, as in `delete Job/a`, or an Event's reason. `*` replaces the generated end of a name.
+/// The verb and the object of an action, as in `delete Job/a`, or an Event's reason. `*` replaces
+/// the generated end of a name.
 pub(crate) fn summary(action: &Action) -> String {
     if let Action::Event(event) = action {
         return format!("event {}", event.reason);
     }
     let line = describe(action);
     let target = action.target();
-    let kind =
-        KINDS.into_iter().find(|(_, resource, _)| *resource == target.resource).expect("a kind of the table").2.kind;
-    let is_generated = |(_, end): &(&str, &str)| end.len() >= 5 && end.chars().all(char::is_alphanumeric);
+    let kind = KINDS
+        .into_iter()
+        .find(|(_, resource, _)| *resource == target.resource)
+        .expect("a kind of the table")
+        .2
+        .kind;
+    let is_generated =
+        |(_, end): &(&str, &str)| end.len() >= 5 && end.chars().all(char::is_alphanumeric);
     let name = target
         .name
         .rsplit_once('-')
         .filter(is_generated)
-        .map_or_else(|| target.name.to_string(), |(start, _)| format!("{start}-*"));
+        .map_or_else(
+            || target.name.to_string(),
+            |(start, _)| format!("{start}-*"),
+        );
     format!("{} {kind}/{name}", line.split(' ').next().unwrap())
 }
 
 /// Reconciles one key until nothing is left to do, and compares the actions.
 #[track_caller]
-pub(crate) fn check(mut controller: impl Controller, key: &str, fixture: &str, expect: expect_test::Expect) -> World {
+pub(crate) fn check(
+    mut controller: impl Controller,
+    key: &str,
+    fixture: &str,
+    expect: expect_test::Expect,
+) -> World {
     let mut world = World::new(fixture);
     run(&mut controller, key, &mut world);
     expect.assert_eq(&world.log);
@@ -451,11 +630,20 @@ pub(crate) fn run(controller: &mut dyn Controller, key: &str, world: &mut World)
     for round in 0..ROUNDS_MAX {
         let view = world.view();
         let outcome = controller.reconcile(
-            Context { view: &view, pods: &PodIndex::of(&view), now: world.now, refusals: &Refusals::default() },
+            Context {
+                view: &view,
+                pods: &PodIndex::of(&view),
+                now: world.now,
+                refusals: &Refusals::default(),
+            },
             &key,
         );
         if outcome.actions.is_empty() {
-            assert_ne!(outcome.requeue_after, Some(Duration::ZERO), "the leader would reconcile {key} without a pause");
+            assert_ne!(
+                outcome.requeue_after,
+                Some(Duration::ZERO),
+                "the leader would reconcile {key} without a pause"
+            );
             return;
         }
         writeln!(world.log, "# round {round}").unwrap();
@@ -482,7 +670,12 @@ impl Harness {
         let mut manager = Manager::new(controllers);
         manager.resync(&world.view());
         let seen = world.view().revision();
-        Self { world, manager, seen, works: 0 }
+        Self {
+            world,
+            manager,
+            seen,
+            works: 0,
+        }
     }
 
     #[track_caller]
@@ -495,7 +688,11 @@ impl Harness {
     pub(crate) fn run_until_idle(&mut self) {
         for _ in 0..20_000 {
             self.observe();
-            if self.manager.next_wakeup().is_none_or(|at| at > self.world.now.mono) {
+            if self
+                .manager
+                .next_wakeup()
+                .is_none_or(|at| at > self.world.now.mono)
+            {
                 return;
             }
             let view = self.world.view();
@@ -528,7 +725,10 @@ impl Harness {
         let end = self.world.now.after(duration);
         self.run_until_idle();
         while let Some(at) = self.manager.next_wakeup().filter(|at| *at <= end.mono) {
-            self.world.now = self.world.now.after(at.saturating_since(self.world.now.mono));
+            self.world.now = self
+                .world
+                .now
+                .after(at.saturating_since(self.world.now.mono));
             self.run_until_idle();
         }
         self.world.now = end;
@@ -550,9 +750,12 @@ impl Harness {
         self.change("");
         for _ in 0..ROUNDS_MAX {
             let view = self.world.view();
-            let mut pods =
-                view.list(&r::PODS, None).map(|pod| format!("pod/{}/{}", pod.key().namespace, pod.key().name));
-            let Some(new) = pods.find(|pod| self.world.field(pod, "status.phase") == "null") else { return };
+            let mut pods = view
+                .list(&r::PODS, None)
+                .map(|pod| format!("pod/{}/{}", pod.key().namespace, pod.key().name));
+            let Some(new) = pods.find(|pod| self.world.field(pod, "status.phase") == "null") else {
+                return;
+            };
             self.change(&format!("{new} ready=true"));
         }
         panic!("the rollout does not end:\n{}", self.world.log);
@@ -560,7 +763,12 @@ impl Harness {
 
     /// A word for each object of a resource, sorted and without quotes.
     pub(crate) fn show(&self, resource: &GroupResource, word: impl Fn(&Value) -> String) -> String {
-        let mut words: Vec<String> = self.world.view().list(resource, None).map(|one| word(&one.value(None))).collect();
+        let mut words: Vec<String> = self
+            .world
+            .view()
+            .list(resource, None)
+            .map(|one| word(&one.value(None)))
+            .collect();
         words.sort();
         words.join(" ").replace('"', "")
     }
@@ -568,13 +776,19 @@ impl Harness {
     /// The fields of an object's status. Blanks separate the names, and the values.
     #[track_caller]
     pub(crate) fn status(&self, key: &str, fields: &str) -> String {
-        fields.split(' ').map(|field| self.world.field(key, &format!("status.{field}"))).collect::<Vec<_>>().join(" ")
+        fields
+            .split(' ')
+            .map(|field| self.world.field(key, &format!("status.{field}")))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     pub(crate) fn observe(&mut self) {
         let view = self.world.view();
-        let mut changes: Vec<Change> =
-            KINDS.iter().flat_map(|(_, resource, _)| view.changes_after(resource, self.seen).unwrap()).collect();
+        let mut changes: Vec<Change> = KINDS
+            .iter()
+            .flat_map(|(_, resource, _)| view.changes_after(resource, self.seen).unwrap())
+            .collect();
         changes.sort_by_key(|change| change.revision);
         for change in &changes {
             self.manager.observe(&view, change);
@@ -586,7 +800,8 @@ impl Harness {
     pub(crate) fn run_pods(&mut self) {
         for name in self.world.names(&r::PODS) {
             if self.world.field(&format!("pod/{name}"), "status.phase") != "Running" {
-                self.world.apply_line(&format!("pod/{name} node=n1 ready=true"));
+                self.world
+                    .apply_line(&format!("pod/{name} node=n1 ready=true"));
             }
         }
     }

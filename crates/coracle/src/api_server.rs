@@ -1,4 +1,5 @@
-//! A member's API server without its transport: it steps a [`RequestHandler`] for each request, and makes the handler's callouts.
+//! A member's API server without its transport: it steps a [`RequestHandler`] for each request, and
+//! makes the handler's callouts.
 
 use std::sync::{Arc, Mutex};
 
@@ -47,30 +48,48 @@ pub(crate) struct ApiServer {
 impl ApiServer {
     /// A generator of its own for one request or task.
     pub(crate) fn fork_rng(&self) -> Rng {
-        self.rng.lock().expect("nothing panics while it draws").fork()
+        self.rng
+            .lock()
+            .expect("nothing panics while it draws")
+            .fork()
     }
 
     fn link(&self) -> Link {
         let remote = Arc::clone(&self.peers);
-        Link { node: self.data_plane.node.clone(), replica: Arc::clone(&self.replica), remote }
+        Link {
+            node: self.data_plane.node.clone(),
+            replica: Arc::clone(&self.replica),
+            remote,
+        }
     }
 
     /// The imported images of the cluster, as this member reaches them.
     pub(crate) fn copies(&self) -> Copies {
-        Copies { link: self.link(), nodes: Arc::clone(&self.nodes.images) }
+        Copies {
+            link: self.link(),
+            nodes: Arc::clone(&self.nodes.images),
+        }
     }
 
     /// The files of the cluster's local volumes, as this member reaches them.
     pub(crate) fn volumes(&self) -> Volumes {
-        Volumes { link: self.link(), nodes: Arc::clone(&self.nodes.volumes) }
+        Volumes {
+            link: self.link(),
+            nodes: Arc::clone(&self.nodes.volumes),
+        }
     }
 
     /// The publisher of this member's token.
     pub(crate) fn token_publisher(&self, id: MemberId) -> TokenPublisher {
-        TokenPublisher { id, keyring: Arc::clone(&self.keyring), replica: Arc::clone(&self.replica) }
+        TokenPublisher {
+            id,
+            keyring: Arc::clone(&self.keyring),
+            replica: Arc::clone(&self.replica),
+        }
     }
 
-    /// Takes a request to its end, or to the stream that it turns into. `turn` is the slot that a client over a socket holds.
+    /// Takes a request to its end, or to the stream that it turns into. `turn` is the slot that a
+    /// client over a socket holds.
     pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Answer {
         self.answer_from(&*self.replica, request, None, turn).await
     }
@@ -85,7 +104,8 @@ impl ApiServer {
         self.run(&*self.replica, request, (None, credential), turn)
     }
 
-    /// [`Self::answer`] over the views of `member`. A request with a `term` is one of the control plane.
+    /// [`Self::answer`] over the views of `member`. A request with a `term` is one of the control
+    /// plane.
     pub(crate) fn answer_from(
         &self,
         member: &(impl Published + Sync),
@@ -105,30 +125,41 @@ impl ApiServer {
     ) -> Answer {
         let replica = &*self.replica;
         let server = (&self.options, &self.heartbeats);
-        let (mut handler, mut step) =
-            RequestHandler::start(member, server, replica.now(), request, term, self.fork_rng());
+        let (mut handler, mut step) = RequestHandler::start(
+            member,
+            server,
+            replica.now(),
+            request,
+            term,
+            self.fork_rng(),
+        );
         loop {
             let waited = match step {
                 Step::Done(answer) => return answer,
                 Step::Wait(mut wait) => {
-                    if let Some(Err(status)) = credential.map(|credential| self.guard(&mut wait, credential)) {
+                    if let Some(Err(status)) =
+                        credential.map(|credential| self.guard(&mut wait, credential))
+                    {
                         return Answer::Response(status.into());
                     }
                     replica.wait(wait).await
                 }
                 Step::Call(Callout::Usage) => Waited::Called(Ok(self.usage().await)),
-                Step::Call(Callout::Webhooks(calls)) => match self.call_webhooks(&calls, turn.as_deref_mut()).await {
-                    Ok(outcomes) => Waited::Webhooks(outcomes),
-                    Err(status) => return Answer::Response(status.into()),
-                },
+                Step::Call(Callout::Webhooks(calls)) => {
+                    match self.call_webhooks(&calls, turn.as_deref_mut()).await {
+                        Ok(outcomes) => Waited::Webhooks(outcomes),
+                        Err(status) => return Answer::Response(status.into()),
+                    }
+                }
                 Step::Call(callout) => Waited::Called(self.authenticator.answer(callout)),
             };
             step = handler.resume(member, replica.now(), waited);
         }
     }
 
-    /// Makes a write fail behind a revocation that this member has not applied yet. A write passes no read barrier, so a member that
-    /// wakes from sleep would otherwise forward the writes of revoked credentials.
+    /// Makes a write fail behind a revocation that this member has not applied yet. A write passes
+    /// no read barrier, so a member that wakes from sleep would otherwise forward the writes of
+    /// revoked credentials.
     fn guard(&self, wait: &mut Wait, credential: &Credential) -> Result<(), Status> {
         let transactions = match wait {
             Wait::Submit { transaction, .. } => std::slice::from_mut(transaction),
@@ -152,7 +183,9 @@ impl ApiServer {
         let view = self.replica.view();
         for mut usage in others {
             // A worker must not steer the autoscalers of other nodes' pods.
-            usage.containers.retain(|container| is_own_pod(&view, &usage.node, &container.pod));
+            usage
+                .containers
+                .retain(|container| is_own_pod(&view, &usage.node, &container.pod));
             usages.push(usage);
         }
         serde_json::json!(usages)
@@ -164,20 +197,28 @@ impl ApiServer {
     pub(crate) fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
         if self.replica.is_worker {
             return Box::pin(async move {
-                let answer = self.replica.call::<(u16, bytes::Bytes)>(Call::Request(request.into())).await;
+                let answer = self
+                    .replica
+                    .call::<(u16, bytes::Bytes)>(Call::Request(request.into()))
+                    .await;
                 answer.map_or_else(Response::from, |(code, body)| Response::json(code, body))
             });
         }
         Box::pin(async move { self.answer(request, None).await.into_response() })
     }
 
-    /// The same for a request of the control plane: its transactions count in the term of its lead only.
+    /// The same for a request of the control plane: its transactions count in the term of its lead
+    /// only.
     pub(crate) async fn respond_in_term(&self, request: Request, term: u64) -> Response {
         if request.path == IDLE_TIMES_PATH {
             return self.idle_times().await;
         }
         let read = (request.method == coracle_api::Method::Get).then(|| request.clone());
-        match (self.answer_from(&*self.replica, request, Some(term), None).await, read) {
+        match (
+            self.answer_from(&*self.replica, request, Some(term), None)
+                .await,
+            read,
+        ) {
             (Answer::Tunnel(TunnelSpec::Aggregated { backend, .. }), Some(read)) => {
                 self.read_aggregated(backend, &read).await
             }
@@ -189,17 +230,36 @@ impl ApiServer {
     pub(crate) async fn traffic(&self) -> (Vec<ServiceTraffic>, bool) {
         let others = self.peers.traffic().await;
         let is_complete = others.iter().all(Option::is_some);
-        (others.into_iter().flatten().flatten().chain(self.data_plane.traffic.report()).collect(), is_complete)
+        (
+            others
+                .into_iter()
+                .flatten()
+                .flatten()
+                .chain(self.data_plane.traffic.report())
+                .collect(),
+            is_complete,
+        )
     }
 
-    /// Answers the controller of scale to zero with [`IdleTimes`]. 503 if a living member does not answer; then nothing stops.
+    /// Answers the controller of scale to zero with [`IdleTimes`]. 503 if a living member does not
+    /// answer; then nothing stops.
     async fn idle_times(&self) -> Response {
         let (reports, true) = self.traffic().await else {
             return Status::failure(503, None, "a member did not report its traffic").into();
         };
         let mut times = IdleTimes::new();
-        for ServiceTraffic { namespace, name, idle, .. } in reports {
-            let least = times.entry(namespace).or_default().entry(name).or_insert(idle);
+        for ServiceTraffic {
+            namespace,
+            name,
+            idle,
+            ..
+        } in reports
+        {
+            let least = times
+                .entry(namespace)
+                .or_default()
+                .entry(name)
+                .or_insert(idle);
             *least = idle.min(*least);
         }
         Response::json(200, serde_json::json!(times).to_string())

@@ -1,7 +1,8 @@
 //! The audit log on disk: a line an event, in files of a bounded size and number.
 //!
-//! `coracle-apiserver` decides the content. Events wait in a queue for the log's thread. Requests wait while the queue is full, so
-//! the log misses none. The end of a stream cannot wait, and is only counted when the queue is full.
+//! `coracle-apiserver` decides the content. Events wait in a queue for the log's thread. Requests
+//! wait while the queue is full, so the log misses none. The end of a stream cannot wait, and is
+//! only counted when the queue is full.
 
 use std::fs::{
     File, OpenOptions, {self},
@@ -18,12 +19,14 @@ use crate::{Error, ErrorKind};
 
 /// How many events wait for the thread.
 const WAITING_MAX: usize = 4_096;
-/// How many bytes a file has before the next is begun (Kubernetes' example of `--audit-log-maxsize`).
+/// How many bytes a file has before the next is begun (Kubernetes' example of
+/// `--audit-log-maxsize`).
 const FILE_BYTES: u64 = 100 << 20;
 /// How many rotated files the log keeps.
 const OLDER_FILES: usize = 10;
 
-/// Options of the audit log, which records HTTP requests as `audit.k8s.io/v1` Events, one JSON object a line.
+/// Options of the audit log, which records HTTP requests as `audit.k8s.io/v1` Events, one JSON
+/// object a line.
 ///
 /// ```
 /// # #[tokio::main]
@@ -43,7 +46,8 @@ const OLDER_FILES: usize = 10;
 pub struct AuditOptions {
     /// The log file. Rotated files lie beside it, and `FILE.1` is the newest.
     pub file: PathBuf,
-    /// A `Policy` of `audit.k8s.io/v1`, as YAML or JSON. Without one the log has the metadata of every request (no bodies, so no Secrets).
+    /// A `Policy` of `audit.k8s.io/v1`, as YAML or JSON. Without one the log has the metadata of
+    /// every request (no bodies, so no Secrets).
     pub policy: Option<String>,
     /// The size in bytes at which the log rotates.
     pub file_bytes: u64,
@@ -52,9 +56,15 @@ pub struct AuditOptions {
 }
 
 impl AuditOptions {
-    /// Options that log the metadata of every request to this file, and keep ten rotated files of 100 MiB.
+    /// Options that log the metadata of every request to this file, and keep ten rotated files of
+    /// 100 MiB.
     pub fn new(file: impl Into<PathBuf>) -> Self {
-        Self { file: file.into(), policy: None, file_bytes: FILE_BYTES, older_files: OLDER_FILES }
+        Self {
+            file: file.into(),
+            policy: None,
+            file_bytes: FILE_BYTES,
+            older_files: OLDER_FILES,
+        }
     }
 }
 
@@ -66,24 +76,33 @@ pub(crate) struct AuditLog {
 }
 
 impl AuditLog {
-    /// Opens the log and starts its thread, which ends when the log is dropped and everything is written.
+    /// Opens the log and starts its thread, which ends when the log is dropped and everything is
+    /// written.
     pub(crate) fn start(options: &AuditOptions) -> Result<Self, Error> {
         let policy = match &options.policy {
             None => Policy::metadata(),
-            Some(text) => Policy::parse(text.as_bytes())
-                .map_err(|why| Error::new(ErrorKind::Invalid, format!("the audit policy cannot be used: {why}")))?,
+            Some(text) => Policy::parse(text.as_bytes()).map_err(|why| {
+                Error::new(
+                    ErrorKind::Invalid,
+                    format!("the audit policy cannot be used: {why}"),
+                )
+            })?,
         };
-        let mut files = Files::open(options).map_err(|source| Error::file("write", &options.file, source))?;
+        let mut files =
+            Files::open(options).map_err(|source| Error::file("write", &options.file, source))?;
         let (lines, mut waiting) = mpsc::channel::<String>(WAITING_MAX);
-        let thread = std::thread::Builder::new().name("coracle-audit".into()).spawn(move || {
-            while let Some(line) = waiting.blocking_recv() {
-                if let Err(error) = files.write(&line) {
-                    tracing::error!(%error, "an event cannot be written to the audit log");
+        let thread = std::thread::Builder::new()
+            .name("coracle-audit".into())
+            .spawn(move || {
+                while let Some(line) = waiting.blocking_recv() {
+                    if let Err(error) = files.write(&line) {
+                        tracing::error!(%error, "an event cannot be written to the audit log");
+                    }
                 }
-            }
-        });
-        thread
-            .map_err(|source| Error::new(ErrorKind::Runtime, "cannot start the audit log's thread").because(source))?;
+            });
+        thread.map_err(|source| {
+            Error::new(ErrorKind::Runtime, "cannot start the audit log's thread").because(source)
+        })?;
         Ok(Self { policy, lines })
     }
 
@@ -118,7 +137,13 @@ impl Files {
     fn open(options: &AuditOptions) -> io::Result<Self> {
         let file = append(&options.file)?;
         let bytes = file.metadata()?.len();
-        Ok(Self { path: options.file.clone(), file, bytes, bytes_max: options.file_bytes, older: options.older_files })
+        Ok(Self {
+            path: options.file.clone(),
+            file,
+            bytes,
+            bytes_max: options.file_bytes,
+            older: options.older_files,
+        })
     }
 
     fn write(&mut self, line: &str) -> io::Result<()> {
@@ -167,8 +192,11 @@ mod tests {
     #[test]
     fn files_are_bounded_in_size_and_number_and_go_on_after_a_start() {
         let folder = tempfile::tempdir().unwrap();
-        let options =
-            AuditOptions { file_bytes: 20, older_files: 2, ..AuditOptions::new(folder.path().join("audit.log")) };
+        let options = AuditOptions {
+            file_bytes: 20,
+            older_files: 2,
+            ..AuditOptions::new(folder.path().join("audit.log"))
+        };
         for start in 0..2 {
             let mut files = Files::open(&options).unwrap();
             for line in 0..5 {
@@ -178,7 +206,11 @@ mod tests {
         let read = |path: &Path| fs::read_to_string(path).unwrap();
         assert_eq!(read(&options.file), "start 1 3\nstart 1 4\n");
         assert_eq!(read(&older(&options.file, 1)), "start 1 1\nstart 1 2\n");
-        assert_eq!(read(&older(&options.file, 2)), "start 0 4\nstart 1 0\n", "the file of the first start went on");
+        assert_eq!(
+            read(&older(&options.file, 2)),
+            "start 0 4\nstart 1 0\n",
+            "the file of the first start went on"
+        );
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3);
     }
 }

@@ -1,4 +1,5 @@
-//! Authentication: maps bearer tokens to users. Each member's administrator's token is a random text; ServiceAccounts have signed ones.
+//! Authentication: maps bearer tokens to users. Each member's administrator's token is a random
+//! text; ServiceAccounts have signed ones.
 
 use std::sync::Arc;
 
@@ -27,14 +28,18 @@ impl Authenticator {
         Self { keyring, issuer }
     }
 
-    /// The user and the credential of an `Authorization` header. A request without one is anonymous, and an unknown token is an error.
+    /// The user and the credential of an `Authorization` header. A request without one is
+    /// anonymous, and an unknown token is an error.
     pub(crate) fn user(
         &self,
         authorization: Option<&str>,
         view: &View,
         now: Timestamp,
     ) -> Result<(UserInfo, Option<Credential>), Status> {
-        let Some(token) = authorization.and_then(|text| text.strip_prefix("Bearer ")).map(str::trim) else {
+        let Some(token) = authorization
+            .and_then(|text| text.strip_prefix("Bearer "))
+            .map(str::trim)
+        else {
             return Ok((UserInfo::anonymous(), None));
         };
         let trust = self.keyring.trust();
@@ -43,14 +48,26 @@ impl Authenticator {
         }
         trust.check_keys()?;
         let why = match trust.identity.token_key.verify(token) {
-            Some(claims) => match service_account::user_of(&claims, view, now, (&self.issuer, &[&self.issuer])) {
-                Ok((user, _)) => return Ok((user, Some(Credential::new(&trust.identity, Holder::ServiceAccount)))),
-                Err(why) => why,
-            },
+            Some(claims) => {
+                match service_account::user_of(&claims, view, now, (&self.issuer, &[&self.issuer]))
+                {
+                    Ok((user, _)) => {
+                        return Ok((
+                            user,
+                            Some(Credential::new(&trust.identity, Holder::ServiceAccount)),
+                        ));
+                    }
+                    Err(why) => why,
+                }
+            }
             None => "the token is unknown".into(),
         };
         tracing::debug!(%why, "a bearer token was refused");
-        Err(Status::failure(401, Some(Reason::Unauthorized), "Unauthorized"))
+        Err(Status::failure(
+            401,
+            Some(Reason::Unauthorized),
+            "Unauthorized",
+        ))
     }
 
     /// Answers the API server's callouts about tokens.
@@ -58,16 +75,23 @@ impl Authenticator {
         let trust = self.keyring.trust();
         let key = &trust.identity.token_key;
         match callout {
-            Callout::SignToken { claims } => key.sign(&claims).map(Value::String).map_err(Status::internal),
+            Callout::SignToken { claims } => key
+                .sign(&claims)
+                .map(Value::String)
+                .map_err(Status::internal),
             Callout::CheckToken { token } if trust.administrator(&token).is_some() => {
                 let user = UserInfo::admin(ADMIN);
-                Ok(json!({ "user": { "username": user.name, "uid": user.uid, "groups": user.groups } }))
+                Ok(
+                    json!({ "user": { "username": user.name, "uid": user.uid, "groups": user.groups } }),
+                )
             }
             Callout::CheckToken { token } => {
                 let claims = key.verify(&token).filter(|_| trust.check_keys().is_ok());
                 Ok(claims.map_or(Value::Null, |claims| json!({ "claims": claims })))
             }
-            other => Err(Status::internal(format!("this server does not support {other:?}"))),
+            other => Err(Status::internal(format!(
+                "this server does not support {other:?}"
+            ))),
         }
     }
 }
@@ -87,12 +111,22 @@ mod tests {
         let own = authenticator.keyring.identity();
         let other = keyring().identity();
         let view = Store::new(StoreOptions::default()).view();
-        let user = |header: Option<&str>| authenticator.user(header, &view, Timestamp::EPOCH).map(|(user, _)| user);
-        assert_eq!(user(Some(&format!("Bearer {}", own.token))).unwrap().name, "admin");
+        let user = |header: Option<&str>| {
+            authenticator
+                .user(header, &view, Timestamp::EPOCH)
+                .map(|(user, _)| user)
+        };
+        assert_eq!(
+            user(Some(&format!("Bearer {}", own.token))).unwrap().name,
+            "admin"
+        );
         assert_eq!(user(Some("Bearer wrong")).unwrap_err().code, 401);
         assert_eq!(user(None).unwrap().name, "system:anonymous");
         let claims = json!({"iss": ISSUER, "exp": 1, "nbf": 0, "aud": [ISSUER]});
-        for (key, why) in [(&other.token_key, "another's key"), (&own.token_key, "it names no account that there is")] {
+        for (key, why) in [
+            (&other.token_key, "another's key"),
+            (&own.token_key, "it names no account that there is"),
+        ] {
             let header = format!("Bearer {}", key.sign(&claims).unwrap());
             assert_eq!(user(Some(&header)).unwrap_err().code, 401, "{why}");
         }

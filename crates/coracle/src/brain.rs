@@ -1,6 +1,7 @@
 //! The loop around the control plane: inputs in, one step at a time, outputs carried out.
 //!
-//! It runs on a thread of its own, or inline on the caller's runtime; it waits for nothing but its next input.
+//! It runs on a thread of its own, or inline on the caller's runtime; it waits for nothing but its
+//! next input.
 
 mod slow_log;
 
@@ -13,8 +14,8 @@ use coracle_api::Revision;
 use coracle_base::Now;
 use coracle_disk::{MemoryDisk, Saving, Wal};
 use coracle_engine::{
-    ControlPlane, Input, Interrupted, MEMBERS, MemberRecord, Output, PeerMessage, ProposalId, ProposalOutcome,
-    clock_jumped,
+    ControlPlane, Input, Interrupted, MEMBERS, MemberRecord, Output, PeerMessage, ProposalId,
+    ProposalOutcome, clock_jumped,
 };
 use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark};
 use coracle_store::{Store, StoreOptions, View};
@@ -27,11 +28,13 @@ use crate::peers::Peers;
 use crate::replica::Publisher;
 use crate::supervisor::Supervisor;
 
-/// How many messages to other members wait for the disk at most: far more than while it works. Beyond it they are lost, as on a network.
+/// How many messages to other members wait for the disk at most: far more than while it works.
+/// Beyond it they are lost, as on a network.
 const HELD_MAX: usize = 4096;
 /// How many inputs the brain takes between two checks of the timer.
 const INPUTS_PER_ROUND: usize = 512;
-/// The time after which a round takes no further input. The connections to other members share the thread, and stand still during a round.
+/// The time after which a round takes no further input. The connections to other members share the
+/// thread, and stand still during a round.
 const ROUND_MAX: Duration = Duration::from_millis(10);
 
 /// Where the log goes.
@@ -74,7 +77,8 @@ pub(crate) struct Waits {
     /// Messages that go out when this batch is durable, in order.
     messages: VecDeque<(PersistId, MemberId, PeerMessage)>,
     durable: Option<PersistId>,
-    /// The last batch of a member without a log file. The brain reports it after a round, so that the round's writes share entries.
+    /// The last batch of a member without a log file. The brain reports it after a round, so that
+    /// the round's writes share entries.
     written: Option<PersistId>,
     /// Inputs for the next step, such as reports of unsent messages.
     next: Vec<Input>,
@@ -87,7 +91,10 @@ pub(crate) struct Waits {
 
 impl std::fmt::Debug for Brain {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Brain").field("id", &self.id).field("plane", &self.plane).finish_non_exhaustive()
+        f.debug_struct("Brain")
+            .field("id", &self.id)
+            .field("plane", &self.plane)
+            .finish_non_exhaustive()
     }
 }
 
@@ -111,7 +118,9 @@ impl Brain {
                         if self.last_step.mono >= end {
                             break;
                         }
-                        let Some(message) = self.inputs.try_recv() else { break };
+                        let Some(message) = self.inputs.try_recv() else {
+                            break;
+                        };
                         self.take(message);
                     }
                     self.report_written();
@@ -175,10 +184,16 @@ impl Brain {
             Message::Input(input) => input,
         };
         match &input {
-            Input::Heartbeat(node) => self.api.heartbeats.note(self.plane.view(), node, self.clock.now().wall),
+            Input::Heartbeat(node) => {
+                self.api
+                    .heartbeats
+                    .note(self.plane.view(), node, self.clock.now().wall)
+            }
             Input::Peer(_, coracle_engine::PeerMessage::Heartbeat { nodes }) => {
                 for node in nodes {
-                    self.api.heartbeats.note(self.plane.view(), node, self.clock.now().wall);
+                    self.api
+                        .heartbeats
+                        .note(self.plane.view(), node, self.clock.now().wall);
                 }
             }
             Input::Persisted(id) => self.send_until(*id),
@@ -214,14 +229,21 @@ impl Brain {
             }
         }
         let revisions = self.plane.view().revision().0.saturating_sub(before.0);
-        self.waits.slow_log.stepped(self.id, (now.mono, self.last_step.mono), name, revisions);
+        self.waits
+            .slow_log
+            .stepped(self.id, (now.mono, self.last_step.mono), name, revisions);
     }
 
     /// Publishes the new view before any client learns that its write succeeded.
     fn publish(&mut self) {
         let listed = self.plane.view().last_change(&MEMBERS);
         let group = self.plane.membership();
-        if self.waits.listed.as_ref().is_none_or(|(last, known)| *last != listed || known != group) {
+        if self
+            .waits
+            .listed
+            .as_ref()
+            .is_none_or(|(last, known)| *last != listed || known != group)
+        {
             // The incarnation comes first, because a peer obeys a refusal without one.
             if let Some(network) = self.peers.network() {
                 network.incarnations.set_own(self.plane.view());
@@ -231,7 +253,8 @@ impl Brain {
         }
         // A revocation must end its requests before they can see this view.
         if let Err(error) = self.api.keyring.follow(self.plane.view()) {
-            self.supervisor.fail(format!("cannot use the cluster's new keys: {error}"));
+            self.supervisor
+                .fail(format!("cannot use the cluster's new keys: {error}"));
         }
         self.publisher.publish(&self.api.replica, &self.plane);
     }
@@ -300,7 +323,12 @@ impl Brain {
     /// Sends the messages that waited for batches up to this one.
     fn send_until(&mut self, id: PersistId) {
         self.waits.durable = self.waits.durable.max(Some(id));
-        while self.waits.messages.front().is_some_and(|(after, _, _)| *after <= id) {
+        while self
+            .waits
+            .messages
+            .front()
+            .is_some_and(|(after, _, _)| *after <= id)
+        {
             if let Some((_, to, message)) = self.waits.messages.pop_front() {
                 self.send(to, message);
             }
@@ -310,15 +338,22 @@ impl Brain {
     fn send(&mut self, to: MemberId, message: PeerMessage) {
         // A transaction that never left has certainly reached no leader.
         let forwarded = match &message {
-            PeerMessage::Forward { boot, transactions, .. } => {
-                Some((*boot, transactions.iter().map(|(number, _)| *number).collect()))
-            }
+            PeerMessage::Forward {
+                boot, transactions, ..
+            } => Some((
+                *boot,
+                transactions.iter().map(|(number, _)| *number).collect(),
+            )),
             _ => None,
         };
         if self.peers.send(self.id, to, message) {
             return;
         }
-        tracing::trace!(member = self.id.0, ?to, "a message to another member is lost");
+        tracing::trace!(
+            member = self.id.0,
+            ?to,
+            "a message to another member is lost"
+        );
         self.waits.next.push(match forwarded {
             Some((boot, numbers)) => Input::Peer(to, PeerMessage::Declined { boot, numbers }),
             None => Input::Unreachable(to),
@@ -327,12 +362,19 @@ impl Brain {
 
     fn save_snapshot(&mut self, index: u64, term: u64, view: View) {
         match &self.disk {
-            Disk::File(wal) => wal.save(Saving { index, term, state: Box::new(move || view.snapshot()) }),
+            Disk::File(wal) => wal.save(Saving {
+                index,
+                term,
+                state: Box::new(move || view.snapshot()),
+            }),
             Disk::Memory(disk) => {
                 let disk = Arc::clone(disk);
                 let brain = self.api.replica.brain.clone();
                 self.requests.spawn(async move {
-                    let encoded = tokio::task::spawn_blocking(move || disk.save(index, view.snapshot().into())).await;
+                    let encoded = tokio::task::spawn_blocking(move || {
+                        disk.save(index, view.snapshot().into())
+                    })
+                    .await;
                     if encoded.is_ok() {
                         brain.send(Input::SnapshotSaved { index, term }).await;
                     }
@@ -354,9 +396,22 @@ impl Brain {
         let peers = Arc::clone(&self.peers);
         let brain = self.api.replica.brain.clone();
         self.requests.spawn(async move {
-            let state = tokio::task::spawn_blocking(move || source.read(mark.index)).await.ok().flatten();
+            let state = tokio::task::spawn_blocking(move || source.read(mark.index))
+                .await
+                .ok()
+                .flatten();
             let sent = if let Some(state) = state {
-                peers.send_snapshot(to, SentSnapshot { from, message, mark, state }).await
+                peers
+                    .send_snapshot(
+                        to,
+                        SentSnapshot {
+                            from,
+                            message,
+                            mark,
+                            state,
+                        },
+                    )
+                    .await
             } else {
                 brain.send(Input::SnapshotUnreadable(mark.index)).await;
                 false
@@ -367,7 +422,12 @@ impl Brain {
 
     /// Takes a complete snapshot. Another thread syncs and decodes it.
     fn receive(&self, snapshot: SentSnapshot, reply: oneshot::Sender<()>) {
-        let SentSnapshot { from, message, mark, state } = snapshot;
+        let SentSnapshot {
+            from,
+            message,
+            mark,
+            state,
+        } = snapshot;
         let target = match &self.disk {
             Disk::File(wal) => Source::File(wal.snapshots()),
             Disk::Memory(disk) => Source::Memory(Arc::clone(disk)),
@@ -383,7 +443,14 @@ impl Brain {
             });
             match read.await {
                 Ok(Ok(store)) => {
-                    if brain.send(Input::SnapshotReceived { from, message, store }).await {
+                    if brain
+                        .send(Input::SnapshotReceived {
+                            from,
+                            message,
+                            store,
+                        })
+                        .await
+                    {
                         let _ = reply.send(());
                     }
                 }
@@ -418,7 +485,9 @@ impl Source {
                 disk.save(index, state);
                 Ok(())
             }
-            Self::File(snapshots) => snapshots.write(index, &state).map_err(|error| error.to_string()),
+            Self::File(snapshots) => snapshots
+                .write(index, &state)
+                .map_err(|error| error.to_string()),
         }
     }
 }
@@ -448,14 +517,29 @@ mod tests {
 
     #[tokio::test]
     async fn a_member_acknowledges_a_snapshot_only_after_it_has_decoded_the_state() {
-        let cluster = crate::Cluster::builder().nodes(0).members(3).start().await.unwrap();
+        let cluster = crate::Cluster::builder()
+            .nodes(0)
+            .members(3)
+            .start()
+            .await
+            .unwrap();
         let api = &cluster.server().api;
         let sound = Bytes::from(api.replica.view().snapshot());
         for (state, decodes) in [(Bytes::from_static(b"damaged"), false), (sound, true)] {
             // Raft ignores this snapshot message, because all its fields are zero.
-            let message = coracle_raft::Message::decode(&[[2, 7].as_slice(), [0; 15].as_slice()].concat()).unwrap();
-            let snapshot = SentSnapshot { from: MemberId(1), message, mark: SnapshotMark { index: 1, term: 1 }, state };
-            assert_eq!(api.peers.send_snapshot(MemberId(2), snapshot).await, decodes);
+            let message =
+                coracle_raft::Message::decode(&[[2, 7].as_slice(), [0; 15].as_slice()].concat())
+                    .unwrap();
+            let snapshot = SentSnapshot {
+                from: MemberId(1),
+                message,
+                mark: SnapshotMark { index: 1, term: 1 },
+                state,
+            };
+            assert_eq!(
+                api.peers.send_snapshot(MemberId(2), snapshot).await,
+                decodes
+            );
         }
         cluster.shutdown().await;
     }

@@ -39,15 +39,16 @@ pub enum ClusterClock {
     /// The machine's clock.
     #[default]
     System,
-    /// tokio's clock. Everything runs inline on the caller's current_thread runtime. With a paused clock
-    /// (`#[tokio::test(start_paused = true)]`), time advances as soon as every task waits.
+    /// tokio's clock. Everything runs inline on the caller's current_thread runtime. With a paused
+    /// clock (`#[tokio::test(start_paused = true)]`), time advances as soon as every task waits.
     ///
-    /// Such a cluster is in memory and has no socket, because disks and networks do not follow virtual time. Its wall clock begins
-    /// at 2026-01-01T00:00:00Z.
+    /// Such a cluster is in memory and has no socket, because disks and networks do not follow
+    /// virtual time. Its wall clock begins at 2026-01-01T00:00:00Z.
     ///
-    /// With an [image](ClusterBuilder::image) or `nodes(1)` it runs WebAssembly pods, too: guests share the caller's runtime, sleep on its clock, and get random numbers from the seed.
-    /// They run ten million instructions a second, so the node can probe, limit and stop a spinning guest. An hour of spinning takes
-    /// minutes, and an idle hour takes a fraction of a second.
+    /// With an [image](ClusterBuilder::image) or `nodes(1)` it runs WebAssembly pods, too: guests
+    /// share the caller's runtime, sleep on its clock, and get random numbers from the seed. They
+    /// run ten million instructions a second, so the node can probe, limit and stop a spinning
+    /// guest. An hour of spinning takes minutes, and an idle hour takes a fraction of a second.
     Virtual,
 }
 
@@ -125,9 +126,10 @@ pub struct ClusterBuilder {
 }
 
 impl ClusterBuilder {
-    /// The number of members in this process: 1, 3, 5 or 7. The cluster works while a majority runs ([`Cluster::member`] stops and
-    /// starts them). Each member has its own log, API server and node. In a listening cluster they use consecutive ports. This is for
-    /// trials and tests: the cluster does not survive the loss of the machine.
+    /// The number of members in this process: 1, 3, 5 or 7. The cluster works while a majority runs
+    /// ([`Cluster::member`] stops and starts them). Each member has its own log, API server and
+    /// node. In a listening cluster they use consecutive ports. This is for trials and tests: the
+    /// cluster does not survive the loss of the machine.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -143,11 +145,12 @@ impl ClusterBuilder {
         self
     }
 
-    /// Joins the cluster of the member at this address (`HOST:PORT`), with a token from any member. The new member needs its own data
-    /// directory, and an address at which the others reach it ([`Self::data_dir`], [`Self::listen`]).
+    /// Joins the cluster of the member at this address (`HOST:PORT`), with a token from any member.
+    /// The new member needs its own data directory, and an address at which the others reach it
+    /// ([`Self::data_dir`], [`Self::listen`]).
     ///
-    /// If the directory already holds a member, that member restarts and the token may be empty. It also looks for the other members
-    /// at the address, which helps when all of them have moved.
+    /// If the directory already holds a member, that member restarts and the token may be empty. It
+    /// also looks for the other members at the address, which helps when all of them have moved.
     ///
     /// ```
     /// # #[tokio::main]
@@ -167,78 +170,95 @@ impl ClusterBuilder {
     #[must_use]
     pub fn join(mut self, address: impl Into<String>, token: impl Into<String>) -> Self {
         let worker = self.join.take().is_some_and(|join| join.worker);
-        self.join = Some(JoinOptions { address: address.into(), token: token.into(), worker });
+        self.join = Some(JoinOptions {
+            address: address.into(),
+            token: token.into(),
+            worker,
+        });
         self
     }
 
-    /// Joins as a worker, which only runs pods. It gets none of the cluster's keys, and only the objects that its pods need.
-    /// It serves no Ingress, and refuses the host's requests.
+    /// Joins as a worker, which only runs pods. It gets none of the cluster's keys, and only the
+    /// objects that its pods need. It serves no Ingress, and refuses the host's requests.
     #[must_use]
     pub fn worker(mut self) -> Self {
-        let join =
-            self.join.get_or_insert_with(|| JoinOptions { address: String::new(), token: String::new(), worker: true });
+        let join = self.join.get_or_insert_with(|| JoinOptions {
+            address: String::new(),
+            token: String::new(),
+            worker: true,
+        });
         join.worker = true;
         self
     }
 
-    /// The name of the member and of its node. The default is the host name, or `coracle` in memory. The data directory keeps the name
-    /// of the first start.
+    /// The name of the member and of its node. The default is the host name, or `coracle` in
+    /// memory. The data directory keeps the name of the first start.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// How long a node may be silent before it counts as lost: 2 seconds to an hour, and 50 seconds by default, as in Kubernetes. The
-    /// setting is persistent and applies to the whole cluster.
+    /// How long a node may be silent before it counts as lost: 2 seconds to an hour, and 50 seconds
+    /// by default, as in Kubernetes. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn node_grace(mut self, grace: Duration) -> Self {
-        self.cluster_settings.insert("nodeGraceSeconds".into(), grace.as_secs().into());
+        self.cluster_settings
+            .insert("nodeGraceSeconds".into(), grace.as_secs().into());
         self
     }
 
-    /// How long pods without their own toleration stay bound to a lost node: up to a day, and 300 seconds by default, as in Kubernetes.
-    /// The setting is persistent and applies to new pods in the whole cluster.
+    /// How long pods without their own toleration stay bound to a lost node: up to a day, and 300
+    /// seconds by default, as in Kubernetes. The setting is persistent and applies to new pods in
+    /// the whole cluster.
     #[must_use]
     pub fn pod_toleration(mut self, toleration: Duration) -> Self {
-        self.cluster_settings.insert("podTolerationSeconds".into(), toleration.as_secs().into());
+        self.cluster_settings
+            .insert("podTolerationSeconds".into(), toleration.as_secs().into());
         self
     }
 
-    /// Refuses new `externalIPs` of Services to every user, like Kubernetes' admission plugin `DenyServiceExternalIPs`. Otherwise they need
-    /// the verb `create` on `services/externalips` in the whole cluster. The setting is persistent and applies to the whole cluster.
+    /// Refuses new `externalIPs` of Services to every user, like Kubernetes' admission plugin
+    /// `DenyServiceExternalIPs`. Otherwise they need the verb `create` on `services/externalips` in
+    /// the whole cluster. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn deny_service_external_ips(mut self, deny: bool) -> Self {
-        self.cluster_settings.insert("denyServiceExternalIPs".into(), deny.into());
+        self.cluster_settings
+            .insert("denyServiceExternalIPs".into(), deny.into());
         self
     }
 
-    /// The level of Pod Security in namespaces without the label `pod-security.kubernetes.io/enforce`, except `kube-system`. The default
-    /// is privileged, as in Kubernetes. The setting is persistent and applies to new pods in the whole cluster.
+    /// The level of Pod Security in namespaces without the label
+    /// `pod-security.kubernetes.io/enforce`, except `kube-system`. The default is privileged, as in
+    /// Kubernetes. The setting is persistent and applies to new pods in the whole cluster.
     #[must_use]
     pub fn pod_security(mut self, level: PodSecurityLevel) -> Self {
-        self.cluster_settings.insert("podSecurity".into(), level.as_str().into());
+        self.cluster_settings
+            .insert("podSecurity".into(), level.as_str().into());
         self
     }
 
-    /// Uses the timings of a wired network. The leader sends heartbeats every 50 ms, and the election timeout is 200 to 350 ms
-    /// instead of 600 to 1,200 ms. All members should use the same timings.
+    /// Uses the timings of a wired network. The leader sends heartbeats every 50 ms, and the
+    /// election timeout is 200 to 350 ms instead of 600 to 1,200 ms. All members should use the
+    /// same timings.
     #[must_use]
     pub fn lan(mut self) -> Self {
         self.lan = true;
         self
     }
 
-    /// How long [`Self::start`] waits before it fails; 30 seconds by default. In a cluster of several machines it waits for a majority of the voters.
+    /// How long [`Self::start`] waits before it fails; 30 seconds by default. In a cluster of
+    /// several machines it waits for a majority of the voters.
     #[must_use]
     pub fn start_timeout(mut self, timeout: Duration) -> Self {
         self.start_timeout = Some(timeout);
         self
     }
 
-    /// The number of real nodes in this process: 1, or 0 for only the control plane and fake nodes. The default is 1, and 0 under
-    /// virtual time without an [image](Self::image) or a function. Under virtual time a node has four cores and 8 GiB on any machine, unless [`Self::node_capacity`] changes
-    /// that.
+    /// The number of real nodes in this process: 1, or 0 for only the control plane and fake nodes.
+    /// The default is 1, and 0 under virtual time without an [image](Self::image) or a function.
+    /// Under virtual time a node has four cores and 8 GiB on any machine, unless
+    /// [`Self::node_capacity`] changes that.
     #[must_use]
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = Some(nodes);
@@ -262,8 +282,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Scripts the containers of an image on fake nodes: they may exit, fail to pull, or become ready late. Without a script
-    /// they start at once and run until they are stopped.
+    /// Scripts the containers of an image on fake nodes: they may exit, fail to pull, or become
+    /// ready late. Without a script they start at once and run until they are stopped.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -282,8 +302,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// The script answers the calls of the webhook with this name, so that a test needs no server and no certificate. A webhook
-    /// configuration still says which requests it gets. A conversion webhook has the name of its CustomResourceDefinition.
+    /// The script answers the calls of the webhook with this name, so that a test needs no server
+    /// and no certificate. A webhook configuration still says which requests it gets. A conversion
+    /// webhook has the name of its CustomResourceDefinition.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -304,7 +325,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Keeps the state in this directory, and creates it if needed. Without a directory the cluster is in memory.
+    /// Keeps the state in this directory, and creates it if needed. Without a directory the cluster
+    /// is in memory.
     ///
     /// ```
     /// # #[tokio::main]
@@ -327,26 +349,30 @@ impl ClusterBuilder {
         self
     }
 
-    /// Keeps the encryption key of a new data directory in this directory instead of beside the data.
+    /// Keeps the encryption key of a new data directory in this directory instead of beside the
+    /// data.
     ///
-    /// The key encrypts the log, snapshots, node checkpoints and private keys (AES-256-GCM). A copy of the data directory alone is
-    /// unreadable. Container logs and images are not encrypted.
+    /// The key encrypts the log, snapshots, node checkpoints and private keys (AES-256-GCM). A copy
+    /// of the data directory alone is unreadable. Container logs and images are not encrypted.
     #[must_use]
     pub fn key_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.key_dir = Some(directory.into());
         self
     }
 
-    /// Hides a file or a folder from every pod's `hostPath` and PersistentVolume, as the data and key directories always are.
+    /// Hides a file or a folder from every pod's `hostPath` and PersistentVolume, as the data and
+    /// key directories always are.
     ///
-    /// Name each place where the program keeps the cluster's credentials. The path need not exist yet.
+    /// Name each place where the program keeps the cluster's credentials. The path need not exist
+    /// yet.
     #[must_use]
     pub fn protect(mut self, path: impl Into<PathBuf>) -> Self {
         self.protected_paths.push(path.into());
         self
     }
 
-    /// Serves the API over HTTPS at this address. Port 0 picks a free port. Without an address the cluster opens no socket.
+    /// Serves the API over HTTPS at this address. Port 0 picks a free port. Without an address the
+    /// cluster opens no socket.
     ///
     /// ```
     /// # #[tokio::main]
@@ -371,8 +397,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Seeds the random generator for uids, generated names and timeouts, so that a run under virtual time repeats. The default is a
-    /// random seed. Keys and tokens never come from it.
+    /// Seeds the random generator for uids, generated names and timeouts, so that a run under
+    /// virtual time repeats. The default is a random seed. Keys and tokens never come from it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -394,11 +420,13 @@ impl ClusterBuilder {
         self
     }
 
-    /// How much real time a client may keep the virtual clock from advancing; 20 seconds by default.
+    /// How much real time a client may keep the virtual clock from advancing; 20 seconds by
+    /// default.
     ///
-    /// A client that never waits holds tokio's paused clock, and its test would hang. So after a thousand requests at one virtual
-    /// instant and this time, the cluster stops. Each request and the cluster's drop then panic, and name the most frequent requests.
-    /// Raise the time for a test that really sends that much without a pause.
+    /// A client that never waits holds tokio's paused clock, and its test would hang. So after a
+    /// thousand requests at one virtual instant and this time, the cluster stops. Each request and
+    /// the cluster's drop then panic, and name the most frequent requests. Raise the time for a
+    /// test that really sends that much without a pause.
     #[must_use]
     pub fn spin_timeout(mut self, timeout: Duration) -> Self {
         self.spin_timeout = Some(timeout);
@@ -407,7 +435,8 @@ impl ClusterBuilder {
 
     /// Installs a CustomResourceDefinition, which is established when [`Self::start`] returns.
     ///
-    /// Takes a typed definition such as kube's `Widget::crd()`, a JSON value, or a string of YAML with one or more definitions.
+    /// Takes a typed definition such as kube's `Widget::crd()`, a JSON value, or a string of YAML
+    /// with one or more definitions.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -422,17 +451,21 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn crd(mut self, definition: impl serde::Serialize) -> Self {
-        self.definitions.push(match serde_json::to_value(definition) {
-            Ok(serde_json::Value::String(yaml)) => Ok(yaml),
-            Ok(value) => Ok(value.to_string()),
-            Err(error) => Err(format!("a CustomResourceDefinition cannot be serialized as JSON: {error}")),
-        });
+        self.definitions
+            .push(match serde_json::to_value(definition) {
+                Ok(serde_json::Value::String(yaml)) => Ok(yaml),
+                Ok(value) => Ok(value.to_string()),
+                Err(error) => Err(format!(
+                    "a CustomResourceDefinition cannot be serialized as JSON: {error}"
+                )),
+            });
         self
     }
 
     /// Adds a built-in WebAssembly image. Every node has it from the start, without an import.
     ///
-    /// The bytes are a module or a component, binary or text. [`Self::start`] refuses other bytes, and an invalid name.
+    /// The bytes are a module or a component, binary or text. [`Self::start`] refuses other bytes,
+    /// and an invalid name.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -448,29 +481,36 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn image(mut self, name: impl Into<String>, bytes: impl Into<Arc<[u8]>>) -> Self {
-        self.images.push(Image { name: name.into(), bytes: bytes.into() });
+        self.images.push(Image {
+            name: name.into(),
+            bytes: bytes.into(),
+        });
         self
     }
 
-    /// Opens the node ports of Services on this address. The default is the address of [`Self::listen`]; without either they stay closed.
+    /// Opens the node ports of Services on this address. The default is the address of
+    /// [`Self::listen`]; without either they stay closed.
     #[must_use]
     pub fn node_port_address(mut self, address: IpAddr) -> Self {
         self.node_port_address = Some(address);
         self
     }
 
-    /// Serves the cluster's DNS at this address, over UDP and TCP; port 0 picks a free port ([`Cluster::dns_address`]). Pods do not
-    /// need this option: WebAssembly pods resolve names in the process, and containers ask the Service `kube-dns`.
+    /// Serves the cluster's DNS at this address, over UDP and TCP; port 0 picks a free port
+    /// ([`Cluster::dns_address`]). Pods do not need this option: WebAssembly pods resolve names in
+    /// the process, and containers ask the Service `kube-dns`.
     #[must_use]
     pub fn dns_address(mut self, address: SocketAddr) -> Self {
         self.dns_address = Some(address);
         self
     }
 
-    /// Adds a DNS name, `*.DOMAIN` or an IP address to the API server's certificate, such as that of a router or a load balancer.
+    /// Adds a DNS name, `*.DOMAIN` or an IP address to the API server's certificate, such as that
+    /// of a router or a load balancer.
     ///
-    /// The certificate always has the member's name, the host name and the machine's addresses. Each start makes a new one, so give the
-    /// names at each start. The start fails if a name is malformed.
+    /// The certificate always has the member's name, the host name and the machine's addresses.
+    /// Each start makes a new one, so give the names at each start. The start fails if a name is
+    /// malformed.
     #[must_use]
     pub fn tls_san(mut self, name: impl Into<String>) -> Self {
         self.tls_sans.push(name.into());
@@ -484,23 +524,26 @@ impl ClusterBuilder {
         self
     }
 
-    /// Routes this machine and its containers to the addresses of Services and pods. That needs Linux and root.
-    /// The cluster installs one nftables table, two iptables rules and two routes, and removes them when it stops. Only one process of a
-    /// machine can do so. The node condition `coracle.dev/HostNetwork` shows the state.
+    /// Routes this machine and its containers to the addresses of Services and pods. That needs
+    /// Linux and root. The cluster installs one nftables table, two iptables rules and two routes,
+    /// and removes them when it stops. Only one process of a machine can do so. The node condition
+    /// `coracle.dev/HostNetwork` shows the state.
     #[must_use]
     pub fn host_network(mut self) -> Self {
         self.host_network = true;
         self
     }
 
-    /// Serves Ingresses over HTTP at this address, on every node. The socket opens with the first Ingress.
+    /// Serves Ingresses over HTTP at this address, on every node. The socket opens with the first
+    /// Ingress.
     #[must_use]
     pub fn ingress_http(mut self, address: SocketAddr) -> Self {
         self.ingress_http = Some(address);
         self
     }
 
-    /// Serves Ingresses over HTTPS at this address, on every node. The socket opens with the first Ingress.
+    /// Serves Ingresses over HTTPS at this address, on every node. The socket opens with the first
+    /// Ingress.
     #[must_use]
     pub fn ingress_https(mut self, address: SocketAddr) -> Self {
         self.ingress_https = Some(address);
@@ -514,27 +557,31 @@ impl ClusterBuilder {
         self
     }
 
-    /// Records HTTP requests in an audit log. The log omits the controllers, the scheduler and the nodes of this process.
+    /// Records HTTP requests in an audit log. The log omits the controllers, the scheduler and the
+    /// nodes of this process.
     #[must_use]
     pub fn audit(mut self, options: AuditOptions) -> Self {
         self.audit = Some(options);
         self
     }
 
-    /// Lets users of the group `system:masters` inject [faults](crate::Fault) into any client's requests to this process, at
-    /// `/coracle/v1/faults`. This is for tests. The clients of `Cluster::test_client` do not need it.
+    /// Lets users of the group `system:masters` inject [faults](crate::Fault) into any client's
+    /// requests to this process, at `/coracle/v1/faults`. This is for tests. The clients of
+    /// `Cluster::test_client` do not need it.
     #[must_use]
     pub fn allow_faults(mut self) -> Self {
         self.allows_faults = true;
         self
     }
 
-    /// Runs containers beside WebAssembly, on the Docker Engine that listens at this socket (usually `/var/run/docker.sock`). The Engine may
-    /// start later: the node keeps trying, and reports the problem in a condition. The node removes its containers when the cluster
-    /// stops. They survive a kill of the process, and the next start adopts them.
+    /// Runs containers beside WebAssembly, on the Docker Engine that listens at this socket
+    /// (usually `/var/run/docker.sock`). The Engine may start later: the node keeps trying, and
+    /// reports the problem in a condition. The node removes its containers when the cluster stops.
+    /// They survive a kill of the process, and the next start adopts them.
     ///
-    /// A pod is a container when its RuntimeClass says so (handlers `docker` and `runc`), or when its first image is not WebAssembly. The
-    /// node checks its own store first, then Docker's, and then the registry. This is for Linux, as root.
+    /// A pod is a container when its RuntimeClass says so (handlers `docker` and `runc`), or when
+    /// its first image is not WebAssembly. The node checks its own store first, then Docker's, and
+    /// then the registry. This is for Linux, as root.
     #[cfg(feature = "docker")]
     #[must_use]
     pub fn docker(mut self, socket: impl Into<PathBuf>) -> Self {
@@ -542,8 +589,9 @@ impl ClusterBuilder {
         self
     }
 
-    /// Configures how nodes reach registries: mirrors, plain HTTP and certificate authorities. By default nodes use HTTPS, and HTTP
-    /// for a registry on this machine. Under virtual time nodes contact no registry.
+    /// Configures how nodes reach registries: mirrors, plain HTTP and certificate authorities. By
+    /// default nodes use HTTPS, and HTTP for a registry on this machine. Under virtual time nodes
+    /// contact no registry.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn registries(mut self, registries: crate::Registries) -> Self {
@@ -551,10 +599,12 @@ impl ClusterBuilder {
         self
     }
 
-    /// Offers interfaces of this program to the components on this process's nodes. [`crate::component`] has an example.
+    /// Offers interfaces of this program to the components on this process's nodes.
+    /// [`crate::component`] has an example.
     ///
-    /// The nodes publish them as labels. A pod may import one only if its ServiceAccount has the verb `use` on it:
-    /// `{apiGroups: [coracle.dev], resources: [interfaces], verbs: [use], resourceNames: ["acme:shop/stock"]}`.
+    /// The nodes publish them as labels. A pod may import one only if its ServiceAccount has the
+    /// verb `use` on it: `{apiGroups: [coracle.dev], resources: [interfaces], verbs: [use],
+    /// resourceNames: ["acme:shop/stock"]}`.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn interface(mut self, interface: crate::component::Interface) -> Self {
@@ -562,17 +612,23 @@ impl ClusterBuilder {
         self
     }
 
-    /// Lets this process's nodes run images with several components in this format, such as that of the crate `coracle-spin`.
+    /// Lets this process's nodes run images with several components in this format, such as that of
+    /// the crate `coracle-spin`.
     ///
-    /// The nodes also take the pods of RuntimeClasses with the format's handler. Every member of a cluster needs the same formats.
+    /// The nodes also take the pods of RuntimeClasses with the format's handler. Every member of a
+    /// cluster needs the same formats.
     #[cfg(feature = "wasm")]
     #[must_use]
-    pub fn application_format(mut self, format: impl crate::component::ApplicationFormat + 'static) -> Self {
+    pub fn application_format(
+        mut self,
+        format: impl crate::component::ApplicationFormat + 'static,
+    ) -> Self {
         self.formats.push(std::sync::Arc::new(format));
         self
     }
 
-    /// Lets every pod import every interface of [`Self::interface`] without a grant, for a host that trusts all its pods.
+    /// Lets every pod import every interface of [`Self::interface`] without a grant, for a host
+    /// that trusts all its pods.
     #[cfg(feature = "wasm")]
     #[must_use]
     pub fn unrestricted_interfaces(mut self) -> Self {
@@ -594,8 +650,9 @@ impl ClusterBuilder {
     ///
     /// # Errors
     ///
-    /// When the address is taken, the directory is unusable or in use, its data is damaged or too new, or the runtime
-    /// fails to start. Also when an [image](Self::image) is no WebAssembly, or the API server refuses a definition of [`Self::crd`].
+    /// When the address is taken, the directory is unusable or in use, its data is damaged or too
+    /// new, or the runtime fails to start. Also when an [image](Self::image) is no WebAssembly, or
+    /// the API server refuses a definition of [`Self::crd`].
     pub async fn start(mut self) -> Result<Cluster, Error> {
         let manifests: Result<Vec<String>, String> = self.definitions.drain(..).collect();
         let manifests = manifests.map_err(|why| Error::new(crate::ErrorKind::Invalid, why))?;
@@ -617,7 +674,10 @@ impl ClusterBuilder {
     /// Whether each member has a node that runs pods.
     pub(crate) fn has_node(&self) -> bool {
         let has_programs = !self.images.is_empty() || !self.functions.is_empty();
-        self.nodes.map_or(self.clock == ClusterClock::System || has_programs, |nodes| nodes > 0)
+        self.nodes.map_or(
+            self.clock == ClusterClock::System || has_programs,
+            |nodes| nodes > 0,
+        )
     }
 
     /// How many members the process has.
@@ -627,11 +687,17 @@ impl ClusterBuilder {
 
     /// The address that ports of Services are opened at; `None`: they stay closed.
     pub(crate) fn node_ports(&self) -> Option<IpAddr> {
-        self.node_port_address.or_else(|| self.listen.filter(|_| self.stand_in.is_none()).map(|address| address.ip()))
+        self.node_port_address.or_else(|| {
+            self.listen
+                .filter(|_| self.stand_in.is_none())
+                .map(|address| address.ip())
+        })
     }
 
     /// Whether the cluster does more than kube-apiserver.
     pub(crate) fn has_controllers(&self) -> bool {
-        self.stand_in.as_ref().is_none_or(|stand_in| stand_in.components.controllers)
+        self.stand_in
+            .as_ref()
+            .is_none_or(|stand_in| stand_in.components.controllers)
     }
 }

@@ -10,19 +10,26 @@ use coracle_base::{Instant, Now, Timestamp};
 #[derive(Clone, Debug)]
 pub(crate) struct Clock {
     origin: tokio::time::Instant,
-    /// With virtual time: the wall time at the origin in nanoseconds, which a test may move. Otherwise the operating system is asked.
+    /// With virtual time: the wall time at the origin in nanoseconds, which a test may move.
+    /// Otherwise the operating system is asked.
     wall_at_origin: Option<Arc<AtomicI64>>,
 }
 
 impl Clock {
     /// The machine's clocks.
     pub(crate) fn system() -> Self {
-        Self { origin: tokio::time::Instant::now(), wall_at_origin: None }
+        Self {
+            origin: tokio::time::Instant::now(),
+            wall_at_origin: None,
+        }
     }
 
     /// tokio's clock, paused or not, from a wall time that is the same in every run.
     pub(crate) fn virtual_from(wall: Timestamp) -> Self {
-        Self { origin: tokio::time::Instant::now(), wall_at_origin: Some(Arc::new(wall.as_nanos().into())) }
+        Self {
+            origin: tokio::time::Instant::now(),
+            wall_at_origin: Some(Arc::new(wall.as_nanos().into())),
+        }
     }
 
     /// Whether time is made up, so that nothing may be measured of the machine.
@@ -37,20 +44,26 @@ impl Clock {
         let wall = self
             .wall_at_origin
             .as_ref()
-            .map_or_else(system_wall, |wall| Timestamp::from_nanos(wall.load(Ordering::Relaxed)) + elapsed);
+            .map_or_else(system_wall, |wall| {
+                Timestamp::from_nanos(wall.load(Ordering::Relaxed)) + elapsed
+            });
         Now { mono, wall }
     }
 
     /// Sets the wall time of a virtual clock and of its clones. False for the machine's clock.
     pub(crate) fn set_wall(&self, wall: Timestamp) -> bool {
         let at_origin = (wall - self.origin.elapsed()).as_nanos();
-        self.wall_at_origin.as_ref().map(|stored| stored.store(at_origin, Ordering::Relaxed)).is_some()
+        self.wall_at_origin
+            .as_ref()
+            .map(|stored| stored.store(at_origin, Ordering::Relaxed))
+            .is_some()
     }
 
     /// Waits for the next wake-up of a state machine; for ever where it has none.
     pub(crate) async fn wake_at(&self, due: Option<Instant>) {
         match due {
-            // The work was sliced, so other tasks get their turn first. A timer of the runtime would wait a millisecond.
+            // The work was sliced, so other tasks get their turn first. A timer of the runtime
+            // would wait a millisecond.
             Some(due) if due <= self.now().mono => tokio::task::yield_now().await,
             Some(due) => tokio::time::sleep_until(self.on_tokio(due)).await,
             None => std::future::pending().await,
@@ -58,8 +71,14 @@ impl Clock {
     }
 
     /// Runs a future until a monotonic reading; `None` when it has not ended by then.
-    pub(crate) async fn timeout_at<T>(&self, instant: Instant, future: impl Future<Output = T>) -> Option<T> {
-        tokio::time::timeout_at(self.on_tokio(instant), future).await.ok()
+    pub(crate) async fn timeout_at<T>(
+        &self,
+        instant: Instant,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::time::timeout_at(self.on_tokio(instant), future)
+            .await
+            .ok()
     }
 
     fn on_tokio(&self, instant: Instant) -> tokio::time::Instant {
@@ -68,6 +87,8 @@ impl Clock {
 }
 
 fn system_wall() -> Timestamp {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     Timestamp::EPOCH + since
 }

@@ -45,7 +45,8 @@ const UNBROKEN: &str = "nothing panics while it holds the lock";
 /// The result of an operation on a cluster.
 pub type ClusterResult<T> = Result<T, Error>;
 
-/// A running cluster. Dropping it stops it without waiting; [`Self::shutdown`] waits until everything is written.
+/// A running cluster. Dropping it stops it without waiting; [`Self::shutdown`] waits until
+/// everything is written.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -60,7 +61,8 @@ pub type ClusterResult<T> = Result<T, Error>;
 pub struct Cluster {
     process: Arc<Process>,
     members: RwLock<BTreeMap<MemberId, Member>>,
-    /// Killed and stopped members that may still be flushing their logs or removing their containers.
+    /// Killed and stopped members that may still be flushing their logs or removing their
+    /// containers.
     ending: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
     /// Where the DNS is served.
     dns_address: Mutex<Option<SocketAddr>>,
@@ -71,7 +73,9 @@ pub struct Cluster {
 
 impl std::fmt::Debug for Cluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cluster").field("address", &self.address()).finish_non_exhaustive()
+        f.debug_struct("Cluster")
+            .field("address", &self.address())
+            .finish_non_exhaustive()
     }
 }
 
@@ -88,7 +92,12 @@ impl Cluster {
         }
         let stop = process.shutdown.clone();
         let failure = Arc::clone(&process.failure);
-        let spin = Arc::new(SpinDetector::new(process.clock.clone(), process.settings.spin_timeout, stop, failure));
+        let spin = Arc::new(SpinDetector::new(
+            process.clock.clone(),
+            process.settings.spin_timeout,
+            stop,
+            failure,
+        ));
         Self {
             process,
             members: RwLock::new(members),
@@ -113,7 +122,13 @@ impl Cluster {
         for id in self.process.members() {
             let server = self.server();
             let view = server.replica.view();
-            let address = self.process.addresses.read().expect(UNBROKEN).get(&id).copied();
+            let address = self
+                .process
+                .addresses
+                .read()
+                .expect(UNBROKEN)
+                .get(&id)
+                .copied();
             let found = MemberRecord::find(&view, id);
             let mut record = MemberRecord {
                 id,
@@ -123,13 +138,15 @@ impl Cluster {
                     (_, address) => address.iter().map(ToString::to_string).collect(),
                 },
                 wants: found.as_ref().map_or(Wants::Voter, |found| found.wants),
-                identity: network.map_or_else(String::new, |network| network.credentials.identity()),
+                identity: network
+                    .map_or_else(String::new, |network| network.credentials.identity()),
             };
             if let Some(found) = found.as_ref().filter(|_| record.addresses.is_empty()) {
                 // A machine without a network keeps its recorded addresses.
                 record.addresses.clone_from(&found.addresses);
             }
-            // After a restore or recovery, the record describes another machine. After a start at a new address, it has the old address.
+            // After a restore or recovery, the record describes another machine. After a start at a
+            // new address, it has the old address.
             let transaction = match &found {
                 None => record.create(&view),
                 Some(found) if *found != record => record.update(&view),
@@ -150,20 +167,30 @@ impl Cluster {
         listener: Option<(TcpListener, SocketAddr)>,
     ) -> BoxFuture<'_, ClusterResult<()>> {
         Box::pin(async move {
-            let publisher = self.members.read().expect(UNBROKEN).get(&id).map(|member| member.api.token_publisher(id));
+            let publisher = self
+                .members
+                .read()
+                .expect(UNBROKEN)
+                .get(&id)
+                .map(|member| member.api.token_publisher(id));
             if let Some(publisher) = publisher {
-                // A client may take this member's token to another member at once. The task repeats a failed attempt, and reports it.
+                // A client may take this member's token to another member at once. The task repeats
+                // a failed attempt, and reports it.
                 let _ = publisher.publish().await;
             }
             self.start_node(id).await?;
             let mut members = self.members.write().expect(UNBROKEN);
-            members.get_mut(&id).map_or(Ok(()), |member| self.start_rest(member, listener))
+            members
+                .get_mut(&id)
+                .map_or(Ok(()), |member| self.start_rest(member, listener))
         })
     }
 
     /// Starts a member's node and the ports of Services, unless they run. Neither needs a majority.
     pub(crate) async fn start_node(&self, id: MemberId) -> ClusterResult<()> {
-        let Some(mut member) = self.members.write().expect(UNBROKEN).remove(&id) else { return Ok(()) };
+        let Some(mut member) = self.members.write().expect(UNBROKEN).remove(&id) else {
+            return Ok(());
+        };
         let starting = async {
             if member.nodes.is_none() {
                 start::node::start(&self.process, &mut member).await?;
@@ -178,8 +205,15 @@ impl Cluster {
         started
     }
 
-    fn start_rest(&self, member: &mut Member, listener: Option<(TcpListener, SocketAddr)>) -> ClusterResult<()> {
-        member.spawn("the publication of the administrator's token", member.api.token_publisher(member.id).run());
+    fn start_rest(
+        &self,
+        member: &mut Member,
+        listener: Option<(TcpListener, SocketAddr)>,
+    ) -> ClusterResult<()> {
+        member.spawn(
+            "the publication of the administrator's token",
+            member.api.token_publisher(member.id).run(),
+        );
         if let Some((listener, address)) = listener {
             member.serve(&self.process, listener, address)?;
         }
@@ -191,17 +225,23 @@ impl Cluster {
                 crate::extensions::sweep(Arc::clone(&member.api), member.reconciler()),
             );
         }
-        member
-            .spawn("the checks of APIServices", crate::extensions::check(Arc::clone(&member.api), member.reconciler()));
+        member.spawn(
+            "the checks of APIServices",
+            crate::extensions::check(Arc::clone(&member.api), member.reconciler()),
+        );
         Ok(())
     }
 
     /// Whether the cluster has removed this process's member.
     pub fn was_removed(&self) -> bool {
-        self.server().supervisor.removed.load(std::sync::atomic::Ordering::Relaxed)
+        self.server()
+            .supervisor
+            .removed
+            .load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Whether other machines can join: the cluster keeps its state, listens, and has one member in this process.
+    /// Whether other machines can join: the cluster keeps its state, listens, and has one member in
+    /// this process.
     pub(crate) fn can_grow(&self) -> bool {
         self.process.peers.network().is_some()
     }
@@ -229,7 +269,11 @@ impl Cluster {
     #[track_caller]
     pub fn member(&self, id: u64) -> ClusterMember<'_> {
         let id = MemberId(id);
-        assert!(self.process.members().any(|member| member == id), "the cluster has no member {}", id.0);
+        assert!(
+            self.process.members().any(|member| member == id),
+            "the cluster has no member {}",
+            id.0
+        );
         ClusterMember { cluster: self, id }
     }
 
@@ -245,25 +289,48 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub fn leader(&self) -> Option<u64> {
-        self.members.read().expect(UNBROKEN).values().find(|member| *member.leads.borrow()).map(|member| member.id.0)
+        self.members
+            .read()
+            .expect(UNBROKEN)
+            .values()
+            .find(|member| *member.leads.borrow())
+            .map(|member| member.id.0)
     }
 
     pub(crate) async fn until_bootstrapped(&self, timeout: Duration) -> ClusterResult<()> {
         let mut views = self.server().replica.views.clone();
-        let late = |_| format!("the API server did not start within {} s", timeout.as_secs_f32());
-        let is_ready = if self.process.settings.has_controllers() { start::is_bootstrapped } else { start::has_roles };
-        let started = tokio::time::timeout(timeout, views.wait_for(is_ready)).await.map_err(late);
-        started.map_err(|late| Error::new(ErrorKind::Timeout, late))?.map(drop).map_err(|_| self.why_stopped())
+        let late = |_| {
+            format!(
+                "the API server did not start within {} s",
+                timeout.as_secs_f32()
+            )
+        };
+        let is_ready = if self.process.settings.has_controllers() {
+            start::is_bootstrapped
+        } else {
+            start::has_roles
+        };
+        let started = tokio::time::timeout(timeout, views.wait_for(is_ready))
+            .await
+            .map_err(late);
+        started
+            .map_err(|late| Error::new(ErrorKind::Timeout, late))?
+            .map(drop)
+            .map_err(|_| self.why_stopped())
     }
 
     fn why_stopped(&self) -> Error {
         if self.was_removed() {
             return Error::new(ErrorKind::Stopped, self.advice_for_removed());
         }
-        Error::new(ErrorKind::Stopped, self.failure().unwrap_or("the cluster has stopped"))
+        Error::new(
+            ErrorKind::Stopped,
+            self.failure().unwrap_or("the cluster has stopped"),
+        )
     }
 
-    /// One line for the owner of a member that [was removed](Self::was_removed): how to join anew, and which claims that destroys.
+    /// One line for the owner of a member that [was removed](Self::was_removed): how to join anew,
+    /// and which claims that destroys.
     pub(crate) fn advice_for_removed(&self) -> String {
         crate::claims::advice_for_removed(self.process.settings.data_dir.as_deref())
     }
@@ -272,7 +339,11 @@ impl Cluster {
     pub fn address(&self) -> Option<SocketAddr> {
         let addresses = self.process.addresses.read().expect(UNBROKEN);
         let running = self.members.read().expect(UNBROKEN);
-        running.keys().find_map(|id| addresses.get(id)).or_else(|| addresses.values().next()).copied()
+        running
+            .keys()
+            .find_map(|id| addresses.get(id))
+            .or_else(|| addresses.values().next())
+            .copied()
     }
 
     /// The address of the cluster's DNS server; `None` without [`ClusterBuilder::dns_address`].
@@ -280,25 +351,35 @@ impl Cluster {
         *self.dns_address.lock().expect(UNBROKEN)
     }
 
-    /// Why this process cannot route the host's network ([`ClusterBuilder::host_network`]); `None` if nothing prevents it.
+    /// Why this process cannot route the host's network ([`ClusterBuilder::host_network`]); `None`
+    /// if nothing prevents it.
     pub fn host_network_missing(&self) -> Option<String> {
         #[cfg(target_os = "linux")]
         return self.process.privileged.missing();
         #[cfg(not(target_os = "linux"))]
-        return Some("routes from this machine and its containers to Services and pods need Linux".into());
+        return Some(
+            "routes from this machine and its containers to Services and pods need Linux".into(),
+        );
     }
 
-    /// This process's bearer token of the user `admin`. Every member accepts it, until `coracle keys replace` or this member's removal.
+    /// This process's bearer token of the user `admin`. Every member accepts it, until
+    /// `coracle keys replace` or this member's removal.
     pub fn token(&self) -> String {
         self.process.keyring.identity().token.clone()
     }
 
     /// The certificate of the cluster's authority, PEM. `coracle keys replace` changes it.
     pub fn ca_certificate(&self) -> String {
-        self.process.keyring.identity().authority.certificate.clone()
+        self.process
+            .keyring
+            .identity()
+            .authority
+            .certificate
+            .clone()
     }
 
-    /// The cluster's wall time, which the timestamps of objects use. Under [`crate::ClusterClock::Virtual`] it differs from the machine's.
+    /// The cluster's wall time, which the timestamps of objects use. Under
+    /// [`crate::ClusterClock::Virtual`] it differs from the machine's.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -311,11 +392,17 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub fn now(&self) -> SystemTime {
-        let since = self.process.clock.now().wall.saturating_since(Timestamp::EPOCH);
+        let since = self
+            .process
+            .clock
+            .now()
+            .wall
+            .saturating_since(Timestamp::EPOCH);
         SystemTime::UNIX_EPOCH + since
     }
 
-    /// Makes a request as the user `admin` and waits for its whole answer. Watches and logs are streams, so they need a client instead.
+    /// Makes a request as the user `admin` and waits for its whole answer. Watches and logs are
+    /// streams, so they need a client instead.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -353,17 +440,23 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When the bytes are not WebAssembly, the name is invalid, or the cluster has no node that runs WebAssembly.
+    /// When the bytes are not WebAssembly, the name is invalid, or the cluster has no node that
+    /// runs WebAssembly.
     pub fn add_image(&self, name: &str, bytes: &[u8]) -> ClusterResult<()> {
-        self.process.images.import(name, bytes).map_err(|status| Error::api(&status))?;
+        self.process
+            .images
+            .import(name, bytes)
+            .map_err(|status| Error::api(&status))?;
         self.process.nodes.images.imported(name);
         Ok(())
     }
 
-    /// A client for the functions that the components of `target` export. [`crate::component`] has an example.
+    /// A client for the functions that the components of `target` export. [`crate::component`] has
+    /// an example.
     ///
-    /// Name the target as `service/pricing`, or with a namespace as `shop/service/pricing`. It is a Service, Pod, Deployment,
-    /// StatefulSet, DaemonSet or ReplicaSet, and need not exist yet. Only a call through a Service counts for scale to zero.
+    /// Name the target as `service/pricing`, or with a namespace as `shop/service/pricing`. It is a
+    /// Service, Pod, Deployment, StatefulSet, DaemonSet or ReplicaSet, and need not exist yet. Only
+    /// a call through a Service counts for scale to zero.
     ///
     /// # Errors
     ///
@@ -375,7 +468,8 @@ impl Cluster {
         client.map_err(|why| Error::new(ErrorKind::Invalid, why))
     }
 
-    /// Makes a token with which one other program may join within `ttl` ([`ClusterBuilder::join`]). That program gets the cluster's keys.
+    /// Makes a token with which one other program may join within `ttl` ([`ClusterBuilder::join`]).
+    /// That program gets the cluster's keys.
     ///
     /// ```
     /// # #[tokio::main]
@@ -392,7 +486,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When the cluster is in memory, does not listen, or has several members in this process. Also for a `ttl` below a second.
+    /// When the cluster is in memory, does not listen, or has several members in this process. Also
+    /// for a `ttl` below a second.
     pub async fn join_token(&self, ttl: Duration) -> ClusterResult<String> {
         self.invite(ttl, false).await
     }
@@ -408,13 +503,18 @@ impl Cluster {
 
     async fn invite(&self, ttl: Duration, worker: bool) -> ClusterResult<String> {
         let asked = serde_json::json!({"ttlSeconds": ttl.as_secs(), "uses": 1, "worker": worker, "description": "made by the host program"});
-        Ok(self.server().join_token(None, &asked).await?["token"].as_str().unwrap_or_default().to_owned())
+        Ok(self.server().join_token(None, &asked).await?["token"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned())
     }
 
-    /// Saves every acknowledged write into a new file that only this user may read. [`crate::restore_backup`] restores it on any
-    /// machine. The file holds the cluster's keys. The passphrase encrypts it, or else the data directory's key.
+    /// Saves every acknowledged write into a new file that only this user may read.
+    /// [`crate::restore_backup`] restores it on any machine. The file holds the cluster's keys. The
+    /// passphrase encrypts it, or else the data directory's key.
     ///
-    /// The file also gets the imported images and the files of local volumes. [`crate::inspect_backup`] lists the missing ones.
+    /// The file also gets the imported images and the files of local volumes.
+    /// [`crate::inspect_backup`] lists the missing ones.
     ///
     /// ```
     /// # #[tokio::main]
@@ -435,17 +535,24 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When the file exists or cannot be written, an in-memory cluster gets no passphrase, or the cluster has no leader.
+    /// When the file exists or cannot be written, an in-memory cluster gets no passphrase, or the
+    /// cluster has no leader.
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
-        let mut pieces =
-            self.server().save(passphrase.map(str::to_owned), true).await.map_err(|status| Error::api(&status))?;
+        let mut pieces = self
+            .server()
+            .save(passphrase.map(str::to_owned), true)
+            .await
+            .map_err(|status| Error::api(&status))?;
         let path = file.to_owned();
         let handle = tokio::runtime::Handle::current();
-        let pieces = std::iter::from_fn(move || handle.block_on(futures_util::StreamExt::next(&mut pieces)));
-        let written = tokio::task::spawn_blocking(move || coracle_disk::write_backup(&path, pieces));
-        let written = written.await;
+        let pieces =
+            std::iter::from_fn(move || handle.block_on(futures_util::StreamExt::next(&mut pieces)));
         let written =
-            written.map_err(|source| Error::new(ErrorKind::Stopped, "the backup was not written").because(source))?;
+            tokio::task::spawn_blocking(move || coracle_disk::write_backup(&path, pieces));
+        let written = written.await;
+        let written = written.map_err(|source| {
+            Error::new(ErrorKind::Stopped, "the backup was not written").because(source)
+        })?;
         written.map_err(Error::from)
     }
 
@@ -465,8 +572,8 @@ impl Cluster {
         self.server().member_health()
     }
 
-    /// Why a member of this process failed, if one did: a disk error or unreadable data. That member has stopped, and a one-member cluster
-    /// with it.
+    /// Why a member of this process failed, if one did: a disk error or unreadable data. That
+    /// member has stopped, and a one-member cluster with it.
     pub fn failure(&self) -> Option<&str> {
         self.process.failure.get().map(String::as_str)
     }
@@ -490,8 +597,8 @@ impl Cluster {
         self.process.shutdown.cancelled().await;
     }
 
-    /// Stops and starts members when clients ask (`coracle members stop`), and never returns. The cluster refuses such requests unless a task runs
-    /// this function.
+    /// Stops and starts members when clients ask (`coracle members stop`), and never returns. The
+    /// cluster refuses such requests unless a task runs this function.
     pub(crate) async fn take_orders(&self) {
         let mut orders = self.process.orders.1.lock().await;
         while let Some(order) = orders.recv().await {
@@ -508,9 +615,11 @@ impl Cluster {
         }
     }
 
-    /// Stops the nodes and the API server and waits until everything is written. With a data directory, the next start has the whole state.
+    /// Stops the nodes and the API server and waits until everything is written. With a data
+    /// directory, the next start has the whole state.
     ///
-    /// A node removes its containers first. After 75 seconds the shutdown logs a warning and continues.
+    /// A node removes its containers first. After 75 seconds the shutdown logs a warning and
+    /// continues.
     ///
     /// ```
     /// # #[tokio::main]
@@ -524,13 +633,21 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn shutdown(self) {
-        let single = self.members.read().expect(UNBROKEN).values().next().map(|member| Arc::clone(&member.server));
+        let single = self
+            .members
+            .read()
+            .expect(UNBROKEN)
+            .values()
+            .next()
+            .map(|member| Arc::clone(&member.server));
         if let Some(server) = single.filter(|_| self.process.is_single()) {
             server.replica.hand_over().await;
         }
         self.process.shutdown.cancel();
         let members = std::mem::take(&mut *self.members.write().expect(UNBROKEN));
-        let stopping = members.into_values().map(|member| member.stop(&self.process));
+        let stopping = members
+            .into_values()
+            .map(|member| member.stop(&self.process));
         futures_util::future::join_all(stopping).await;
         let ending = std::mem::take(&mut *self.ending.lock().expect(UNBROKEN));
         futures_util::future::join_all(ending.into_values()).await;
@@ -590,15 +707,25 @@ pub struct ClusterMember<'a> {
 
 impl std::fmt::Debug for ClusterMember<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ClusterMember").field("id", &self.id.0).finish_non_exhaustive()
+        f.debug_struct("ClusterMember")
+            .field("id", &self.id.0)
+            .finish_non_exhaustive()
     }
 }
 
 impl ClusterMember<'_> {
     fn server(&self) -> ClusterResult<Arc<HttpServer>> {
         let members = self.cluster.members.read().expect(UNBROKEN);
-        let stopped = || Error::new(ErrorKind::Stopped, format!("member {} is not running", self.id.0));
-        members.get(&self.id).map(|member| Arc::clone(&member.server)).ok_or_else(stopped)
+        let stopped = || {
+            Error::new(
+                ErrorKind::Stopped,
+                format!("member {} is not running", self.id.0),
+            )
+        };
+        members
+            .get(&self.id)
+            .map(|member| Arc::clone(&member.server))
+            .ok_or_else(stopped)
     }
 
     /// Whether the member is running.
@@ -608,12 +735,19 @@ impl ClusterMember<'_> {
 
     /// Whether the member is the leader.
     pub fn is_leader(&self) -> bool {
-        self.server().is_ok_and(|server| *server.replica.leads.borrow())
+        self.server()
+            .is_ok_and(|server| *server.replica.leads.borrow())
     }
 
     /// The member's HTTPS address; `None` if the cluster does not listen.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.cluster.process.addresses.read().expect(UNBROKEN).get(&self.id).copied()
+        self.cluster
+            .process
+            .addresses
+            .read()
+            .expect(UNBROKEN)
+            .get(&self.id)
+            .copied()
     }
 
     /// Makes a request to this member as the user `admin` and waits for its whole answer.
@@ -647,7 +781,12 @@ impl ClusterMember<'_> {
     ///
     /// When the member is not running.
     pub async fn status(&self) -> ClusterResult<MemberStatus> {
-        let stopped = || Error::new(ErrorKind::Stopped, format!("member {} is not running", self.id.0));
+        let stopped = || {
+            Error::new(
+                ErrorKind::Stopped,
+                format!("member {} is not running", self.id.0),
+            )
+        };
         let status = self.server()?.replica.status().await.ok_or_else(stopped)?;
         Ok(MemberStatus {
             role: format!("{:?}", status.role).to_lowercase(),
@@ -671,15 +810,23 @@ impl ClusterMember<'_> {
     ///
     /// # Errors
     ///
-    /// When the member is not running, or is not the leader after ten seconds. It may lag too far, or have no vote.
+    /// When the member is not running, or is not the leader after ten seconds. It may lag too far,
+    /// or have no vote.
     pub async fn lead(&self) -> ClusterResult<()> {
         let server = self.server()?;
         let mut leads = server.replica.leads.clone();
         let led = tokio::time::timeout(LEAD_WAIT, async {
-            // The request is lost while the cluster has no leader, or when its leader has just died.
+            // The request is lost while the cluster has no leader, or when its leader has just
+            // died.
             loop {
-                server.replica.brain.send(Input::TransferLead(self.id)).await;
-                if let Ok(led) = tokio::time::timeout(LEAD_WAIT / 10, leads.wait_for(|leads| *leads)).await {
+                server
+                    .replica
+                    .brain
+                    .send(Input::TransferLead(self.id))
+                    .await;
+                if let Ok(led) =
+                    tokio::time::timeout(LEAD_WAIT / 10, leads.wait_for(|leads| *leads)).await
+                {
                     return led.map(drop);
                 }
             }
@@ -687,12 +834,16 @@ impl ClusterMember<'_> {
         .await;
         match led {
             Ok(Ok(())) => Ok(()),
-            _ => Err(Error::new(ErrorKind::Timeout, format!("member {} did not become the leader", self.id.0))),
+            _ => Err(Error::new(
+                ErrorKind::Timeout,
+                format!("member {} did not become the leader", self.id.0),
+            )),
         }
     }
 
-    /// Kills the member. It falls silent, leaves open requests unanswered, and loses its node's pods. It keeps its durable state,
-    /// also in an in-memory cluster. Does nothing to a stopped member.
+    /// Kills the member. It falls silent, leaves open requests unanswered, and loses its node's
+    /// pods. It keeps its durable state, also in an in-memory cluster. Does nothing to a stopped
+    /// member.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -709,10 +860,16 @@ impl ClusterMember<'_> {
         drop(self.end());
     }
 
-    /// Stops the member in a task that [`Cluster::shutdown`] waits for. The channel closes when the member has stopped.
+    /// Stops the member in a task that [`Cluster::shutdown`] waits for. The channel closes when the
+    /// member has stopped.
     fn end(&self) -> oneshot::Receiver<()> {
         let (running, ended) = oneshot::channel();
-        let member = self.cluster.members.write().expect(UNBROKEN).remove(&self.id);
+        let member = self
+            .cluster
+            .members
+            .write()
+            .expect(UNBROKEN)
+            .remove(&self.id);
         if let Some(member) = member {
             member.cut(&self.cluster.process);
             let process = Arc::clone(&self.cluster.process);
@@ -720,12 +877,17 @@ impl ClusterMember<'_> {
                 member.stop(&process).await;
                 drop(running);
             });
-            self.cluster.ending.lock().expect(UNBROKEN).insert(self.id, ending);
+            self.cluster
+                .ending
+                .lock()
+                .expect(UNBROKEN)
+                .insert(self.id, ending);
         }
         ended
     }
 
-    /// Stops the member and waits until everything is written. A leader first transfers its leadership if it can. Does nothing to a stopped member.
+    /// Stops the member and waits until everything is written. A leader first transfers its
+    /// leadership if it can. Does nothing to a stopped member.
     pub async fn stop(&self) {
         if let Ok(server) = self.server() {
             server.replica.hand_over().await;
@@ -733,8 +895,8 @@ impl ClusterMember<'_> {
         let _ = self.end().await;
     }
 
-    /// Restarts the member from its durable state, and returns when it has caught up and has its node. In an in-memory cluster, import
-    /// its images again.
+    /// Restarts the member from its durable state, and returns when it has caught up and has its
+    /// node. In an in-memory cluster, import its images again.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -750,12 +912,16 @@ impl ClusterMember<'_> {
     ///
     /// # Errors
     ///
-    /// When the member is already running, its address is in use, its data is unusable, or it finds no leader in time.
+    /// When the member is already running, its address is in use, its data is unusable, or it finds
+    /// no leader in time.
     pub async fn start(&self) -> ClusterResult<()> {
         let cluster = self.cluster;
         let id = self.id;
         if self.is_running() {
-            return Err(Error::new(ErrorKind::Invalid, format!("member {} is already running", id.0)));
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                format!("member {} is already running", id.0),
+            ));
         }
         let ending = cluster.ending.lock().expect(UNBROKEN).remove(&id);
         if let Some(ending) = ending {
@@ -773,9 +939,16 @@ impl ClusterMember<'_> {
         let current = async { views.wait_for(start::is_bootstrapped).await.map(drop) };
         let started = match tokio::time::timeout(CATCH_UP_WAIT, current).await {
             Ok(Ok(())) => cluster.complete(id, listener).await,
-            Ok(Err(_)) => Err(Error::new(ErrorKind::Stopped, format!("member {} was stopped", id.0))),
+            Ok(Err(_)) => Err(Error::new(
+                ErrorKind::Stopped,
+                format!("member {} was stopped", id.0),
+            )),
             Err(_) => {
-                let what = format!("member {} found no leader within {} s", id.0, CATCH_UP_WAIT.as_secs());
+                let what = format!(
+                    "member {} found no leader within {} s",
+                    id.0,
+                    CATCH_UP_WAIT.as_secs()
+                );
                 Err(Error::new(ErrorKind::Timeout, what))
             }
         };

@@ -1,6 +1,8 @@
-//! WebAssembly components and their host: the interfaces that the host offers to them, and calls of the functions that they export.
+//! WebAssembly components and their host: the interfaces that the host offers to them, and calls of
+//! the functions that they export.
 //!
-//! `docs/guides/embedding.md` is the guide. This host offers a function, runs a component that imports it, and calls that component:
+//! `docs/guides/embedding.md` is the guide. This host offers a function, runs a component that
+//! imports it, and calls that component:
 //!
 //! ```
 //! use std::time::Duration;
@@ -59,6 +61,6 @@ pub use client::ComponentClient;
 pub(crate) use client::Reach;
 pub use coracle_runtime::{KeyValueAnswer, KeyValueAnswering, KeyValueCall, KeyValueError};
 pub use coracle_runtime_wasm::{
-    Application, ApplicationFormat, ApplicationSource, CallError, CallErrorKind, CallStore, Caller, Component,
-    ContainerHandle, Getter, Guest, HasCaller, Interface, Route, Router, SocketUse,
+    Application, ApplicationFormat, ApplicationSource, CallError, CallErrorKind, CallStore, Caller,
+    Component, ContainerHandle, Getter, Guest, HasCaller, Interface, Route, Router, SocketUse,
 };

@@ -65,9 +65,15 @@ impl Pods for Ways {
         Some(Box::pin(async move { network.dial_api_server().await }))
     }
 
-    fn call(&self, node: &str, request: Bytes) -> Option<BoxFuture<'static, Result<Bytes, Unanswered>>> {
+    fn call(
+        &self,
+        node: &str,
+        request: Bytes,
+    ) -> Option<BoxFuture<'static, Result<Bytes, Unanswered>>> {
         let (network, member) = self.peers.elsewhere(node)?;
-        Some(Box::pin(async move { network.call(member, "/call", request).await }))
+        Some(Box::pin(async move {
+            network.call(member, "/call", request).await
+        }))
     }
 }
 
@@ -85,12 +91,23 @@ impl Api for WeakApi {
     }
 
     fn fork_rng(&self) -> Rng {
-        self.rng.lock().expect("nothing panics while it draws").fork()
+        self.rng
+            .lock()
+            .expect("nothing panics while it draws")
+            .fork()
     }
 
     fn member_addresses(&self) -> Vec<SocketAddr> {
-        let records = self.api.upgrade().map(|api| api.member_records()).unwrap_or_default();
-        records.iter().flat_map(|record| &record.addresses).filter_map(|address| address.parse().ok()).collect()
+        let records = self
+            .api
+            .upgrade()
+            .map(|api| api.member_records())
+            .unwrap_or_default();
+        records
+            .iter()
+            .flat_map(|record| &record.addresses)
+            .filter_map(|address| address.parse().ok())
+            .collect()
     }
 
     fn respond(&self, request: Request) -> Responding {
@@ -106,15 +123,30 @@ impl Api for WeakApi {
 
 /// The ranges of addresses of pods and of Services.
 pub(crate) fn ranges(options: &ServerOptions) -> (Range, Range) {
-    let pods = Range { network: options.ranges.pod_network, prefix: options.ranges.pod_prefix };
-    (pods, Range { network: options.ranges.service_network, prefix: options.ranges.service_prefix })
+    let pods = Range {
+        network: options.ranges.pod_network,
+        prefix: options.ranges.pod_prefix,
+    };
+    (
+        pods,
+        Range {
+            network: options.ranges.service_network,
+            prefix: options.ranges.service_prefix,
+        },
+    )
 }
 
-/// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and the DNS. Gives the address of the DNS
-/// where the member serves it at one of this machine.
-pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
+/// Starts what a member serves beside its API: ports of Services, Ingresses, the host's network and
+/// the DNS. Gives the address of the DNS where the member serves it at one of this machine.
+pub(crate) async fn start(
+    process: &Process,
+    member: &mut Member,
+) -> Result<Option<SocketAddr>, Error> {
     let plane = Arc::clone(&member.api.data_plane);
-    member.spawn("scale from zero", scale_from_zero(member.reconciler(), plane));
+    member.spawn(
+        "scale from zero",
+        scale_from_zero(member.reconciler(), plane),
+    );
     edge::start(process, member).await
 }
 
@@ -128,11 +160,17 @@ async fn scale_from_zero(reconciler: Reconciler, plane: Arc<DataPlane>) {
             reporter.lock().await.report(&event).await;
         }
     };
-    reconciler.run(ScaleFromZero::default(), stream::repeat(()).then(|()| scaler.next_to_start()), end).await;
+    reconciler
+        .run(
+            ScaleFromZero::default(),
+            stream::repeat(()).then(|()| scaler.next_to_start()),
+            end,
+        )
+        .await;
 }
 
-/// Runs the privileged helper of [`crate::program::ProgramOptions::host_network_helper`]. It changes the host's network as its standard input
-/// commands, until that input ends.
+/// Runs the privileged helper of [`crate::program::ProgramOptions::host_network_helper`]. It
+/// changes the host's network as its standard input commands, until that input ends.
 ///
 /// # Errors
 ///

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// An error of a cluster: readable lines with the cause first, and a kind to match on.
 ///
-/// `Debug` prints these lines and the sources, too. So a failed `unwrap()` and an error from `main` are readable.
+/// `Debug` prints these lines and the sources, too. So a failed `unwrap()` and an error from `main`
+/// are readable.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -52,14 +53,24 @@ pub struct Location {
 
 impl Location {
     pub(crate) fn moved_to(&self, Position { line, column }: Position) -> Self {
-        Self { line, column, ..self.clone() }
+        Self {
+            line,
+            column,
+            ..self.clone()
+        }
     }
 }
 
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.file.iter().try_for_each(|file| write!(f, "{}, ", file.display()))?;
-        write!(f, "document {}, line {}, column {}", self.document, self.line, self.column)
+        self.file
+            .iter()
+            .try_for_each(|file| write!(f, "{}, ", file.display()))?;
+        write!(
+            f,
+            "document {}, line {}, column {}",
+            self.document, self.line, self.column
+        )
     }
 }
 
@@ -98,7 +109,13 @@ pub enum ErrorKind {
 
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), source: None, status: None, location: None }
+        Self {
+            kind,
+            message: message.into(),
+            source: None,
+            status: None,
+            location: None,
+        }
     }
 
     /// Puts a place before the message.
@@ -110,28 +127,49 @@ impl Error {
     }
 
     pub(crate) fn about(self, status: Option<Status>, location: Option<Location>) -> Self {
-        Self { status: status.map(Box::new), location: location.map(Box::new), ..self }
+        Self {
+            status: status.map(Box::new),
+            location: location.map(Box::new),
+            ..self
+        }
     }
 
-    pub(crate) fn because(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+    pub(crate) fn because(
+        mut self,
+        source: impl std::error::Error + Send + Sync + 'static,
+    ) -> Self {
         self.source = Some(Box::new(source));
         self
     }
 
     pub(crate) fn certificate(source: rcgen::Error) -> Self {
-        Self::new(ErrorKind::Certificate, "cannot generate the cluster's certificates").because(source)
+        Self::new(
+            ErrorKind::Certificate,
+            "cannot generate the cluster's certificates",
+        )
+        .because(source)
     }
 
     pub(crate) fn tls(source: &(impl fmt::Display + ?Sized)) -> Self {
-        Self::new(ErrorKind::Certificate, format!("TLS cannot be set up: {source}"))
+        Self::new(
+            ErrorKind::Certificate,
+            format!("TLS cannot be set up: {source}"),
+        )
     }
 
     pub(crate) fn randomness() -> Self {
-        Self::new(ErrorKind::Certificate, "cannot get random bytes from the operating system")
+        Self::new(
+            ErrorKind::Certificate,
+            "cannot get random bytes from the operating system",
+        )
     }
 
     pub(crate) fn file(what: &str, path: &Path, source: std::io::Error) -> Self {
-        Self::new(ErrorKind::DataDirectory, format!("cannot {what} {}", path.display())).because(source)
+        Self::new(
+            ErrorKind::DataDirectory,
+            format!("cannot {what} {}", path.display()),
+        )
+        .because(source)
     }
 
     pub(crate) fn api(status: &Status) -> Self {
@@ -143,12 +181,14 @@ impl Error {
         self.kind
     }
 
-    /// The API server's refusal, with its code, reason and causes. For a manifest, it is the first refusal.
+    /// The API server's refusal, with its code, reason and causes. For a manifest, it is the first
+    /// refusal.
     pub fn status(&self) -> Option<&Status> {
         self.status.as_deref()
     }
 
-    /// The place of the mistake in a manifest: the field that a refusal names, or else its object. `None` for a typed object.
+    /// The place of the mistake in a manifest: the field that a refusal names, or else its object.
+    /// `None` for a typed object.
     pub fn location(&self) -> Option<&Location> {
         self.location.as_deref()
     }
@@ -163,7 +203,10 @@ impl From<coracle_disk::Error> for Error {
             coracle_disk::ErrorKind::Randomness => ErrorKind::Certificate,
             _ => ErrorKind::DataDirectory,
         };
-        Self { source, ..Self::new(kind, message) }
+        Self {
+            source,
+            ..Self::new(kind, message)
+        }
     }
 }
 
@@ -176,7 +219,8 @@ impl fmt::Display for Error {
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
-        let mut sources = std::iter::successors(std::error::Error::source(self), |error| error.source());
+        let mut sources =
+            std::iter::successors(std::error::Error::source(self), |error| error.source());
         sources.try_for_each(|source| write!(f, "\n  caused by: {source}"))?;
         write!(f, "\n  (ErrorKind::{:?})", self.kind)
     }

@@ -1,6 +1,8 @@
-//! Faults of a client's requests and watches, as data. Tests build them, and administrators send the same as JSON.
+//! Faults of a client's requests and watches, as data. Tests build them, and administrators send
+//! the same as JSON.
 //!
-//! Each is something that a real Kubernetes does to its clients. `docs/reference/faults.md` says how each arises there.
+//! Each is something that a real Kubernetes does to its clients. `docs/reference/faults.md` says
+//! how each arises there.
 
 pub(crate) mod injector;
 
@@ -53,8 +55,8 @@ impl Effect {
     }
 }
 
-/// An effect, and the requests or watch events that it selects. It happens once, at the first of them, unless
-/// [`Self::nth`] or [`Self::times`] says otherwise.
+/// An effect, and the requests or watch events that it selects. It happens once, at the first of
+/// them, unless [`Self::nth`] or [`Self::times`] says otherwise.
 ///
 /// ```
 /// let fault = coracle::Fault::conflict().resource("deployments").name("web").nth(2);
@@ -69,7 +71,8 @@ pub struct Fault {
     code: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     seconds: Option<f64>,
-    /// In a search, a fault of a watch also ends when the cluster is quiet after this many further steps.
+    /// In a search, a fault of a watch also ends when the cluster is quiet after this many further
+    /// steps.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) steps: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -130,7 +133,10 @@ impl fmt::Display for Subject {
 /// `deployments/status` for `deployments.apps/status`.
 pub(crate) fn without_group(resource: &str) -> String {
     let (resource, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
-    format!("{}{subresource}", resource.split('.').next().unwrap_or_default())
+    format!(
+        "{}{subresource}",
+        resource.split('.').next().unwrap_or_default()
+    )
 }
 
 impl Fault {
@@ -152,18 +158,27 @@ impl Fault {
     }
 
     fn lasting(effect: Effect, duration: Duration) -> Self {
-        Self { seconds: Some(duration.as_secs_f64()), ..Self::new(effect) }
+        Self {
+            seconds: Some(duration.as_secs_f64()),
+            ..Self::new(effect)
+        }
     }
 
     /// The fault of a watch in a search.
     #[cfg(feature = "client")]
     pub(crate) fn for_steps(effect: Effect, steps: u32, at_most: Duration) -> Self {
-        Self { steps: Some(steps), ..Self::lasting(effect, at_most) }
+        Self {
+            steps: Some(steps),
+            ..Self::lasting(effect, at_most)
+        }
     }
 
     /// The server refuses a request with 429, 500, 503 or 504, and does nothing.
     pub fn error(code: u16) -> Self {
-        Self { code: Some(code), ..Self::new(Effect::Error) }
+        Self {
+            code: Some(code),
+            ..Self::new(Effect::Error)
+        }
     }
 
     /// The server carries out a write, and then answers 500 with `etcdserver: request timed out`.
@@ -176,7 +191,8 @@ impl Fault {
         Self::new(Effect::LostAnswer)
     }
 
-    /// Another client changes the object just before a write, which then gets 409. It selects only writes that name a `resourceVersion`.
+    /// Another client changes the object just before a write, which then gets 409. It selects only
+    /// writes that name a `resourceVersion`.
     ///
     /// The other client adds an annotation and removes it again, so watches report the change.
     pub fn conflict() -> Self {
@@ -188,7 +204,8 @@ impl Fault {
         Self::lasting(Effect::Delay, duration)
     }
 
-    /// The controller ends after a write, before it reads the answer. A second later it starts again without its memory.
+    /// The controller ends after a write, before it reads the answer. A second later it starts
+    /// again without its memory.
     pub fn crash() -> Self {
         Self::new(Effect::Crash)
     }
@@ -198,46 +215,69 @@ impl Fault {
         Self::lasting(Effect::Lag, duration)
     }
 
-    /// A watch drops an event and all later ones for this time, and then ends with 410. The client's new list shows only their result.
+    /// A watch drops an event and all later ones for this time, and then ends with 410. The
+    /// client's new list shows only their result.
     pub fn relist(duration: Duration) -> Self {
         Self::lasting(Effect::Relist, duration)
     }
 
-    /// A watch ends with 410 this long after an event, and the client reaches a server that has seen nothing since that event.
+    /// A watch ends with 410 this long after an event, and the client reaches a server that has
+    /// seen nothing since that event.
     ///
-    /// As in Kubernetes, only a list with `resourceVersion=0` gets the older state. The server catches up three seconds later.
+    /// As in Kubernetes, only a list with `resourceVersion=0` gets the older state. The server
+    /// catches up three seconds later.
     pub fn older_view(duration: Duration) -> Self {
         Self::lasting(Effect::OlderView, duration)
     }
 
-    /// Selects a verb of RBAC, or with `write` all that write. For a watch's fault it selects `added`, `modified` or `deleted` events.
+    /// Selects a verb of RBAC, or with `write` all that write. For a watch's fault it selects
+    /// `added`, `modified` or `deleted` events.
     pub fn verb(self, verb: impl Into<String>) -> Self {
-        Self { verb: Some(verb.into()), ..self }
+        Self {
+            verb: Some(verb.into()),
+            ..self
+        }
     }
 
-    /// Selects a resource by any name that kubectl takes. As in RBAC, `pods` does not include `pods/status`.
+    /// Selects a resource by any name that kubectl takes. As in RBAC, `pods` does not include
+    /// `pods/status`.
     pub fn resource(self, resource: impl Into<String>) -> Self {
-        Self { resource: Some(resource.into()), ..self }
+        Self {
+            resource: Some(resource.into()),
+            ..self
+        }
     }
 
     /// Selects a namespace.
     pub fn namespace(self, namespace: impl Into<String>) -> Self {
-        Self { namespace: Some(namespace.into()), ..self }
+        Self {
+            namespace: Some(namespace.into()),
+            ..self
+        }
     }
 
     /// Selects the objects with this name.
     pub fn name(self, name: impl Into<String>) -> Self {
-        Self { name: Some(name.into()), ..self }
+        Self {
+            name: Some(name.into()),
+            ..self
+        }
     }
 
     /// Begins at this one of the selected requests or events, counted from 1 since the injection.
     pub fn nth(self, nth: u64) -> Self {
-        Self { nth: Some(nth), ..self }
+        Self {
+            nth: Some(nth),
+            ..self
+        }
     }
 
     /// Happens at this many selected requests or events in a row.
     pub fn times(self, times: u64) -> Self {
-        Self { times: Some(times), ..self }
+        Self {
+            times: Some(times),
+            ..self
+        }
     }
 
     /// What the fault does.
@@ -261,20 +301,42 @@ impl Fault {
     /// Refuses a fault that could never happen, and gives its resource the name that requests have.
     pub(crate) fn checked(mut self, registry: &Registry) -> Result<Self, String> {
         let effect = serde_json::json!(self.effect);
-        let texts = [&self.user, &self.user_agent, &self.verb, &self.resource, &self.namespace, &self.name];
-        if texts.into_iter().flatten().any(|text| text.len() > TEXT_BYTES_MAX) {
-            return Err(format!("a text of a fault has at most {TEXT_BYTES_MAX} bytes"));
+        let texts = [
+            &self.user,
+            &self.user_agent,
+            &self.verb,
+            &self.resource,
+            &self.namespace,
+            &self.name,
+        ];
+        if texts
+            .into_iter()
+            .flatten()
+            .any(|text| text.len() > TEXT_BYTES_MAX)
+        {
+            return Err(format!(
+                "a text of a fault has at most {TEXT_BYTES_MAX} bytes"
+            ));
         }
         if self.nth == Some(0) || self.times == Some(0) {
             return Err("nth and times count from 1".into());
         }
-        if self.code.is_some_and(|code| self.effect != Effect::Error || !ERROR_CODES.contains(&code)) {
-            return Err(format!("only the effect \"error\" has a code, which is one of {ERROR_CODES:?}"));
+        if self
+            .code
+            .is_some_and(|code| self.effect != Effect::Error || !ERROR_CODES.contains(&code))
+        {
+            return Err(format!(
+                "only the effect \"error\" has a code, which is one of {ERROR_CODES:?}"
+            ));
         }
         let lasts = self.effect.is_of_watch() || self.effect == Effect::Delay;
         match self.seconds {
             Some(seconds) if lasts && (0.0..=f64::from(SECONDS_MAX)).contains(&seconds) => {}
-            _ if lasts => return Err(format!("the effect {effect} needs seconds from 0 to {SECONDS_MAX}")),
+            _ if lasts => {
+                return Err(format!(
+                    "the effect {effect} needs seconds from 0 to {SECONDS_MAX}"
+                ));
+            }
             Some(_) => return Err(format!("the effect {effect} takes no seconds")),
             None => {}
         }
@@ -285,15 +347,22 @@ impl Fault {
             _ => [&WRITES[..], &["write"]].concat(),
         };
         if let Some(verb) = self.verb.as_deref().filter(|verb| !verbs.contains(verb)) {
-            return Err(format!("the effect {effect} does not take the verb {verb:?}, only {}", verbs.join(", ")));
+            return Err(format!(
+                "the effect {effect} does not take the verb {verb:?}, only {}",
+                verbs.join(", ")
+            ));
         }
         if let Some(named) = &self.resource {
             let (name, subresource) = named.split_at(named.find('/').unwrap_or(named.len()));
             let has = |resource: &&coracle_api::Resource| match subresource.strip_prefix('/') {
-                Some(subresource) => !self.effect.is_of_watch() && resource.subresource(subresource).is_some(),
+                Some(subresource) => {
+                    !self.effect.is_of_watch() && resource.subresource(subresource).is_some()
+                }
                 None => true,
             };
-            let unknown = || format!("the server doesn't have a resource type {named:?} for the effect {effect}");
+            let unknown = || {
+                format!("the server doesn't have a resource type {named:?} for the effect {effect}")
+            };
             let resource = registry.by_name(name).filter(has).ok_or_else(unknown)?;
             self.resource = Some(format!("{}{subresource}", resource.group_resource));
         }
@@ -308,18 +377,25 @@ impl Fault {
             Effect::ErrorAfterWrite | Effect::LostAnswer | Effect::Crash => subject.is_write(),
             Effect::Lag | Effect::Relist | Effect::OlderView => subject.is_event(),
         };
-        let is = |wanted: &Option<String>, found: &str| wanted.as_deref().is_none_or(|wanted| wanted == found);
+        let is = |wanted: &Option<String>, found: &str| {
+            wanted.as_deref().is_none_or(|wanted| wanted == found)
+        };
         fits && (is(&self.verb, subject.verb) || (is(&self.verb, "write") && subject.is_write()))
             && is(&self.resource, &subject.resource)
             && is(&self.namespace, &subject.namespace)
             && is(&self.name, &subject.name)
             && is(&self.user, &subject.user)
-            && self.user_agent.as_deref().is_none_or(|prefix| subject.user_agent.starts_with(prefix))
+            && self
+                .user_agent
+                .as_deref()
+                .is_none_or(|prefix| subject.user_agent.starts_with(prefix))
     }
 
     /// Whether the fault happens at the `count`th subject that it selects.
     pub(crate) fn is_due(&self, count: u64) -> bool {
-        count.checked_sub(self.nth.unwrap_or(1)).is_some_and(|past| past < self.times.unwrap_or(1))
+        count
+            .checked_sub(self.nth.unwrap_or(1))
+            .is_some_and(|past| past < self.times.unwrap_or(1))
     }
 }
 
@@ -332,8 +408,12 @@ mod tests {
         let refusal = |fault: Fault| fault.checked(&Registry::builtin()).unwrap_err();
         let second = Duration::from_secs(1);
         assert!(refusal(Fault::error(404)).contains("429, 500, 503, 504"));
-        assert!(refusal(Fault::conflict().verb("create")).contains("only update, patch, delete, write"));
-        assert!(refusal(Fault::lag(second).verb("watch")).contains("only added, modified, deleted"));
+        assert!(
+            refusal(Fault::conflict().verb("create")).contains("only update, patch, delete, write")
+        );
+        assert!(
+            refusal(Fault::lag(second).verb("watch")).contains("only added, modified, deleted")
+        );
         assert!(refusal(Fault::lag(second).resource("pods/status")).contains("\"pods/status\""));
         assert!(refusal(Fault::crash().resource("pdos")).contains("\"pdos\""));
         assert!(refusal(Fault::crash().nth(0)).contains("from 1"));
@@ -343,8 +423,17 @@ mod tests {
 
     #[test]
     fn a_resource_has_any_of_its_names_and_excludes_its_subresources() {
-        let patch = |resource: &str| Subject { verb: "patch", resource: resource.into(), ..Subject::default() };
-        let checked = |name| Fault::crash().resource(name).checked(&Registry::builtin()).unwrap();
+        let patch = |resource: &str| Subject {
+            verb: "patch",
+            resource: resource.into(),
+            ..Subject::default()
+        };
+        let checked = |name| {
+            Fault::crash()
+                .resource(name)
+                .checked(&Registry::builtin())
+                .unwrap()
+        };
         assert!(checked("deploy").selects(&patch("deployments.apps")));
         assert!(checked("Deployment/status").selects(&patch("deployments.apps/status")));
         assert!(!checked("deployments").selects(&patch("deployments.apps/status")));

@@ -1,6 +1,8 @@
-//! Containers that are async functions of the host: see [`ClusterBuilder::function`](crate::ClusterBuilder::function).
+//! Containers that are async functions of the host: see
+//! [`ClusterBuilder::function`](crate::ClusterBuilder::function).
 //!
-//! A function gets a [`Context`], and its result is the exit code ([`IntoExitCode`]). This one echoes lines until its pod is deleted:
+//! A function gets a [`Context`], and its result is the exit code ([`IntoExitCode`]). This one
+//! echoes lines until its pod is deleted:
 //!
 //! ```
 //! use std::time::Duration;

@@ -1,4 +1,5 @@
-//! HTTP around the API server: requests become plain values, answers become responses, watches and tunnels become streams.
+//! HTTP around the API server: requests become plain values, answers become responses, watches and
+//! tunnels become streams.
 //!
 //! Nothing is decided here about Kubernetes' semantics: `coracle-apiserver` does that.
 
@@ -56,7 +57,12 @@ pub(crate) use server::{Access, HttpServer};
 pub(crate) use upload::IMAGE_UPLOADS_MAX;
 
 /// Headers that the API server may read, beside those that have a field of their own.
-const PASSED_HEADERS: [&str; 4] = ["if-none-match", "impersonate-user", "impersonate-group", "impersonate-uid"];
+const PASSED_HEADERS: [&str; 4] = [
+    "if-none-match",
+    "impersonate-user",
+    "impersonate-group",
+    "impersonate-uid",
+];
 
 /// The user of an in-process client, which needs no header.
 #[derive(Clone, Debug)]
@@ -73,7 +79,8 @@ pub(crate) struct Certified {
     expires: coracle_base::Timestamp,
 }
 
-/// Marks a request from a socket. The server applies the client limits to it and watches its connection for stalls.
+/// Marks a request from a socket. The server applies the client limits to it and watches its
+/// connection for stalls.
 #[derive(Clone, Debug)]
 pub(crate) struct Outside {
     movement: Arc<Movement>,
@@ -85,22 +92,37 @@ pub(crate) struct Outside {
 const ALWAYS_ANSWERED: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
 /// The paths that a worker serves to the user of its own machine.
-const ON_A_WORKER: [&str; 7] =
-    ["/healthz", "/livez", "/readyz", "/version", "/metrics", "/coracle/v1/members/meet", "/coracle/v1/shutdown"];
+const ON_A_WORKER: [&str; 7] = [
+    "/healthz",
+    "/livez",
+    "/readyz",
+    "/version",
+    "/metrics",
+    "/coracle/v1/members/meet",
+    "/coracle/v1/shutdown",
+];
 
 /// The router: one handler for everything, as paths are the API server's business.
 pub(crate) fn router(server: Arc<HttpServer>) -> axum::Router {
-    axum::Router::new().fallback(move |request: http::Request<Body>| respond(Arc::clone(&server), request))
+    axum::Router::new()
+        .fallback(move |request: http::Request<Body>| respond(Arc::clone(&server), request))
 }
 
 /// Answers one request.
-pub(crate) fn respond(server: Arc<HttpServer>, request: http::Request<Body>) -> impl Future<Output = Response<Body>> {
+pub(crate) fn respond(
+    server: Arc<HttpServer>,
+    request: http::Request<Body>,
+) -> impl Future<Output = Response<Body>> {
     let id = server.api.fork_rng().uuid();
     let span = tracing::debug_span!("request", method = %request.method(), path = request.uri().path(), audit_id = id);
     handle(server, request, id).instrument(span)
 }
 
-async fn handle(server: Arc<HttpServer>, request: http::Request<Body>, id: String) -> Response<Body> {
+async fn handle(
+    server: Arc<HttpServer>,
+    request: http::Request<Body>,
+    id: String,
+) -> Response<Body> {
     let started = tokio::time::Instant::now();
     let (mut parts, body) = request.into_parts();
     let _in_flight = server.metrics.begin(&parts.method);
@@ -114,9 +136,15 @@ async fn handle(server: Arc<HttpServer>, request: http::Request<Body>, id: Strin
     }
     let code = response.status().as_u16();
     let took = started.elapsed();
-    server.metrics.request(labels(&server.replica.view().registry(), &parts), code, took);
+    server.metrics.request(
+        labels(&server.replica.view().registry(), &parts),
+        code,
+        took,
+    );
     tracing::debug!(code, ?took, "answered");
-    let Some(Outside { movement, .. }) = outside else { return response };
+    let Some(Outside { movement, .. }) = outside else {
+        return response;
+    };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         movement.become_tunnel();
         return response;
@@ -125,13 +153,19 @@ async fn handle(server: Arc<HttpServer>, request: http::Request<Body>, id: Strin
 }
 
 /// Ends a watch, a log or a tunnel with the credential or the dashboard session that opened it.
-fn end_with_credential(server: &HttpServer, parts: &Parts, response: Response<Body>) -> Response<Body> {
+fn end_with_credential(
+    server: &HttpServer,
+    parts: &Parts,
+    response: Response<Body>,
+) -> Response<Body> {
     let is_tunnel = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     if !is_tunnel && response.body().size_hint().exact().is_some() {
         return response;
     }
-    let revocation =
-        parts.extensions.get().map(|credential| server.api.keyring.revocation(credential).map(drop).boxed());
+    let revocation = parts
+        .extensions
+        .get()
+        .map(|credential| server.api.keyring.revocation(credential).map(drop).boxed());
     let session = dashboard::end_of_session(server, parts).map(futures_util::FutureExt::boxed);
     if revocation.is_none() && session.is_none() {
         return response;
@@ -147,9 +181,15 @@ fn end_with_credential(server: &HttpServer, parts: &Parts, response: Response<Bo
     }
 }
 
-/// The labels of a request in the metrics. A client can invent any number of methods, so unknown ones share a label.
+/// The labels of a request in the metrics. A client can invent any number of methods, so unknown
+/// ones share a label.
 fn labels(registry: &Registry, parts: &Parts) -> RequestLabels {
-    let Ok(method) = method(&parts.method) else { return RequestLabels { verb: "other", ..RequestLabels::default() } };
+    let Ok(method) = method(&parts.method) else {
+        return RequestLabels {
+            verb: "other",
+            ..RequestLabels::default()
+        };
+    };
     let mut request = Request::new(method, parts.uri.path(), UserInfo::default());
     request.query = query(parts.uri.query().unwrap_or_default());
     request.content_type = header(&parts.headers, "content-type");
@@ -175,26 +215,41 @@ async fn serve(
         return file;
     }
     let token = websocket::take_token(&mut parts.headers);
-    // A proxy before this server may have credentials of its own in the header, such as `Basic`: the token of a WebSocket counts beside them.
+    // A proxy before this server may have credentials of its own in the header, such as `Basic`:
+    // the token of a WebSocket counts beside them.
     let authorization = token.map(|token| {
-        dashboard::bearer(parts).map(str::to_owned).or_else(|| token.map(|token| format!("Bearer {token}")))
+        dashboard::bearer(parts)
+            .map(str::to_owned)
+            .or_else(|| token.map(|token| format!("Bearer {token}")))
     });
     let is_current = server.replica.is_current();
-    let session = dashboard::authenticate(server, parts, authorization.as_ref().ok().and_then(Option::as_deref));
+    let session = dashboard::authenticate(
+        server,
+        parts,
+        authorization.as_ref().ok().and_then(Option::as_deref),
+    );
     let user = session.unwrap_or_else(|| authenticate(server, parts, authorization));
     let user = match user {
         Ok(user) => user,
         // A token's ServiceAccount is not in the view yet.
         Err(_) if !is_current => {
-            return Err(unavailable("this member has just started and has not caught up with the cluster; try again"));
+            return Err(unavailable(
+                "this member has just started and has not caught up with the cluster; try again",
+            ));
         }
         Err(status) => return Err(audited::sent_away(server, parts, audit_id, status).await),
     };
     let path = decode_path(parts.uri.path())?;
     let mut audited = Audited::begin(server, parts, audit_id, &path, &user).await;
-    let credential = parts.extensions.get::<Credential>().filter(|_| !admin::REVOKING.contains(&path.as_str()));
-    let revocation = futures_util::future::OptionFuture::from(credential.map(|it| server.api.keyring.revocation(it)));
-    // A request may wait for its body or for the read barrier, and its credential may end meanwhile.
+    let credential = parts
+        .extensions
+        .get::<Credential>()
+        .filter(|_| !admin::REVOKING.contains(&path.as_str()));
+    let revocation = futures_util::future::OptionFuture::from(
+        credential.map(|it| server.api.keyring.revocation(it)),
+    );
+    // A request may wait for its body or for the read barrier, and its credential may end
+    // meanwhile.
     let answered = tokio::select! {
         biased;
         Some(revoked) = revocation => Err(revoked),
@@ -203,7 +258,8 @@ async fn serve(
     audited.ended(answered).await
 }
 
-/// The user of a request without a dashboard session. Afterwards the request's extensions have its [`Credential`], if it has one.
+/// The user of a request without a dashboard session. Afterwards the request's extensions have its
+/// [`Credential`], if it has one.
 fn authenticate(
     server: &HttpServer,
     parts: &mut Parts,
@@ -220,7 +276,11 @@ fn authenticate(
     }
     let view = server.replica.view();
     let now = server.replica.now().wall;
-    let (user, credential) = server.api.authenticator.user(authorization?.as_deref(), &view, now)?;
+    let (user, credential) =
+        server
+            .api
+            .authenticator
+            .user(authorization?.as_deref(), &view, now)?;
     if let Some(credential) = credential {
         parts.extensions.insert(credential);
     }
@@ -253,10 +313,14 @@ fn flow_of(server: &HttpServer, parts: &Parts, user: &UserInfo) -> Result<Option
         }
         reserved.keep();
     }
-    Ok(parts.extensions.get::<Outside>().map(|_| server.access.requests.flow(user)))
+    Ok(parts
+        .extensions
+        .get::<Outside>()
+        .map(|_| server.access.requests.flow(user)))
 }
 
-/// Waits for a request slot. The caller reads the body first, or a client that sends none would keep the slot.
+/// Waits for a request slot. The caller reads the body first, or a client that sends none would
+/// keep the slot.
 async fn wait_for_turn(flow: Option<&Flow>) -> Result<Option<Turn>, Status> {
     match flow {
         Some(flow) => flow.turn().await.map(Some),
@@ -264,16 +328,20 @@ async fn wait_for_turn(flow: Option<&Flow>) -> Result<Option<Turn>, Status> {
     }
 }
 
-/// The answer of a health endpoint while a check fails that only the driver can make. Anonymous clients read the text, so it has no details.
+/// The answer of a health endpoint while a check fails that only the driver can make. Anonymous
+/// clients read the text, so it has no details.
 fn failed_check(server: &HttpServer, path: &str) -> Option<String> {
     let endpoint = path.trim_matches('/');
     let failed = match endpoint {
         "healthz" | "livez" | "readyz"
-            if server.replica.shutdown.is_cancelled() && server.supervisor.failure.get().is_some() =>
+            if server.replica.shutdown.is_cancelled()
+                && server.supervisor.failure.get().is_some() =>
         {
             "tasks failed: this member stops, and its log says why"
         }
-        "readyz" if server.replica.quorum_loss().is_some() => "quorum failed: this member reaches no majority",
+        "readyz" if server.replica.quorum_loss().is_some() => {
+            "quorum failed: this member reaches no majority"
+        }
         _ => return None,
     };
     Some(format!("[-]{failed}\n{endpoint} check failed\n"))
@@ -309,21 +377,39 @@ async fn answer(
     }
     // The reader of queries drops a pair that it cannot decode, and that pair may be `dryRun`.
     let pairs = parts.uri.query().unwrap_or_default();
-    if path.starts_with("/coracle/") && query(pairs).len() != pairs.split('&').filter(|pair| !pair.is_empty()).count() {
-        return Err(Status::bad_request("the query is not percent-encoded UTF-8"));
+    if path.starts_with("/coracle/")
+        && query(pairs).len() != pairs.split('&').filter(|pair| !pair.is_empty()).count()
+    {
+        return Err(Status::bad_request(
+            "the query is not percent-encoded UTF-8",
+        ));
     }
     if key_values::route::split(&path).is_some() {
-        return Box::pin(answer_keys(server, parts, Request::new(method(&parts.method)?, path, user), flow, body))
-            .await;
+        return Box::pin(answer_keys(
+            server,
+            parts,
+            Request::new(method(&parts.method)?, path, user),
+            flow,
+            body,
+        ))
+        .await;
     }
     #[cfg(feature = "wasm")]
     if crate::component::route::target_of(&path).is_some() {
-        return Box::pin(call(server, parts, Request::new(method(&parts.method)?, path, user), flow, body)).await;
+        return Box::pin(call(
+            server,
+            parts,
+            Request::new(method(&parts.method)?, path, user),
+            flow,
+            body,
+        ))
+        .await;
     }
     if let Some(verb) = Verb::of_path(&path) {
         return Box::pin(answer_manifest(server, parts, (user, verb), flow, body)).await;
     }
-    if parts.method == http::Method::GET && crate::usage::pages::OWN_PATHS.contains(&path.as_str()) {
+    if parts.method == http::Method::GET && crate::usage::pages::OWN_PATHS.contains(&path.as_str())
+    {
         // A kubelet authorizes these as `nodes/metrics` and `nodes/stats`.
         let node = &server.api.data_plane.node;
         let _turn = wait_for_turn(flow).await?;
@@ -371,10 +457,17 @@ async fn answer(
     let head = request.method == Method::Head;
     let answer = match &faults {
         Some(faults) => Box::pin(faults.answer(server, request, turn.as_mut())).await,
-        None => Some(server.api.answer_client(parts.extensions.get(), request, turn.as_mut()).await),
+        None => Some(
+            server
+                .api
+                .answer_client(parts.extensions.get(), request, turn.as_mut())
+                .await,
+        ),
     };
     let answer = match answer {
-        Some(Answer::List(listing)) if audited.keeps_answers() => Answer::Response(listing.into_response()),
+        Some(Answer::List(listing)) if audited.keeps_answers() => {
+            Answer::Response(listing.into_response())
+        }
         Some(answer) => answer,
         None => return Ok(faults::broken()),
     };
@@ -395,7 +488,9 @@ async fn answer(
             audited.streams();
             let permit = permit()?;
             match websocket::asked(parts).await? {
-                Some(websocket) => watch::tell(server, watcher, permit, faults, websocket, &parts.headers),
+                Some(websocket) => {
+                    watch::tell(server, watcher, permit, faults, websocket, &parts.headers)
+                }
                 None => Ok(watch::respond(server, watcher, permit, faults)),
             }
         }
@@ -404,15 +499,25 @@ async fn answer(
             audited.streams();
             let permit = permit()?;
             let mut response = if let Some((network, member)) = tunnel::elsewhere(server, &tunnel) {
-                network.pass_on(member, &user, parts, passed_on, permit.clone()).await?
+                network
+                    .pass_on(member, &user, parts, passed_on, permit.clone())
+                    .await?
             } else {
                 // The pod itself answers a proxied WebSocket upgrade.
-                let websocket = if let TunnelSpec::Proxy { .. } | TunnelSpec::Aggregated { .. } = tunnel {
-                    None
-                } else {
-                    websocket::asked(parts).await?
-                };
-                tunnel::respond(server, tunnel, websocket, (parts, permit.clone()), passed_on).await?
+                let websocket =
+                    if let TunnelSpec::Proxy { .. } | TunnelSpec::Aggregated { .. } = tunnel {
+                        None
+                    } else {
+                        websocket::asked(parts).await?
+                    };
+                tunnel::respond(
+                    server,
+                    tunnel,
+                    websocket,
+                    (parts, permit.clone()),
+                    passed_on,
+                )
+                .await?
             };
             dashboard::sandbox(parts, &mut response);
             Ok(response.map(|body| body::holding(body, permit)))
@@ -420,7 +525,8 @@ async fn answer(
     }
 }
 
-/// Reads or writes the guests' key-value store. A write may wait for its account's rate, so it holds no request slot.
+/// Reads or writes the guests' key-value store. A write may wait for its account's rate, so it
+/// holds no request slot.
 async fn answer_keys(
     server: &HttpServer,
     parts: &Parts,
@@ -434,11 +540,16 @@ async fn answer_keys(
     let operation = key_values::route::authorize(&server.api.key_values, &request).await?;
     drop(turn);
     let _permit = flow.map(Flow::stream).transpose()?;
-    let value = body.read(server, coracle_key_value::VALUE_BYTES_MAX).await?;
-    key_values::route::respond(&server.api.key_values, operation, value).await.map(body::plain)
+    let value = body
+        .read(server, coracle_key_value::VALUE_BYTES_MAX)
+        .await?;
+    key_values::route::respond(&server.api.key_values, operation, value)
+        .await
+        .map(body::plain)
 }
 
-/// Calls a function of a pod. The guest sets the pace, so the call counts as a stream and holds no request slot.
+/// Calls a function of a pod. The guest sets the pace, so the call counts as a stream and holds no
+/// request slot.
 #[cfg(feature = "wasm")]
 async fn call(
     server: &HttpServer,
@@ -448,12 +559,17 @@ async fn call(
     mut body: RequestBody,
 ) -> Result<Response<Body>, Status> {
     use crate::component::{remote, route};
-    // Any web page can make a browser post plain text, with the user's certificate or to `kubectl proxy`.
+    // Any web page can make a browser post plain text, with the user's certificate or to
+    // `kubectl proxy`.
     if parts.headers.contains_key("origin")
         && header(&parts.headers, "content-type").as_deref() != Some("application/wave")
     {
         let message = "a browser must send a call as application/wave";
-        return Err(Status::failure(415, Some(coracle_api::Reason::UnsupportedMediaType), message));
+        return Err(Status::failure(
+            415,
+            Some(coracle_api::Reason::UnsupportedMediaType),
+            message,
+        ));
     }
     request.headers = passed_headers(&parts.headers);
     request.query = query(parts.uri.query().unwrap_or_default());
@@ -462,7 +578,9 @@ async fn call(
     let client = route::authorize(server.reach(), &server.api.options, &request)?;
     drop(turn);
     let _permit = flow.map(Flow::stream).transpose()?;
-    route::respond(&client, &body.read(server, remote::CALL_BYTES_MAX).await?).await.map(body::plain)
+    route::respond(&client, &body.read(server, remote::CALL_BYTES_MAX).await?)
+        .await
+        .map(body::plain)
 }
 
 /// A user in the process, whose requests pass the router.
@@ -471,10 +589,16 @@ pub(crate) fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
     extensions.insert(Trusted(user));
     let router = router(Arc::clone(server));
     let views = server.replica.views.clone();
-    Caller { router, views, extensions, headers: HeaderMap::new() }
+    Caller {
+        router,
+        views,
+        extensions,
+        headers: HeaderMap::new(),
+    }
 }
 
-/// Applies or deletes a whole manifest. The route needs no role, because each object becomes a request of the client's own.
+/// Applies or deletes a whole manifest. The route needs no role, because each object becomes a
+/// request of the client's own.
 async fn answer_manifest(
     server: &Arc<HttpServer>,
     parts: &Parts,
@@ -483,11 +607,16 @@ async fn answer_manifest(
     mut body: RequestBody,
 ) -> Result<Response<Body>, Status> {
     if user.name == UserInfo::anonymous().name {
-        check_head(server, &Request::new(Method::Post, verb.path(), user.clone())).await?;
+        check_head(
+            server,
+            &Request::new(Method::Post, verb.path(), user.clone()),
+        )
+        .await?;
     }
     let options = route::options(parts, query(parts.uri.query().unwrap_or_default()))?;
     let text = body.read(server, route::MANIFEST_BYTES_MAX).await?;
-    // The objects' requests take slots of their own, so this one counts as a stream after the reading.
+    // The objects' requests take slots of their own, so this one counts as a stream after the
+    // reading.
     let turn = wait_for_turn(flow).await?;
     let _permit = flow.map(Flow::stream).transpose()?;
     let manifest = route::read(&text);
@@ -498,23 +627,34 @@ async fn answer_manifest(
             body.count(length + route::size(&manifest))?;
             let mut caller = caller(server, user);
             if let Some(Outside { from, .. }) = parts.extensions.get() {
-                caller.extensions.insert(Outside { movement: Arc::default(), from: *from });
+                caller.extensions.insert(Outside {
+                    movement: Arc::default(),
+                    from: *from,
+                });
             }
             if let Some(credential) = parts.extensions.get::<Credential>() {
                 caller.extensions.insert(credential.clone());
             }
             let is_passed = |name: &str| name == "user-agent" || name.starts_with("impersonate-");
-            for (name, value) in parts.headers.iter().filter(|(name, _)| is_passed(name.as_str())) {
+            for (name, value) in parts
+                .headers
+                .iter()
+                .filter(|(name, _)| is_passed(name.as_str()))
+            {
                 caller.headers.append(name, value.clone());
             }
             route::run(&caller, verb, &options, &manifest).await
         }
         Err(report) => report,
     };
-    Ok(body::respond(route::respond(&report, accept(&parts.headers).as_deref()), parts))
+    Ok(body::respond(
+        route::respond(&report, accept(&parts.headers).as_deref()),
+        parts,
+    ))
 }
 
-/// Refuses an unauthorized request before reading its body. A refusal is judged again in a view that is up to date.
+/// Refuses an unauthorized request before reading its body. A refusal is judged again in a view
+/// that is up to date.
 async fn check_head(server: &HttpServer, request: &Request) -> Result<(), Status> {
     if check_request(&server.api.options, &server.replica.view(), request).is_ok() {
         return Ok(());
@@ -525,7 +665,10 @@ async fn check_head(server: &HttpServer, request: &Request) -> Result<(), Status
 
 /// Whether a path is one of health or version.
 fn is_always_answered(path: &str) -> bool {
-    let below = |root: &&str| path.strip_prefix(*root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    let below = |root: &&str| {
+        path.strip_prefix(*root)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
     ALWAYS_ANSWERED.iter().any(below)
 }
 
@@ -543,14 +686,24 @@ fn method(method: &http::Method) -> Result<Method, Status> {
 }
 
 fn header(headers: &HeaderMap, name: &str) -> Option<String> {
-    headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .map(str::to_owned)
 }
 
 /// Several `Accept` lines count as one.
 fn accept(headers: &HeaderMap) -> Option<String> {
-    let lines: Vec<&str> =
-        headers.get_all(http::header::ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect();
-    if lines.is_empty() { None } else { Some(lines.join(",")) }
+    let lines: Vec<&str> = headers
+        .get_all(http::header::ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .collect();
+    if lines.is_empty() {
+        None
+    } else {
+        Some(lines.join(","))
+    }
 }
 
 fn passed_headers(headers: &HeaderMap) -> Vec<(String, String)> {
@@ -567,7 +720,8 @@ fn passed_headers(headers: &HeaderMap) -> Vec<(String, String)> {
 }
 
 fn decode_path(path: &str) -> Result<String, Status> {
-    percent::decode_text(path).ok_or_else(|| Status::bad_request("the path is not percent-encoded UTF-8"))
+    percent::decode_text(path)
+        .ok_or_else(|| Status::bad_request("the path is not percent-encoded UTF-8"))
 }
 
 /// The pairs of a query; a pair that cannot be decoded is left out, as Go's parser does.
@@ -594,24 +748,40 @@ mod tests {
     use crate::{Cluster, Limits};
 
     /// A cluster's router as a user reaches it over a socket.
-    fn outside(cluster: &Cluster, user: &str) -> impl Fn(&str) -> BoxFuture<'static, Response<Body>> + use<> {
+    fn outside(
+        cluster: &Cluster,
+        user: &str,
+    ) -> impl Fn(&str) -> BoxFuture<'static, Response<Body>> + use<> {
         let router = router(cluster.server());
         let trusted = Trusted(UserInfo::admin(user));
         move |uri| {
             let mut request = http::Request::get(uri).body(Body::empty()).unwrap();
             request.extensions_mut().insert(trusted.clone());
-            request.extensions_mut().insert(Outside { movement: Arc::default(), from: [192, 0, 2, 1].into() });
+            request.extensions_mut().insert(Outside {
+                movement: Arc::default(),
+                from: [192, 0, 2, 1].into(),
+            });
             Box::pin(router.clone().oneshot(request).map(Result::unwrap))
         }
     }
 
     fn narrow() -> Limits {
-        Limits { requests: 4, requests_per_client: 3, waiting_per_client: 5_000, ..Limits::default() }
+        Limits {
+            requests: 4,
+            requests_per_client: 3,
+            waiting_per_client: 5_000,
+            ..Limits::default()
+        }
     }
 
     #[tokio::test]
     async fn a_client_that_floods_does_not_slow_another() {
-        let cluster = Cluster::builder().nodes(0).limits(narrow()).start().await.unwrap();
+        let cluster = Cluster::builder()
+            .nodes(0)
+            .limits(narrow())
+            .start()
+            .await
+            .unwrap();
         let flood = outside(&cluster, "flood");
         let done = Arc::new(AtomicUsize::new(0));
         let flooding: Vec<_> = (0..4_000)
@@ -632,7 +802,10 @@ mod tests {
             assert_eq!(calm("/api/v1/namespaces/default").await.status(), 200);
         }
         let meanwhile = done.load(Ordering::Relaxed) - before;
-        assert!(meanwhile < 2_000, "{meanwhile} of the flood went before 20 requests of somebody else");
+        assert!(
+            meanwhile < 2_000,
+            "{meanwhile} of the flood went before 20 requests of somebody else"
+        );
         for answer in flooding {
             assert_eq!(answer.await.unwrap(), 200);
         }
@@ -641,12 +814,24 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_beyond_its_bounds_is_told_when_to_try_again_and_health_is_always_told() {
-        let limits = Limits { rate_per_client: 1, streams_per_client: 1, ..narrow() };
-        let cluster = Cluster::builder().nodes(0).limits(limits).start().await.unwrap();
+        let limits = Limits {
+            rate_per_client: 1,
+            streams_per_client: 1,
+            ..narrow()
+        };
+        let cluster = Cluster::builder()
+            .nodes(0)
+            .limits(limits)
+            .start()
+            .await
+            .unwrap();
         let ask = outside(&cluster, "jane");
         let watch = ask("/api/v1/configmaps?watch=1").await;
         let second = ask("/api/v1/configmaps?watch=1").await;
-        assert_eq!((watch.status().as_u16(), second.status().as_u16()), (200, 429));
+        assert_eq!(
+            (watch.status().as_u16(), second.status().as_u16()),
+            (200, 429)
+        );
         let refused = ask("/api/v1/configmaps").await;
         assert_eq!(
             (refused.status().as_u16(), &refused.headers()["retry-after"]),
@@ -658,16 +843,32 @@ mod tests {
         drop(watch);
         let other = outside(&cluster, "joe");
         assert_eq!(other("/api/v1/configmaps?watch=1").await.status(), 200);
-        let zero = Cluster::builder().limits(Limits { streams: 0, ..Limits::default() }).start().await.unwrap_err();
-        assert_eq!(zero.to_string(), "a limit of zero would refuse every client");
+        let zero = Cluster::builder()
+            .limits(Limits {
+                streams: 0,
+                ..Limits::default()
+            })
+            .start()
+            .await
+            .unwrap_err();
+        assert_eq!(
+            zero.to_string(),
+            "a limit of zero would refuse every client"
+        );
         cluster.shutdown().await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_wait_for_a_webhook_leave_their_turns_to_others_and_are_bounded() {
         let hanging = crate::WebhookScript::allow().after(std::time::Duration::from_hours(1));
-        let builder = Cluster::builder().clock(crate::ClusterClock::Virtual).limits(narrow());
-        let cluster = builder.webhook("a.example.com", hanging).start().await.unwrap();
+        let builder = Cluster::builder()
+            .clock(crate::ClusterClock::Virtual)
+            .limits(narrow());
+        let cluster = builder
+            .webhook("a.example.com", hanging)
+            .start()
+            .await
+            .unwrap();
         let configuration = "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: a},
             webhooks: [{name: a.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {url: 'https://a'},
             rules: [{operations: [CONNECT], apiGroups: [''], apiVersions: [v1], resources: [pods/exec]}]}]}";
@@ -679,31 +880,73 @@ mod tests {
         assert_eq!(first.status(), 429);
         assert_eq!(ask("/api/v1/namespaces/default").await.status(), 200);
         assert_eq!(cluster.now(), began);
-        assert!(futures_util::future::join_all(waiting).await.iter().all(|answer| answer.status() == 500));
+        assert!(
+            futures_util::future::join_all(waiting)
+                .await
+                .iter()
+                .all(|answer| answer.status() == 500)
+        );
         cluster.shutdown().await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_manifest_holds_no_slot_while_its_objects_take_turns_at_the_rate_of_its_client() {
-        let limits = Limits { requests: 1, requests_per_client: 1, rate_per_client: 2, ..narrow() };
-        let cluster = Cluster::builder().clock(crate::ClusterClock::Virtual).limits(limits).start().await.unwrap();
-        let secret = |number| format!("---\n{{apiVersion: v1, kind: Secret, metadata: {{name: s{number}}}}}\n");
+        let limits = Limits {
+            requests: 1,
+            requests_per_client: 1,
+            rate_per_client: 2,
+            ..narrow()
+        };
+        let cluster = Cluster::builder()
+            .clock(crate::ClusterClock::Virtual)
+            .limits(limits)
+            .start()
+            .await
+            .unwrap();
+        let secret = |number| {
+            format!("---\n{{apiVersion: v1, kind: Secret, metadata: {{name: s{number}}}}}\n")
+        };
         let body = Body::from((0..5).map(secret).collect::<String>());
         let mut request = http::Request::post("/coracle/v1/apply").body(body).unwrap();
         let began = cluster.now();
-        request.extensions_mut().insert(Trusted(UserInfo::admin("jane")));
-        request.extensions_mut().insert(Outside { movement: Arc::default(), from: [192, 0, 2, 1].into() });
-        assert_eq!(router(cluster.server()).oneshot(request).await.unwrap().status(), 200);
+        request
+            .extensions_mut()
+            .insert(Trusted(UserInfo::admin("jane")));
+        request.extensions_mut().insert(Outside {
+            movement: Arc::default(),
+            from: [192, 0, 2, 1].into(),
+        });
+        assert_eq!(
+            router(cluster.server())
+                .oneshot(request)
+                .await
+                .unwrap()
+                .status(),
+            200
+        );
         assert!(cluster.now().duration_since(began).unwrap().as_secs() >= 8);
         cluster.shutdown().await;
     }
 
     #[tokio::test]
     async fn a_body_that_does_not_come_is_not_waited_for() {
-        let limits = Limits { stall: std::time::Duration::from_millis(50), ..narrow() };
-        let cluster = Cluster::builder().nodes(0).limits(limits).start().await.unwrap();
-        let body = Body::from_stream(futures_util::stream::pending::<Result<Bytes, std::io::Error>>());
-        let refused = RequestBody::admit(None, body).unwrap().read(&cluster.server(), 100).await.unwrap_err();
+        let limits = Limits {
+            stall: std::time::Duration::from_millis(50),
+            ..narrow()
+        };
+        let cluster = Cluster::builder()
+            .nodes(0)
+            .limits(limits)
+            .start()
+            .await
+            .unwrap();
+        let body =
+            Body::from_stream(futures_util::stream::pending::<Result<Bytes, std::io::Error>>());
+        let refused = RequestBody::admit(None, body)
+            .unwrap()
+            .read(&cluster.server(), 100)
+            .await
+            .unwrap_err();
         assert_eq!(refused.code, 408);
         cluster.shutdown().await;
     }
@@ -711,19 +954,41 @@ mod tests {
     #[tokio::test]
     async fn a_body_that_a_client_may_not_send_is_not_read() {
         let cluster = Cluster::builder().nodes(0).start().await.unwrap();
-        let body = Body::from_stream(futures_util::stream::pending::<Result<Bytes, std::io::Error>>());
-        let mut request = http::Request::post("/api/v1/namespaces/default/configmaps").body(body).unwrap();
-        let jane = UserInfo { name: "jane".into(), ..UserInfo::default() };
+        let body =
+            Body::from_stream(futures_util::stream::pending::<Result<Bytes, std::io::Error>>());
+        let mut request = http::Request::post("/api/v1/namespaces/default/configmaps")
+            .body(body)
+            .unwrap();
+        let jane = UserInfo {
+            name: "jane".into(),
+            ..UserInfo::default()
+        };
         request.extensions_mut().insert(Trusted(jane));
-        request.extensions_mut().insert(Outside { movement: Arc::default(), from: [192, 0, 2, 1].into() });
-        assert_eq!(router(cluster.server()).oneshot(request).await.unwrap().status(), 403);
+        request.extensions_mut().insert(Outside {
+            movement: Arc::default(),
+            from: [192, 0, 2, 1].into(),
+        });
+        assert_eq!(
+            router(cluster.server())
+                .oneshot(request)
+                .await
+                .unwrap()
+                .status(),
+            403
+        );
         cluster.shutdown().await;
     }
 
     #[test]
     fn queries_and_paths_are_decoded_as_go_decodes_them() {
         let pairs = query("labelSelector=app%3Dweb%2Ctier+in+(a)&watch&bad=%zz");
-        assert_eq!(pairs, [("labelSelector".into(), "app=web,tier in (a)".into()), ("watch".into(), String::new())]);
+        assert_eq!(
+            pairs,
+            [
+                ("labelSelector".into(), "app=web,tier in (a)".into()),
+                ("watch".into(), String::new())
+            ]
+        );
         assert_eq!(decode_path("/api/v1/a%2Bb+c").unwrap(), "/api/v1/a+b+c");
     }
 
@@ -732,7 +997,10 @@ mod tests {
         let cluster = Cluster::builder().nodes(0).start().await.unwrap();
         let ask = outside(&cluster, "monitor");
         assert_eq!(ask("/healthz").await.status(), 200);
-        cluster.server().supervisor.fail("a defect ended the node".into());
+        cluster
+            .server()
+            .supervisor
+            .fail("a defect ended the node".into());
         for path in ["/healthz", "/livez", "/readyz"] {
             assert_eq!(ask(path).await.status(), 500, "{path}");
         }

@@ -23,11 +23,17 @@ pub(crate) const ARCHIVE_BYTES_MAX: u64 = 32 << 30;
 /// How much of a file shows whether it is an archive.
 pub(crate) const ARCHIVE_HEAD_BYTES: usize = 262;
 /// How files begin that gzip, bzip2, xz and zstd made. Docker unpacks them itself.
-const COMPRESSED: [&[u8]; 4] = [&[0x1f, 0x8b], b"BZh", &[0xfd, b'7', b'z', b'X', b'Z', 0], &[0x28, 0xb5, 0x2f, 0xfd]];
+const COMPRESSED: [&[u8]; 4] = [
+    &[0x1f, 0x8b],
+    b"BZh",
+    &[0xfd, b'7', b'z', b'X', b'Z', 0],
+    &[0x28, 0xb5, 0x2f, 0xfd],
+];
 
 /// Whether a file that begins like this is an archive, as `docker save` and skopeo write it.
 pub(crate) fn is_archive(head: &[u8]) -> bool {
-    head.get(257..ARCHIVE_HEAD_BYTES) == Some(b"ustar") || COMPRESSED.iter().any(|magic| head.starts_with(magic))
+    head.get(257..ARCHIVE_HEAD_BYTES) == Some(b"ustar")
+        || COMPRESSED.iter().any(|magic| head.starts_with(magic))
 }
 
 /// Whether a whole file is an archive that only Docker can take: one without a WebAssembly image.
@@ -48,7 +54,8 @@ pub struct ImageRecord {
     pub digest: String,
     /// Its size in bytes.
     pub size: u64,
-    /// The time of its import or build, RFC 3339; empty for an image that is built into the program.
+    /// The time of its import or build, RFC 3339; empty for an image that is built into the
+    /// program.
     pub created: String,
     /// The runtime that stores and runs the image: `wasm` or `docker`.
     pub runtime: String,
@@ -58,18 +65,28 @@ pub struct ImageRecord {
 }
 
 /// The local images, with the cluster's imported images in place of those of the same names.
-pub(crate) fn with_imported(mut local: Vec<ImageRecord>, imported: Vec<(String, ClusterImage)>) -> Vec<ImageRecord> {
+pub(crate) fn with_imported(
+    mut local: Vec<ImageRecord>,
+    imported: Vec<(String, ClusterImage)>,
+) -> Vec<ImageRecord> {
     local.retain(|record| {
         let name = coracle_runtime::canonical_image_name(&record.name).unwrap_or_default();
         imported.iter().all(|(other, _)| *other != name)
     });
-    local.extend(imported.into_iter().map(|(_, image)| ImageRecord {
-        nodes: image.holders().map(str::to_owned).collect(),
-        runtime: if image.version.architecture.is_some() { "docker" } else { "wasm" }.to_owned(),
-        name: image.version.name,
-        digest: image.version.digest,
-        size: image.version.size,
-        created: image.version.created.rfc3339(),
+    local.extend(imported.into_iter().map(|(_, image)| {
+        ImageRecord {
+            nodes: image.holders().map(str::to_owned).collect(),
+            runtime: if image.version.architecture.is_some() {
+                "docker"
+            } else {
+                "wasm"
+            }
+            .to_owned(),
+            name: image.version.name,
+            digest: image.version.digest,
+            size: image.version.size,
+            created: image.version.created.rfc3339(),
+        }
     }));
     local.sort_by(|a, b| (&b.runtime, &a.name).cmp(&(&a.runtime, &b.name)));
     local
@@ -91,10 +108,12 @@ pub struct ImageDetails {
     pub exports: Vec<String>,
     /// The interfaces that it imports.
     pub imports: Vec<String>,
-    /// The imports that the node lacks; a call of one fails. Empty for an [`ImageDirectory`], which does not know the node's interfaces.
+    /// The imports that the node lacks; a call of one fails. Empty for an [`ImageDirectory`], which
+    /// does not know the node's interfaces.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_imports: Vec<String>,
-    /// The size of its compiled code in bytes; 0 if it is not compiled yet, or compiled only in memory.
+    /// The size of its compiled code in bytes; 0 if it is not compiled yet, or compiled only in
+    /// memory.
     pub compiled_size: u64,
 }
 
@@ -119,7 +138,8 @@ mod wasm {
     /// How records name the store of WebAssembly images.
     const STORE: &str = "wasm";
 
-    /// The image stores of the nodes that run WebAssembly, by the nodes' names. An import goes to all of them.
+    /// The image stores of the nodes that run WebAssembly, by the nodes' names. An import goes to
+    /// all of them.
     #[derive(Debug, Default)]
     pub(crate) struct Images {
         runtimes: RwLock<BTreeMap<String, Arc<WasmRuntime>>>,
@@ -135,14 +155,25 @@ mod wasm {
     impl Images {
         pub(crate) fn set(&self, node: &str, runtime: Arc<WasmRuntime>, builtin: &[Image]) {
             // The same for every node.
-            self.builtin.get_or_init(|| builtin.iter().map(builtin_record).collect());
-            self.runtimes.write().expect("nothing panics while it holds the lock").insert(node.to_owned(), runtime);
+            self.builtin
+                .get_or_init(|| builtin.iter().map(builtin_record).collect());
+            self.runtimes
+                .write()
+                .expect("nothing panics while it holds the lock")
+                .insert(node.to_owned(), runtime);
         }
 
         /// A node runs containers, too.
         #[cfg(feature = "docker")]
-        pub(crate) fn set_docker(&self, node: &str, runtime: Arc<coracle_runtime_docker::DockerRuntime>) {
-            self.docker.write().expect("nothing panics while it holds the lock").insert(node.to_owned(), runtime);
+        pub(crate) fn set_docker(
+            &self,
+            node: &str,
+            runtime: Arc<coracle_runtime_docker::DockerRuntime>,
+        ) {
+            self.docker
+                .write()
+                .expect("nothing panics while it holds the lock")
+                .insert(node.to_owned(), runtime);
         }
 
         /// The folder of the Engine's images and containers, where that is known.
@@ -155,14 +186,28 @@ mod wasm {
                 .find_map(|docker| docker.root())
         }
 
-        /// The images of Docker's store, which the nodes of a process share; none where it cannot be asked.
+        /// The images of Docker's store, which the nodes of a process share; none where it cannot
+        /// be asked.
         pub(crate) async fn list_containers(&self) -> Vec<ImageRecord> {
             #[cfg(feature = "docker")]
             {
-                let docker =
-                    self.docker.read().expect("nothing panics while it holds the lock").values().next().cloned();
-                let Some(docker) = docker else { return Vec::new() };
-                docker.images().await.unwrap_or_default().into_iter().map(docker_record).collect()
+                let docker = self
+                    .docker
+                    .read()
+                    .expect("nothing panics while it holds the lock")
+                    .values()
+                    .next()
+                    .cloned();
+                let Some(docker) = docker else {
+                    return Vec::new();
+                };
+                docker
+                    .images()
+                    .await
+                    .unwrap_or_default()
+                    .into_iter()
+                    .map(docker_record)
+                    .collect()
             }
             #[cfg(not(feature = "docker"))]
             Vec::new()
@@ -176,14 +221,22 @@ mod wasm {
         ) -> Result<ImageRecord, Status> {
             #[cfg(feature = "docker")]
             {
-                let docker =
-                    self.docker.read().expect("nothing panics while it holds the lock").values().next().cloned();
+                let docker = self
+                    .docker
+                    .read()
+                    .expect("nothing panics while it holds the lock")
+                    .values()
+                    .next()
+                    .cloned();
                 let docker = docker.ok_or_else(|| no_docker(name))?;
                 if self.is_built_in(name) {
                     return Err(built_in(name));
                 }
-                let loaded =
-                    docker.load(name, Box::pin(archive)).await.map(docker_record).map_err(Status::bad_request)?;
+                let loaded = docker
+                    .load(name, Box::pin(archive))
+                    .await
+                    .map(docker_record)
+                    .map_err(Status::bad_request)?;
                 for runtime in self.all() {
                     // Nodes look for WebAssembly first, and the name is another image's now.
                     runtime.remove(name).map_err(|error| refused(&error))?;
@@ -200,27 +253,51 @@ mod wasm {
         /// A node is gone.
         pub(crate) fn forget(&self, node: &str) {
             #[cfg(feature = "docker")]
-            self.docker.write().expect("nothing panics while it holds the lock").remove(node);
-            self.runtimes.write().expect("nothing panics while it holds the lock").remove(node);
+            self.docker
+                .write()
+                .expect("nothing panics while it holds the lock")
+                .remove(node);
+            self.runtimes
+                .write()
+                .expect("nothing panics while it holds the lock")
+                .remove(node);
         }
 
         /// The runtime of a node of this process.
         pub(crate) fn of_node(&self, node: &str) -> Option<Arc<WasmRuntime>> {
-            self.runtimes.read().expect("nothing panics while it holds the lock").get(node).cloned()
+            self.runtimes
+                .read()
+                .expect("nothing panics while it holds the lock")
+                .get(node)
+                .cloned()
         }
 
         /// The stores of a node of this process, in the order in which the node looks for a name.
         pub(crate) fn stores(&self, node: &str) -> Vec<Arc<dyn Store>> {
-            let wasm = self.of_node(node).map(|runtime| Arc::new(super::stores::Wasm(runtime)) as Arc<dyn Store>);
+            let wasm = self
+                .of_node(node)
+                .map(|runtime| Arc::new(super::stores::Wasm(runtime)) as Arc<dyn Store>);
             #[cfg(feature = "docker")]
-            let docker = self.docker.read().expect("nothing panics while it holds the lock").get(node).cloned();
+            let docker = self
+                .docker
+                .read()
+                .expect("nothing panics while it holds the lock")
+                .get(node)
+                .cloned();
             #[cfg(not(feature = "docker"))]
             let docker: Option<Arc<super::stores::Wasm>> = None;
-            wasm.into_iter().chain(docker.map(|runtime| runtime as Arc<dyn Store>)).collect()
+            wasm.into_iter()
+                .chain(docker.map(|runtime| runtime as Arc<dyn Store>))
+                .collect()
         }
 
         fn all(&self) -> Vec<Arc<WasmRuntime>> {
-            self.runtimes.read().expect("nothing panics while it holds the lock").values().cloned().collect()
+            self.runtimes
+                .read()
+                .expect("nothing panics while it holds the lock")
+                .values()
+                .cloned()
+                .collect()
         }
 
         fn runtime(&self) -> Result<Arc<WasmRuntime>, Status> {
@@ -230,17 +307,25 @@ mod wasm {
         pub(crate) fn import(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, Status> {
             let mut imported = Err(no_store());
             for runtime in self.all() {
-                imported = Ok(runtime.import(name, bytes).map(record).map_err(|error| refused(&error))?);
+                imported = Ok(runtime
+                    .import(name, bytes)
+                    .map(record)
+                    .map_err(|error| refused(&error))?);
             }
             imported
         }
 
         pub(crate) fn list(&self) -> Result<Vec<ImageRecord>, Status> {
-            let mut images: Vec<ImageRecord> = self.runtime()?.list().into_iter().map(record).collect();
+            let mut images: Vec<ImageRecord> =
+                self.runtime()?.list().into_iter().map(record).collect();
             let builtin = self.builtin.get().into_iter().flatten();
             // An imported image shadows a built-in image of the same name.
             let shown: Vec<ImageRecord> = builtin
-                .filter(|image| images.iter().all(|other| !is_same(&other.name, &image.name)))
+                .filter(|image| {
+                    images
+                        .iter()
+                        .all(|other| !is_same(&other.name, &image.name))
+                })
                 .cloned()
                 .collect();
             images.extend(shown);
@@ -253,11 +338,21 @@ mod wasm {
         }
 
         fn is_built_in(&self, name: &str) -> bool {
-            self.builtin.get().into_iter().flatten().any(|image| is_same(&image.name, name))
+            self.builtin
+                .get()
+                .into_iter()
+                .flatten()
+                .any(|image| is_same(&image.name, name))
         }
 
         pub(crate) fn remove(&self, name: &str) -> Result<(), Status> {
-            if self.is_built_in(name) && self.runtime()?.list().iter().all(|image| !is_same(&image.name, name)) {
+            if self.is_built_in(name)
+                && self
+                    .runtime()?
+                    .list()
+                    .iter()
+                    .all(|image| !is_same(&image.name, name))
+            {
                 return Err(built_in(name));
             }
             let mut outcome = Err(no_store());
@@ -290,10 +385,17 @@ mod wasm {
     }
 
     fn not_found(name: &str) -> Status {
-        Status::failure(404, Some(Reason::NotFound), format!("image {name:?} not found"))
+        Status::failure(
+            404,
+            Some(Reason::NotFound),
+            format!("image {name:?} not found"),
+        )
     }
 
-    pub(super) fn removed(name: &str, result: Result<bool, coracle_images::Error>) -> Result<(), Status> {
+    pub(super) fn removed(
+        name: &str,
+        result: Result<bool, coracle_images::Error>,
+    ) -> Result<(), Status> {
         match result {
             Ok(true) => Ok(()),
             Ok(false) => Err(not_found(name)),
@@ -307,10 +409,24 @@ mod wasm {
 
     #[cfg(feature = "docker")]
     fn docker_record(image: coracle_runtime_docker::DockerImage) -> ImageRecord {
-        let coracle_runtime_docker::DockerImage { name, id, size, created, .. } = image;
+        let coracle_runtime_docker::DockerImage {
+            name,
+            id,
+            size,
+            created,
+            ..
+        } = image;
         // The image's author chooses the date.
-        let created = coracle_base::Timestamp::from_nanos(created.saturating_mul(1_000_000_000)).rfc3339();
-        ImageRecord { name, digest: id, size, created, runtime: "docker".into(), nodes: Vec::new() }
+        let created =
+            coracle_base::Timestamp::from_nanos(created.saturating_mul(1_000_000_000)).rfc3339();
+        ImageRecord {
+            name,
+            digest: id,
+            size,
+            created,
+            runtime: "docker".into(),
+            nodes: Vec::new(),
+        }
     }
 
     fn builtin_record(image: &Image) -> ImageRecord {
@@ -332,10 +448,27 @@ mod wasm {
     }
 
     pub(super) fn record(image: coracle_images::Image) -> ImageRecord {
-        let coracle_images::Image { name, digest, size, created, .. } = image;
+        let coracle_images::Image {
+            name,
+            digest,
+            size,
+            created,
+            ..
+        } = image;
         let builtin = created == coracle_base::Timestamp::EPOCH;
-        let created = if builtin { String::new() } else { created.rfc3339() };
-        ImageRecord { name, digest, size, created, runtime: STORE.into(), nodes: Vec::new() }
+        let created = if builtin {
+            String::new()
+        } else {
+            created.rfc3339()
+        };
+        ImageRecord {
+            name,
+            digest,
+            size,
+            created,
+            runtime: STORE.into(),
+            nodes: Vec::new(),
+        }
     }
 
     /// An error with its causes, in one line.
@@ -350,7 +483,8 @@ mod wasm {
         text
     }
 
-    /// The runtime of a node that keeps its state in this directory, or only its code in a cache, and runs as many pods with such stacks.
+    /// The runtime of a node that keeps its state in this directory, or only its code in a cache,
+    /// and runs as many pods with such stacks.
     pub(crate) fn start(
         (directory, code_cache): (Option<&Path>, Option<PathBuf>),
         (pods, stack): (u32, Option<u64>),
@@ -375,14 +509,23 @@ mod wasm {
         options.registries = Some(registries);
         options.interfaces = interfaces;
         options.formats = formats;
-        options.builtin_names = builtin.iter().filter_map(|image| canonical_image_name(&image.name).ok()).collect();
+        options.builtin_names = builtin
+            .iter()
+            .filter_map(|image| canonical_image_name(&image.name).ok())
+            .collect();
         if !builtin.is_empty() {
             options.builtin_images = Some(Arc::new(move |name: &str| find(&builtin, name)));
         }
         WasmRuntime::new(options, host).map_err(|source| match source {
             coracle_runtime_wasm::Error::Interface(why) => Error::new(ErrorKind::Invalid, why),
-            coracle_runtime_wasm::Error::Stack(_) => Error::new(ErrorKind::Invalid, source.to_string()),
-            source => Error::new(ErrorKind::Runtime, "the WebAssembly runtime cannot be started").because(source),
+            coracle_runtime_wasm::Error::Stack(_) => {
+                Error::new(ErrorKind::Invalid, source.to_string())
+            }
+            source => Error::new(
+                ErrorKind::Runtime,
+                "the WebAssembly runtime cannot be started",
+            )
+            .because(source),
         })
     }
 
@@ -409,7 +552,10 @@ pub(crate) struct Images;
 impl Images {
     pub(crate) fn forget(&self, _node: &str) {}
 
-    pub(crate) fn stores(&self, _node: &str) -> Vec<std::sync::Arc<dyn crate::image_copies::store::Store>> {
+    pub(crate) fn stores(
+        &self,
+        _node: &str,
+    ) -> Vec<std::sync::Arc<dyn crate::image_copies::store::Store>> {
         Vec::new()
     }
 
@@ -456,10 +602,18 @@ impl ImageDirectory {
     #[cfg(feature = "wasm")]
     pub fn open(data_dir: &std::path::Path) -> Result<Self, crate::Error> {
         let folder = data_dir.join("wasm").join("images");
-        let failed =
-            |source| crate::Error::new(crate::ErrorKind::DataDirectory, "the images cannot be opened").because(source);
+        let failed = |source| {
+            crate::Error::new(
+                crate::ErrorKind::DataDirectory,
+                "the images cannot be opened",
+            )
+            .because(source)
+        };
         let store = coracle_images::ImageStore::open(Some(folder), None).map_err(failed)?;
-        Ok(Self { store, compiled: data_dir.join("wasm").join("compiled") })
+        Ok(Self {
+            store,
+            compiled: data_dir.join("wasm").join("compiled"),
+        })
     }
 
     /// Opens the store of a cluster's data directory.
@@ -472,7 +626,8 @@ impl ImageDirectory {
         Err(no_store().into())
     }
 
-    /// Imports an image: a WebAssembly module or component, binary or text, or an OCI archive of one.
+    /// Imports an image: a WebAssembly module or component, binary or text, or an OCI archive of
+    /// one.
     ///
     /// # Errors
     ///
@@ -482,7 +637,11 @@ impl ImageDirectory {
             return Err(no_docker(name).into());
         }
         #[cfg(feature = "wasm")]
-        return Ok(self.store.import(name, bytes).map(wasm::record).map_err(|error| wasm::refused(&error))?);
+        return Ok(self
+            .store
+            .import(name, bytes)
+            .map(wasm::record)
+            .map_err(|error| wasm::refused(&error))?);
         #[cfg(not(feature = "wasm"))]
         {
             let _ = (name, bytes);
@@ -497,7 +656,11 @@ impl ImageDirectory {
     /// When no image has this name, or it cannot be read.
     pub fn inspect(&self, name: &str) -> Result<ImageDetails, crate::Error> {
         #[cfg(feature = "wasm")]
-        return Ok(wasm::details(name, self.store.inspect(name, Some(&self.compiled), |_| Vec::new()))?);
+        return Ok(wasm::details(
+            name,
+            self.store
+                .inspect(name, Some(&self.compiled), |_| Vec::new()),
+        )?);
         #[cfg(not(feature = "wasm"))]
         {
             let _ = name;
@@ -541,7 +704,11 @@ fn no_docker(name: &str) -> Status {
 }
 
 fn no_store() -> Status {
-    Status::failure(503, Some(Reason::ServiceUnavailable), "this process has no node that keeps images")
+    Status::failure(
+        503,
+        Some(Reason::ServiceUnavailable),
+        "this process has no node that keeps images",
+    )
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The brain's messages and its two input queues. `coracle-engine` decides which input waits where, and which is next.
+//! The brain's messages and its two input queues. `coracle-engine` decides which input waits where,
+//! and which is next.
 
 use bytes::Bytes;
 use coracle_engine::worker::Call;
@@ -23,7 +24,8 @@ pub(crate) enum Message {
     Read(oneshot::Sender<Result<(), Interrupted>>),
     /// A worker's call of a full member, and where the encoded answer goes.
     Call(Call, oneshot::Sender<Result<Bytes, coracle_api::Status>>),
-    /// The whole state of another member. The reply waits until the state is decoded, or the leader would send it again meanwhile.
+    /// The whole state of another member. The reply waits until the state is decoded, or the leader
+    /// would send it again meanwhile.
     Snapshot(Box<SentSnapshot>, oneshot::Sender<()>),
     /// Asks for the member's Raft status.
     Status(oneshot::Sender<Status>),
@@ -57,7 +59,9 @@ impl From<coracle_disk::Event> for Message {
             coracle_disk::Event::Persisted(id) => Input::Persisted(id),
             coracle_disk::Event::Failed(why) => return Self::Failed(why),
             coracle_disk::Event::Reserve(percent) => Input::Reserve(percent),
-            coracle_disk::Event::SnapshotSaved { index, term } => Input::SnapshotSaved { index, term },
+            coracle_disk::Event::SnapshotSaved { index, term } => {
+                Input::SnapshotSaved { index, term }
+            }
             coracle_disk::Event::SnapshotFailed => Input::SnapshotFailed,
         })
     }
@@ -121,8 +125,18 @@ impl Inbox {
     pub(crate) fn open() -> (Sender, Self) {
         let urgent = mpsc::channel(URGENT_MAX);
         let ordinary = mpsc::channel(INPUTS_MAX);
-        let inbox = Self { urgent: urgent.1, ordinary: ordinary.1, order: InboxOrder::default() };
-        (Sender { urgent: urgent.0, ordinary: ordinary.0 }, inbox)
+        let inbox = Self {
+            urgent: urgent.1,
+            ordinary: ordinary.1,
+            order: InboxOrder::default(),
+        };
+        (
+            Sender {
+                urgent: urgent.0,
+                ordinary: ordinary.0,
+            },
+            inbox,
+        )
     }
 
     /// The next message, if one waits.

@@ -1,7 +1,8 @@
 //! Both sides of joining a cluster: the admitting member and the joining machine.
 //!
-//! The join token holds a secret and the SHA-256 of the authority's certificate. The joining machine checks the certificate first, so
-//! it sends nothing to another cluster or to an interceptor.
+//! The join token holds a secret and the SHA-256 of the authority's certificate. The joining
+//! machine checks the certificate first, so it sends nothing to another cluster or to an
+//! interceptor.
 
 mod client;
 mod gate;

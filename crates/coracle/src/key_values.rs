@@ -1,7 +1,8 @@
 //! Guests' key-value store: their calls, answered from the newest view or written through the log.
 //!
-//! `coracle_key_value::Bucket` decides each call's effect. Reads wait until the view has every acknowledged write. Writes state their
-//! assumptions as preconditions. The writes of a ServiceAccount take turns and have a rate limit, so guests cannot monopolize the log.
+//! `coracle_key_value::Bucket` decides each call's effect. Reads wait until the view has every
+//! acknowledged write. Writes state their assumptions as preconditions. The writes of a
+//! ServiceAccount take turns and have a rate limit, so guests cannot monopolize the log.
 
 pub(crate) mod pods;
 pub(crate) mod route;
@@ -29,8 +30,8 @@ const TRIES_AT_ONCE: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// The writes of an account that a member has under way; others wait.
 const WRITES_MAX: usize = 32;
-/// The bytes of log that an account's writes on a member may take in a second, and at once after a pause; others wait. The
-/// watch window of all resources has 64 MiB.
+/// The bytes of log that an account's writes on a member may take in a second, and at once after a
+/// pause; others wait. The watch window of all resources has 64 MiB.
 const BYTES_A_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
 const BYTES_AT_ONCE: f64 = 8.0 * 1024.0 * 1024.0;
 
@@ -68,22 +69,38 @@ struct Reserved<'a> {
 
 impl KeyValues {
     pub(crate) fn new(replica: Arc<Replica>, options: Arc<ServerOptions>) -> Self {
-        Self { replica, options, accounts: Mutex::default() }
+        Self {
+            replica,
+            options,
+            accounts: Mutex::default(),
+        }
     }
 
-    /// The account of a bucket. Those that have had nothing to write for a while are forgotten on the way.
+    /// The account of a bucket. Those that have had nothing to write for a while are forgotten on
+    /// the way.
     fn account(&self, bucket: &Bucket) -> Arc<Account> {
         let (namespace, name) = bucket.account();
         let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
         accounts.retain(|_, account| Arc::strong_count(account) > 1 || !account.is_rested());
-        Arc::clone(accounts.entry((namespace.to_owned(), name.to_owned())).or_default())
+        Arc::clone(
+            accounts
+                .entry((namespace.to_owned(), name.to_owned()))
+                .or_default(),
+        )
     }
 }
 
 impl Default for Account {
     fn default() -> Self {
-        let state = State { reserved: Rows::default(), room: BYTES_AT_ONCE, counted: Instant::now() };
-        Self { turns: Semaphore::new(WRITES_MAX), state: Mutex::new(state) }
+        let state = State {
+            reserved: Rows::default(),
+            room: BYTES_AT_ONCE,
+            counted: Instant::now(),
+        };
+        Self {
+            turns: Semaphore::new(WRITES_MAX),
+            state: Mutex::new(state),
+        }
     }
 }
 
@@ -116,7 +133,8 @@ impl Account {
         Duration::from_secs_f64((-state.room / BYTES_A_SECOND).max(0.0))
     }
 
-    /// Prepares a call and reserves its growth, so that two concurrent writes cannot both take the last room.
+    /// Prepares a call and reserves its growth, so that two concurrent writes cannot both take the
+    /// last room.
     fn prepare(
         &self,
         options: &ServerOptions,
@@ -132,7 +150,13 @@ impl Account {
         };
         state.reserved.count += growth.count;
         state.reserved.bytes += growth.bytes;
-        Ok((prepared, Reserved { account: self, growth }))
+        Ok((
+            prepared,
+            Reserved {
+                account: self,
+                growth,
+            },
+        ))
     }
 }
 
@@ -148,16 +172,28 @@ impl Drop for Reserved<'_> {
 type Find<'a> = &'a (dyn Fn(&View) -> Result<Bucket, KeyValueError> + Sync);
 
 /// Answers a call from the replicated store.
-async fn answer(store: &KeyValues, find: Find<'_>, call: &KeyValueCall) -> Result<KeyValueAnswer, KeyValueError> {
-    if matches!(call, KeyValueCall::Open | KeyValueCall::Get(_) | KeyValueCall::Keys { .. }) {
+async fn answer(
+    store: &KeyValues,
+    find: Find<'_>,
+    call: &KeyValueCall,
+) -> Result<KeyValueAnswer, KeyValueError> {
+    if matches!(
+        call,
+        KeyValueCall::Open | KeyValueCall::Get(_) | KeyValueCall::Keys { .. }
+    ) {
         return read(store, find, call).await;
     }
     let account = store.account(&bucket_of(store, find).await?);
-    let _turn = account.turns.acquire().await.map_err(|error| KeyValueError::Other(error.to_string()))?;
+    let _turn = account
+        .turns
+        .acquire()
+        .await
+        .map_err(|error| KeyValueError::Other(error.to_string()))?;
     write(store, &account, find, call).await
 }
 
-/// The bucket, by a view that has everything that was acknowledged if an older one does not know it.
+/// The bucket, by a view that has everything that was acknowledged if an older one does not know
+/// it.
 async fn bucket_of(store: &KeyValues, find: Find<'_>) -> Result<Bucket, KeyValueError> {
     match find(&store.replica.view()) {
         Err(KeyValueError::AccessDenied) => {
@@ -168,12 +204,18 @@ async fn bucket_of(store: &KeyValues, find: Find<'_>) -> Result<Bucket, KeyValue
     }
 }
 
-async fn read(store: &KeyValues, find: Find<'_>, call: &KeyValueCall) -> Result<KeyValueAnswer, KeyValueError> {
+async fn read(
+    store: &KeyValues,
+    find: Find<'_>,
+    call: &KeyValueCall,
+) -> Result<KeyValueAnswer, KeyValueError> {
     store.replica.read().await.map_err(unanswered)?;
     let view = store.replica.view();
     match find(&view)?.prepare(&store.options, &view, call, Rows::default())? {
         Prepared::Answer(answer) => Ok(answer),
-        Prepared::Write { .. } => Err(KeyValueError::Other("a read unexpectedly produced a write".into())),
+        Prepared::Write { .. } => Err(KeyValueError::Other(
+            "a read unexpectedly produced a write".into(),
+        )),
     }
 }
 
@@ -183,14 +225,23 @@ async fn write(
     find: Find<'_>,
     call: &KeyValueCall,
 ) -> Result<KeyValueAnswer, KeyValueError> {
-    // The view may be stale. Preconditions catch that for a write, and any other outcome is checked again on a current view.
+    // The view may be stale. Preconditions catch that for a write, and any other outcome is checked
+    // again on a current view.
     let mut current = false;
     for tries in 0..TRIES {
         let view = store.replica.view();
         let bucket = find(&view);
-        let prepared = bucket.and_then(|bucket| account.prepare(&store.options, &bucket, &view, call));
+        let prepared =
+            bucket.and_then(|bucket| account.prepare(&store.options, &bucket, &view, call));
         let (transaction, answer, _reserved) = match prepared {
-            Ok((Prepared::Write { transaction, answer, .. }, reserved)) => (transaction, answer, reserved),
+            Ok((
+                Prepared::Write {
+                    transaction,
+                    answer,
+                    ..
+                },
+                reserved,
+            )) => (transaction, answer, reserved),
             Ok((Prepared::Answer(answer), _)) if current => return Ok(answer),
             Err(error) if current => return Err(error),
             outdated => {
@@ -209,13 +260,22 @@ async fn write(
             Err(refused) if refused.moved_on() => pause(tries).await,
             // The namespace is being deleted with all its keys.
             Err(Refused::Terminating(_)) => return Err(KeyValueError::AccessDenied),
-            Err(refused) => return Err(KeyValueError::Other(format!("the write was refused: {refused}"))),
+            Err(refused) => {
+                return Err(KeyValueError::Other(format!(
+                    "the write was refused: {refused}"
+                )));
+            }
         }
     }
-    Err(KeyValueError::Other("other clients keep writing the same key; try again".into()))
+    Err(KeyValueError::Other(
+        "other clients keep writing the same key; try again".into(),
+    ))
 }
 
-async fn propose(store: &KeyValues, transaction: Transaction) -> Result<Result<(), Refused>, KeyValueError> {
+async fn propose(
+    store: &KeyValues,
+    transaction: Transaction,
+) -> Result<Result<(), Refused>, KeyValueError> {
     let outcome = store.replica.propose_to_a_leader(transaction).await;
     Ok(outcome.map_err(unanswered)?.map(drop))
 }
@@ -246,6 +306,9 @@ mod tests {
         tokio::time::advance(Duration::from_mins(1)).await;
         assert!(account.is_rested());
         assert!(account.take(8 << 20).is_zero());
-        assert!(!account.take(1).is_zero(), "a minute saves up no more than that");
+        assert!(
+            !account.take(1).is_zero(),
+            "a minute saves up no more than that"
+        );
     }
 }

@@ -1,7 +1,9 @@
-//! The keys that a process signs with and the credentials that it accepts. Both follow the replicated state.
+//! The keys that a process signs with and the credentials that it accepts. Both follow the
+//! replicated state.
 //!
-//! The state has them as objects beside the cluster's record, which no API serves: the newest keys, the revocations, and the digest of
-//! each member's administrator's token. An object that cannot be decoded never counts as absent: see [`Unreadable`].
+//! The state has them as objects beside the cluster's record, which no API serves: the newest keys,
+//! the revocations, and the digest of each member's administrator's token. An object that cannot be
+//! decoded never counts as absent: see [`Unreadable`].
 
 pub(crate) mod changes;
 
@@ -26,7 +28,8 @@ use crate::tls::fingerprint;
 const KEYS: &str = "keys";
 const REVOCATIONS: &str = "revocations";
 
-/// The revoked certificates. Every revocation writes this object, also that of a member or of the keys.
+/// The revoked certificates. Every revocation writes this object, also that of a member or of the
+/// keys.
 #[derive(Debug, Default, Deserialize, Serialize)]
 struct Revocations {
     /// The revision of the view that the last revocation began with. It makes each write a change.
@@ -38,11 +41,14 @@ struct Revocations {
 impl Revocations {
     /// The stored revocations. A cluster that has revoked nothing has none.
     fn of(view: &View) -> Result<Self, Unreadable> {
-        read::<Self>(view, REVOCATIONS).map(Option::unwrap_or_default).map_err(|_| Unreadable::Revocations)
+        read::<Self>(view, REVOCATIONS)
+            .map(Option::unwrap_or_default)
+            .map_err(|_| Unreadable::Revocations)
     }
 }
 
-/// A stored object that cannot be decoded. The member refuses every credential that the object might have revoked.
+/// A stored object that cannot be decoded. The member refuses every credential that the object
+/// might have revoked.
 ///
 /// A replacement of the keys writes both objects anew, and ends all those credentials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,7 +67,11 @@ pub(crate) enum Unreadable {
 
 impl From<Unreadable> for Status {
     fn from(unreadable: Unreadable) -> Self {
-        Self::failure(401, Some(Reason::Unauthorized), format!("Unauthorized: {unreadable}"))
+        Self::failure(
+            401,
+            Some(Reason::Unauthorized),
+            format!("Unauthorized: {unreadable}"),
+        )
     }
 }
 
@@ -97,7 +107,10 @@ pub(crate) enum Holder {
 impl Credential {
     /// A credential that the keys of this identity have verified.
     pub(crate) fn new(identity: &Identity, holder: Holder) -> Self {
-        Self { generation: identity.generation(), holder }
+        Self {
+            generation: identity.generation(),
+            holder,
+        }
     }
 
     /// Whether it is a client certificate.
@@ -110,9 +123,11 @@ impl Credential {
 #[derive(Debug)]
 pub(crate) struct Trust {
     pub(crate) identity: Arc<Identity>,
-    /// How often the cluster has replaced its keys. A worker hears it, because its own identity is not the cluster's.
+    /// How often the cluster has replaced its keys. A worker hears it, because its own identity is
+    /// not the cluster's.
     pub(crate) key_generation: u64,
-    /// The digest of this process's token. It counts without any state, so a member that finds no majority can be asked and stopped.
+    /// The digest of this process's token. It counts without any state, so a member that finds no
+    /// majority can be asked and stopped.
     own: String,
     /// The members by the digests of their tokens.
     administrators: BTreeMap<String, MemberId>,
@@ -142,7 +157,11 @@ impl Trust {
     fn after(&self, view: &View, seen: Revision) -> Result<Self, Error> {
         let keys = read::<Replacement>(view, KEYS);
         let revocations = Revocations::of(view);
-        let unreadable = if keys.is_err() { Some(Unreadable::Keys) } else { revocations.as_ref().err().copied() };
+        let unreadable = if keys.is_err() {
+            Some(Unreadable::Keys)
+        } else {
+            revocations.as_ref().err().copied()
+        };
         if let Some(why) = unreadable.filter(|_| unreadable != self.unreadable) {
             tracing::error!("{why}");
         }
@@ -155,10 +174,14 @@ impl Trust {
         let token = |member: MemberRecord| {
             // An unreadable token admits no client, and its member publishes it again.
             let token: Administrator = read(view, &administrator(member.id)).ok()??;
-            let is_current = token.generation == identity.generation() && token.member_key == member.identity;
+            let is_current =
+                token.generation == identity.generation() && token.member_key == member.identity;
             (is_current && member.wants.is_full()).then_some((token.digest, member.id))
         };
-        let administrators = MemberRecord::all(view).into_iter().filter_map(token).collect();
+        let administrators = MemberRecord::all(view)
+            .into_iter()
+            .filter_map(token)
+            .collect();
         Ok(Self {
             administrators,
             revocations: revocations.unwrap_or_default(),
@@ -171,7 +194,10 @@ impl Trust {
 
     /// The credential of a bearer token, if it is an administrator's.
     pub(crate) fn administrator(&self, token: &str) -> Option<Credential> {
-        let credential = Credential::new(&self.identity, Holder::Administrator(fingerprint(token.as_bytes())));
+        let credential = Credential::new(
+            &self.identity,
+            Holder::Administrator(fingerprint(token.as_bytes())),
+        );
         self.check(&credential).is_ok().then_some(credential)
     }
 
@@ -179,19 +205,31 @@ impl Trust {
     pub(crate) fn check(&self, credential: &Credential) -> Result<(), Status> {
         let is_valid = match (&credential.holder, self.unreadable) {
             (Holder::Administrator(digest), _) if *digest == self.own => true,
-            (_, Some(why @ Unreadable::Keys)) | (Holder::User { .. }, Some(why)) => return Err(why.into()),
-            (Holder::Administrator(digest), _) => self.administrators.contains_key(digest),
-            (Holder::User { name, signed_at }, None) => {
-                self.revocations.users.get(name).is_none_or(|last| signed_at.0 > *last)
+            (_, Some(why @ Unreadable::Keys)) | (Holder::User { .. }, Some(why)) => {
+                return Err(why.into());
             }
+            (Holder::Administrator(digest), _) => self.administrators.contains_key(digest),
+            (Holder::User { name, signed_at }, None) => self
+                .revocations
+                .users
+                .get(name)
+                .is_none_or(|last| signed_at.0 > *last),
             (Holder::ServiceAccount, _) => true,
         };
-        if is_valid && credential.generation == self.identity.generation() { Ok(()) } else { Err(revoked()) }
+        if is_valid && credential.generation == self.identity.generation() {
+            Ok(())
+        } else {
+            Err(revoked())
+        }
     }
 
     /// 401 if the keys may have been replaced by ones that this member cannot read.
     pub(crate) fn check_keys(&self) -> Result<(), Status> {
-        if self.unreadable == Some(Unreadable::Keys) { Err(Unreadable::Keys.into()) } else { Ok(()) }
+        if self.unreadable == Some(Unreadable::Keys) {
+            Err(Unreadable::Keys.into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether this value and the view have the same revocations.
@@ -206,7 +244,9 @@ impl Trust {
 
     /// The member whose administrator's token this is.
     pub(crate) fn member_of(&self, credential: &Credential) -> Option<MemberId> {
-        let Holder::Administrator(digest) = &credential.holder else { return None };
+        let Holder::Administrator(digest) = &credential.holder else {
+            return None;
+        };
         self.administrators.get(digest).copied()
     }
 
@@ -228,7 +268,10 @@ impl Keyring {
     /// The keyring of a process that starts with this identity, which the directory has.
     pub(crate) fn new(identity: Identity, directory: Option<DataDirectory>) -> Self {
         let saved = directory.map(|directory| Mutex::new((directory, identity.generation())));
-        Self { trust: watch::Sender::new(Arc::new(Trust::new(Arc::new(identity)))), saved }
+        Self {
+            trust: watch::Sender::new(Arc::new(Trust::new(Arc::new(identity)))),
+            saved,
+        }
     }
 
     pub(crate) fn trust(&self) -> Arc<Trust> {
@@ -243,7 +286,8 @@ impl Keyring {
         self.trust.subscribe()
     }
 
-    /// Takes the keys and revocations of a member's state, unless another member of the process is ahead.
+    /// Takes the keys and revocations of a member's state, unless another member of the process is
+    /// ahead.
     pub(crate) fn follow(&self, view: &View) -> Result<(), Error> {
         let changed = view.last_change(&CLUSTERS).max(view.last_change(&MEMBERS));
         let mut result = Ok(());
@@ -251,7 +295,9 @@ impl Keyring {
             self.trust.send_if_modified(|trust| {
                 let is_newer = changed > trust.seen;
                 if is_newer {
-                    result = trust.after(view, changed).map(|newer| *trust = Arc::new(newer));
+                    result = trust
+                        .after(view, changed)
+                        .map(|newer| *trust = Arc::new(newer));
                 }
                 is_newer
             });
@@ -262,25 +308,40 @@ impl Keyring {
     /// Takes the generation of the cluster's keys on a worker.
     pub(crate) fn follow_as_worker(&self, key_generation: u64) {
         if self.trust().key_generation != key_generation {
-            self.trust.send_replace(Arc::new(Trust { key_generation, ..Trust::new(self.identity()) }));
+            self.trust.send_replace(Arc::new(Trust {
+                key_generation,
+                ..Trust::new(self.identity())
+            }));
         }
     }
 
     /// Completes with 401 once the credential is revoked.
-    pub(crate) fn revocation(&self, credential: &Credential) -> impl Future<Output = Status> + Send + use<> {
+    pub(crate) fn revocation(
+        &self,
+        credential: &Credential,
+    ) -> impl Future<Output = Status> + Send + use<> {
         let mut trust = self.subscribe();
         let credential = credential.clone();
         // Tokio's budget would let a busy request run on without a look at this future.
         tokio::task::coop::unconstrained(async move {
-            let ended = trust.wait_for(|trust| trust.check(&credential).is_err()).await;
-            ended.ok().and_then(|trust| trust.check(&credential).err()).unwrap_or_else(revoked)
+            let ended = trust
+                .wait_for(|trust| trust.check(&credential).is_err())
+                .await;
+            ended
+                .ok()
+                .and_then(|trust| trust.check(&credential).err())
+                .unwrap_or_else(revoked)
         })
     }
 
     /// Writes replaced keys into the data directory. Blocks.
     fn save(&self) -> Result<(), Error> {
-        let Some(saved) = &self.saved else { return Ok(()) };
-        let mut saved = saved.lock().expect("nothing panics while it holds the lock");
+        let Some(saved) = &self.saved else {
+            return Ok(());
+        };
+        let mut saved = saved
+            .lock()
+            .expect("nothing panics while it holds the lock");
         let identity = self.identity();
         if saved.1 < identity.generation() {
             identity.save(&saved.0)?;
@@ -292,30 +353,49 @@ impl Keyring {
 
 /// Adds the revocation of a member's token to the transaction that removes the member.
 pub(crate) fn revoke_member(view: &View, member: MemberId, removal: &mut Transaction) {
-    removal.writes.push(Write::Delete { key: key(&administrator(member)) });
+    removal.writes.push(Write::Delete {
+        key: key(&administrator(member)),
+    });
     match Revocations::of(view) {
         Ok(revocations) => put_revocations(view, revocations.users, removal),
         Err(_) => touch_revocations(view, removal),
     }
 }
 
-/// Changes only the metadata of an unreadable list. A new list would accept the revoked users again, but lagging members need a change.
+/// Changes only the metadata of an unreadable list. A new list would accept the revoked users
+/// again, but lagging members need a change.
 fn touch_revocations(view: &View, transaction: &mut Transaction) {
-    let Some(stored) = view.object(&key(REVOCATIONS)) else { return };
+    let Some(stored) = view.object(&key(REVOCATIONS)) else {
+        return;
+    };
     let mut list = stored.value(None);
     list["metadata"]["generation"] = view.revision().0.into();
     let body = Object::body_of(&mut list);
     transaction.preconditions.push(unchanged(view, REVOCATIONS));
-    transaction.writes.push(Write::Put { key: key(REVOCATIONS), body, attributes: Attributes::new() });
+    transaction.writes.push(Write::Put {
+        key: key(REVOCATIONS),
+        body,
+        attributes: Attributes::new(),
+    });
 }
 
 fn put_revocations(view: &View, users: BTreeMap<String, u64>, transaction: &mut Transaction) {
     transaction.preconditions.push(unchanged(view, REVOCATIONS));
-    transaction.writes.push(put(REVOCATIONS, &Revocations { last: view.revision().0, users }));
+    transaction.writes.push(put(
+        REVOCATIONS,
+        &Revocations {
+            last: view.revision().0,
+            users,
+        },
+    ));
 }
 
 fn revoked() -> Status {
-    Status::failure(401, Some(Reason::Unauthorized), "Unauthorized: the credential was revoked")
+    Status::failure(
+        401,
+        Some(Reason::Unauthorized),
+        "Unauthorized: the credential was revoked",
+    )
 }
 
 fn administrator(member: MemberId) -> String {
@@ -335,12 +415,18 @@ fn unchanged(view: &View, name: &str) -> Precondition {
 
 /// The contents of an object; `None` if it is absent.
 fn read<T: DeserializeOwned>(view: &View, name: &str) -> Result<Option<T>, serde_json::Error> {
-    view.object(&key(name)).map(|object| serde_json::from_value(object.value(None)["spec"].take())).transpose()
+    view.object(&key(name))
+        .map(|object| serde_json::from_value(object.value(None)["spec"].take()))
+        .transpose()
 }
 
 fn put(name: &str, spec: &impl Serialize) -> Write {
     let body = json!({"metadata": {"name": name}, "spec": spec});
-    Write::Put { key: key(name), body: canonical_json(&body).into(), attributes: Attributes::new() }
+    Write::Put {
+        key: key(name),
+        body: canonical_json(&body).into(),
+        attributes: Attributes::new(),
+    }
 }
 
 #[cfg(test)]

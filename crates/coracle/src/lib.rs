@@ -16,7 +16,8 @@
 //! # }
 //! ```
 //!
-//! Under virtual time the same cluster, with its WebAssembly pods, runs on a test's own runtime. Time advances as soon as every task waits:
+//! Under virtual time the same cluster, with its WebAssembly pods, runs on a test's own runtime.
+//! Time advances as soon as every task waits:
 //!
 //! ```
 //! # #[cfg(feature = "wasm")]
@@ -37,8 +38,8 @@
 //! # fn main() {}
 //! ```
 //!
-//! The crate is the production driver around a pure machine. It has the clock, the sockets, the files and the threads, and
-//! decides nothing about Kubernetes.
+//! The crate is the production driver around a pure machine. It has the clock, the sockets, the
+//! files and the threads, and decides nothing about Kubernetes.
 //!
 //! | feature | effect |
 //! | --- | --- |
@@ -48,12 +49,20 @@
 
 #![cfg_attr(
     not(feature = "wasm"),
-    allow(clippy::unused_self, reason = "without a runtime, these methods only report its absence")
+    allow(
+        clippy::unused_self,
+        reason = "without a runtime, these methods only report its absence"
+    )
 )]
-#![cfg_attr(not(feature = "docker"), allow(clippy::unused_async, reason = "only calls to Docker Engine await"))]
+#![cfg_attr(
+    not(feature = "docker"),
+    allow(clippy::unused_async, reason = "only calls to Docker Engine await")
+)]
 
 #[cfg(all(feature = "docker", not(target_os = "linux")))]
-compile_error!("the feature `docker` needs Linux: enable it under [target.'cfg(target_os = \"linux\")'.dependencies]");
+compile_error!(
+    "the feature `docker` needs Linux: enable it under [target.'cfg(target_os = \"linux\")'.dependencies]"
+);
 
 mod api_server;
 mod audit;
@@ -211,10 +220,12 @@ pub use coracle_node::EvictionThresholds;
 /// ```
 pub use coracle_apiserver::WebhookScript;
 
-/// The types of requests and objects, for programs that talk to the cluster without a client library.
+/// The types of requests and objects, for programs that talk to the cluster without a client
+/// library.
 pub use coracle_api as api;
 
-/// The version of wasmtime that runs the pods. Give `wasmtime_crate: coracle::wasmtime` to `bindgen!`.
+/// The version of wasmtime that runs the pods. Give `wasmtime_crate: coracle::wasmtime` to
+/// `bindgen!`.
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::wasmtime;
 

@@ -32,13 +32,15 @@ mod wait;
 
 /// The objects of one manifest.
 const OBJECTS_MAX: usize = 10_000;
-/// The bytes of an object's name, namespace, kind or `apiVersion`. Each line of an answer repeats them.
+/// The bytes of an object's name, namespace, kind or `apiVersion`. Each line of an answer repeats
+/// them.
 const NAME_BYTES_MAX: usize = 512;
 
 /// Objects to apply or delete together.
 ///
-/// [`Cluster::apply`](crate::Cluster::apply) takes texts, paths and typed objects directly. Build a manifest to combine them, or to find
-/// mistakes before a cluster starts. A `List` counts as its items. `metadata.managedFields` is dropped, so that an exported object can go back.
+/// [`Cluster::apply`](crate::Cluster::apply) takes texts, paths and typed objects directly. Build a
+/// manifest to combine them, or to find mistakes before a cluster starts. A `List` counts as its
+/// items. `metadata.managedFields` is dropped, so that an exported object can go back.
 ///
 /// ```
 /// use coracle::Manifest;
@@ -82,7 +84,13 @@ struct Origin {
 impl fmt::Debug for Manifest {
     /// Omits the contents, which may be Secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.entries.iter().map(|entry| format!("{}/{}", entry.kind, entry.name))).finish()
+        f.debug_list()
+            .entries(
+                self.entries
+                    .iter()
+                    .map(|entry| format!("{}/{}", entry.kind, entry.name)),
+            )
+            .finish()
     }
 }
 
@@ -91,15 +99,16 @@ impl Manifest {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] with an [`Error::location`]. The text is no YAML, exceeds a bound, or has an object without `apiVersion`,
-    /// `kind` or a name.
+    /// [`ErrorKind::Invalid`] with an [`Error::location`]. The text is no YAML, exceeds a bound, or
+    /// has an object without `apiVersion`, `kind` or a name.
     pub fn parse(text: impl AsRef<[u8]>) -> Result<Self, Error> {
         let mut manifest = Self::default();
         manifest.add_text(text.as_ref(), None)?;
         Ok(manifest)
     }
 
-    /// Reads a file, or the files `*.yaml`, `*.yml` and `*.json` of a folder in the order of their names. It does not enter subfolders.
+    /// Reads a file, or the files `*.yaml`, `*.yml` and `*.json` of a folder in the order of their
+    /// names. It does not enter subfolders.
     ///
     /// # Errors
     ///
@@ -107,12 +116,17 @@ impl Manifest {
     pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let mut manifest = Self::default();
-        let unreadable = |path: &Path, error| invalid(format!("cannot read {}", path.display())).because(error);
+        let unreadable =
+            |path: &Path, error| invalid(format!("cannot read {}", path.display())).because(error);
         let mut files = vec![path.to_owned()];
         if path.is_dir() {
-            let listed = std::fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+            let listed = std::fs::read_dir(path)
+                .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
             files = listed.map_err(|error| unreadable(path, error))?;
-            files.retain(|file| file.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json"));
+            files.retain(|file| {
+                file.extension()
+                    .is_some_and(|end| end == "yaml" || end == "yml" || end == "json")
+            });
             files.sort();
         }
         for file in files {
@@ -120,7 +134,10 @@ impl Manifest {
             manifest.add_text(&bytes, Some(file.into()))?;
         }
         if path.is_dir() && manifest.is_empty() {
-            return Err(invalid(format!("{} has no *.yaml, *.yml or *.json with an object in it", path.display())));
+            return Err(invalid(format!(
+                "{} has no *.yaml, *.yml or *.json with an object in it",
+                path.display()
+            )));
         }
         Ok(manifest)
     }
@@ -133,8 +150,9 @@ impl Manifest {
     pub fn from_objects(objects: impl IntoIterator<Item = impl Serialize>) -> Result<Self, Error> {
         let mut manifest = Self::default();
         for object in objects {
-            let value = serde_json::to_value(object)
-                .map_err(|error| invalid("an object cannot be serialized as JSON").because(error))?;
+            let value = serde_json::to_value(object).map_err(|error| {
+                invalid("an object cannot be serialized as JSON").because(error)
+            })?;
             manifest.add(value, None, None)?;
         }
         Ok(manifest)
@@ -146,7 +164,10 @@ impl Manifest {
     ///
     /// As [`Self::read`] and [`Self::from_objects`].
     pub fn and<M>(mut self, more: impl IntoManifest<M>) -> Result<Self, Error> {
-        more.into_manifest()?.entries.into_iter().try_for_each(|entry| self.push(entry))?;
+        more.into_manifest()?
+            .entries
+            .into_iter()
+            .try_for_each(|entry| self.push(entry))?;
         Ok(self)
     }
 
@@ -161,21 +182,43 @@ impl Manifest {
     }
 
     fn add_text(&mut self, bytes: &[u8], file: Option<Arc<Path>>) -> Result<(), Error> {
-        let at = |document, Position { line, column }| Location { file: file.clone(), document, line, column };
+        let at = |document, Position { line, column }| Location {
+            file: file.clone(),
+            document,
+            line,
+            column,
+        };
         let documents = yaml::documents(bytes).map_err(|error| {
-            invalid(error.message).at(Some(at(error.document, Position { line: error.line, column: error.column })))
+            invalid(error.message).at(Some(at(
+                error.document,
+                Position {
+                    line: error.line,
+                    column: error.column,
+                },
+            )))
         })?;
         for (document, number) in documents.into_iter().zip(1..) {
             let first = self.len();
             let source = document.source;
             let outline = is_list(&document.value).then(|| source.outline());
-            let origin = Origin { start: at(number, source.start), source, path: String::new() };
+            let origin = Origin {
+                start: at(number, source.start),
+                source,
+                path: String::new(),
+            };
             self.add(document.value, Some(origin), outline.as_ref())?;
             for (key, position) in document.duplicates {
-                let is_above = |entry: &&mut Entry| entry.start().is_some_and(|start| start.line <= position.line);
+                let is_above = |entry: &&mut Entry| {
+                    entry
+                        .start()
+                        .is_some_and(|start| start.line <= position.line)
+                };
                 if let Some(entry) = self.entries[first..].iter_mut().rfind(is_above) {
                     let key = report::one_line(&key);
-                    entry.warnings.push(format!("{}: the key {key:?} replaces an earlier one", at(number, position)));
+                    entry.warnings.push(format!(
+                        "{}: the key {key:?} replaces an earlier one",
+                        at(number, position)
+                    ));
                 }
             }
         }
@@ -183,14 +226,21 @@ impl Manifest {
     }
 
     /// Adds an object, or the items of a list. `outline` is the value's own.
-    fn add(&mut self, mut value: Value, origin: Option<Origin>, outline: Option<&Outline>) -> Result<(), Error> {
+    fn add(
+        &mut self,
+        mut value: Value,
+        origin: Option<Origin>,
+        outline: Option<&Outline>,
+    ) -> Result<(), Error> {
         if !is_list(&value) {
             if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
                 metadata.remove("managedFields");
             }
             return self.push(Entry::new(&value, origin)?);
         }
-        let Value::Array(items) = value["items"].take() else { return Ok(()) };
+        let Value::Array(items) = value["items"].take() else {
+            return Ok(());
+        };
         let outline = outline.map(|outline| outline.find("items"));
         for (index, mut item) in items.into_iter().enumerate() {
             // The items of a `PodList` state no kind.
@@ -211,7 +261,10 @@ impl Manifest {
 
     fn push(&mut self, entry: Entry) -> Result<(), Error> {
         if self.len() == OBJECTS_MAX {
-            return Err(invalid(format!("the manifest has more than {OBJECTS_MAX} objects")).at(entry.start()));
+            return Err(
+                invalid(format!("the manifest has more than {OBJECTS_MAX} objects"))
+                    .at(entry.start()),
+            );
         }
         self.entries.push(entry);
         Ok(())
@@ -225,30 +278,44 @@ fn invalid(message: impl Into<String>) -> Error {
 /// A custom kind may end in `List`, too. Its objects have names.
 fn is_list(value: &Value) -> bool {
     text(value, "kind").ends_with("List")
-        && value.get("items").is_some_and(|items| items.is_array() || items.is_null())
+        && value
+            .get("items")
+            .is_some_and(|items| items.is_array() || items.is_null())
         && (value["kind"] == "List" || value["metadata"]["name"].is_null())
 }
 
 impl Origin {
     fn locate(&self, field: &str) -> Location {
-        self.start.moved_to(self.source.outline().find(&self.path).find(field).position)
+        self.start
+            .moved_to(self.source.outline().find(&self.path).find(field).position)
     }
 }
 
 impl Entry {
     fn new(object: &Value, origin: Option<Origin>) -> Result<Self, Error> {
-        let refuse = |field: &str, why: String| invalid(why).at(origin.as_ref().map(|origin| origin.locate(field)));
+        let refuse = |field: &str, why: String| {
+            invalid(why).at(origin.as_ref().map(|origin| origin.locate(field)))
+        };
         if !object.is_object() {
-            return Err(refuse("", "expected an object with apiVersion, kind and metadata".into()));
+            return Err(refuse(
+                "",
+                "expected an object with apiVersion, kind and metadata".into(),
+            ));
         }
         let read = |field: &str, is_required: bool| match coracle_api::json::at(object, field) {
-            Value::String(text) if text.len() > NAME_BYTES_MAX => {
-                Err(refuse(field, format!("{field} has more than {NAME_BYTES_MAX} bytes")))
-            }
+            Value::String(text) if text.len() > NAME_BYTES_MAX => Err(refuse(
+                field,
+                format!("{field} has more than {NAME_BYTES_MAX} bytes"),
+            )),
             Value::String(text) if !text.is_empty() => Ok(text.clone()),
-            Value::String(_) | Value::Null if is_required => Err(refuse(field, format!("the object has no {field}"))),
+            Value::String(_) | Value::Null if is_required => {
+                Err(refuse(field, format!("the object has no {field}")))
+            }
             Value::String(_) | Value::Null => Ok(String::new()),
-            _ => Err(refuse(field, format!("{field} must be a text; put it in quotes"))),
+            _ => Err(refuse(
+                field,
+                format!("{field} must be a text; put it in quotes"),
+            )),
         };
         // These become parts of a path, and must not lead to another resource.
         let segment = |field: &str, text: &str| match path_segment_name(text).first() {
@@ -257,20 +324,41 @@ impl Entry {
         };
         let version = read("apiVersion", true)?;
         let kind = read("kind", true)?;
-        let version = GroupVersion::parse(&version)
-            .ok_or_else(|| refuse("apiVersion", format!("apiVersion {version:?} is not GROUP/VERSION or VERSION")))?;
+        let version = GroupVersion::parse(&version).ok_or_else(|| {
+            refuse(
+                "apiVersion",
+                format!("apiVersion {version:?} is not GROUP/VERSION or VERSION"),
+            )
+        })?;
         let namespace = read("metadata.namespace", false)?;
         let name = read("metadata.name", true)?;
-        segment("apiVersion", &version.group).and_then(|()| segment("apiVersion", &version.version))?;
+        segment("apiVersion", &version.group)
+            .and_then(|()| segment("apiVersion", &version.version))?;
         segment("metadata.namespace", &namespace).and_then(|()| segment("metadata.name", &name))?;
         let spec = &object["spec"];
-        let defines = (version.group == "apiextensions.k8s.io" && kind == "CustomResourceDefinition")
-            .then(|| (text(spec, "group").to_owned(), text(&spec["names"], "kind").to_owned()));
+        let defines = (version.group == "apiextensions.k8s.io"
+            && kind == "CustomResourceDefinition")
+            .then(|| {
+                (
+                    text(spec, "group").to_owned(),
+                    text(&spec["names"], "kind").to_owned(),
+                )
+            });
         let json = object.to_string().into();
-        Ok(Self { version, kind, namespace, name, json, defines, warnings: Vec::new(), origin })
+        Ok(Self {
+            version,
+            kind,
+            namespace,
+            name,
+            json,
+            defines,
+            warnings: Vec::new(),
+            origin,
+        })
     }
 
-    /// The object, whose `metadata` is a map. A typed object may nest deeper than JSON can be read back.
+    /// The object, whose `metadata` is a map. A typed object may nest deeper than JSON can be read
+    /// back.
     fn value(&self) -> Result<Value, Status> {
         serde_json::from_slice(&self.json)
             .map_err(|error| Status::bad_request(format!("cannot read the object: {error}")))
@@ -285,10 +373,14 @@ impl Entry {
         self.origin.as_ref().map(|origin| origin.start.clone())
     }
 
-    /// Where the field is that a refusal names, or else the object. The call reads the document again.
+    /// Where the field is that a refusal names, or else the object. The call reads the document
+    /// again.
     pub(crate) fn locate(&self, status: &Status) -> Option<Location> {
         let causes = status.details.iter().flat_map(|details| &details.causes);
-        match causes.map(|cause| cause.field.as_str()).find(|field| !field.is_empty()) {
+        match causes
+            .map(|cause| cause.field.as_str())
+            .find(|field| !field.is_empty())
+        {
             Some(field) => Some(self.origin.as_ref()?.locate(field)),
             None => self.start(),
         }
@@ -300,9 +392,14 @@ impl Entry {
         let advice = if registry.may_define(&version.group) {
             "install its CustomResourceDefinition first".to_owned()
         } else {
-            registry.why_unserved(kind).unwrap_or_else(|| format!("Coracle does not serve {kind}"))
+            registry
+                .why_unserved(kind)
+                .unwrap_or_else(|| format!("Coracle does not serve {kind}"))
         };
-        refusal::mistake("kind", format!("no matches for kind {kind:?} in version \"{version}\"; {advice}"))
+        refusal::mistake(
+            "kind",
+            format!("no matches for kind {kind:?} in version \"{version}\"; {advice}"),
+        )
     }
 }
 

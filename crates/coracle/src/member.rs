@@ -1,6 +1,7 @@
 //! One member of a cluster in this process: its brain and log, its API server, its node.
 //!
-//! Several members may live in one process. Each has its own state, log, node and address. [`Process`] holds the parts that they share.
+//! Several members may live in one process. Each has its own state, log, node and address.
+//! [`Process`] holds the parts that they share.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -69,10 +70,12 @@ const UNREAD_LOG_BYTES_MAX: usize = 1 << 20;
 
 /// How long a shutdown waits for a task.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);
-/// How long it waits for the node. A busy Docker Engine removes containers slowly, and the systemd unit allows 90 seconds.
+/// How long it waits for the node. A busy Docker Engine removes containers slowly, and the systemd
+/// unit allows 90 seconds.
 const NODE_SHUTDOWN_WAIT: Duration = Duration::from_secs(75);
 
-/// The parts that the members of a process share. Only the code that starts and stops members takes it.
+/// The parts that the members of a process share. Only the code that starts and stops members takes
+/// it.
 pub(crate) struct Process {
     /// The process or helper that changes the host's network for them.
     #[cfg(target_os = "linux")]
@@ -101,7 +104,10 @@ pub(crate) struct Process {
     /// The reason of the first member that failed.
     pub(crate) failure: Arc<OnceLock<String>>,
     /// The queue of orders to stop and start this process's members.
-    pub(crate) orders: (mpsc::Sender<Order>, tokio::sync::Mutex<mpsc::Receiver<Order>>),
+    pub(crate) orders: (
+        mpsc::Sender<Order>,
+        tokio::sync::Mutex<mpsc::Receiver<Order>>,
+    ),
 }
 
 /// A running member.
@@ -132,7 +138,10 @@ struct Task {
 impl Process {
     /// The ids of the members that this process has.
     pub(crate) fn members(&self) -> impl Iterator<Item = MemberId> + use<> {
-        let first = self.member_file.as_ref().map_or(1, |member_file| member_file.id.0);
+        let first = self
+            .member_file
+            .as_ref()
+            .map_or(1, |member_file| member_file.id.0);
         (first..first + self.settings.members_or_one()).map(MemberId)
     }
 
@@ -143,7 +152,9 @@ impl Process {
 
     /// Opens the way to other machines, where this process can have peers there.
     pub(crate) fn connect(&self, address: Option<SocketAddr>) -> Result<(), Error> {
-        let (Some(member_file), Some(directory), Some(address)) = (&self.member_file, &self.directory, address) else {
+        let (Some(member_file), Some(directory), Some(address)) =
+            (&self.member_file, &self.directory, address)
+        else {
             return Ok(());
         };
         let key = member_key(directory)?;
@@ -152,7 +163,13 @@ impl Process {
             None => Credentials::new(member_file.id, &self.keyring.identity().peer_authority, key)?,
         };
         let incoming = Incoming::new(directory.clone());
-        let network = Network::new(member_file.id, credentials, address.port(), incoming, self.shutdown.clone());
+        let network = Network::new(
+            member_file.id,
+            credentials,
+            address.port(),
+            incoming,
+            self.shutdown.clone(),
+        );
         network.roster.update(member_file.members.clone());
         for (member, address) in &member_file.forwarded {
             network.roster.heard(MemberId(*member), address.clone());
@@ -161,18 +178,24 @@ impl Process {
         Ok(())
     }
 
-    /// The address of a member's node: its node ports are open there. `None` where the member has no socket, or its machine no network.
+    /// The address of a member's node: its node ports are open there. `None` where the member has
+    /// no socket, or its machine no network.
     pub(crate) fn node_address(&self, id: MemberId) -> Option<IpAddr> {
-        let listening = *self.addresses.read().expect("nothing panics while it holds the lock").get(&id)?;
+        let listening = *self
+            .addresses
+            .read()
+            .expect("nothing panics while it holds the lock")
+            .get(&id)?;
         let told = crate::presence::told_of(listening).into_iter().next()?;
         told.parse().ok().map(|address: SocketAddr| address.ip())
     }
 
     /// The name of a member, which its node has, too.
     pub(crate) fn name_of(&self, id: MemberId) -> String {
-        self.member_file
-            .as_ref()
-            .map_or_else(|| start::name_of(&self.settings, id), |member_file| member_file.name.clone())
+        self.member_file.as_ref().map_or_else(
+            || start::name_of(&self.settings, id),
+            |member_file| member_file.name.clone(),
+        )
     }
 
     /// Whether this process has one member, the others on other machines if there are any.
@@ -182,16 +205,39 @@ impl Process {
 
     /// The data directory of a member: the cluster's, or a folder in it where there are several.
     pub(crate) fn directory_of(&self, id: MemberId) -> Option<DataDirectory> {
-        Some(self.directory.as_ref()?.of_member(id, self.settings.members_or_one()))
+        Some(
+            self.directory
+                .as_ref()?
+                .of_member(id, self.settings.members_or_one()),
+        )
     }
 
     fn raft(&self, id: MemberId) -> Config {
-        let joined = self.member_file.as_ref().is_some_and(|member_file| member_file.joined);
-        let config = if joined { Config::joining(id) } else { Config::single(id) };
-        let voters = if joined { Vec::new() } else { self.members().collect() };
+        let joined = self
+            .member_file
+            .as_ref()
+            .is_some_and(|member_file| member_file.joined);
+        let config = if joined {
+            Config::joining(id)
+        } else {
+            Config::single(id)
+        };
+        let voters = if joined {
+            Vec::new()
+        } else {
+            self.members().collect()
+        };
         // Under virtual time no member stalls, and `Peers` knows of every failure.
-        let config = Config { voters, quiesce: self.clock.is_virtual(), ..config };
-        if self.settings.lan { config.lan() } else { config }
+        let config = Config {
+            voters,
+            quiesce: self.clock.is_virtual(),
+            ..config
+        };
+        if self.settings.lan {
+            config.lan()
+        } else {
+            config
+        }
     }
 
     /// The gate for joining machines. Only a durable, listening member can have peers.
@@ -203,16 +249,34 @@ impl Process {
         if self.is_single() {
             return None;
         }
-        let mut disks = self.disks.lock().expect("nothing panics while it holds the lock");
+        let mut disks = self
+            .disks
+            .lock()
+            .expect("nothing panics while it holds the lock");
         Some(Arc::clone(disks.entry(id).or_default()))
     }
 
     fn rng(&self) -> Rng {
-        self.rng.lock().expect("nothing panics while it draws").fork()
+        self.rng
+            .lock()
+            .expect("nothing panics while it draws")
+            .fork()
     }
 
-    fn api_server(&self, id: MemberId, replica: Arc<Replica>, options: Arc<ServerOptions>, rng: Rng) -> Arc<ApiServer> {
-        let Self { settings, keyring, nodes, peers, .. } = self;
+    fn api_server(
+        &self,
+        id: MemberId,
+        replica: Arc<Replica>,
+        options: Arc<ServerOptions>,
+        rng: Rng,
+    ) -> Arc<ApiServer> {
+        let Self {
+            settings,
+            keyring,
+            nodes,
+            peers,
+            ..
+        } = self;
         let authenticator = Authenticator::new(Arc::clone(keyring), options.issuer.clone());
         let rng = Arc::new(Mutex::new(rng));
         let (pod_range, service_range) = data_plane::ranges(&options);
@@ -224,8 +288,15 @@ impl Process {
                 pod_range,
                 service_range,
                 api_address: options.advertise.parse().ok(),
-                pods: Arc::new(Ways { nodes: Arc::clone(&self.nodes), peers: Arc::clone(&self.peers) }),
-                api: Arc::new(WeakApi { api: api.clone(), clock: self.clock.clone(), rng: Arc::clone(&rng) }),
+                pods: Arc::new(Ways {
+                    nodes: Arc::clone(&self.nodes),
+                    peers: Arc::clone(&self.peers),
+                }),
+                api: Arc::new(WeakApi {
+                    api: api.clone(),
+                    clock: self.clock.clone(),
+                    rng: Arc::clone(&rng),
+                }),
                 turns: Turns::default(),
                 addresses: Addresses::default(),
                 traffic: Arc::clone(&self.traffic),
@@ -240,7 +311,11 @@ impl Process {
             rng,
             keyring: Arc::clone(keyring),
             authenticator,
-            extensions: Extensions::new(&settings.limits, settings.webhooks.clone(), Arc::clone(keyring)),
+            extensions: Extensions::new(
+                &settings.limits,
+                settings.webhooks.clone(),
+                Arc::clone(keyring),
+            ),
             nodes: Arc::clone(nodes),
             peers: Arc::clone(peers),
         })
@@ -261,7 +336,11 @@ impl Process {
             origin: Origin {
                 id,
                 started: self.clock.now().wall,
-                data_dir: self.settings.data_dir.as_ref().and_then(|directory| std::path::absolute(directory).ok()),
+                data_dir: self
+                    .settings
+                    .data_dir
+                    .as_ref()
+                    .and_then(|directory| std::path::absolute(directory).ok()),
                 certificate: OnceLock::new(),
             },
             access: Access {
@@ -274,7 +353,10 @@ impl Process {
             },
             backup: BackupSource {
                 identity: Vec::new(),
-                sealer: self.directory.as_ref().map(|directory| directory.sealer().clone()),
+                sealer: self
+                    .directory
+                    .as_ref()
+                    .map(|directory| directory.sealer().clone()),
             },
             images: Arc::clone(&self.images),
             logs: Arc::clone(&self.logs),
@@ -293,7 +375,11 @@ impl Process {
             front_proxy_ca_certificate: identity.front_proxy_authority().certificate.clone(),
             token_keys: identity.token_key.public_set().to_string(),
             advertise: address.map_or_else(String::new, |address| advertised(address).to_string()),
-            openapi: Arc::new(self.settings.descriptions.map_or_else(OpenApi::default, OpenApi::described_by)),
+            openapi: Arc::new(
+                self.settings
+                    .descriptions
+                    .map_or_else(OpenApi::default, OpenApi::described_by),
+            ),
             memory: self.settings.member_memory(),
             ..self.settings.server_defaults()
         };
@@ -306,10 +392,16 @@ impl Process {
 
 impl Member {
     /// Starts a member's brain from its stored state, without waiting for a leader.
-    pub(crate) fn begin(process: &Process, id: MemberId, address: Option<SocketAddr>) -> Result<Self, Error> {
-        if let (Some(_), Some(directory), Some(network)) =
-            (process.worker(), &process.directory, process.peers.network())
-        {
+    pub(crate) fn begin(
+        process: &Process,
+        id: MemberId,
+        address: Option<SocketAddr>,
+    ) -> Result<Self, Error> {
+        if let (Some(_), Some(directory), Some(network)) = (
+            process.worker(),
+            &process.directory,
+            process.peers.network(),
+        ) {
             return Self::begin_worker(process, directory, network, address);
         }
         let mut rng = process.rng();
@@ -336,7 +428,10 @@ impl Member {
                 let told = move |event: coracle_disk::Event| brain.blocking_send(event);
                 let metrics = Arc::clone(&metrics);
                 let timed = move |timed| metrics.disk(timed);
-                (Disk::File(Wal::start(directory, opened.log, told, timed)?), opened.restored)
+                (
+                    Disk::File(Wal::start(directory, opened.log, told, timed)?),
+                    opened.restored,
+                )
             }
             (None, Some(disk)) => {
                 let restored = disk.found().map(|found| restart::in_memory(found, &store));
@@ -350,11 +445,17 @@ impl Member {
             }
         };
         let plane = ControlPlane::new(process.clock.now(), plane_options, restored);
-        let (replica, publisher) = Replica::new(process.clock.clone(), brain.clone(), process.shutdown.child_token());
+        let (replica, publisher) = Replica::new(
+            process.clock.clone(),
+            brain.clone(),
+            process.shutdown.child_token(),
+        );
         let api = process.api_server(id, Arc::new(replica), options, rng);
         let server = Arc::new(process.http_server(id, &api, metrics));
         // A member of the same process cannot wait for room, so it sends into the longer queue.
-        process.peers.join(id, brain.queue(Priority::Ordinary).clone());
+        process
+            .peers
+            .join(id, brain.queue(Priority::Ordinary).clone());
         let brain = Brain {
             id,
             plane,
@@ -373,7 +474,17 @@ impl Member {
         let brain = spawn_brain(brain, process.settings.clock)?;
         let leads = api.replica.leads.clone();
         let node_address = watch::Sender::new(None);
-        Ok(Self { id, api, server, node_address, leads, nodes: None, brain, tasks: Vec::new(), lock })
+        Ok(Self {
+            id,
+            api,
+            server,
+            node_address,
+            leads,
+            nodes: None,
+            brain,
+            tasks: Vec::new(),
+            lock,
+        })
     }
 
     /// Starts a worker, which has no brain and an empty log.
@@ -386,9 +497,18 @@ impl Member {
         let id = network.me;
         let lock = Some(coracle_disk::lock(directory)?.lock());
         let (sender, inbox) = Inbox::open();
-        let (mut replica, publisher) = Replica::new(process.clock.clone(), sender, process.shutdown.child_token());
+        let (mut replica, publisher) = Replica::new(
+            process.clock.clone(),
+            sender,
+            process.shutdown.child_token(),
+        );
         replica.is_worker = true;
-        let api = process.api_server(id, Arc::new(replica), Arc::new(process.server_options(address)), process.rng());
+        let api = process.api_server(
+            id,
+            Arc::new(replica),
+            Arc::new(process.server_options(address)),
+            process.rng(),
+        );
         let server = Arc::new(process.http_server(id, &api, Arc::default()));
         let supervisor = Arc::clone(&server.supervisor);
         let worker = Worker {
@@ -399,31 +519,59 @@ impl Member {
             supervisor: Arc::clone(&supervisor),
             directory: directory.clone(),
             #[cfg(feature = "wasm")]
-            interfaces: process.settings.interfaces.iter().flat_map(|offered| offered.names().to_vec()).collect(),
+            interfaces: process
+                .settings
+                .interfaces
+                .iter()
+                .flat_map(|offered| offered.names().to_vec())
+                .collect(),
             #[cfg(not(feature = "wasm"))]
             interfaces: Vec::new(),
             reached: watch::Sender::default(),
         };
-        let brain = tokio::spawn(watched("the worker", worker.run(inbox, publisher), move |why| supervisor.fail(why)));
+        let brain = tokio::spawn(watched(
+            "the worker",
+            worker.run(inbox, publisher),
+            move |why| supervisor.fail(why),
+        ));
         let leads = api.replica.leads.clone();
         let node_address = watch::Sender::new(None);
-        Ok(Self { id, api, server, node_address, leads, nodes: None, brain, tasks: Vec::new(), lock })
+        Ok(Self {
+            id,
+            api,
+            server,
+            node_address,
+            leads,
+            nodes: None,
+            brain,
+            tasks: Vec::new(),
+            lock,
+        })
     }
 
     /// The handles for a controller that needs IO.
     pub(crate) fn reconciler(&self) -> Reconciler {
-        Reconciler::new(&self.api.replica, Arc::clone(&self.api.data_plane.api), &self.server.metrics)
+        Reconciler::new(
+            &self.api.replica,
+            Arc::clone(&self.api.data_plane.api),
+            &self.server.metrics,
+        )
     }
 
-    /// Starts a task that lives as long as the member. When a defect ends the task, the member stops and says so: without the task it would
-    /// only look alive.
-    pub(crate) fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    /// Starts a task that lives as long as the member. When a defect ends the task, the member
+    /// stops and says so: without the task it would only look alive.
+    pub(crate) fn spawn(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         self.watch(name, Box::pin(task), SHUTDOWN_WAIT);
     }
 
     /// Starts the loop of the member's nodes, as [`Self::spawn`] starts other tasks.
     pub(crate) fn spawn_nodes(&mut self, nodes: NodeLoop) {
-        // A stopping node removes containers and files after the log has closed. That cleanup would also remove a new start's containers.
+        // A stopping node removes containers and files after the log has closed. That cleanup would
+        // also remove a new start's containers.
         let lock = self.lock.clone();
         let run = async move {
             nodes.run().await;
@@ -439,7 +587,12 @@ impl Member {
     }
 
     /// Serves HTTPS, and other members where there is a network.
-    pub(crate) fn serve(&mut self, process: &Process, listener: TcpListener, address: SocketAddr) -> Result<(), Error> {
+    pub(crate) fn serve(
+        &mut self,
+        process: &Process,
+        listener: TcpListener,
+        address: SocketAddr,
+    ) -> Result<(), Error> {
         let server = Arc::clone(&self.server);
         let identity = process.keyring.identity();
         let member_file = process.directory.clone().zip(process.member_file.clone());
@@ -452,9 +605,16 @@ impl Member {
             server.api.options.ranges.service_network,
             &crate::presence::further_names(&process.name_of(self.id), &process.settings.tls_sans),
         )?;
-        let _ = server.origin.certificate.set(Arc::clone(&presence.certificate));
-        let stand_in =
-            process.settings.stand_in.as_ref().map(|stand_in| stand_in.tls(&identity.authority)).transpose()?;
+        let _ = server
+            .origin
+            .certificate
+            .set(Arc::clone(&presence.certificate));
+        let stand_in = process
+            .settings
+            .stand_in
+            .as_ref()
+            .map(|stand_in| stand_in.tls(&identity.authority))
+            .transpose()?;
         let doors = Doors {
             certificate: Arc::clone(&presence.certificate),
             stand_in,
@@ -462,12 +622,21 @@ impl Member {
         };
         if let Some(network) = &doors.network {
             network.serve(&server);
-            let named = process.settings.join.as_ref().map(|join| join.host_and_port().to_owned());
-            let cluster = process.worker().map_or_else(|| identity.short_name(), |it| it.short_name.clone());
+            let named = process
+                .settings
+                .join
+                .as_ref()
+                .map(|join| join.host_and_port().to_owned());
+            let cluster = process
+                .worker()
+                .map_or_else(|| identity.short_name(), |it| it.short_name.clone());
             let searching = search::search(Arc::clone(network), cluster, address, named);
             self.spawn("the search for other members", searching);
         }
-        self.spawn("the API's socket", http::listen::serve(Arc::clone(&server), listener, doors));
+        self.spawn(
+            "the API's socket",
+            http::listen::serve(Arc::clone(&server), listener, doors),
+        );
         self.spawn(
             "the watch over this machine's addresses",
             presence.keep(Arc::clone(&self.api.replica), self.node_address.clone()),
@@ -484,10 +653,18 @@ impl Member {
     /// Stops it and waits until everything is written.
     pub(crate) async fn stop(self, process: &Process) {
         self.cut(process);
-        let brain = Task { name: "the brain", handle: self.brain, wait: SHUTDOWN_WAIT };
+        let brain = Task {
+            name: "the brain",
+            handle: self.brain,
+            wait: SHUTDOWN_WAIT,
+        };
         for Task { name, handle, wait } in self.tasks.into_iter().chain([brain]) {
             if tokio::time::timeout(wait, handle).await.is_err() {
-                tracing::warn!(member = self.id.0, "{name} has not stopped within {} s", wait.as_secs());
+                tracing::warn!(
+                    member = self.id.0,
+                    "{name} has not stopped within {} s",
+                    wait.as_secs()
+                );
             }
         }
     }
@@ -501,7 +678,9 @@ fn spawn_brain(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Erro
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|source| Error::new(ErrorKind::Runtime, "cannot make the brain's runtime").because(source))?;
+        .map_err(|source| {
+            Error::new(ErrorKind::Runtime, "cannot make the brain's runtime").because(source)
+        })?;
     if let Some(network) = brain.peers.network() {
         network.control_on(runtime.handle());
     }
@@ -513,10 +692,13 @@ fn spawn_brain(brain: Brain, clock: ClusterClock) -> Result<JoinHandle<()>, Erro
             runtime.block_on(brain.run());
             let _ = finished.send(());
         })
-        .map_err(|source| Error::new(ErrorKind::Runtime, "cannot start the brain's thread").because(source))?;
+        .map_err(|source| {
+            Error::new(ErrorKind::Runtime, "cannot start the brain's thread").because(source)
+        })?;
     Ok(tokio::spawn(async move {
         if done.await.is_err() {
-            // The member cannot continue without its brain. Its peers and its log still have every write.
+            // The member cannot continue without its brain. Its peers and its log still have every
+            // write.
             supervisor.fail("a panic stopped the member; the log says where".into());
         }
     }))

@@ -30,7 +30,8 @@ pub(crate) struct MemberFile {
     pub(crate) joined: bool,
     /// The list of members as this one knew it last.
     pub(crate) members: Vec<MemberRecord>,
-    /// Addresses that reached a member and are not in its record, such as a router's forwarded port. The key is the member's id.
+    /// Addresses that reached a member and are not in its record, such as a router's forwarded
+    /// port. The key is the member's id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) forwarded: BTreeMap<u64, String>,
     /// Where it listened last.
@@ -40,7 +41,8 @@ pub(crate) struct MemberFile {
     pub(crate) worker: Option<WorkerCertificates>,
 }
 
-/// What a worker gets in place of the cluster's keys. All of it is public, and the certificates are PEM.
+/// What a worker gets in place of the cluster's keys. All of it is public, and the certificates are
+/// PEM.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct WorkerCertificates {
     /// The worker's certificate for its peers.
@@ -55,12 +57,24 @@ pub(crate) struct WorkerCertificates {
 impl MemberFile {
     /// The member file of the member that founds a cluster.
     pub(crate) fn founder(name: String) -> Self {
-        Self { joined: false, ..Self::joined(MemberId(1), name, Vec::new()) }
+        Self {
+            joined: false,
+            ..Self::joined(MemberId(1), name, Vec::new())
+        }
     }
 
     /// The member file of a member that joins.
     pub(crate) fn joined(id: MemberId, name: String, members: Vec<MemberRecord>) -> Self {
-        Self { format: FORMAT, id, name, joined: true, members, forwarded: BTreeMap::new(), listen: None, worker: None }
+        Self {
+            format: FORMAT,
+            id,
+            name,
+            joined: true,
+            members,
+            forwarded: BTreeMap::new(),
+            listen: None,
+            worker: None,
+        }
     }
 
     /// The member file that a directory names, if it names one.
@@ -71,7 +85,8 @@ impl MemberFile {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(Error::file("read", &path, error)),
         };
-        let damaged = |what: &str| Error::new(ErrorKind::Corrupt, format!("{} is {what}", path.display()));
+        let damaged =
+            |what: &str| Error::new(ErrorKind::Corrupt, format!("{} is {what}", path.display()));
         let version: Version = serde_json::from_slice(&text)
             .map_err(|source| damaged("damaged").because(Remedy::PutBack.after(source)))?;
         if version.format > FORMAT {
@@ -86,10 +101,14 @@ impl MemberFile {
             .map_err(|source| damaged("damaged").because(Remedy::PutBack.after(source)))
     }
 
-    /// Refuses the directory of a worker. A damaged file passes, because a recovery must work without it.
+    /// Refuses the directory of a worker. A damaged file passes, because a recovery must work
+    /// without it.
     pub(crate) fn check_is_full(directory: &Path, why: &str) -> Result<(), Error> {
         if Self::read(directory).is_ok_and(|file| file.is_some_and(|file| file.worker.is_some())) {
-            return Err(Error::new(ErrorKind::Invalid, format!("{} holds a worker: {why}", directory.display())));
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                format!("{} holds a worker: {why}", directory.display()),
+            ));
         }
         Ok(())
     }
@@ -97,7 +116,9 @@ impl MemberFile {
     /// Keeps it.
     pub(crate) fn write(&self, directory: &DataDirectory) -> Result<(), Error> {
         let text = serde_json::to_string_pretty(self).unwrap_or_default();
-        directory.write_plain(FILE, text.as_bytes()).map_err(Error::from)
+        directory
+            .write_plain(FILE, text.as_bytes())
+            .map_err(Error::from)
     }
 }
 
@@ -116,10 +137,16 @@ pub fn last_address(directory: &Path) -> Result<Option<SocketAddr>, Error> {
 ///
 /// When the directory cannot be read, or has the format of a newer version.
 pub fn last_members(directory: &Path) -> Result<Vec<String>, Error> {
-    let Some(member_file) = MemberFile::read(directory)? else { return Ok(Vec::new()) };
-    let others =
-        member_file.members.iter().filter(|record| record.id != member_file.id && record.wants != Wants::Removed);
-    Ok(others.map(|record| format!("{} ({})", record.name, record.addresses.join(", "))).collect())
+    let Some(member_file) = MemberFile::read(directory)? else {
+        return Ok(Vec::new());
+    };
+    let others = member_file
+        .members
+        .iter()
+        .filter(|record| record.id != member_file.id && record.wants != Wants::Removed);
+    Ok(others
+        .map(|record| format!("{} ({})", record.name, record.addresses.join(", ")))
+        .collect())
 }
 
 #[derive(Deserialize)]
@@ -138,10 +165,18 @@ mod tests {
         assert_eq!(MemberFile::read(directory.path()).unwrap(), None);
         let member_file = MemberFile::joined(MemberId(3), "laptop".into(), Vec::new());
         member_file.write(&directory).unwrap();
-        assert_eq!(MemberFile::read(directory.path()).unwrap(), Some(member_file));
+        assert_eq!(
+            MemberFile::read(directory.path()).unwrap(),
+            Some(member_file)
+        );
         for (text, why) in [(r#"{"format": 2}"#, "newer version"), ("{", "damaged")] {
             fs::write(folder.path().join(FILE), text).unwrap();
-            assert!(MemberFile::read(directory.path()).unwrap_err().to_string().contains(why));
+            assert!(
+                MemberFile::read(directory.path())
+                    .unwrap_err()
+                    .to_string()
+                    .contains(why)
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The facts about members and this machine that no object holds. `coracle-why` puts them into words.
+//! The facts about members and this machine that no object holds. `coracle-why` puts them into
+//! words.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -34,7 +35,8 @@ impl ApiServer {
         if records.is_empty()
             && let Some(network) = self.peers.network()
         {
-            // After a start the view is empty until a leader is there, and the list is wanted most while none is.
+            // After a start the view is empty until a leader is there, and the list is wanted most
+            // while none is.
             records = network.roster.records();
         }
         records.retain(|record| record.wants != Wants::Removed);
@@ -43,7 +45,11 @@ impl ApiServer {
 
     /// The label of the role of this member's node.
     pub(crate) fn node_role(&self) -> &'static str {
-        if self.replica.is_worker { WORKER_ROLE } else { CONTROL_PLANE_ROLE }
+        if self.replica.is_worker {
+            WORKER_ROLE
+        } else {
+            CONTROL_PLANE_ROLE
+        }
     }
 }
 
@@ -55,15 +61,23 @@ impl HttpServer {
         let mut records = self.api.member_records();
         if records.is_empty() {
             // A cluster that cannot grow keeps no list.
-            let addresses =
-                Some(self.api.options.advertise.clone()).filter(|address| !address.is_empty()).into_iter().collect();
+            let addresses = Some(self.api.options.advertise.clone())
+                .filter(|address| !address.is_empty())
+                .into_iter()
+                .collect();
             records.push(MemberRecord {
                 name: self.api.data_plane.node.clone(),
                 addresses,
                 ..MemberRecord::voter(own)
             });
         }
-        let member = |MemberRecord { id, name, addresses, wants, .. }| {
+        let member = |MemberRecord {
+                          id,
+                          name,
+                          addresses,
+                          wants,
+                          ..
+                      }| {
             let votes = voters.contains(&id);
             let role = match votes {
                 _ if self.api.peers.is_away(id) => Role::Away,
@@ -92,14 +106,19 @@ impl HttpServer {
                 is_separate,
             }
         };
-        self.with_state_warnings(Members::new(own.0, records.into_iter().map(member).collect()))
+        self.with_state_warnings(Members::new(
+            own.0,
+            records.into_iter().map(member).collect(),
+        ))
     }
 
     /// Adds the warnings that follow from the cluster's state, not from the connections.
     fn with_state_warnings(&self, mut members: Members) -> Members {
         let view = self.replica.view();
         if let Some(why) = self.api.keyring.trust().unreadable {
-            members.warnings.push(format!("Authentication is restricted: {why}."));
+            members
+                .warnings
+                .push(format!("Authentication is restricted: {why}."));
         }
         if settings::are_unreadable(&view) {
             let warning = "The cluster's settings cannot be read, so the strictest pod security applies and external IPs are denied. \
@@ -107,39 +126,63 @@ impl HttpServer {
             members.warnings.push(warning.into());
         }
         let small = small_members(&self.api.options, &view, self.origin.id);
-        members.warnings.extend(small.into_iter().map(|member| member.warning));
+        members
+            .warnings
+            .extend(small.into_iter().map(|member| member.warning));
         members
     }
 
-    /// The members, after a question to each. A member that has just fallen silent delays the answer by two seconds.
+    /// The members, after a question to each. A member that has just fallen silent delays the
+    /// answer by two seconds.
     pub(crate) async fn probe_members(&self) -> Members {
         let Members { own, items, .. } = self.member_health();
         let asked = items.into_iter().map(|member| async move {
             match self.api.peers.report(MemberId(member.id)).await {
                 Some(MemberReport { version, wall, .. }) => {
-                    let offset = wall.map_or(0, |wall| wall.as_secs() - self.replica.now().wall.as_secs());
-                    Member { version: Some(version), clock_offset: Some(offset), ..member }
+                    let offset =
+                        wall.map_or(0, |wall| wall.as_secs() - self.replica.now().wall.as_secs());
+                    Member {
+                        version: Some(version),
+                        clock_offset: Some(offset),
+                        ..member
+                    }
                 }
                 None if member.id == own => member,
-                None => {
-                    Member { role: Role::Away, unreachable_at: self.api.peers.failure(MemberId(member.id)), ..member }
-                }
+                None => Member {
+                    role: Role::Away,
+                    unreachable_at: self.api.peers.failure(MemberId(member.id)),
+                    ..member
+                },
             }
         });
-        self.with_state_warnings(Members::new(own, futures_util::future::join_all(asked).await))
+        self.with_state_warnings(Members::new(
+            own,
+            futures_util::future::join_all(asked).await,
+        ))
     }
 
     /// The disk and the certificates of this member.
     pub(crate) fn machine_facts(&self) -> Machine {
-        let Origin { started, data_dir, certificate, .. } = &self.origin;
+        let Origin {
+            started,
+            data_dir,
+            certificate,
+            ..
+        } = &self.origin;
         let (disk_free_bytes, disk_bytes) = data_dir.as_deref().and_then(disk_space).unzip();
         let ends = [
             ("authority", self.api.keyring.identity().authority.expires()),
             ("server", certificate.get().and_then(|own| own.expires())),
         ];
-        let certificates =
-            ends.into_iter().filter_map(|(name, end)| Some(Certificate { name: name.into(), expires: end?.rfc3339() }));
-        let data_dir = data_dir.as_ref().map(|directory| directory.display().to_string());
+        let certificates = ends.into_iter().filter_map(|(name, end)| {
+            Some(Certificate {
+                name: name.into(),
+                expires: end?.rfc3339(),
+            })
+        });
+        let data_dir = data_dir
+            .as_ref()
+            .map(|directory| directory.display().to_string());
         let view = self.replica.view();
         Machine {
             started: started.rfc3339(),
@@ -155,5 +198,7 @@ impl HttpServer {
 
 /// The free bytes and all bytes of the file system that a folder is on.
 pub(crate) fn disk_space(folder: &Path) -> Option<(u64, u64)> {
-    coracle_os::disk::space(folder).ok().map(|space| (space.bytes.available, space.bytes.capacity))
+    coracle_os::disk::space(folder)
+        .ok()
+        .map(|space| (space.bytes.available, space.bytes.capacity))
 }

@@ -1,6 +1,8 @@
-//! The Prometheus metrics at `/metrics`, under etcd's and kube-apiserver's names where those have one. Each member has its own.
+//! The Prometheus metrics at `/metrics`, under etcd's and kube-apiserver's names where those have
+//! one. Each member has its own.
 //!
-//! Only requests, disk times and peer traffic are counted here. Each scrape reads the other values from the view and the control plane.
+//! Only requests, disk times and peer traffic are counted here. Each scrape reads the other values
+//! from the view and the control plane.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,16 +27,22 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use tokio::runtime::Handle;
 
-/// How many series each metric of requests has with a resource. Custom resources come and go, so their number is no bound.
+/// How many series each metric of requests has with a resource. Custom resources come and go, so
+/// their number is no bound.
 const SERIES_MAX: usize = 2048;
 /// kube-apiserver's buckets in seconds, thinned out, after three shorter ones.
-const REQUEST_BUCKETS: [f64; 15] =
-    [0.000_25, 0.001, 0.002_5, 0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0];
+const REQUEST_BUCKETS: [f64; 15] = [
+    0.000_25, 0.001, 0.002_5, 0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0,
+];
 
 /// A metric with one label.
 type By<Metric> = Family<[(&'static str, String); 1], Metric>;
 
-fn with<Metric: Clone + Default>(family: &By<Metric>, label: &'static str, value: impl fmt::Display) -> Metric {
+fn with<Metric: Clone + Default>(
+    family: &By<Metric>,
+    label: &'static str,
+    value: impl fmt::Display,
+) -> Metric {
     family.get_or_create_owned(&[(label, value.to_string())])
 }
 
@@ -44,10 +52,29 @@ struct Series(RequestLabels, Option<u16>);
 
 impl EncodeLabelSet for Series {
     fn encode(&self, encoder: &mut LabelSetEncoder<'_>) -> fmt::Result {
-        let Self(RequestLabels { verb, group, version, resource, subresource, scope }, code) = self;
-        let names = ["verb", "group", "version", "resource", "subresource", "scope"];
-        let mut labels: Vec<(&str, &str)> =
-            names.into_iter().zip([*verb, group, version, resource, subresource, scope]).collect();
+        let Self(
+            RequestLabels {
+                verb,
+                group,
+                version,
+                resource,
+                subresource,
+                scope,
+            },
+            code,
+        ) = self;
+        let names = [
+            "verb",
+            "group",
+            "version",
+            "resource",
+            "subresource",
+            "scope",
+        ];
+        let mut labels: Vec<(&str, &str)> = names
+            .into_iter()
+            .zip([*verb, group, version, resource, subresource, scope])
+            .collect();
         let code = code.map(|code| code.to_string());
         labels.extend(code.as_deref().map(|code| ("code", code)));
         labels.encode(encoder)
@@ -123,21 +150,36 @@ impl Default for Metrics {
 impl Metrics {
     /// Counts a request as in flight.
     pub(crate) fn begin(&self, method: &http::Method) -> InFlight<'_> {
-        let gauge = if method.is_safe() { &self.reading } else { &self.mutating };
+        let gauge = if method.is_safe() {
+            &self.reading
+        } else {
+            &self.mutating
+        };
         gauge.inc();
         InFlight(gauge)
     }
 
-    /// Counts a request whose answer begins. Beyond [`SERIES_MAX`], a new series keeps only its verb and its code.
+    /// Counts a request whose answer begins. Beyond [`SERIES_MAX`], a new series keeps only its
+    /// verb and its code.
     pub(crate) fn request(&self, labels: RequestLabels, code: u16, took: Duration) {
         let mut series = Series(labels, Some(code));
-        if self.requests.get(&series).map(|counter| counter.inc()).is_none() {
+        if self
+            .requests
+            .get(&series)
+            .map(|counter| counter.inc())
+            .is_none()
+        {
             if self.new_series.fetch_add(1, Ordering::Relaxed) >= SERIES_MAX {
-                series.0 = RequestLabels { verb: series.0.verb, ..RequestLabels::default() };
+                series.0 = RequestLabels {
+                    verb: series.0.verb,
+                    ..RequestLabels::default()
+                };
             }
             self.requests.get_or_create(&series).inc();
         }
-        self.durations.get_or_create(&Series(series.0, None)).observe(took.as_secs_f64());
+        self.durations
+            .get_or_create(&Series(series.0, None))
+            .observe(took.as_secs_f64());
     }
 
     /// Records a duration of the log's threads.
@@ -150,17 +192,25 @@ impl Metrics {
 
     /// Records the queue of a controller that needs IO.
     pub(crate) fn queue(&self, name: &'static str, statistics: QueueStatistics) {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner).insert(name, statistics);
+        self.queues
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(name, statistics);
     }
 
     /// Records the container usage in a node's heartbeat.
     pub(crate) fn heartbeat(&self, node: &str, heartbeat: &Heartbeat) {
-        let memory: u64 = heartbeat.usage.values().map(|usage| usage.memory_bytes).sum();
+        let memory: u64 = heartbeat
+            .usage
+            .values()
+            .map(|usage| usage.memory_bytes)
+            .sum();
         with(&self.memory, "node", node).set(signed(memory));
         with(&self.containers, "node", node).set(signed(heartbeat.usage.len()));
     }
 
-    /// The metrics as OpenMetrics. `plane` is `None` if the control plane does not answer, and its metrics are then absent.
+    /// The metrics as OpenMetrics. `plane` is `None` if the control plane does not answer, and its
+    /// metrics are then absent.
     pub(crate) fn text(
         &self,
         (options, view): (&ServerOptions, &View),
@@ -168,22 +218,63 @@ impl Metrics {
         peers: Option<&PeerTraffic>,
     ) -> String {
         let mut registry = Registry::default();
-        registry.register("apiserver_request", "Requests by verb, resource and code", self.requests.clone());
-        registry.register("apiserver_request_duration_seconds", "Time to the answer's head", self.durations.clone());
-        registry.register("apiserver_current_inflight_requests", "Requests without an answer", self.in_flight.clone());
-        registry.register("etcd_disk_wal_fsync_duration_seconds", "Time of a commit to the log", self.commits.clone());
+        registry.register(
+            "apiserver_request",
+            "Requests by verb, resource and code",
+            self.requests.clone(),
+        );
+        registry.register(
+            "apiserver_request_duration_seconds",
+            "Time to the answer's head",
+            self.durations.clone(),
+        );
+        registry.register(
+            "apiserver_current_inflight_requests",
+            "Requests without an answer",
+            self.in_flight.clone(),
+        );
+        registry.register(
+            "etcd_disk_wal_fsync_duration_seconds",
+            "Time of a commit to the log",
+            self.commits.clone(),
+        );
         let name = "etcd_debugging_snap_save_total_duration_seconds";
         registry.register(name, "Time to save a snapshot", self.snapshots.clone());
-        registry.register("coracle_node_container_memory_bytes", "Memory of a node's containers", self.memory.clone());
-        registry.register("coracle_node_containers", "Running containers of a node", self.containers.clone());
+        registry.register(
+            "coracle_node_container_memory_bytes",
+            "Memory of a node's containers",
+            self.memory.clone(),
+        );
+        registry.register(
+            "coracle_node_containers",
+            "Running containers of a node",
+            self.containers.clone(),
+        );
         let tasks = Handle::try_current().map_or(0, |handle| handle.metrics().num_alive_tasks());
-        gauge(&mut registry, "coracle_tasks", "Live tasks on the threads that serve requests", tasks);
+        gauge(
+            &mut registry,
+            "coracle_tasks",
+            "Live tasks on the threads that serve requests",
+            tasks,
+        );
         if let Some(PeerTraffic { sent, received }) = peers {
-            registry.register("etcd_network_peer_sent_bytes", "Messages to another member", sent.clone());
-            registry.register("etcd_network_peer_received_bytes", "Messages from another member", received.clone());
+            registry.register(
+                "etcd_network_peer_sent_bytes",
+                "Messages to another member",
+                sent.clone(),
+            );
+            registry.register(
+                "etcd_network_peer_received_bytes",
+                "Messages from another member",
+                received.clone(),
+            );
         }
         register_store(&mut registry, options, view);
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut queues = self
+            .queues
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         if let Some(plane) = plane {
             register_raft(&mut registry, &plane);
             queues.extend(plane.queues);
@@ -195,21 +286,36 @@ impl Metrics {
     }
 }
 
-/// The answer to a scrape: OpenMetrics for a client that asks for it, otherwise Prometheus' text format, as from kube-apiserver.
+/// The answer to a scrape: OpenMetrics for a client that asks for it, otherwise Prometheus' text
+/// format, as from kube-apiserver.
 pub(crate) fn negotiate(open_metrics: String, accept: Option<&str>) -> Response {
-    let (content_type, text) = if accept.is_some_and(|accept| accept.contains("application/openmetrics-text")) {
-        ("application/openmetrics-text; version=1.0.0; charset=utf-8", open_metrics)
-    } else {
-        // The older format names a counter as its samples do, and has no mark at its end.
-        let mut text = open_metrics.trim_end_matches("# EOF\n").to_owned();
-        for name in open_metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")) {
-            for comment in ["HELP", "TYPE"] {
-                text = text.replacen(&format!("# {comment} {name} "), &format!("# {comment} {name}_total "), 1);
+    let (content_type, text) =
+        if accept.is_some_and(|accept| accept.contains("application/openmetrics-text")) {
+            (
+                "application/openmetrics-text; version=1.0.0; charset=utf-8",
+                open_metrics,
+            )
+        } else {
+            // The older format names a counter as its samples do, and has no mark at its end.
+            let mut text = open_metrics.trim_end_matches("# EOF\n").to_owned();
+            for name in open_metrics
+                .lines()
+                .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"))
+            {
+                for comment in ["HELP", "TYPE"] {
+                    text = text.replacen(
+                        &format!("# {comment} {name} "),
+                        &format!("# {comment} {name}_total "),
+                        1,
+                    );
+                }
             }
-        }
-        ("text/plain; version=0.0.4; charset=utf-8", text)
-    };
-    Response { headers: vec![("content-type", content_type.into())], ..Response::text(200, text) }
+            ("text/plain; version=0.0.4; charset=utf-8", text)
+        };
+    Response {
+        headers: vec![("content-type", content_type.into())],
+        ..Response::text(200, text)
+    }
 }
 
 fn signed(value: impl TryInto<i64>) -> i64 {
@@ -221,34 +327,119 @@ fn gauge(registry: &mut Registry, name: &str, help: &str, value: impl TryInto<i6
 }
 
 fn register_store(registry: &mut Registry, options: &ServerOptions, view: &View) {
-    for name in ["etcd_mvcc_db_total_size_in_bytes", "coracle_store_size_bytes"] {
-        gauge(registry, name, "Estimated size of the stored objects, as the quota counts it", view.size(None));
+    for name in [
+        "etcd_mvcc_db_total_size_in_bytes",
+        "coracle_store_size_bytes",
+    ] {
+        gauge(
+            registry,
+            name,
+            "Estimated size of the stored objects, as the quota counts it",
+            view.size(None),
+        );
     }
-    for name in ["etcd_server_quota_backend_bytes", "coracle_store_quota_bytes"] {
-        gauge(registry, name, "The size from which the store refuses new objects", store_quota::of(options, view));
+    for name in [
+        "etcd_server_quota_backend_bytes",
+        "coracle_store_quota_bytes",
+    ] {
+        gauge(
+            registry,
+            name,
+            "The size from which the store refuses new objects",
+            store_quota::of(options, view),
+        );
     }
-    gauge(registry, "coracle_store_revision", "The revision of the newest view", view.revision().0);
-    gauge(registry, "coracle_store_window_bytes", "Estimated size of the watch window", view.window_bytes());
-    gauge(registry, "coracle_store_object_bytes", "Bodies of the stored objects", view.total_bytes());
-    gauge(registry, "coracle_store_cache_bytes", "Estimated size of the cache of typed values", view.cache_bytes());
+    gauge(
+        registry,
+        "coracle_store_revision",
+        "The revision of the newest view",
+        view.revision().0,
+    );
+    gauge(
+        registry,
+        "coracle_store_window_bytes",
+        "Estimated size of the watch window",
+        view.window_bytes(),
+    );
+    gauge(
+        registry,
+        "coracle_store_object_bytes",
+        "Bodies of the stored objects",
+        view.total_bytes(),
+    );
+    gauge(
+        registry,
+        "coracle_store_cache_bytes",
+        "Estimated size of the cache of typed values",
+        view.cache_bytes(),
+    );
     let objects = By::<Gauge>::default();
     for resource in view.resources() {
         with(&objects, "resource", &resource).set(signed(view.count(&resource, None)));
     }
-    registry.register("apiserver_storage_objects", "Stored objects of a resource", objects);
+    registry.register(
+        "apiserver_storage_objects",
+        "Stored objects of a resource",
+        objects,
+    );
 }
 
-fn register_raft(registry: &mut Registry, Statistics { raft, log_bytes, counts, .. }: &Statistics) {
-    gauge(registry, "etcd_server_has_leader", "Whether this member knows a leader", raft.leader.is_some());
-    gauge(registry, "etcd_server_is_leader", "Whether this member leads", raft.role == Role::Leader);
-    gauge(registry, "etcd_server_is_learner", "Whether this member has no vote", raft.role == Role::Learner);
-    gauge(registry, "etcd_server_proposals_pending", "Writes that wait for their outcome", counts.proposals_pending);
+fn register_raft(
+    registry: &mut Registry,
+    Statistics {
+        raft,
+        log_bytes,
+        counts,
+        ..
+    }: &Statistics,
+) {
+    gauge(
+        registry,
+        "etcd_server_has_leader",
+        "Whether this member knows a leader",
+        raft.leader.is_some(),
+    );
+    gauge(
+        registry,
+        "etcd_server_is_leader",
+        "Whether this member leads",
+        raft.role == Role::Leader,
+    );
+    gauge(
+        registry,
+        "etcd_server_is_learner",
+        "Whether this member has no vote",
+        raft.role == Role::Learner,
+    );
+    gauge(
+        registry,
+        "etcd_server_proposals_pending",
+        "Writes that wait for their outcome",
+        counts.proposals_pending,
+    );
     gauge(registry, "coracle_raft_term", "The current term", raft.term);
-    gauge(registry, "coracle_raft_log_bytes", "Payloads of the log's entries in memory", *log_bytes);
+    gauge(
+        registry,
+        "coracle_raft_log_bytes",
+        "Payloads of the log's entries in memory",
+        *log_bytes,
+    );
     for (name, help, count) in [
-        ("etcd_server_leader_changes_seen", "New leaders since this member's start", counts.leader_changes),
-        ("etcd_server_proposals_committed", "The index of the last committed entry", raft.commit),
-        ("etcd_server_proposals_applied", "The index of the last applied entry", raft.applied),
+        (
+            "etcd_server_leader_changes_seen",
+            "New leaders since this member's start",
+            counts.leader_changes,
+        ),
+        (
+            "etcd_server_proposals_committed",
+            "The index of the last committed entry",
+            raft.commit,
+        ),
+        (
+            "etcd_server_proposals_applied",
+            "The index of the last applied entry",
+            raft.applied,
+        ),
         (
             "etcd_server_proposals_failed",
             "Writes that were dropped, or whose outcome is unknown",
@@ -270,7 +461,11 @@ fn register_queues(registry: &mut Registry, queues: BTreeMap<&str, QueueStatisti
     }
     registry.register("workqueue_depth", "Keys that wait for a controller", depth);
     registry.register("workqueue_adds", "Keys that became due", adds);
-    registry.register("workqueue_retries", "Keys that were delayed after a failure", retries);
+    registry.register(
+        "workqueue_retries",
+        "Keys that were delayed after a failure",
+        retries,
+    );
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The nodes of a member: one loop steps their [`NodeSet`].
 //!
-//! The set decides. This loop only carries its outputs to runtimes, the API server and the brain, and brings answers back.
+//! The set decides. This loop only carries its outputs to runtimes, the API server and the brain,
+//! and brings answers back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -57,26 +58,46 @@ pub(crate) struct Nodes {
 impl Nodes {
     /// The runtime of a node of this process.
     pub(crate) fn runtime(&self, node: &str) -> Option<Arc<dyn Runtime>> {
-        self.runtimes.read().expect("nothing panics while it holds the lock").get(node).cloned()
+        self.runtimes
+            .read()
+            .expect("nothing panics while it holds the lock")
+            .get(node)
+            .cloned()
     }
 
     /// The node and pod that have an address.
     pub(crate) fn pod_at(&self, address: std::net::IpAddr) -> Option<(String, Uid)> {
-        self.routes.read().expect("nothing panics while it holds the lock").get(&address).cloned()
+        self.routes
+            .read()
+            .expect("nothing panics while it holds the lock")
+            .get(&address)
+            .cloned()
     }
 
     /// The address of a pod of this process, from before its containers start.
     pub(crate) fn address_of(&self, pod: &Uid) -> Option<std::net::IpAddr> {
-        let routes = self.routes.read().expect("nothing panics while it holds the lock");
-        routes.iter().find(|(_, (_, owner))| owner == pod).map(|(address, _)| *address)
+        let routes = self
+            .routes
+            .read()
+            .expect("nothing panics while it holds the lock");
+        routes
+            .iter()
+            .find(|(_, (_, owner))| owner == pod)
+            .map(|(address, _)| *address)
     }
 
     /// Removes a node and its routes.
     fn forget(&self, node: &str, addresses: &BTreeSet<IpAddr>) {
-        self.runtimes.write().expect("nothing panics while it holds the lock").remove(node);
+        self.runtimes
+            .write()
+            .expect("nothing panics while it holds the lock")
+            .remove(node);
         self.usage.forget(node);
         self.images.forget(node);
-        let mut routes = self.routes.write().expect("nothing panics while it holds the lock");
+        let mut routes = self
+            .routes
+            .write()
+            .expect("nothing panics while it holds the lock");
         for address in addresses {
             if routes.get(address).is_some_and(|(owner, _)| owner == node) {
                 routes.remove(address);
@@ -85,11 +106,17 @@ impl Nodes {
     }
 
     fn add(&self, node: &str, runtime: Arc<dyn Runtime>) {
-        self.runtimes.write().expect("nothing panics while it holds the lock").insert(node.to_owned(), runtime);
+        self.runtimes
+            .write()
+            .expect("nothing panics while it holds the lock")
+            .insert(node.to_owned(), runtime);
     }
 
     fn route(&self, node: &str, address: std::net::IpAddr, pod: Option<Uid>) {
-        let mut routes = self.routes.write().expect("nothing panics while it holds the lock");
+        let mut routes = self
+            .routes
+            .write()
+            .expect("nothing panics while it holds the lock");
         match pod {
             Some(pod) => routes.insert(address, (node.to_owned(), pod)),
             None => routes.remove(&address),
@@ -97,7 +124,8 @@ impl Nodes {
     }
 }
 
-/// A message to the loop. The agents' requests bound the queue: every command has one answer, and a container ends once.
+/// A message to the loop. The agents' requests bound the queue: every command has one answer, and a
+/// container ends once.
 #[derive(Debug)]
 pub(crate) enum News {
     /// A node joins the loop.
@@ -166,19 +194,45 @@ impl NodeLoop {
     ) -> (Self, mpsc::UnboundedSender<News>) {
         let (sender, news) = mpsc::unbounded_channel();
         let set = NodeSet::new(scripts, api.fork_rng());
-        let effects = Effects { member, api, logs, images, metrics, news: sender.clone(), real: BTreeMap::new() };
-        (Self { set, news, address, unlisted: Vec::new(), effects }, sender)
+        let effects = Effects {
+            member,
+            api,
+            logs,
+            images,
+            metrics,
+            news: sender.clone(),
+            real: BTreeMap::new(),
+        };
+        (
+            Self {
+                set,
+                news,
+                address,
+                unlisted: Vec::new(),
+                effects,
+            },
+            sender,
+        )
     }
 
     /// Runs until the member stops.
     pub(crate) async fn run(mut self) {
         self.work().await;
         let now = self.effects.api.replica.now();
-        for (name, RealNode { runtime, keeper, saving }) in std::mem::take(&mut self.effects.real) {
+        for (
+            name,
+            RealNode {
+                runtime,
+                keeper,
+                saving,
+            },
+        ) in std::mem::take(&mut self.effects.real)
+        {
             if let Some(saving) = saving {
                 let _ = saving.await;
             }
-            // A pod of the last second would otherwise lack its token, and could not start without a majority.
+            // A pod of the last second would otherwise lack its token, and could not start without
+            // a majority.
             if let Some((keeper, checkpoint)) = keeper.zip(self.set.final_checkpoint(now, &name)) {
                 // The keeper logs a failure.
                 let _ = keeper.save(checkpoint).await;
@@ -233,7 +287,10 @@ impl NodeLoop {
     /// Passes on what the brain has published.
     fn follow(&mut self) {
         let replica = &self.effects.api.replica;
-        let input = NodeSetInput::View { leads: *replica.leads.borrow(), view: replica.view() };
+        let input = NodeSetInput::View {
+            leads: *replica.leads.borrow(),
+            view: replica.view(),
+        };
         self.step(input);
         self.list();
     }
@@ -241,15 +298,31 @@ impl NodeLoop {
     fn list(&mut self) {
         while !self.unlisted.is_empty() {
             let view = self.effects.api.replica.view();
-            let Some(name) = self.unlisted.pop_if(|_| has_state(&view)) else { return };
+            let Some(name) = self.unlisted.pop_if(|_| has_state(&view)) else {
+                return;
+            };
             self.step(NodeSetInput::List(name, view));
         }
     }
 
-    fn join(&mut self, Joining { agent, runtime, keeper }: Joining) {
+    fn join(
+        &mut self,
+        Joining {
+            agent,
+            runtime,
+            keeper,
+        }: Joining,
+    ) {
         let name: Arc<str> = agent.config().name.as_str().into();
         self.effects.api.nodes.add(&name, Arc::clone(&runtime));
-        self.effects.real.insert(Arc::clone(&name), RealNode { runtime, keeper, saving: None });
+        self.effects.real.insert(
+            Arc::clone(&name),
+            RealNode {
+                runtime,
+                keeper,
+                saving: None,
+            },
+        );
         self.step(NodeSetInput::Join(Box::new(agent)));
         self.unlisted.push(name);
         self.list();
@@ -278,7 +351,9 @@ impl Effects {
     /// Passes a command on. Before a pull, the node gets the cluster's imported image of that name.
     fn command(&self, node: Arc<str>, command: RuntimeCommand) {
         let runtime = Arc::clone(&self.real[&node].runtime);
-        let RuntimeCommand::PullImage { pull, image, .. } = &command else { return runtime.command(command) };
+        let RuntimeCommand::PullImage { pull, image, .. } = &command else {
+            return runtime.command(command);
+        };
         let pull = *pull;
         let image = image.clone();
         let copies = self.api.copies();
@@ -286,13 +361,27 @@ impl Effects {
         if !copies.may_matter(&image) {
             return runtime.command(command);
         }
-        let tell = move |event| drop(news.send(News::agent(Arc::clone(&node), Input::Runtime(event))));
-        tokio::spawn(self.api.replica.shutdown.clone().run_until_cancelled_owned(async move {
-            match copies.provide(&image, &|| tell(RuntimeEvent::ImagePulling { pull })).await {
-                Ok(()) => runtime.command(command),
-                Err(why) => tell(RuntimeEvent::ImageReady { pull, image, result: Err(ImageError::Pull(why)) }),
-            }
-        }));
+        let tell =
+            move |event| drop(news.send(News::agent(Arc::clone(&node), Input::Runtime(event))));
+        tokio::spawn(
+            self.api
+                .replica
+                .shutdown
+                .clone()
+                .run_until_cancelled_owned(async move {
+                    match copies
+                        .provide(&image, &|| tell(RuntimeEvent::ImagePulling { pull }))
+                        .await
+                    {
+                        Ok(()) => runtime.command(command),
+                        Err(why) => tell(RuntimeEvent::ImageReady {
+                            pull,
+                            image,
+                            result: Err(ImageError::Pull(why)),
+                        }),
+                    }
+                }),
+        );
     }
 
     fn carry_out(&mut self, node: Arc<str>, output: NodeSetOutput) {
@@ -301,7 +390,11 @@ impl Effects {
             NodeSetOutput::Request(id, request) => {
                 let api = Arc::clone(api);
                 let news = self.news.clone();
-                let refusal = removed_node::refusal_of_registration(&api.replica.view(), self.member, &request);
+                let refusal = removed_node::refusal_of_registration(
+                    &api.replica.view(),
+                    self.member,
+                    &request,
+                );
                 tokio::spawn(async move {
                     let response = match refusal {
                         Some(status) => Response::json(status.code, status.to_json()),
@@ -316,7 +409,11 @@ impl Effects {
                 let keeper = real.as_ref().and_then(|real| real.keeper.clone());
                 let news = self.news.clone();
                 let saving = tokio::spawn(async move {
-                    let result = if let Some(keeper) = keeper { keeper.save(checkpoint).await } else { Ok(()) };
+                    let result = if let Some(keeper) = keeper {
+                        keeper.save(checkpoint).await
+                    } else {
+                        Ok(())
+                    };
                     let _ = news.send(News::agent(node, Input::CheckpointSaved(result)));
                 });
                 if let Some(real) = real {
@@ -327,14 +424,23 @@ impl Effects {
                 if let Some(heartbeat) = heartbeat {
                     self.metrics.heartbeat(&node, &heartbeat);
                     let is_real = self.real.contains_key(&node);
-                    // A fake node is measured where its pods' annotations say that they use something.
+                    // A fake node is measured where its pods' annotations say that they use
+                    // something.
                     if is_real || !heartbeat.usage.is_empty() || api.nodes.usage.has(&node) {
-                        let machine = if is_real && !api.replica.clock.is_virtual() { usage::machine() } else { None };
-                        api.nodes.usage.record(&node, api.replica.now(), &heartbeat, machine);
+                        let machine = if is_real && !api.replica.clock.is_virtual() {
+                            usage::machine()
+                        } else {
+                            None
+                        };
+                        api.nodes
+                            .usage
+                            .record(&node, api.replica.now(), &heartbeat, machine);
                     }
                 }
                 // A full queue loses a heartbeat, not the node: the next comes in ten seconds.
-                api.replica.brain.try_send(coracle_engine::Input::Heartbeat(node.to_string()));
+                api.replica
+                    .brain
+                    .try_send(coracle_engine::Input::Heartbeat(node.to_string()));
             }
             NodeSetOutput::Route(address, pod) => api.nodes.route(&node, address, pod),
             NodeSetOutput::PodExists(pod) => self.logs.pod_exists(&pod),
@@ -360,10 +466,15 @@ mod tests {
         let is_service = |event: &WatchEvent| matches!(event, WatchEvent::Added(new) if new.key().resource == SERVICES);
         assert!(feed.add(&view, "real").iter().any(is_service));
         assert!(!feed.add_fake(&view, "fake").iter().any(is_service));
-        let service = "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {ports: [{port: 80}]}}";
+        let service =
+            "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {ports: [{port: 80}]}}";
         cluster.apply(service).await.unwrap();
         let (news, _) = feed.poll(&cluster.server().replica.view());
-        let told: Vec<_> = news.iter().filter(|(_, event)| is_service(event)).map(|(node, _)| node.as_str()).collect();
+        let told: Vec<_> = news
+            .iter()
+            .filter(|(_, event)| is_service(event))
+            .map(|(node, _)| node.as_str())
+            .collect();
         assert_eq!(told, ["real"]);
         cluster.shutdown().await;
     }

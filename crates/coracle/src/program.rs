@@ -1,4 +1,5 @@
-//! What only the binary `coracle` needs. This is no part of the library's API, and changes without notice.
+//! What only the binary `coracle` needs. This is no part of the library's API, and changes without
+//! notice.
 
 use coracle_api::Registry;
 pub use coracle_apiserver::Components;
@@ -25,7 +26,8 @@ pub use crate::stand_in::StandIn;
 pub use crate::tls::CertificateRequest;
 use crate::{ApplyOptions, Cluster, ClusterBuilder, Error, ErrorKind, Manifest};
 
-/// Whether other machines can join: the cluster keeps its state, listens, and has one member in this process.
+/// Whether other machines can join: the cluster keeps its state, listens, and has one member in
+/// this process.
 pub fn can_grow(cluster: &Cluster) -> bool {
     cluster.can_grow()
 }
@@ -35,32 +37,36 @@ pub fn is_worker(cluster: &Cluster) -> bool {
     cluster.server().replica.is_worker
 }
 
-/// Waits until [`Cluster::token`] differs from `known`. [`Cluster::ca_certificate`] changes with it.
+/// Waits until [`Cluster::token`] differs from `known`. [`Cluster::ca_certificate`] changes with
+/// it.
 pub async fn until_keys_change(cluster: &Cluster, known: &str) {
     let mut trust = cluster.server().api.keyring.subscribe();
     // The cluster keeps the sender.
     let _ = trust.wait_for(|trust| trust.identity.token != known).await;
 }
 
-/// One line for the owner of a member that was removed: how to join anew, and which claims that destroys.
+/// One line for the owner of a member that was removed: how to join anew, and which claims that
+/// destroys.
 pub fn advice_for_removed(cluster: &Cluster) -> String {
     cluster.advice_for_removed()
 }
 
-/// Stops and starts members when clients ask (`coracle members stop`), and never returns. Without this task the cluster refuses them.
+/// Stops and starts members when clients ask (`coracle members stop`), and never returns. Without
+/// this task the cluster refuses them.
 pub async fn take_orders(cluster: &Cluster) {
     cluster.take_orders().await;
 }
 
 /// The builder's options for the binary.
 pub trait ProgramOptions {
-    /// Overrides [`FEATURE_LEVEL`] with a level of 1 or more, for tests of upgrades. A cluster uses the lowest level of its members. A
-    /// member below its cluster's level stops with an error.
+    /// Overrides [`FEATURE_LEVEL`] with a level of 1 or more, for tests of upgrades. A cluster uses
+    /// the lowest level of its members. A member below its cluster's level stops with an error.
     #[must_use]
     fn feature_level(self, level: u32) -> Self;
 
-    /// Gives the OpenAPI documents, and with them `kubectl explain`, descriptions of types and fields. The text has the form
-    /// of [`coracle_api::openapi::DescriptionTable`]. The server calls the function when a client first reads such a document.
+    /// Gives the OpenAPI documents, and with them `kubectl explain`, descriptions of types and
+    /// fields. The text has the form of [`coracle_api::openapi::DescriptionTable`]. The server
+    /// calls the function when a client first reads such a document.
     #[must_use]
     fn descriptions(self, text: fn() -> String) -> Self;
 
@@ -68,8 +74,9 @@ pub trait ProgramOptions {
     #[must_use]
     fn stand_in(self, settings: StandIn) -> Self;
 
-    /// Lets a helper change the host's network if this process lacks the privilege. Docker Engine runs this program with these arguments,
-    /// as root in the machine's network. The program must then only call [`help_host_network`]. The helper ends with this process.
+    /// Lets a helper change the host's network if this process lacks the privilege. Docker Engine
+    /// runs this program with these arguments, as root in the machine's network. The program must
+    /// then only call [`help_host_network`]. The helper ends with this process.
     #[cfg(feature = "docker")]
     #[must_use]
     fn host_network_helper(self, arguments: impl IntoIterator<Item = impl Into<String>>) -> Self;
@@ -92,7 +99,10 @@ impl ProgramOptions for ClusterBuilder {
     }
 
     #[cfg(feature = "docker")]
-    fn host_network_helper(mut self, arguments: impl IntoIterator<Item = impl Into<String>>) -> Self {
+    fn host_network_helper(
+        mut self,
+        arguments: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
         self.host_network_helper = Some(arguments.into_iter().map(Into::into).collect());
         self
     }
@@ -104,7 +114,9 @@ pub fn check_kinds(manifest: &Manifest) -> Result<(), Error> {
     for entry in &manifest.entries {
         let version = &entry.version;
         if !registry.may_define(&version.group)
-            && registry.by_gvk(&version.group, &version.version, &entry.kind).is_none()
+            && registry
+                .by_gvk(&version.group, &version.version, &entry.kind)
+                .is_none()
         {
             let status = entry.unserved(&registry);
             return Err(Error::new(ErrorKind::Invalid, &status.message).at(entry.locate(&status)));
@@ -116,14 +128,20 @@ pub fn check_kinds(manifest: &Manifest) -> Result<(), Error> {
 /// The target and the body of the POST for a manifest.
 pub fn request(verb: Verb, manifest: &Manifest, options: &ApplyOptions) -> (String, Vec<u8>) {
     let objects: Vec<&[u8]> = manifest.entries.iter().map(|entry| &*entry.json).collect();
-    (format!("{}?{}", verb.path(), options.to_query()), objects.join(&b'\n'))
+    (
+        format!("{}?{}", verb.path(), options.to_query()),
+        objects.join(&b'\n'),
+    )
 }
 
 /// Gives the answer to a [`request`] the places and warnings of the manifest's own files.
 pub fn relocate(report: &mut Report, manifest: &Manifest) {
     for object in &mut report.objects {
         if let Some(entry) = manifest.entries.get(object.index) {
-            object.location = object.status.as_ref().map_or_else(|| entry.start(), |status| entry.locate(status));
+            object.location = object
+                .status
+                .as_ref()
+                .map_or_else(|| entry.start(), |status| entry.locate(status));
             object.warnings.splice(..0, entry.warnings.iter().cloned());
         }
     }
@@ -131,5 +149,8 @@ pub fn relocate(report: &mut Report, manifest: &Manifest) {
 
 /// Whether an apply that waits would be done with this object.
 pub fn is_ready(resource: &coracle_api::GroupResource, object: &Value) -> bool {
-    matches!(condition::of_applied(resource, object), Progress::Met | Progress::AtRest(_))
+    matches!(
+        condition::of_applied(resource, object),
+        Progress::Met | Progress::AtRest(_)
+    )
 }

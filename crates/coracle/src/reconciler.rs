@@ -1,11 +1,14 @@
-//! The driver of the controllers that need IO: the signer, volumes, copies of images, starts from zero, and the aggregator's checks and sweeps.
+//! The driver of the controllers that need IO: the signer, volumes, copies of images, starts from
+//! zero, and the aggregator's checks and sweeps.
 //!
 //! A [`MemberManager`] decides for each. This loop gives it views and time, and does its jobs.
 
 use std::sync::Arc;
 
 use coracle_api::ObjectKey;
-use coracle_engine::member_controller::{Context, Input, Job, MemberController, MemberManager, Output};
+use coracle_engine::member_controller::{
+    Context, Input, Job, MemberController, MemberManager, Output,
+};
 use coracle_network::Api;
 use coracle_store::View;
 use futures_util::future::Either;
@@ -33,17 +36,30 @@ impl Reconciler {
         let views = replica.views.clone();
         let leads = replica.leads.clone();
         let shutdown = replica.shutdown.clone();
-        Self { views, leads, api, metrics: Arc::clone(metrics), shutdown }
+        Self {
+            views,
+            leads,
+            api,
+            metrics: Arc::clone(metrics),
+            shutdown,
+        }
     }
 
-    /// Runs a controller until the member stops. `wanted` has the keys that no watch gives, and `call` does the controller's IO.
+    /// Runs a controller until the member stops. `wanted` has the keys that no watch gives, and
+    /// `call` does the controller's IO.
     pub(crate) async fn run<C: MemberController, Calling: Future<Output = C::Answer>>(
         self,
         controller: C,
         wanted: impl Stream<Item = ObjectKey>,
         call: impl Fn(C::Call) -> Calling,
     ) {
-        let Self { mut views, mut leads, api, metrics, shutdown } = self;
+        let Self {
+            mut views,
+            mut leads,
+            api,
+            metrics,
+            shutdown,
+        } = self;
         let mut manager = MemberManager::new(controller);
         let mut jobs = FuturesUnordered::new();
         let mut wanted = std::pin::pin!(wanted);
@@ -52,17 +68,27 @@ impl Reconciler {
         loop {
             let view = views.borrow_and_update().clone();
             let now = api.now();
-            let context = Context { view: &view, now, leads: *leads.borrow_and_update() };
+            let context = Context {
+                view: &view,
+                now,
+                leads: *leads.borrow_and_update(),
+            };
             for Output { key, job, span } in manager.step(context, input) {
                 let doing = match job {
-                    Job::Request(request) => Either::Left(api.respond(*request).map(|to| Input::Responded(key, to))),
-                    Job::Call(asked) => Either::Right(call(asked).map(|answer| Input::Answered(key, answer))),
+                    Job::Request(request) => {
+                        Either::Left(api.respond(*request).map(|to| Input::Responded(key, to)))
+                    }
+                    Job::Call(asked) => {
+                        Either::Right(call(asked).map(|answer| Input::Answered(key, answer)))
+                    }
                 };
                 jobs.push(doing.instrument(span));
             }
             drop(view);
             metrics.queue(C::NAME, manager.statistics());
-            let wait = manager.next_wakeup().map(|at| at.saturating_since(now.mono));
+            let wait = manager
+                .next_wakeup()
+                .map(|at| at.saturating_since(now.mono));
             let has_news = manager.news();
             input = tokio::select! {
                 biased;

@@ -1,6 +1,8 @@
-//! A member's replica of the state, as other threads see it: the brain's published values, reads and proposals.
+//! A member's replica of the state, as other threads see it: the brain's published values, reads
+//! and proposals.
 //!
-//! The machines of `coracle-engine` decide what a read or a proposal waits for. This file only waits.
+//! The machines of `coracle-engine` decide what a read or a proposal waits for. This file only
+//! waits.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -10,7 +12,8 @@ use coracle_api::Status;
 use coracle_base::{Instant, Now, wire};
 use coracle_engine::worker::{Call, Position};
 use coracle_engine::{
-    ControlPlane, Input, Interrupted, Proposal, ProposalOutcome, Published, QuorumLoss, Readiness, Wait, Waited,
+    ControlPlane, Input, Interrupted, Proposal, ProposalOutcome, Published, QuorumLoss, Readiness,
+    Wait, Waited,
 };
 use coracle_raft::MemberId;
 use coracle_store::{Applied, Refused, Store, StoreOptions, Transaction, View};
@@ -35,13 +38,15 @@ pub(crate) struct Replica {
     pub(crate) brain: inbox::Sender,
     /// The published views. Empty until the member is current, and closed when its brain ends.
     pub(crate) views: watch::Receiver<View>,
-    /// The views that route this member's traffic. Unlike `views`, they have the stored state while a starting member finds no majority.
+    /// The views that route this member's traffic. Unlike `views`, they have the stored state while
+    /// a starting member finds no majority.
     pub(crate) local_views: watch::Receiver<View>,
     /// Whether this member leads and its controllers run.
     pub(crate) leads: watch::Receiver<bool>,
     /// Cancelled when this member stops.
     pub(crate) shutdown: CancellationToken,
-    /// Whether the member is a worker. Its views have only its own objects, and it writes with [`Self::call`].
+    /// Whether the member is a worker. Its views have only its own objects, and it writes with
+    /// [`Self::call`].
     pub(crate) is_worker: bool,
     readiness: AtomicU8,
     quorum_loss: watch::Sender<Option<QuorumLoss>>,
@@ -68,9 +73,12 @@ impl Publisher {
     /// Publishes the state of the control plane after a step.
     pub(crate) fn publish(&self, replica: &Replica, plane: &ControlPlane) {
         let leads = plane.is_leading();
-        self.leads.send_if_modified(|current| std::mem::replace(current, leads) != leads);
+        self.leads
+            .send_if_modified(|current| std::mem::replace(current, leads) != leads);
         let loss = plane.quorum_loss();
-        replica.quorum_loss.send_if_modified(|current| std::mem::replace(current, loss.cloned()).as_ref() != loss);
+        replica
+            .quorum_loss
+            .send_if_modified(|current| std::mem::replace(current, loss.cloned()).as_ref() != loss);
         replica.last.send_if_modified(|last| {
             follow(&mut last.view, plane.view());
             last.leader = plane.leader();
@@ -79,20 +87,31 @@ impl Publisher {
             false
         });
         if plane.current_view().is_some() || loss.is_some() {
-            self.local_views.send_if_modified(|current| follow(current, plane.view()));
+            self.local_views
+                .send_if_modified(|current| follow(current, plane.view()));
         }
         if let Some(view) = plane.current_view() {
             self.views.send_if_modified(|current| follow(current, view));
         }
         // The readiness lets requests skip the read barrier, so it follows the view.
-        replica.readiness.store(plane.readiness() as u8, Ordering::Release);
+        replica
+            .readiness
+            .store(plane.readiness() as u8, Ordering::Release);
     }
 
-    /// Publishes a worker's objects, with the position of the full member that it follows, or the reason why it follows none.
-    pub(crate) fn publish_mirror(&self, replica: &Replica, view: &View, source: Result<&Position, QuorumLoss>) {
+    /// Publishes a worker's objects, with the position of the full member that it follows, or the
+    /// reason why it follows none.
+    pub(crate) fn publish_mirror(
+        &self,
+        replica: &Replica,
+        view: &View,
+        source: Result<&Position, QuorumLoss>,
+    ) {
         let position = source.as_ref().ok().copied();
         let loss = source.err();
-        replica.quorum_loss.send_if_modified(|current| std::mem::replace(current, loss) != *current);
+        replica
+            .quorum_loss
+            .send_if_modified(|current| std::mem::replace(current, loss) != *current);
         replica.last.send_modify(|last| {
             follow(&mut last.view, view);
             last.leader = position.and_then(|position| position.leader);
@@ -100,10 +119,13 @@ impl Publisher {
                 last.voters.clone_from(&position.voters);
             }
         });
-        self.local_views.send_if_modified(|current| follow(current, view));
+        self.local_views
+            .send_if_modified(|current| follow(current, view));
         if position.is_some() {
             self.views.send_if_modified(|current| follow(current, view));
-            replica.readiness.store(Readiness::Current as u8, Ordering::Release);
+            replica
+                .readiness
+                .store(Readiness::Current as u8, Ordering::Release);
         }
     }
 }
@@ -146,7 +168,11 @@ impl Published for Replica {
 
 impl Replica {
     /// The replica of a brain that has not stepped yet.
-    pub(crate) fn new(clock: Clock, brain: inbox::Sender, shutdown: CancellationToken) -> (Self, Publisher) {
+    pub(crate) fn new(
+        clock: Clock,
+        brain: inbox::Sender,
+        shutdown: CancellationToken,
+    ) -> (Self, Publisher) {
         let empty = Store::new(StoreOptions::default()).view();
         let views = watch::channel(empty.clone());
         let local_views = watch::channel(empty.clone());
@@ -161,9 +187,20 @@ impl Replica {
             is_worker: false,
             readiness: AtomicU8::new(Readiness::Starting as u8),
             quorum_loss: watch::Sender::new(None),
-            last: watch::Sender::new(Last { view: empty, leader: None, voters: Vec::new() }),
+            last: watch::Sender::new(Last {
+                view: empty,
+                leader: None,
+                voters: Vec::new(),
+            }),
         };
-        (replica, Publisher { views: views.0, local_views: local_views.0, leads: leads.0 })
+        (
+            replica,
+            Publisher {
+                views: views.0,
+                local_views: local_views.0,
+                leads: leads.0,
+            },
+        )
     }
 
     /// The time.
@@ -181,7 +218,8 @@ impl Replica {
         self.local_views.borrow().clone()
     }
 
-    /// Whether this member has caught up since its start. Ask before [`Self::view`], which is empty until then.
+    /// Whether this member has caught up since its start. Ask before [`Self::view`], which is empty
+    /// until then.
     pub(crate) fn is_current(&self) -> bool {
         self.readiness() != Readiness::Starting
     }
@@ -189,7 +227,15 @@ impl Replica {
     /// Refuses on a worker what needs the cluster's keys or its whole state.
     pub(crate) fn check_is_full(&self) -> Result<(), Status> {
         let message = "this machine is a worker, which only runs pods; use a member that joined without --worker";
-        if self.is_worker { Err(Status::failure(403, Some(coracle_api::Reason::Forbidden), message)) } else { Ok(()) }
+        if self.is_worker {
+            Err(Status::failure(
+                403,
+                Some(coracle_api::Reason::Forbidden),
+                message,
+            ))
+        } else {
+            Ok(())
+        }
     }
 
     /// The leader that this member knows of, and the voters.
@@ -205,13 +251,20 @@ impl Replica {
         status.await.ok()
     }
 
-    /// Transfers the leadership before this member stops, and waits at most a second for it. That spares the cluster an election timeout.
+    /// Transfers the leadership before this member stops, and waits at most a second for it. That
+    /// spares the cluster an election timeout.
     pub(crate) async fn hand_over(&self) {
         let mut leads = self.leads.clone();
         let has_heir = |status: coracle_raft::Status| {
-            status.peers.iter().any(|peer| peer.active && status.membership.voters.contains(&peer.id))
+            status
+                .peers
+                .iter()
+                .any(|peer| peer.active && status.membership.voters.contains(&peer.id))
         };
-        if !*leads.borrow() || self.shutdown.is_cancelled() || !self.status().await.is_some_and(has_heir) {
+        if !*leads.borrow()
+            || self.shutdown.is_cancelled()
+            || !self.status().await.is_some_and(has_heir)
+        {
             return;
         }
         if self.brain.send(Input::HandOver).await {
@@ -228,7 +281,10 @@ impl Replica {
     }
 
     /// Has a full member answer a worker's call. Afterwards the view has the call's effect.
-    pub(crate) async fn call<T: serde::de::DeserializeOwned>(&self, call: Call) -> Result<T, Status> {
+    pub(crate) async fn call<T: serde::de::DeserializeOwned>(
+        &self,
+        call: Call,
+    ) -> Result<T, Status> {
         let (reply, answer) = oneshot::channel();
         self.brain.send(Message::Call(call, reply)).await;
         wire::decode(&answer.await.map_err(|_| stopping())??).map_err(Status::internal)
@@ -236,15 +292,20 @@ impl Replica {
 
     /// Proposes a transaction once.
     pub(crate) async fn propose(&self, transaction: Transaction) -> Proposed {
-        self.finish(Proposal::once(self, self.now().mono, transaction)).await
+        self.finish(Proposal::once(self, self.now().mono, transaction))
+            .await
     }
 
     /// Proposes a transaction, and again when it certainly had no effect.
     pub(crate) async fn propose_to_a_leader(&self, transaction: Transaction) -> Proposed {
-        self.finish(Proposal::retrying(self, self.now().mono, transaction)).await
+        self.finish(Proposal::retrying(self, self.now().mono, transaction))
+            .await
     }
 
-    async fn finish(&self, (mut proposal, mut step): (Proposal, ControlFlow<Proposed, Wait>)) -> Proposed {
+    async fn finish(
+        &self,
+        (mut proposal, mut step): (Proposal, ControlFlow<Proposed, Wait>),
+    ) -> Proposed {
         self.check_is_full()?;
         loop {
             step = match step {
@@ -262,7 +323,10 @@ impl Replica {
                 let submitted = self.submit(transaction).await;
                 Waited::Submitted(self.outcome(submitted, until).await)
             }
-            Wait::SubmitAll { transactions, until } => {
+            Wait::SubmitAll {
+                transactions,
+                until,
+            } => {
                 let mut submitted = Vec::with_capacity(transactions.len());
                 for transaction in transactions {
                     submitted.push(self.submit(transaction).await);
@@ -275,15 +339,23 @@ impl Replica {
             }
             Wait::Revision { revision, until } => {
                 let mut views = self.views.clone();
-                let reached = self.clock.timeout_at(until, views.wait_for(|view| view.revision() >= revision)).await;
-                Waited::Revision { reached: matches!(reached, Some(Ok(_))) }
+                let reached = self
+                    .clock
+                    .timeout_at(until, views.wait_for(|view| view.revision() >= revision))
+                    .await;
+                Waited::Revision {
+                    reached: matches!(reached, Some(Ok(_))),
+                }
             }
         }
     }
 
     async fn barrier(&self) -> Result<(), Interrupted> {
         if self.is_worker {
-            let failed = |_| self.quorum_loss().map_or(Interrupted::TimedOut, Interrupted::QuorumLost);
+            let failed = |_| {
+                self.quorum_loss()
+                    .map_or(Interrupted::TimedOut, Interrupted::QuorumLost)
+            };
             return self.call(Call::Read).await.map_err(failed);
         }
         let (reply, readable) = oneshot::channel();
@@ -300,7 +372,10 @@ impl Replica {
     /// `None`: the brain has ended.
     async fn submit(&self, transaction: Transaction) -> Option<oneshot::Receiver<ProposalOutcome>> {
         let (reply, outcome) = oneshot::channel();
-        self.brain.send(Message::Submit(transaction, reply)).await.then_some(outcome)
+        self.brain
+            .send(Message::Submit(transaction, reply))
+            .await
+            .then_some(outcome)
     }
 
     async fn outcome(
@@ -322,7 +397,11 @@ impl Replica {
     async fn quorum_lost(&self) -> Interrupted {
         let mut losses = self.quorum_loss.subscribe();
         // The sender lives as long as `self`, so the wait cannot fail.
-        let loss = losses.wait_for(Option::is_some).await.ok().and_then(|loss| loss.clone());
+        let loss = losses
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|loss| loss.clone());
         loss.map_or(Interrupted::Stopped, Interrupted::QuorumLost)
     }
 }
@@ -340,7 +419,9 @@ mod tests {
     async fn a_write_that_a_stopping_member_has_taken_is_not_offered_a_retry() {
         let (brain, mut inbox) = inbox::Inbox::open();
         let (replica, _) = Replica::new(Clock::system(), brain, CancellationToken::new());
-        let (proposed, ()) = tokio::join!(replica.propose(Transaction::default()), async { drop(inbox.recv().await) });
+        let (proposed, ()) = tokio::join!(replica.propose(Transaction::default()), async {
+            drop(inbox.recv().await)
+        });
         let status = proposed.expect_err("the brain has ended");
         assert_eq!(status.code, 504);
         assert!(status.details.is_none());

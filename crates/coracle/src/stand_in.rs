@@ -1,4 +1,5 @@
-//! The settings with which a cluster stands in for kube-apiserver in a test suite. `coracle envtest` reads them from that server's flags.
+//! The settings with which a cluster stands in for kube-apiserver in a test suite.
+//! `coracle envtest` reads them from that server's flags.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use crate::tls::{
 };
 use crate::{Error, ErrorKind};
 
-/// A test suite's settings for its API server. Such a cluster opens no port of a Service, because suites run side by side.
+/// A test suite's settings for its API server. Such a cluster opens no port of a Service, because
+/// suites run side by side.
 #[derive(Clone, Default)]
 pub struct StandIn {
     /// The certificate chain that the server shows, PEM.
@@ -36,7 +38,9 @@ pub struct StandIn {
 
 impl std::fmt::Debug for StandIn {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StandIn").field("components", &self.components).finish_non_exhaustive()
+        f.debug_struct("StandIn")
+            .field("components", &self.components)
+            .finish_non_exhaustive()
     }
 }
 
@@ -44,15 +48,18 @@ impl StandIn {
     /// Changes the API server's options to the suite's.
     pub(crate) fn configure(&self, options: &mut ServerOptions) {
         let ranges = &mut options.ranges;
-        (ranges.service_network, ranges.service_prefix) =
-            self.service_range.unwrap_or((ranges.service_network, ranges.service_prefix));
+        (ranges.service_network, ranges.service_prefix) = self
+            .service_range
+            .unwrap_or((ranges.service_network, ranges.service_prefix));
         ranges.node_ports = self.node_ports.unwrap_or(ranges.node_ports);
         options.components = self.components;
         if let Some(issuer) = &self.issuer {
             options.issuer.clone_from(issuer);
         }
         // Aggregated API servers learn the authorities of clients from this text.
-        options.ca_certificate.extend(self.client_authorities.as_deref());
+        options
+            .ca_certificate
+            .extend(self.client_authorities.as_deref());
     }
 
     /// The TLS configuration of the API server.
@@ -61,13 +68,17 @@ impl StandIn {
         if let Some(text) = &self.client_authorities {
             let what = "the clients' authority";
             for certificate in certificates(what, text)? {
-                roots.add(certificate).map_err(|error| unusable(what, error))?;
+                roots
+                    .add(certificate)
+                    .map_err(|error| unusable(what, error))?;
             }
         }
         let chain = certificates("the server's certificate", &self.certificate)?;
         let what = "the server's key";
-        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).map_err(|error| unusable(what, error))?;
-        let shown = CertifiedKey::from_der(chain, key, &tls::provider()).map_err(|error| unusable(what, error))?;
+        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes())
+            .map_err(|error| unusable(what, error))?;
+        let shown = CertifiedKey::from_der(chain, key, &tls::provider())
+            .map_err(|error| unusable(what, error))?;
         tls::server_config(Arc::new(roots), Arc::new(SingleCertAndKey::from(shown)))
     }
 }

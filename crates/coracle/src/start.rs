@@ -54,24 +54,45 @@ type Listeners = BTreeMap<MemberId, (TcpListener, SocketAddr)>;
 
 /// Starts a cluster; see [`ClusterBuilder::start`].
 ///
-/// Without the box, each embedding program and each test program would compile the whole start again.
+/// Without the box, each embedding program and each test program would compile the whole start
+/// again.
 pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cluster, Error>> {
     Box::pin(async move {
         check(&options)?;
-        let audit = options.audit.as_ref().map(AuditLog::start).transpose()?.map(Arc::new);
+        let audit = options
+            .audit
+            .as_ref()
+            .map(AuditLog::start)
+            .transpose()?
+            .map(Arc::new);
         let mut listeners = listen(&options).await?;
-        let opened = options.data_dir.as_deref().map(|path| DataDirectory::open(path, options.key_dir.as_deref()));
+        let opened = options
+            .data_dir
+            .as_deref()
+            .map(|path| DataDirectory::open(path, options.key_dir.as_deref()));
         let directory = opened.transpose()?;
         let life = directory.as_ref().map_or(Life::New, DataDirectory::life);
         let address = listeners.get(&MemberId(1)).map(|(_, address)| *address);
         let member_file = open_member_file(&options, directory.as_ref(), life, address).await?;
         if let Some(directory) = &directory {
-            let first = member_file.as_ref().map_or(MemberId(1), |member_file| member_file.id);
+            let first = member_file
+                .as_ref()
+                .map_or(MemberId(1), |member_file| member_file.id);
             // A member that joined just now has its log already.
-            let life =
-                if member_file.as_ref().is_some_and(|member_file| member_file.joined) { Life::Known } else { life };
+            let life = if member_file
+                .as_ref()
+                .is_some_and(|member_file| member_file.joined)
+            {
+                Life::Known
+            } else {
+                life
+            };
             for id in (first.0..first.0 + options.members_or_one()).map(MemberId) {
-                coracle_disk::prepare(&directory.of_member(id, options.members_or_one()), id, life)?;
+                coracle_disk::prepare(
+                    &directory.of_member(id, options.members_or_one()),
+                    id,
+                    life,
+                )?;
             }
         }
         if let Some(member_file) = &member_file
@@ -79,18 +100,26 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
         {
             listeners.insert(member_file.id, listener);
         }
-        let token_key = options.stand_in.as_ref().and_then(|stand_in| stand_in.token_key.as_deref());
+        let token_key = options
+            .stand_in
+            .as_ref()
+            .and_then(|stand_in| stand_in.token_key.as_deref());
         let identity = match &directory {
             Some(directory) => Identity::kept_in(directory, options.pod_range)?,
             None => Identity::generate(options.pod_range, token_key)?,
         };
-        options.follow_pod_range(identity.pod_range).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+        options
+            .follow_pod_range(identity.pod_range)
+            .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
         let clock = match options.clock {
             ClusterClock::System => Clock::system(),
             ClusterClock::Virtual => Clock::virtual_from(VIRTUAL_START),
         };
         let rng = Rng::seeded(options.seed.map_or_else(random_seed, Ok)?);
-        let addresses = listeners.iter().map(|(id, (_, address))| (*id, *address)).collect();
+        let addresses = listeners
+            .iter()
+            .map(|(id, (_, address))| (*id, *address))
+            .collect();
         #[cfg(target_os = "linux")]
         let privileged = {
             #[cfg(feature = "docker")]
@@ -131,10 +160,12 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
     })
 }
 
-/// Starts the members of a process: first their brains, and their other parts once the cluster can be used.
+/// Starts the members of a process: first their brains, and their other parts once the cluster can
+/// be used.
 async fn start_members(process: Arc<Process>, mut listeners: Listeners) -> Result<Cluster, Error> {
     let mut members = BTreeMap::new();
-    // After a failure the caller may try again at once, and needs the directory and the address for that.
+    // After a failure the caller may try again at once, and needs the directory and the address for
+    // that.
     if let Err(error) = begin(&process, &mut members, &mut listeners) {
         process.shutdown.cancel();
         join_all(members.into_values().map(|member| member.stop(&process))).await;
@@ -149,7 +180,11 @@ async fn start_members(process: Arc<Process>, mut listeners: Listeners) -> Resul
 }
 
 /// Starts each member's brain. After a failure, `members` holds the running members.
-fn begin(process: &Process, members: &mut BTreeMap<MemberId, Member>, listeners: &mut Listeners) -> Result<(), Error> {
+fn begin(
+    process: &Process,
+    members: &mut BTreeMap<MemberId, Member>,
+    listeners: &mut Listeners,
+) -> Result<(), Error> {
     for id in process.members() {
         let member = Member::begin(process, id, listeners.get(&id).map(|(_, address)| *address))?;
         let member = members.entry(id).or_insert(member);
@@ -164,9 +199,14 @@ fn begin(process: &Process, members: &mut BTreeMap<MemberId, Member>, listeners:
 }
 
 /// Waits for the bootstrap, and starts all other parts of the members.
-async fn complete(process: &Process, cluster: &Cluster, mut listeners: Listeners) -> Result<(), Error> {
-    let mut bootstrapped =
-        std::pin::pin!(cluster.until_bootstrapped(process.settings.start_timeout.unwrap_or(START_WAIT)));
+async fn complete(
+    process: &Process,
+    cluster: &Cluster,
+    mut listeners: Listeners,
+) -> Result<(), Error> {
+    let mut bootstrapped = std::pin::pin!(
+        cluster.until_bootstrapped(process.settings.start_timeout.unwrap_or(START_WAIT))
+    );
     tokio::select! {
         biased;
         ended = &mut bootstrapped => ended?,
@@ -182,7 +222,9 @@ async fn complete(process: &Process, cluster: &Cluster, mut listeners: Listeners
     let asked = &process.settings.cluster_settings;
     if !asked.is_empty() {
         let asked = serde_json::to_vec(asked).unwrap_or_default();
-        settings::change(&cluster.server().replica, &asked).await.map_err(|status| Error::api(&status))?;
+        settings::change(&cluster.server().replica, &asked)
+            .await
+            .map_err(|status| Error::api(&status))?;
     }
     warn_of_little_memory(cluster);
     for id in process.members() {
@@ -190,10 +232,13 @@ async fn complete(process: &Process, cluster: &Cluster, mut listeners: Listeners
     }
     fake_nodes::make(&process.settings, &cluster.server().api).await?;
     if is_worker {
-        // The host of a full member applies the Services, and their DaemonSets find this node by its labels.
+        // The host of a full member applies the Services, and their DaemonSets find this node by
+        // its labels.
         return Ok(());
     }
-    cluster.publish_services(process.settings.start_timeout.unwrap_or(START_WAIT)).await
+    cluster
+        .publish_services(process.settings.start_timeout.unwrap_or(START_WAIT))
+        .await
 }
 
 /// Warns if this machine has too little memory for the cluster that it has joined.
@@ -206,27 +251,45 @@ fn warn_of_little_memory(cluster: &Cluster) {
     }
 }
 
-/// Waits until a restarted member of several machines has found no majority, and its stored state has its node.
+/// Waits until a restarted member of several machines has found no majority, and its stored state
+/// has its node.
 async fn alone(process: &Process, cluster: &Cluster) -> Option<MemberId> {
-    let id = process.peers.network().filter(|_| process.settings.has_node())?.me;
+    let id = process
+        .peers
+        .network()
+        .filter(|_| process.settings.has_node())?
+        .me;
     let node = ObjectKey::new(NODES, "", &process.name_of(id));
     let replica = Arc::clone(&cluster.server().replica);
-    replica.local_views.clone().wait_for(|view| view.object(&node).is_some()).await.ok()?;
+    replica
+        .local_views
+        .clone()
+        .wait_for(|view| view.object(&node).is_some())
+        .await
+        .ok()?;
     (!replica.is_current()).then_some(id)
 }
 
-/// Whether the bootstrap has created the objects that members and nodes read at their start. The cluster is then usable. The list of members
-/// is written after the first start. From then on a user may have deleted the Service of the cluster's DNS, or a default binding.
+/// Whether the bootstrap has created the objects that members and nodes read at their start. The
+/// cluster is then usable. The list of members is written after the first start. From then on a
+/// user may have deleted the Service of the cluster's DNS, or a default binding.
 pub(crate) fn is_bootstrapped(view: &View) -> bool {
-    let has_service = |namespace, name| view.object(&ObjectKey::new(SERVICES, namespace, name)).is_some();
+    let has_service = |namespace, name| {
+        view.object(&ObjectKey::new(SERVICES, namespace, name))
+            .is_some()
+    };
     has_service("default", "kubernetes")
-        && ((has_service("kube-system", "kube-dns") && has_roles(view)) || !MemberRecord::all(view).is_empty())
-        && view.object(&ObjectKey::new(NAMESPACES, "", "default")).is_some()
+        && ((has_service("kube-system", "kube-dns") && has_roles(view))
+            || !MemberRecord::all(view).is_empty())
+        && view
+            .object(&ObjectKey::new(NAMESPACES, "", "default"))
+            .is_some()
 }
 
 /// The bootstrap creates the default bindings last, after their roles.
 pub(crate) fn has_roles(view: &View) -> bool {
-    view.object(&ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "cluster-admin")).is_some()
+    view.object(&ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "cluster-admin"))
+        .is_some()
 }
 
 /// The name of a member, which its node has, too.
@@ -236,7 +299,11 @@ pub(crate) fn name_of(options: &ClusterBuilder, id: MemberId) -> String {
         None if options.data_dir.is_some() => machine::hostname(),
         None => "coracle".into(),
     };
-    if options.members_or_one() == 1 { name } else { format!("{name}-{}", id.0) }
+    if options.members_or_one() == 1 {
+        name
+    } else {
+        format!("{name}-{}", id.0)
+    }
 }
 
 /// Refuses conflicting options.
@@ -248,24 +315,47 @@ fn check(options: &ClusterBuilder) -> Result<(), Error> {
     if options.nodes.is_some_and(|nodes| nodes > 1) {
         return invalid("a member has at most one real node; use fake nodes for more");
     }
-    options.checked_functions().map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    options
+        .checked_functions()
+        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
     #[cfg(feature = "wasm")]
     for image in &options.images {
-        coracle_images::check(&image.name, &image.bytes).or_else(|error| invalid(&error.to_string()))?;
+        coracle_images::check(&image.name, &image.bytes)
+            .or_else(|error| invalid(&error.to_string()))?;
     }
-    options.limits.check().map_err(|why| Error::new(ErrorKind::Invalid, why))?;
-    options.check_pod_range().and(fake_nodes::check(options)).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
-    if let Some(name) = options.name.as_deref().filter(|name| !coracle_api::selector::is_dns_subdomain(name)) {
-        return invalid(&format!("{name:?} cannot be the name of a node: lower case letters, digits, '-' and '.'"));
+    options
+        .limits
+        .check()
+        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    options
+        .check_pod_range()
+        .and(fake_nodes::check(options))
+        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    if let Some(name) = options
+        .name
+        .as_deref()
+        .filter(|name| !coracle_api::selector::is_dns_subdomain(name))
+    {
+        return invalid(&format!(
+            "{name:?} cannot be the name of a node: lower case letters, digits, '-' and '.'"
+        ));
     }
-    if let Some(name) = options.tls_sans.iter().find(|name| crate::tls::alternative_name(name).is_none()) {
+    if let Some(name) = options
+        .tls_sans
+        .iter()
+        .find(|name| crate::tls::alternative_name(name).is_none())
+    {
         return invalid(&format!(
             "{name:?} cannot be in the API server's certificate: it is neither a DNS name nor an IP address"
         ));
     }
     let members = options.members_or_one();
-    if options.join.is_some() && (options.data_dir.is_none() || options.listen.is_none() || members != 1) {
-        return invalid("a join needs exactly one member, a data directory and a listening address");
+    if options.join.is_some()
+        && (options.data_dir.is_none() || options.listen.is_none() || members != 1)
+    {
+        return invalid(
+            "a join needs exactly one member, a data directory and a listening address",
+        );
     }
     if !(1..=MEMBERS_MAX).contains(&members) || members.is_multiple_of(2) {
         return invalid(
@@ -279,7 +369,10 @@ fn check(options: &ClusterBuilder) -> Result<(), Error> {
         let several = last.map_or(0, |id| if id.is_multiple_of(2) { id + 1 } else { id });
         let is_single = has_log(directory);
         if (is_single && members > 1) || (several > 0 && (members == 1 || several != members)) {
-            let message = format!("{} holds a cluster with a different number of members", directory.display());
+            let message = format!(
+                "{} holds a cluster with a different number of members",
+                directory.display()
+            );
             return Err(Error::new(ErrorKind::DataDirectory, message));
         }
     }
@@ -292,34 +385,45 @@ fn check(options: &ClusterBuilder) -> Result<(), Error> {
         );
     }
     if options.data_dir.is_some() {
-        return invalid("a cluster under virtual time must be in memory, because a disk does not follow virtual time");
+        return invalid(
+            "a cluster under virtual time must be in memory, because a disk does not follow virtual time",
+        );
     }
     if options.listen.is_some() {
-        return invalid("a cluster under virtual time cannot listen, because its clients would not share its clock");
+        return invalid(
+            "a cluster under virtual time cannot listen, because its clients would not share its clock",
+        );
     }
     Ok(())
 }
 
-/// Opens the sockets that were asked for: the first member's at its address, the others' at the ports behind it.
+/// Opens the sockets that were asked for: the first member's at its address, the others' at the
+/// ports behind it.
 async fn listen(options: &ClusterBuilder) -> Result<Listeners, Error> {
     let mut listeners = BTreeMap::new();
-    let Some(first) = options.listen else { return Ok(listeners) };
+    let Some(first) = options.listen else {
+        return Ok(listeners);
+    };
     for id in 1..=options.members_or_one() {
         let mut address = first;
         if address.port() != 0 {
-            address.set_port(address.port().saturating_add(u16::try_from(id - 1).unwrap_or(u16::MAX)));
+            address.set_port(
+                address
+                    .port()
+                    .saturating_add(u16::try_from(id - 1).unwrap_or(u16::MAX)),
+            );
         }
         let listener = http::listen::bind(address).await?;
-        let address = listener
-            .local_addr()
-            .map_err(|source| Error::new(ErrorKind::Listen, "the listening socket has no address").because(source))?;
+        let address = listener.local_addr().map_err(|source| {
+            Error::new(ErrorKind::Listen, "the listening socket has no address").because(source)
+        })?;
         listeners.insert(MemberId(id), (listener, address));
     }
     Ok(listeners)
 }
 
-/// The member file of a member that can have remote peers: the stored one, the founder's, or a new one from joining. `None` where no member
-/// can join.
+/// The member file of a member that can have remote peers: the stored one, the founder's, or a new
+/// one from joining. `None` where no member can join.
 async fn open_member_file(
     options: &ClusterBuilder,
     directory: Option<&DataDirectory>,
@@ -327,8 +431,9 @@ async fn open_member_file(
     address: Option<SocketAddr>,
 ) -> Result<Option<MemberFile>, Error> {
     let (Some(directory), Some(address), 1) = (directory, address, options.members_or_one()) else {
-        let refuse =
-            |directory: &DataDirectory| MemberFile::check_is_full(directory.path(), "it needs a listening address");
+        let refuse = |directory: &DataDirectory| {
+            MemberFile::check_is_full(directory.path(), "it needs a listening address")
+        };
         return directory.map_or(Ok(()), refuse).map(|()| None);
     };
     // A member file without keys was asked for, and the answer did not get to the disk.
@@ -382,23 +487,67 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_first_start_waits_for_the_default_roles_because_a_host_binds_them_at_once() {
-        let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await.unwrap();
-        let mut store = Store::restore(StoreOptions::default(), &cluster.server().replica.view().snapshot()).unwrap();
-        assert!(store.view().object(&ObjectKey::new(coracle_api::resources::CLUSTER_ROLES, "", "edit")).is_some());
-        let writes = vec![Write::Delete { key: ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "cluster-admin") }];
-        let transactions = vec![Transaction { writes, ..Transaction::default() }];
-        store.apply(1, &Entry { time: cluster.server().replica.now().wall, transactions });
+        let cluster = Cluster::builder()
+            .clock(ClusterClock::Virtual)
+            .start()
+            .await
+            .unwrap();
+        let mut store = Store::restore(
+            StoreOptions::default(),
+            &cluster.server().replica.view().snapshot(),
+        )
+        .unwrap();
+        assert!(
+            store
+                .view()
+                .object(&ObjectKey::new(
+                    coracle_api::resources::CLUSTER_ROLES,
+                    "",
+                    "edit"
+                ))
+                .is_some()
+        );
+        let writes = vec![Write::Delete {
+            key: ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "cluster-admin"),
+        }];
+        let transactions = vec![Transaction {
+            writes,
+            ..Transaction::default()
+        }];
+        store.apply(
+            1,
+            &Entry {
+                time: cluster.server().replica.now().wall,
+                transactions,
+            },
+        );
         assert!(!is_bootstrapped(&store.view()));
     }
 
     #[tokio::test]
-    async fn the_first_start_waits_for_the_service_of_the_dns_because_nodes_read_its_address_once() {
+    async fn the_first_start_waits_for_the_service_of_the_dns_because_nodes_read_its_address_once()
+    {
         let cluster = Cluster::builder().nodes(0).start().await.unwrap();
-        let mut store = Store::restore(StoreOptions::default(), &cluster.server().replica.view().snapshot()).unwrap();
+        let mut store = Store::restore(
+            StoreOptions::default(),
+            &cluster.server().replica.view().snapshot(),
+        )
+        .unwrap();
         assert!(is_bootstrapped(&store.view()));
-        let writes = vec![Write::Delete { key: ObjectKey::new(SERVICES, "kube-system", "kube-dns") }];
-        let transactions = vec![Transaction { writes, ..Transaction::default() }];
-        store.apply(1, &Entry { time: cluster.server().replica.now().wall, transactions });
+        let writes = vec![Write::Delete {
+            key: ObjectKey::new(SERVICES, "kube-system", "kube-dns"),
+        }];
+        let transactions = vec![Transaction {
+            writes,
+            ..Transaction::default()
+        }];
+        store.apply(
+            1,
+            &Entry {
+                time: cluster.server().replica.now().wall,
+                transactions,
+            },
+        );
         assert!(!is_bootstrapped(&store.view()));
         cluster.shutdown().await;
     }

@@ -57,11 +57,17 @@ impl Supervisor {
 }
 
 /// Runs a task in a task of its own, and reports the defect that ended it.
-pub(crate) async fn watched(name: &str, task: impl Future<Output = ()> + Send + 'static, fail: impl FnOnce(String)) {
+pub(crate) async fn watched(
+    name: &str,
+    task: impl Future<Output = ()> + Send + 'static,
+    fail: impl FnOnce(String),
+) {
     if let Err(error) = tokio::spawn(task).await
         && error.is_panic()
     {
-        fail(format!("a panic ended {name} and stopped the member; the log says where"));
+        fail(format!(
+            "a panic ended {name} and stopped the member; the log says where"
+        ));
     }
 }
 
@@ -72,7 +78,10 @@ mod tests {
     #[tokio::test]
     async fn a_task_that_a_defect_ends_is_reported_and_one_that_is_done_is_not() {
         let mut told = Vec::new();
-        watched("the node", async { panic!("a defect") }, |why| told.push(why)).await;
+        watched("the node", async { panic!("a defect") }, |why| {
+            told.push(why)
+        })
+        .await;
         watched("the node", async {}, |why| told.push(why)).await;
         assert_eq!(told.len(), 1);
         assert!(told[0].contains("the node"), "{}", told[0]);

@@ -1,4 +1,5 @@
-//! Tests of controllers: a client with faults of its own, and the search that tries one fault after another.
+//! Tests of controllers: a client with faults of its own, and the search that tries one fault after
+//! another.
 //!
 //! | file | holds |
 //! | --- | --- |

@@ -1,4 +1,5 @@
-//! Signing ServiceAccount tokens and checking their signatures: JSON Web Tokens (RFC 7519) with ES256 (RFC 7518, section 3.4).
+//! Signing ServiceAccount tokens and checking their signatures: JSON Web Tokens (RFC 7519) with
+//! ES256 (RFC 7518, section 3.4).
 //!
 //! `coracle-apiserver` makes and checks the claims. This module has only the key.
 
@@ -7,7 +8,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use rcgen::KeyPair;
 use ring::rand::SystemRandom;
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, UnparsedPublicKey,
+    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _,
+    UnparsedPublicKey,
 };
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -19,8 +21,7 @@ use crate::{Error, ErrorKind};
 const TOKEN_MAX: usize = 16 << 10;
 
 /// The message for a key of another type.
-const NOT_OURS: &str =
-    "the key of ServiceAccount tokens is not a P-256 key; no cluster can have run with it, so use a new data directory";
+const NOT_OURS: &str = "the key of ServiceAccount tokens is not a P-256 key; no cluster can have run with it, so use a new data directory";
 
 /// The key of a cluster's tokens.
 pub(crate) struct TokenKey {
@@ -32,7 +33,9 @@ pub(crate) struct TokenKey {
 
 impl std::fmt::Debug for TokenKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TokenKey").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("TokenKey")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
     }
 }
 
@@ -44,11 +47,18 @@ impl TokenKey {
 
     /// The key of a PEM text.
     pub(crate) fn read(pem: &str) -> Result<Self, Error> {
-        let der = KeyPair::from_pem(pem).map_err(Error::certificate)?.serialize_der();
-        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &der, &SystemRandom::new())
-            .map_err(|_| Error::new(ErrorKind::Certificate, NOT_OURS))?;
+        let der = KeyPair::from_pem(pem)
+            .map_err(Error::certificate)?
+            .serialize_der();
+        let pair =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &der, &SystemRandom::new())
+                .map_err(|_| Error::new(ErrorKind::Certificate, NOT_OURS))?;
         let id = BASE64.encode(Sha256::digest(pair.public_key()));
-        Ok(Self { pair, id, pem: pem.to_owned() })
+        Ok(Self {
+            pair,
+            id,
+            pem: pem.to_owned(),
+        })
     }
 
     /// The private key, as [`Self::read`] takes it.
@@ -60,7 +70,10 @@ impl TokenKey {
     pub(crate) fn sign(&self, claims: &Value) -> Result<String, Error> {
         let header = json!({ "alg": "ES256", "kid": self.id });
         let mut token = format!("{}.{}", part(&header), part(claims));
-        let signature = self.pair.sign(&SystemRandom::new(), token.as_bytes()).map_err(|_| Error::randomness())?;
+        let signature = self
+            .pair
+            .sign(&SystemRandom::new(), token.as_bytes())
+            .map_err(|_| Error::randomness())?;
         token.push('.');
         BASE64.encode_string(signature, &mut token);
         Ok(token)
@@ -138,12 +151,18 @@ mod tests {
     fn the_published_key_is_the_one_that_signs() {
         let key = key();
         let set = key.public_set();
-        let coordinate = |name: &str| BASE64.decode(set["keys"][0][name].as_str().unwrap()).unwrap();
+        let coordinate = |name: &str| {
+            BASE64
+                .decode(set["keys"][0][name].as_str().unwrap())
+                .unwrap()
+        };
         let point = [vec![4], coordinate("x"), coordinate("y")].concat();
         let token = key.sign(&json!({})).unwrap();
         let (signed, signature) = token.rsplit_once('.').unwrap();
         let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point);
-        public.verify(signed.as_bytes(), &BASE64.decode(signature).unwrap()).unwrap();
+        public
+            .verify(signed.as_bytes(), &BASE64.decode(signature).unwrap())
+            .unwrap();
         assert_eq!(set["keys"][0]["kid"], key.id.as_str());
     }
 }

@@ -1,4 +1,5 @@
-//! Streams of images and volumes between members, and between async code and the threads that use the disk.
+//! Streams of images and volumes between members, and between async code and the threads that use
+//! the disk.
 
 use std::fmt;
 use std::io::{
@@ -40,7 +41,8 @@ pub(crate) trait Remote: fmt::Debug + Send + Sync {
     /// Whether that member does not answer at the moment.
     fn is_away(&self, node: &str) -> bool;
 
-    /// Has the member of a node answer a request with a path and a query. The error is the reason of a failure.
+    /// Has the member of a node answer a request with a path and a query. The error is the reason
+    /// of a failure.
     fn ask(
         self: Arc<Self>,
         node: String,
@@ -58,7 +60,8 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Sends a request to the member of a node on another machine. The query also gets the node's name.
+    /// Sends a request to the member of a node on another machine. The query also gets the node's
+    /// name.
     pub(crate) fn ask(
         &self,
         node: &str,
@@ -67,8 +70,13 @@ impl Link {
         body: Bytes,
     ) -> BoxFuture<'static, Result<Chunks, String>> {
         let pairs = query.iter().copied().chain([("node", node)]);
-        let pairs: Vec<String> = pairs.map(|(key, value)| format!("{key}={}", percent::encode(value, "-._"))).collect();
-        Arc::clone(&self.remote).ask(node.to_owned(), (method, format!("{route}?{}", pairs.join("&")), body))
+        let pairs: Vec<String> = pairs
+            .map(|(key, value)| format!("{key}={}", percent::encode(value, "-._")))
+            .collect();
+        Arc::clone(&self.remote).ask(
+            node.to_owned(),
+            (method, format!("{route}?{}", pairs.join("&")), body),
+        )
     }
 
     /// Waits until the member's view has every acknowledged write.
@@ -78,19 +86,34 @@ impl Link {
 }
 
 /// The chunks that a task sends, and then the task's failure if it has one.
-pub(crate) fn sent_by(task: JoinHandle<io::Result<()>>, mut chunks: mpsc::Receiver<Bytes>) -> Chunks {
-    let failure = task.map(|ended| ended.unwrap_or_else(|error| Err(error.into())).err().map(Err));
+pub(crate) fn sent_by(
+    task: JoinHandle<io::Result<()>>,
+    mut chunks: mpsc::Receiver<Bytes>,
+) -> Chunks {
+    let failure = task.map(|ended| {
+        ended
+            .unwrap_or_else(|error| Err(error.into()))
+            .err()
+            .map(Err)
+    });
     let chunks = stream::poll_fn(move |context| chunks.poll_recv(context)).map(Ok);
-    chunks.chain(failure.into_stream().filter_map(std::future::ready)).boxed()
+    chunks
+        .chain(failure.into_stream().filter_map(std::future::ready))
+        .boxed()
 }
 
-/// The bytes that a function writes on a thread of its own. Its writes fail once the stream is dropped.
-pub(crate) fn written_by(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Chunks {
+/// The bytes that a function writes on a thread of its own. Its writes fail once the stream is
+/// dropped.
+pub(crate) fn written_by(
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
+) -> Chunks {
     struct Sending(mpsc::Sender<Bytes>);
     impl Write for Sending {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
-            self.0.blocking_send(Bytes::copy_from_slice(chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+            self.0
+                .blocking_send(Bytes::copy_from_slice(chunk))
+                .map_err(|_| io::ErrorKind::BrokenPipe)?;
             Ok(chunk.len())
         }
 

@@ -1,5 +1,5 @@
-//! Byte streams between a client and a pod: logs, commands, port-forwards, and requests passed on. Members also ask each
-//! other for images and volumes this way.
+//! Byte streams between a client and a pod: logs, commands, port-forwards, and requests passed on.
+//! Members also ask each other for images and volumes this way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,11 +33,13 @@ use crate::transfer::{
     Chunks, Remote, {self},
 };
 
-/// The WebSocket subprotocols of a log: bytes, or text for browsers. A client that names nothing gets bytes.
+/// The WebSocket subprotocols of a log: bytes, or text for browsers. A client that names nothing
+/// gets bytes.
 const LOG_PROTOCOLS: [&str; 2] = ["binary.k8s.io", BASE64_LOG];
 const BASE64_LOG: &str = "base64.binary.k8s.io";
 
-/// How long a member that is still heard may send nothing of an image or a volume. Docker prepares a whole archive first.
+/// How long a member that is still heard may send nothing of an image or a volume. Docker prepares
+/// a whole archive first.
 const TRANSFER_STALL: Duration = Duration::from_mins(10);
 /// The largest refusal of such a request.
 const REFUSAL_BYTES_MAX: usize = 64 << 10;
@@ -53,37 +55,122 @@ pub(crate) async fn respond(
     let plane = || Arc::clone(&server.api.data_plane);
     let permit = permit.map(|permit| permit as _);
     match tunnel {
-        TunnelSpec::Log { pod: (namespace, name, uid), container, options, node } => {
+        TunnelSpec::Log {
+            pod: (namespace, name, uid),
+            container,
+            options,
+            node,
+        } => {
             let log = log(server, &node, &namespace, &name, &uid, &container, options)?;
             match websocket {
-                Some(websocket) => in_messages(websocket, log, server.access.requests.limits().stall, permit),
+                Some(websocket) => in_messages(
+                    websocket,
+                    log,
+                    server.access.requests.limits().stall,
+                    permit,
+                ),
                 None => Ok(text(log)),
             }
         }
         TunnelSpec::NodeMetrics { node, path } => node_metrics(server, &node, &path, parts),
-        TunnelSpec::PortForward { node, pod: (_, name, uid), ports } => {
-            let target = port_forward::Target { plane: plane(), node, name, uid, permit };
+        TunnelSpec::PortForward {
+            node,
+            pod: (_, name, uid),
+            ports,
+        } => {
+            let target = port_forward::Target {
+                plane: plane(),
+                node,
+                name,
+                uid,
+                permit,
+            };
             port_forward::respond(target, ports, websocket, parts)
         }
-        TunnelSpec::Session { node, pod: (_, _, pod), container, command, streams } => {
-            let SessionStreams { stdin, stdout, stderr, tty } = streams;
+        TunnelSpec::Session {
+            node,
+            pod: (_, _, pod),
+            container,
+            command,
+            streams,
+        } => {
+            let SessionStreams {
+                stdin,
+                stdout,
+                stderr,
+                tty,
+            } = streams;
             let kind = command.map_or(SessionKind::Attach, SessionKind::Exec);
-            let session = SessionSpec { pod, container, kind, stdin, stdout, stderr, tty };
-            session::respond(session::Target { plane: plane(), node, session, permit }, websocket, parts).await
+            let session = SessionSpec {
+                pod,
+                container,
+                kind,
+                stdin,
+                stdout,
+                stderr,
+                tty,
+            };
+            session::respond(
+                session::Target {
+                    plane: plane(),
+                    node,
+                    session,
+                    permit,
+                },
+                websocket,
+                parts,
+            )
+            .await
         }
-        TunnelSpec::Proxy { namespace, resource, name, port, https, .. } => {
-            let client = parts.extensions.get::<Outside>().map(|outside| outside.from);
-            let target = proxy::Target { namespace, resource, name, port, https, client, permit };
+        TunnelSpec::Proxy {
+            namespace,
+            resource,
+            name,
+            port,
+            https,
+            ..
+        } => {
+            let client = parts
+                .extensions
+                .get::<Outside>()
+                .map(|outside| outside.from);
+            let target = proxy::Target {
+                namespace,
+                resource,
+                name,
+                port,
+                https,
+                client,
+                permit,
+            };
             proxy::respond(&server.api.data_plane, target, parts, body).await
         }
-        TunnelSpec::Aggregated { backend, user, body } => {
-            let client = parts.extensions.get::<Outside>().map(|outside| outside.from);
+        TunnelSpec::Aggregated {
+            backend,
+            user,
+            body,
+        } => {
+            let client = parts
+                .extensions
+                .get::<Outside>()
+                .map(|outside| outside.from);
             let extensions = &server.api.extensions;
             let plane = &server.api.data_plane;
             let server = extensions.server(backend)?;
-            Box::pin(extensions.client.pass_on(plane, &server, (&user, client), (parts, body), permit)).await
+            Box::pin(extensions.client.pass_on(
+                plane,
+                &server,
+                (&user, client),
+                (parts, body),
+                permit,
+            ))
+            .await
         }
-        _ => Err(Status::failure(501, Some(Reason::ServiceUnavailable), "this stream is not served yet")),
+        _ => Err(Status::failure(
+            501,
+            Some(Reason::ServiceUnavailable),
+            "this stream is not served yet",
+        )),
     }
 }
 
@@ -97,14 +184,26 @@ pub(crate) fn node_metrics(
     let view = server.replica.view();
     if server.api.data_plane.pods.runtime(node).is_none() && !is_fake(&view, node) {
         let message = format!("no running member has the metrics of node {node:?}");
-        return Err(Status::failure(503, Some(Reason::ServiceUnavailable), message));
+        return Err(Status::failure(
+            503,
+            Some(Reason::ServiceUnavailable),
+            message,
+        ));
     }
-    let page = server.api.nodes.usage.page(&view, node, path, server.replica.now())?;
+    let page = server
+        .api
+        .nodes
+        .usage
+        .page(&view, node, path, server.replica.now())?;
     Ok(crate::http::body::respond(page, parts))
 }
 
-/// The remote member that must serve a tunnel, if any. A proxied request needs none, because the Dialer reaches a pod from every member.
-pub(crate) fn elsewhere(server: &HttpServer, tunnel: &TunnelSpec) -> Option<(Arc<Network>, MemberId)> {
+/// The remote member that must serve a tunnel, if any. A proxied request needs none, because the
+/// Dialer reaches a pod from every member.
+pub(crate) fn elsewhere(
+    server: &HttpServer,
+    tunnel: &TunnelSpec,
+) -> Option<(Arc<Network>, MemberId)> {
     match tunnel {
         TunnelSpec::NodeMetrics { node, .. }
         | TunnelSpec::Log { node, .. }
@@ -129,34 +228,57 @@ impl Remote for Peers {
         (method, path, body): (http::Method, String, Bytes),
     ) -> BoxFuture<'static, Result<Chunks, String>> {
         Box::pin(async move {
-            let (network, member) = self.elsewhere(&node).ok_or("it is no member of the cluster")?;
+            let (network, member) = self
+                .elsewhere(&node)
+                .ok_or("it is no member of the cluster")?;
             // Only a full member can tell whether a worker may have the files of another worker.
-            let member =
-                if network.is_worker() && !network.roster.is_full(member) { network.upstream().await? } else { member };
+            let member = if network.is_worker() && !network.roster.is_full(member) {
+                network.upstream().await?
+            } else {
+                member
+            };
             let request = http::Request::builder().method(method).uri(path).body(());
             let (mut parts, ()) = request.map_err(|error| error.to_string())?.into_parts();
             let user = UserInfo::admin("system:coracle:transfers");
-            let asked = while_heard(&self, &node, network.pass_on(member, &user, &mut parts, body.into(), None)).await;
-            let response = asked.map_err(|error| error.to_string())?.map_err(|status| status.message)?;
+            let asked = while_heard(
+                &self,
+                &node,
+                network.pass_on(member, &user, &mut parts, body.into(), None),
+            )
+            .await;
+            let response = asked
+                .map_err(|error| error.to_string())?
+                .map_err(|status| status.message)?;
             let code = response.status();
-            let chunks =
-                stream::try_unfold((response.into_body().into_data_stream(), self, node), |state| async move {
+            let chunks = stream::try_unfold(
+                (response.into_body().into_data_stream(), self, node),
+                |state| async move {
                     let (mut body, peers, node) = state;
-                    let chunk = while_heard(&peers, &node, body.try_next()).await?.map_err(std::io::Error::other)?;
+                    let chunk = while_heard(&peers, &node, body.try_next())
+                        .await?
+                        .map_err(std::io::Error::other)?;
                     Ok::<_, std::io::Error>(chunk.map(|chunk| (chunk, (body, peers, node))))
-                });
+                },
+            );
             if code.is_success() {
                 return Ok(chunks.boxed());
             }
             let refusal = transfer::whole(chunks.boxed(), REFUSAL_BYTES_MAX).await?;
             let refusal: Value = serde_json::from_slice(&refusal).unwrap_or_default();
-            Err(refusal["message"].as_str().map_or_else(|| format!("it answers {code}"), str::to_owned))
+            Err(refusal["message"]
+                .as_str()
+                .map_or_else(|| format!("it answers {code}"), str::to_owned))
         })
     }
 }
 
-/// Waits for a step of a transfer. A machine that sleeps closes no connection, so only its silence shows the failure.
-async fn while_heard<T>(peers: &Peers, node: &str, step: impl Future<Output = T>) -> std::io::Result<T> {
+/// Waits for a step of a transfer. A machine that sleeps closes no connection, so only its silence
+/// shows the failure.
+async fn while_heard<T>(
+    peers: &Peers,
+    node: &str,
+    step: impl Future<Output = T>,
+) -> std::io::Result<T> {
     let mut step = std::pin::pin!(step);
     let began = tokio::time::Instant::now();
     while !peers.is_silent(node) && began.elapsed() < TRANSFER_STALL {
@@ -164,7 +286,10 @@ async fn while_heard<T>(peers: &Peers, node: &str, step: impl Future<Output = T>
             return Ok(done);
         }
     }
-    Err(std::io::Error::new(std::io::ErrorKind::TimedOut, "it does not answer"))
+    Err(std::io::Error::new(
+        std::io::ErrorKind::TimedOut,
+        "it does not answer",
+    ))
 }
 
 /// The log of a container as text, chunk by chunk.
@@ -177,32 +302,45 @@ fn log(
     container: &str,
     options: LogOptions,
 ) -> Result<Body, Status> {
-    let LogOptions { previous, follow, .. } = options;
+    let LogOptions {
+        previous, follow, ..
+    } = options;
     let mut query = LogQuery::new(uid, container, options).map_err(Status::bad_request)?;
     if query.instance == Instance::Previous && is_waiting(server, namespace, name, container) {
         // Between two runs the newest instance is the one before the next.
         query.instance = Instance::Ended(1);
     }
     let Some(reader) = LogStore::read(&server.logs, query.clone(), server.replica.now()) else {
-        if server.api.data_plane.pods.runtime(node).is_none() && !is_fake(&server.replica.view(), node) {
+        if server.api.data_plane.pods.runtime(node).is_none()
+            && !is_fake(&server.replica.view(), node)
+        {
             let message = format!("no running member has the logs of node {node:?}");
-            return Err(Status::failure(503, Some(Reason::ServiceUnavailable), message));
+            return Err(Status::failure(
+                503,
+                Some(Reason::ServiceUnavailable),
+                message,
+            ));
         }
         if previous || query.instance != Instance::Current {
-            let message = format!("previous terminated container {container:?} in pod {name:?} not found");
+            let message =
+                format!("previous terminated container {container:?} in pod {name:?} not found");
             return Err(Status::bad_request(message));
         }
         return Ok(Body::empty()); // it has not written anything yet
     };
     let shutdown = server.replica.shutdown.clone();
-    let pieces = stream::unfold((reader, shutdown), move |(mut reader, shutdown)| async move {
-        let piece = tokio::select! {
-            piece = reader.next() => piece?,
-            // Any other log ends by itself, and its client would take an early end for the whole log.
-            () = shutdown.cancelled(), if follow => return None,
-        };
-        Some((Ok::<_, std::convert::Infallible>(piece), (reader, shutdown)))
-    });
+    let pieces = stream::unfold(
+        (reader, shutdown),
+        move |(mut reader, shutdown)| async move {
+            let piece = tokio::select! {
+                piece = reader.next() => piece?,
+                // Any other log ends by itself, and its client would take an early end for the
+                // whole log.
+                () = shutdown.cancelled(), if follow => return None,
+            };
+            Some((Ok::<_, std::convert::Infallible>(piece), (reader, shutdown)))
+        },
+    );
     Ok(Body::from_stream(pieces))
 }
 
@@ -218,7 +356,9 @@ fn in_messages(
         BASE64_LOG => Message::Text(STANDARD.encode(piece).into()),
         _ => Message::Binary(piece),
     };
-    let pieces = log.into_data_stream().filter_map(|piece| std::future::ready(piece.ok()));
+    let pieces = log
+        .into_data_stream()
+        .filter_map(|piece| std::future::ready(piece.ok()));
     let messages = stream::iter([Bytes::new()]).chain(pieces).map(message);
     Ok(tunnel::tell(websocket, messages, stall, permit))
 }
@@ -226,17 +366,23 @@ fn in_messages(
 fn text(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let content_type = http::HeaderValue::from_static("text/plain");
-    response.headers_mut().insert(http::header::CONTENT_TYPE, content_type);
+    response
+        .headers_mut()
+        .insert(http::header::CONTENT_TYPE, content_type);
     response
 }
 
 /// Whether a container waits to be started again.
 fn is_waiting(server: &HttpServer, namespace: &str, name: &str, container: &str) -> bool {
     let view = server.replica.view();
-    let Some(pod) = view.object(&ObjectKey::new(PODS, namespace, name)) else { return false };
+    let Some(pod) = view.object(&ObjectKey::new(PODS, namespace, name)) else {
+        return false;
+    };
     let status = &pod.value(None)["status"];
     ["initContainerStatuses", "containerStatuses"]
         .into_iter()
         .flat_map(|list| status[list].as_array().into_iter().flatten())
-        .any(|status| status["name"] == container && matches!(status["state"]["waiting"], Value::Object(_)))
+        .any(|status| {
+            status["name"] == container && matches!(status["state"]["waiting"], Value::Object(_))
+        })
 }

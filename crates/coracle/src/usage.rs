@@ -1,5 +1,5 @@
-//! The resource usage of this process's nodes: the last two readings of each, and the rates between them. It measures the machine, and
-//! decides nothing.
+//! The resource usage of this process's nodes: the last two readings of each, and the rates between
+//! them. It measures the machine, and decides nothing.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -33,7 +33,8 @@ struct Reading {
     at: Now,
     machine: Option<Usage>,
     containers: BTreeMap<String, Usage>,
-    /// For each pod with a running container, the nanoseconds of its ended ones. Prometheus takes a falling sum for a new start.
+    /// For each pod with a running container, the nanoseconds of its ended ones. Prometheus takes a
+    /// falling sum for a new start.
     ended: BTreeMap<String, u64>,
 }
 
@@ -41,11 +42,21 @@ impl Reading {
     /// The value of `ended` for the next reading.
     fn ended_before(&self, next: &BTreeMap<String, Usage>) -> BTreeMap<String, u64> {
         let mut ended = self.ended.clone();
-        for (id, usage) in self.containers.iter().filter(|(id, _)| !next.contains_key(*id)) {
-            let sum = ended.entry(pod_and_name(id).unwrap_or_default().0.to_owned()).or_default();
+        for (id, usage) in self
+            .containers
+            .iter()
+            .filter(|(id, _)| !next.contains_key(*id))
+        {
+            let sum = ended
+                .entry(pod_and_name(id).unwrap_or_default().0.to_owned())
+                .or_default();
             *sum = sum.saturating_add(usage.cpu_nanos);
         }
-        ended.retain(|pod, _| next.range(pod.clone()..).next().is_some_and(|(id, _)| id.starts_with(pod)));
+        ended.retain(|pod, _| {
+            next.range(pod.clone()..)
+                .next()
+                .is_some_and(|(id, _)| id.starts_with(pod))
+        });
         ended
     }
 }
@@ -55,17 +66,39 @@ impl Book {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a heartbeat, which carries the container usage as of the previous heartbeat. The node's usage is `machine` if given,
-    /// and otherwise the sum of its containers.
-    pub(crate) fn record(&self, node: &str, now: Now, heartbeat: &Heartbeat, machine: Option<Usage>) {
+    /// Records a heartbeat, which carries the container usage as of the previous heartbeat. The
+    /// node's usage is `machine` if given, and otherwise the sum of its containers.
+    pub(crate) fn record(
+        &self,
+        node: &str,
+        now: Now,
+        heartbeat: &Heartbeat,
+        machine: Option<Usage>,
+    ) {
         let mut nodes = self.nodes();
         let Some(readings) = nodes.get_mut(node) else {
-            nodes.insert(node.to_owned(), Readings { asked: now, last: None, rates: None });
+            nodes.insert(
+                node.to_owned(),
+                Readings {
+                    asked: now,
+                    last: None,
+                    rates: None,
+                },
+            );
             return;
         };
         let at = std::mem::replace(&mut readings.asked, now);
-        let ended = readings.last.as_ref().map(|last| last.ended_before(&heartbeat.usage)).unwrap_or_default();
-        let reading = Reading { at, machine, containers: heartbeat.usage.clone(), ended };
+        let ended = readings
+            .last
+            .as_ref()
+            .map(|last| last.ended_before(&heartbeat.usage))
+            .unwrap_or_default();
+        let reading = Reading {
+            at,
+            machine,
+            containers: heartbeat.usage.clone(),
+            ended,
+        };
         if let Some(last) = &readings.last {
             readings.rates = rates(node, last, &reading).or(readings.rates.take());
         }
@@ -84,7 +117,10 @@ impl Book {
 
     /// The usage of all nodes.
     pub(crate) fn all(&self) -> Vec<NodeUsage> {
-        self.nodes().values().filter_map(|readings| readings.rates.clone()).collect()
+        self.nodes()
+            .values()
+            .filter_map(|readings| readings.rates.clone())
+            .collect()
     }
 }
 
@@ -104,17 +140,33 @@ fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
             // A restarted container has another id, and counts from zero.
             let (pod, name) = pod_and_name(id)?;
             let rates = between(last.containers.get(id)?, after);
-            Some(ContainerRates { pod: pod.into(), name: name.to_owned(), rates })
+            Some(ContainerRates {
+                pod: pod.into(),
+                name: name.to_owned(),
+                rates,
+            })
         })
         .collect();
     let whole = match (&last.machine, &now.machine) {
         (Some(before), Some(after)) => between(before, after),
         _ => Rates {
-            cpu_nanos: containers.iter().map(|container| container.rates.cpu_nanos).sum(),
-            memory_bytes: containers.iter().map(|container| container.rates.memory_bytes).sum(),
+            cpu_nanos: containers
+                .iter()
+                .map(|container| container.rates.cpu_nanos)
+                .sum(),
+            memory_bytes: containers
+                .iter()
+                .map(|container| container.rates.memory_bytes)
+                .sum(),
         },
     };
-    Some(NodeUsage { node: node.to_owned(), at: now.at.wall, window, rates: whole, containers })
+    Some(NodeUsage {
+        node: node.to_owned(),
+        at: now.at.wall,
+        window,
+        rates: whole,
+        containers,
+    })
 }
 
 /// The first two parts of `<pod>/<container>/<instance>`.
@@ -127,11 +179,16 @@ fn a_second(nanos: u64, window: Duration) -> u64 {
     u64::try_from(rate).unwrap_or(u64::MAX)
 }
 
-/// The machine's CPU time, and its used memory without reclaimable pages. `None` if the system does not report them.
+/// The machine's CPU time, and its used memory without reclaimable pages. `None` if the system does
+/// not report them.
 pub(crate) fn machine() -> Option<Usage> {
     let memory = machine::memory()?;
     let memory_bytes = memory.capacity.saturating_sub(memory.available);
-    Some(Usage { cpu_nanos: machine::cpu_nanos()?, memory_bytes, ..Usage::default() })
+    Some(Usage {
+        cpu_nanos: machine::cpu_nanos()?,
+        memory_bytes,
+        ..Usage::default()
+    })
 }
 
 #[cfg(test)]
@@ -142,14 +199,26 @@ mod tests {
 
     fn at(seconds: u64) -> Now {
         let passed = Duration::from_secs(seconds);
-        Now { mono: Instant::ZERO + passed, wall: Timestamp::EPOCH + passed }
+        Now {
+            mono: Instant::ZERO + passed,
+            wall: Timestamp::EPOCH + passed,
+        }
     }
 
     fn using(containers: &[(&str, u64, u64)]) -> Heartbeat {
         let usage = |&(id, cpu_nanos, memory_bytes): &(&str, u64, u64)| {
-            (id.to_owned(), Usage { cpu_nanos, memory_bytes, ..Usage::default() })
+            (
+                id.to_owned(),
+                Usage {
+                    cpu_nanos,
+                    memory_bytes,
+                    ..Usage::default()
+                },
+            )
         };
-        Heartbeat { usage: containers.iter().map(usage).collect() }
+        Heartbeat {
+            usage: containers.iter().map(usage).collect(),
+        }
     }
 
     #[test]
@@ -157,7 +226,10 @@ mod tests {
         let book = Book::default();
         let ended_after = |containers: &[_]| {
             book.record("n", at(0), &using(containers), None);
-            book.nodes()["n"].last.as_ref().and_then(|last| last.ended.get("u").copied())
+            book.nodes()["n"]
+                .last
+                .as_ref()
+                .and_then(|last| last.ended.get("u").copied())
         };
         ended_after(&[]);
         assert_eq!(ended_after(&[("u/web/0", 5, 0), ("u/side/0", 7, 0)]), None);
@@ -172,13 +244,34 @@ mod tests {
         book.record("n", at(0), &using(&[]), None);
         book.record("n", at(10), &using(&[("u/web/0", 1_000_000_000, 5)]), None);
         assert!(book.all().is_empty(), "one reading is no rate");
-        let both = [("u/web/0", 3_000_000_000, 7), ("u/side/1", 9_000_000_000, 1)];
+        let both = [
+            ("u/web/0", 3_000_000_000, 7),
+            ("u/side/1", 9_000_000_000, 1),
+        ];
         book.record("n", at(20), &using(&both), None);
-        let [usage] = &book.all()[..] else { panic!("one node") };
-        assert_eq!((usage.at, usage.window), (at(10).wall, Duration::from_secs(10)));
-        let rates = Rates { cpu_nanos: 200_000_000, memory_bytes: 7 };
-        assert_eq!(usage.containers, [ContainerRates { pod: "u".into(), name: "web".into(), rates }]);
-        assert_eq!(usage.rates, rates, "a node that is no machine uses what its containers use");
+        let [usage] = &book.all()[..] else {
+            panic!("one node")
+        };
+        assert_eq!(
+            (usage.at, usage.window),
+            (at(10).wall, Duration::from_secs(10))
+        );
+        let rates = Rates {
+            cpu_nanos: 200_000_000,
+            memory_bytes: 7,
+        };
+        assert_eq!(
+            usage.containers,
+            [ContainerRates {
+                pod: "u".into(),
+                name: "web".into(),
+                rates
+            }]
+        );
+        assert_eq!(
+            usage.rates, rates,
+            "a node that is no machine uses what its containers use"
+        );
         book.forget("n");
         assert!(book.all().is_empty());
     }

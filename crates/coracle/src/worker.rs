@@ -1,6 +1,8 @@
-//! A worker's replacement for the brain. It mirrors the objects that one full member sends, and passes calls to that member.
+//! A worker's replacement for the brain. It mirrors the objects that one full member sends, and
+//! passes calls to that member.
 //!
-//! `coracle_engine::worker` decides what a worker sees and does. `peers/workers.rs` is the full member's side.
+//! `coracle_engine::worker` decides what a worker sees and does. `peers/workers.rs` is the full
+//! member's side.
 
 use std::fmt::Display;
 use std::io;
@@ -11,8 +13,12 @@ use bytes::Bytes;
 use coracle_api::{Reason, Revision, Status};
 use coracle_base::wire;
 use coracle_disk::DataDirectory;
-use coracle_engine::worker::{Call, Choice, Item, Position, Reached, Upstreams, VERSION, changes_of, items_of};
-use coracle_engine::{Input, MEMBERS, MemberRecord, PeerMessage, Published as _, QuorumLoss, unavailable};
+use coracle_engine::worker::{
+    Call, Choice, Item, Position, Reached, Upstreams, VERSION, changes_of, items_of,
+};
+use coracle_engine::{
+    Input, MEMBERS, MemberRecord, PeerMessage, Published as _, QuorumLoss, unavailable,
+};
 use coracle_network::Unanswered;
 use coracle_raft::{MemberId, Membership};
 use coracle_store::{Store, StoreOptions, View};
@@ -27,7 +33,8 @@ use crate::peers::{Network, Peers, frame};
 use crate::replica::{Publisher, Replica};
 use crate::supervisor::Supervisor;
 
-/// The sealed file with the worker's objects, for a start without the cluster. `keys rotate` covers this folder.
+/// The sealed file with the worker's objects, for a start without the cluster. `keys rotate` covers
+/// this folder.
 const FILE: &str = "snapshots/worker";
 /// The sealed file with the worker's [`Upstreams`].
 const UPSTREAMS_FILE: &str = "snapshots/worker-upstreams";
@@ -62,7 +69,10 @@ impl Worker {
     pub(crate) async fn run(self, inbox: Inbox, publisher: Publisher) {
         let this = Arc::new(self);
         let work = async { tokio::join!(this.follow(&publisher), this.serve(inbox)) };
-        tokio::join!(this.replica.shutdown.run_until_cancelled(work), this.keep_saved());
+        tokio::join!(
+            this.replica.shutdown.run_until_cancelled(work),
+            this.keep_saved()
+        );
     }
 
     /// Follows one full member after another.
@@ -77,7 +87,10 @@ impl Worker {
         // Workers begin with different members, so that they share the load.
         for turn in self.network.me.0 as usize..usize::MAX {
             let members = self.network.roster.electorate(self.network.me, usize::MAX);
-            let Choice { members: reached, rejected } = upstreams.choose(&self.connected(&members), heard.elapsed());
+            let Choice {
+                members: reached,
+                rejected,
+            } = upstreams.choose(&self.connected(&members), heard.elapsed());
             if rejected != reported {
                 for id in &rejected {
                     self.report_rejection(*id);
@@ -85,7 +98,9 @@ impl Worker {
                 reported = rejected;
             }
             if let Some(member) = turn.checked_rem(reached.len()).map(|index| reached[index]) {
-                let Err(error) = self.mirror(member, &mut store, &mut upstreams, publisher).await;
+                let Err(error) = self
+                    .mirror(member, &mut store, &mut upstreams, publisher)
+                    .await;
                 if self.network.upstream.send_replace(None).is_some() {
                     heard = Instant::now();
                 }
@@ -94,7 +109,9 @@ impl Worker {
                 }
             }
             if heard.elapsed() >= SEARCH_WAIT {
-                let silent = members.iter().filter(|id| !reached.contains(id) || reached.len() == members.len());
+                let silent = members
+                    .iter()
+                    .filter(|id| !reached.contains(id) || reached.len() == members.len());
                 let loss = QuorumLoss::without(silent.map(|id| self.network.roster.name(*id)));
                 publisher.publish_mirror(&self.replica, &store.view(), Err(loss));
             }
@@ -106,9 +123,22 @@ impl Worker {
     fn connected(&self, members: &[MemberId]) -> Vec<Reached> {
         // A worker without objects has no cluster to be taken from.
         let has_objects = self.network.incarnations.own().is_some();
-        let connected = members.iter().copied().filter(|id| self.network.reaches(*id));
-        let other_incarnation = |id| self.network.incarnations.other_of(id).filter(|_| has_objects);
-        connected.map(|id| Reached { id, other_incarnation: other_incarnation(id) }).collect()
+        let connected = members
+            .iter()
+            .copied()
+            .filter(|id| self.network.reaches(*id));
+        let other_incarnation = |id| {
+            self.network
+                .incarnations
+                .other_of(id)
+                .filter(|_| has_objects)
+        };
+        connected
+            .map(|id| Reached {
+                id,
+                other_incarnation: other_incarnation(id),
+            })
+            .collect()
     }
 
     fn report_rejection(&self, recovered: MemberId) {
@@ -128,20 +158,31 @@ impl Worker {
         }
         let directory = self.directory.clone();
         let bytes = wire::encode(&(VERSION, &*upstreams));
-        if let Err(error) = crate::transfer::blocking(move || directory.write(UPSTREAMS_FILE, &bytes)).await {
+        if let Err(error) =
+            crate::transfer::blocking(move || directory.write(UPSTREAMS_FILE, &bytes)).await
+        {
             tracing::warn!(%error, "cannot record a recovered member, so the worker may follow it after a restart");
         }
         for name in recovered.into_iter().map(|id| self.network.roster.name(id)) {
-            tracing::warn!("{name} was recovered, but this worker stays with its cluster, which has a majority");
+            tracing::warn!(
+                "{name} was recovered, but this worker stays with its cluster, which has a majority"
+            );
         }
     }
 
-    /// The contents of one of the worker's files. An unreadable one is reported, and counts as absent.
+    /// The contents of one of the worker's files. An unreadable one is reported, and counts as
+    /// absent.
     fn read_saved<T: DeserializeOwned>(&self, file: &str) -> Option<T> {
-        let report =
-            |why: &dyn Display| tracing::warn!(file, %why, "a file of the worker cannot be read and is not used");
-        let bytes = self.directory.read(file).inspect_err(|error| report(error)).ok()??;
-        wire::strip_version(VERSION, &bytes).and_then(wire::decode).inspect_err(|damage| report(damage)).ok()
+        let report = |why: &dyn Display| tracing::warn!(file, %why, "a file of the worker cannot be read and is not used");
+        let bytes = self
+            .directory
+            .read(file)
+            .inspect_err(|error| report(error))
+            .ok()??;
+        wire::strip_version(VERSION, &bytes)
+            .and_then(wire::decode)
+            .inspect_err(|damage| report(damage))
+            .ok()
     }
 
     /// Applies a member's stream until it fails.
@@ -184,7 +225,11 @@ impl Worker {
     }
 
     fn list(&self, records: Vec<MemberRecord>) {
-        let full: Vec<MemberId> = records.iter().filter(|it| it.wants.is_full()).map(|it| it.id).collect();
+        let full: Vec<MemberId> = records
+            .iter()
+            .filter(|it| it.wants.is_full())
+            .map(|it| it.id)
+            .collect();
         self.peers.list(records, &Membership::of_voters(&full));
     }
 
@@ -203,10 +248,17 @@ impl Worker {
                 _ => continue,
             };
             let this = Arc::clone(self);
-            tokio::spawn(self.replica.shutdown.clone().run_until_cancelled_owned(async move {
-                let answer = timeout(CALL_WAIT, this.call(&call)).await;
-                reply.map(|reply| reply.send(answer.unwrap_or_else(|_| Err(unknown("no answer in time")))))
-            }));
+            tokio::spawn(
+                self.replica
+                    .shutdown
+                    .clone()
+                    .run_until_cancelled_owned(async move {
+                        let answer = timeout(CALL_WAIT, this.call(&call)).await;
+                        reply.map(|reply| {
+                            reply.send(answer.unwrap_or_else(|_| Err(unknown("no answer in time"))))
+                        })
+                    }),
+            );
         }
     }
 
@@ -214,7 +266,9 @@ impl Worker {
     async fn call(&self, call: &Call) -> Result<Bytes, Status> {
         let bytes = Bytes::from(wire::encode(&(VERSION, call)));
         if bytes.len() > CALL_BYTES_MAX {
-            return Err(Status::bad_request(format!("a worker's call has at most {CALL_BYTES_MAX} bytes")));
+            return Err(Status::bad_request(format!(
+                "a worker's call has at most {CALL_BYTES_MAX} bytes"
+            )));
         }
         let reply = loop {
             if let Some(loss) = self.replica.quorum_loss() {
@@ -225,7 +279,9 @@ impl Worker {
                 match self.network.call(member, CALL, bytes.clone()).await {
                     Ok(reply) => break reply,
                     Err(Unanswered::Lost(why)) => return Err(unknown(&why)),
-                    Err(Unanswered::NotSent(why)) => tracing::debug!(why, "a call waits for a full member"),
+                    Err(Unanswered::NotSent(why)) => {
+                        tracing::debug!(why, "a call waits for a full member")
+                    }
                 }
             }
             sleep(RETRY).await;
@@ -233,15 +289,22 @@ impl Worker {
         let (revision, answer): Reply = wire::decode(&reply).map_err(Status::internal)?;
         // The view has no keys.
         if !matches!(call, Call::KeyValue(..)) {
-            let _ = self.reached.subscribe().wait_for(|reached| *reached >= revision).await;
+            let _ = self
+                .reached
+                .subscribe()
+                .wait_for(|reached| *reached >= revision)
+                .await;
         }
         answer.map_err(|status| serde_json::from_slice(&status).unwrap_or_else(Status::internal))
     }
 
     /// The objects of the last run. Without them the worker only waits longer for its pods.
     fn load(&self) -> Store {
-        let options =
-            StoreOptions { window_bytes: KEPT_BYTES_MAX, cache_bytes: KEPT_BYTES_MAX, ..StoreOptions::default() };
+        let options = StoreOptions {
+            window_bytes: KEPT_BYTES_MAX,
+            cache_bytes: KEPT_BYTES_MAX,
+            ..StoreOptions::default()
+        };
         let mut store = Store::new(options);
         if let Some((revision, items)) = self.read_saved(FILE) {
             let changes = changes_of(&store.view(), items, true);
@@ -263,7 +326,12 @@ impl Worker {
             }
             let view: View = views.borrow_and_update().clone();
             let directory = self.directory.clone();
-            let save = move || directory.write(FILE, &wire::encode(&(VERSION, view.revision(), items_of(&view))));
+            let save = move || {
+                directory.write(
+                    FILE,
+                    &wire::encode(&(VERSION, view.revision(), items_of(&view))),
+                )
+            };
             let failure = crate::transfer::blocking(save).await.err();
             if let Some(error) = failure.as_ref().filter(|_| !has_failed) {
                 tracing::warn!(%error, "cannot save the worker's objects, so a start without the cluster has older ones");
@@ -276,5 +344,9 @@ impl Worker {
 
 /// The failure of a call that may have taken effect.
 fn unknown(why: &str) -> Status {
-    Status::failure(504, Some(Reason::Timeout), format!("the worker's call to a full member has no answer: {why}"))
+    Status::failure(
+        504,
+        Some(Reason::Timeout),
+        format!("the worker's call to a full member has no answer: {why}"),
+    )
 }

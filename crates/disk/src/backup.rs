@@ -1,9 +1,11 @@
 //! Backups: one file from which a cluster begins again, on the same machine or a new one.
 //!
-//! A file is a readable head (the version, when it was saved, how it is protected) and sealed pieces, which form sections. The
-//! first section holds the cluster's authority and keys, the place in the log, and the state, which has a checksum of its own. The
-//! caller fills the further sections, which may be larger than memory. Each piece is bound to the head, its number, and what it ends.
-//! So the reader notices every change, gap, cut and mixture. The key of a backup opens the whole cluster.
+//! A file is a readable head (the version, when it was saved, how it is protected) and sealed
+//! pieces, which form sections. The first section holds the cluster's authority and keys, the place
+//! in the log, and the state, which has a checksum of its own. The caller fills the further
+//! sections, which may be larger than memory. Each piece is bound to the head, its number, and what
+//! it ends. So the reader notices every change, gap, cut and mixture. The key of a backup opens the
+//! whole cluster.
 
 use std::io::{
     Read, {self},
@@ -40,7 +42,8 @@ pub enum BackupKey {
     File(PathBuf),
     /// The passphrase that the backup was saved with.
     Passphrase(String),
-    /// The file of keys where it was when the backup was saved: on the same machine it may still be there.
+    /// The file of keys where it was when the backup was saved: on the same machine it may still be
+    /// there.
     Found,
 }
 
@@ -99,8 +102,9 @@ pub struct BackupSource {
 }
 
 impl BackupSource {
-    /// Makes the pieces of a backup. It takes the encoded state, its last index and term, the cluster's uid, and the time. It is sealed
-    /// with the passphrase or, without one, with the keys to the data.
+    /// Makes the pieces of a backup. It takes the encoded state, its last index and term, the
+    /// cluster's uid, and the time. It is sealed with the passphrase or, without one, with the keys
+    /// to the data.
     ///
     /// # Errors
     ///
@@ -123,17 +127,35 @@ impl BackupSource {
                 }
                 let mut salt = [0; SALT];
                 random(&mut salt)?;
-                (Protection::Passphrase(salt), Sealer::of_passphrase(passphrase, &salt))
+                (
+                    Protection::Passphrase(salt),
+                    Sealer::of_passphrase(passphrase, &salt),
+                )
             }
-            (None, Some(sealer)) => (Protection::KeyFile(sealer.path().display().to_string()), sealer.clone()),
+            (None, Some(sealer)) => (
+                Protection::KeyFile(sealer.path().display().to_string()),
+                sealer.clone(),
+            ),
             (None, None) => {
-                let message = "a cluster in memory has no key to seal a backup with: give a passphrase";
+                let message =
+                    "a cluster in memory has no key to seal a backup with: give a passphrase";
                 return Err(Error::new(ErrorKind::Invalid, message));
             }
         };
         let version = env!("CARGO_PKG_VERSION").into();
-        let head = BackupHead { saved_at, version, cluster, protection, id };
-        let contents = BackupContents { index, term, identity: self.identity.clone(), state };
+        let head = BackupHead {
+            saved_at,
+            version,
+            cluster,
+            protection,
+            id,
+        };
+        let contents = BackupContents {
+            index,
+            term,
+            identity: self.identity.clone(),
+            state,
+        };
         Ok(BackupPieces::new(&head, contents, sealer))
     }
 }
@@ -148,7 +170,8 @@ enum Ends {
 
 /// A backup as it is written: the head, then sealed pieces, each with its length and what it ends.
 ///
-/// The iterator gives the pieces that are ready. The caller may then add sections, and must call [`Self::finish`].
+/// The iterator gives the pieces that are ready. The caller may then add sections, and must call
+/// [`Self::finish`].
 #[derive(Debug)]
 pub struct BackupPieces {
     head: Option<Bytes>,
@@ -166,7 +189,15 @@ impl BackupPieces {
         let head = wire::encode(&(MAGIC, BackupHead::FORMAT, head));
         let binding = binding(&head);
         let plain = wire::encode(&contents);
-        Self { head: Some(head.into()), binding, plain, sealed_until: 0, ends: Ends::Section, number: 0, sealer }
+        Self {
+            head: Some(head.into()),
+            binding,
+            plain,
+            sealed_until: 0,
+            ends: Ends::Section,
+            number: 0,
+            sealer,
+        }
     }
 
     /// Adds bytes to the current section.
@@ -175,7 +206,11 @@ impl BackupPieces {
     ///
     /// When the iterator has not given all pieces of an ended section.
     pub fn add(&mut self, bytes: &[u8]) {
-        assert_eq!(self.ends, Ends::Nothing, "the pieces of the last section were taken");
+        assert_eq!(
+            self.ends,
+            Ends::Nothing,
+            "the pieces of the last section were taken"
+        );
         self.plain.drain(..std::mem::take(&mut self.sealed_until));
         self.plain.extend_from_slice(bytes);
     }
@@ -208,7 +243,9 @@ impl Iterator for BackupPieces {
             Ends::Nothing => return None,
             _ => (rest, std::mem::replace(&mut self.ends, Ends::Nothing)),
         };
-        let sealed = self.sealer.seal(&purpose(&self.binding, self.number, ends as u8), piece);
+        let sealed = self
+            .sealer
+            .seal(&purpose(&self.binding, self.number, ends as u8), piece);
         self.sealed_until += piece.len();
         self.number += 1;
         let mut framed = vec![ends as u8];
@@ -233,11 +270,19 @@ impl BackupHead {
     /// The head of a file, its bytes, and the rest of the file.
     fn decode(file: &[u8]) -> Result<(Self, &[u8], &[u8]), Damage> {
         let bounded = &file[..file.len().min(HEAD_BYTES_MAX)];
-        let mut input = bounded.strip_prefix(MAGIC).ok_or("it is not a backup of a cluster")?;
+        let mut input = bounded
+            .strip_prefix(MAGIC)
+            .ok_or("it is not a backup of a cluster")?;
         let format: u8 = wire::take(&mut input)?;
         if format != Self::FORMAT {
-            let age = if format > Self::FORMAT { "a newer" } else { "an unreleased" };
-            return Err(format!("it was saved by {age} version of Coracle (format {format})").into());
+            let age = if format > Self::FORMAT {
+                "a newer"
+            } else {
+                "an unreleased"
+            };
+            return Err(
+                format!("it was saved by {age} version of Coracle (format {format})").into(),
+            );
         }
         let head = wire::take(&mut input)?;
         let (bytes, rest) = file.split_at(bounded.len() - input.len());
@@ -251,11 +296,15 @@ impl BackupHead {
             (Protection::Passphrase(salt), BackupKey::Passphrase(passphrase)) => {
                 Ok(Sealer::of_passphrase(passphrase, salt))
             }
-            (Protection::Passphrase(_), _) => invalid("the backup is sealed with a passphrase: give it".into()),
-            (Protection::KeyFile(path), BackupKey::Passphrase(_)) => {
-                invalid(format!("the backup is sealed with the cluster's keys, not a passphrase: they were in {path}"))
+            (Protection::Passphrase(_), _) => {
+                invalid("the backup is sealed with a passphrase: give it".into())
             }
-            (Protection::KeyFile(_), BackupKey::File(file)) => Sealer::open_file(&Machine, file, false),
+            (Protection::KeyFile(path), BackupKey::Passphrase(_)) => invalid(format!(
+                "the backup is sealed with the cluster's keys, not a passphrase: they were in {path}"
+            )),
+            (Protection::KeyFile(_), BackupKey::File(file)) => {
+                Sealer::open_file(&Machine, file, false)
+            }
             (Protection::KeyFile(path), BackupKey::Found) => {
                 let file = PathBuf::from(path);
                 if !file.exists() {
@@ -269,12 +318,16 @@ impl BackupHead {
     }
 }
 
-/// Writes a backup into a new file, durable; nothing is left of one that could not be written whole.
+/// Writes a backup into a new file, durable; nothing is left of one that could not be written
+/// whole.
 ///
 /// # Errors
 ///
 /// When the file is there already or cannot be written, or a piece is an error.
-pub fn write_backup(file: &Path, pieces: impl Iterator<Item = io::Result<Bytes>>) -> Result<(), Error> {
+pub fn write_backup(
+    file: &Path,
+    pieces: impl Iterator<Item = io::Result<Bytes>>,
+) -> Result<(), Error> {
     write_backup_on(&Machine, file, pieces)
 }
 
@@ -285,27 +338,48 @@ pub(crate) fn write_backup_on(
 ) -> Result<(), Error> {
     let failed = |source| Error::file("write", file, source);
     if files.is_there(file) {
-        return Err(Error::new(ErrorKind::Invalid, format!("{} already exists", file.display())));
+        return Err(Error::new(
+            ErrorKind::Invalid,
+            format!("{} already exists", file.display()),
+        ));
     }
-    durable::replace_with(files, file, |out| pieces.try_for_each(|piece| out.write_all(&piece?))).map_err(failed)
+    durable::replace_with(files, file, |out| {
+        pieces.try_for_each(|piece| out.write_all(&piece?))
+    })
+    .map_err(failed)
 }
 
-/// The head and the first section of a backup, and the reader of the others. The state has yet to be decoded.
+/// The head and the first section of a backup, and the reader of the others. The state has yet to
+/// be decoded.
 ///
 /// # Errors
 ///
-/// When the file is unreadable, no backup, too new, damaged or truncated, or the key does not open it.
-pub fn read_backup(file: &Path, key: &BackupKey) -> Result<(BackupHead, BackupContents, BackupSections), Error> {
+/// When the file is unreadable, no backup, too new, damaged or truncated, or the key does not open
+/// it.
+pub fn read_backup(
+    file: &Path,
+    key: &BackupKey,
+) -> Result<(BackupHead, BackupContents, BackupSections), Error> {
     let failed = |source| Error::file("read", file, source);
     let mut opened = std::fs::File::open(file).map_err(failed)?;
     let mut bytes = Vec::new();
-    (&mut opened).take(HEAD_BYTES_MAX as u64).read_to_end(&mut bytes).map_err(failed)?;
-    let unusable = || Error::new(ErrorKind::Corrupt, format!("{} cannot be used", file.display()));
-    let (head, head_bytes, rest) =
-        BackupHead::decode(&bytes).map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
+    (&mut opened)
+        .take(HEAD_BYTES_MAX as u64)
+        .read_to_end(&mut bytes)
+        .map_err(failed)?;
+    let unusable = || {
+        Error::new(
+            ErrorKind::Corrupt,
+            format!("{} cannot be used", file.display()),
+        )
+    };
+    let (head, head_bytes, rest) = BackupHead::decode(&bytes)
+        .map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
     let rest = Box::new(io::Cursor::new(rest.to_vec()).chain(opened));
     let mut sections = BackupSections::new(head_bytes, rest, head.sealer(key)?);
-    let contents = sections.contents().map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
+    let contents = sections
+        .contents()
+        .map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
     Ok((head, contents, sections))
 }
 
@@ -324,7 +398,8 @@ enum Unreadable {
     Longer(u64),
 }
 
-/// Reads the sections of a backup. As a [`Read`] it ends with the current section, and gives only verified bytes.
+/// Reads the sections of a backup. As a [`Read`] it ends with the current section, and gives only
+/// verified bytes.
 ///
 /// After one failure every read fails, so a caller that goes on cannot miss the damage.
 pub struct BackupSections {
@@ -340,14 +415,24 @@ pub struct BackupSections {
 
 impl std::fmt::Debug for BackupSections {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BackupSections").field("number", &self.number).finish_non_exhaustive()
+        f.debug_struct("BackupSections")
+            .field("number", &self.number)
+            .finish_non_exhaustive()
     }
 }
 
 impl BackupSections {
     fn new(head: &[u8], file: Box<dyn Read + Send>, sealer: Sealer) -> Self {
         let binding = binding(head);
-        Self { file, binding, sealer, number: 0, plain: Bytes::new(), ends: Ends::Nothing, failure: None }
+        Self {
+            file,
+            binding,
+            sealer,
+            number: 0,
+            plain: Bytes::new(),
+            ends: Ends::Nothing,
+            failure: None,
+        }
     }
 
     /// Decodes the first section.
@@ -360,7 +445,8 @@ impl BackupSections {
         Ok(wire::decode(&plain)?)
     }
 
-    /// Skips the rest of the current section. Returns whether another follows; if not, the whole file is verified.
+    /// Skips the rest of the current section. Returns whether another follows; if not, the whole
+    /// file is verified.
     ///
     /// # Errors
     ///
@@ -377,7 +463,9 @@ impl BackupSections {
         if self.failure.is_none() {
             self.failure = self.open_piece().err().map(|error| error.to_string());
         }
-        self.failure.clone().map_or(Ok(()), |why| Err(io::Error::new(io::ErrorKind::InvalidData, why)))
+        self.failure.clone().map_or(Ok(()), |why| {
+            Err(io::Error::new(io::ErrorKind::InvalidData, why))
+        })
     }
 
     fn open_piece(&mut self) -> Result<(), Unreadable> {
@@ -391,13 +479,20 @@ impl BackupSections {
         let [flag, length @ ..] = frame;
         let length = u32::from_be_bytes(length) as usize;
         if length > PIECE_BYTES + PIECE_OVERHEAD {
-            return Err(Damage::from(format!("piece {number} has the invalid length {length}")).into());
+            return Err(
+                Damage::from(format!("piece {number} has the invalid length {length}")).into(),
+            );
         }
         let mut sealed = vec![0; length];
         self.file.read_exact(&mut sealed).map_err(failed)?;
-        let opened = self.sealer.open(&purpose(&self.binding, number, flag), &sealed);
+        let opened = self
+            .sealer
+            .open(&purpose(&self.binding, number, flag), &sealed);
         let plain = opened.map_err(|source| Unreadable::Sealed { number, source })?;
-        let ends = [Ends::File, Ends::Section].into_iter().find(|ends| *ends as u8 == flag).unwrap_or(Ends::Nothing);
+        let ends = [Ends::File, Ends::Section]
+            .into_iter()
+            .find(|ends| *ends as u8 == flag)
+            .unwrap_or(Ends::Nothing);
         if ends == Ends::File
             && let more @ 1.. = io::copy(&mut self.file, &mut io::sink()).map_err(failed)?
         {

@@ -1,13 +1,16 @@
-//! The one way to replace a file durably: write it under a temporary name, sync it, rename it, and sync its folder.
+//! The one way to replace a file durably: write it under a temporary name, sync it, rename it, and
+//! sync its folder.
 //!
-//! After a power cut a reader finds the old file or the new one, each whole. A path has one writer at a time.
+//! After a power cut a reader finds the old file or the new one, each whole. A path has one writer
+//! at a time.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::files::{Access, File, Files, Machine, create, folder_of, make_folders};
 
-/// Replaces a file, or creates it with its folders. Only this user may read it. It is durable when the call returns.
+/// Replaces a file, or creates it with its folders. Only this user may read it. It is durable when
+/// the call returns.
 ///
 /// # Errors
 ///
@@ -34,7 +37,8 @@ pub(crate) fn replace_with(
     name.finish(&mut *file)
 }
 
-/// [`write_file`] in steps, for a caller that streams the contents or changes the file's mode or owner.
+/// [`write_file`] in steps, for a caller that streams the contents or changes the file's mode or
+/// owner.
 ///
 /// Dropping the value before [`Self::finish`] leaves the old file.
 #[derive(Debug)]
@@ -52,7 +56,10 @@ impl NewFile {
     pub fn begin(path: &Path) -> io::Result<Self> {
         make_folders(&Machine, folder_of(path))?;
         let name = Unfinished::of(&Machine, path);
-        Ok(Self { file: create(&name.temporary)?, name })
+        Ok(Self {
+            file: create(&name.temporary)?,
+            name,
+        })
     }
 
     /// The open file, under its temporary name.
@@ -70,7 +77,8 @@ impl NewFile {
     }
 }
 
-/// Moves a finished file or folder to another path of the same file system, durably and with all its contents.
+/// Moves a finished file or folder to another path of the same file system, durably and with all
+/// its contents.
 ///
 /// # Errors
 ///
@@ -81,12 +89,19 @@ pub fn move_into_place(from: &Path, to: &Path) -> io::Result<()> {
         coracle_os::disk::sync_tree(from)?;
         return rename(&Machine, from, to);
     }
-    sync_and_rename(&Machine, &mut *Machine.open(from, Access::Change)?, from, to)
+    sync_and_rename(
+        &Machine,
+        &mut *Machine.open(from, Access::Change)?,
+        from,
+        to,
+    )
 }
 
-/// Removes a file, so that a power cut brings back neither it nor anything else that was removed from its directory.
+/// Removes a file, so that a power cut brings back neither it nor anything else that was removed
+/// from its directory.
 ///
-/// A missing file is no error. The call still syncs the directory, because an earlier process may have been killed before its sync.
+/// A missing file is no error. The call still syncs the directory, because an earlier process may
+/// have been killed before its sync.
 ///
 /// # Errors
 ///
@@ -100,7 +115,8 @@ pub fn remove_durably(path: &Path) -> io::Result<()> {
     ignore_missing(Machine.sync_folder(folder_of(path)))
 }
 
-/// The temporary name of the file that will replace `path`. It is always the same, so leftovers of crashes do not pile up.
+/// The temporary name of the file that will replace `path`. It is always the same, so leftovers of
+/// crashes do not pile up.
 pub(crate) fn temporary(path: &Path) -> PathBuf {
     path.with_added_extension("coracle-unfinished")
 }
@@ -116,7 +132,12 @@ struct Unfinished<'a> {
 
 impl<'a> Unfinished<'a> {
     fn of(files: &'a dyn Files, path: &Path) -> Self {
-        Self { files, temporary: temporary(path), path: path.to_owned(), is_finished: false }
+        Self {
+            files,
+            temporary: temporary(path),
+            path: path.to_owned(),
+            is_finished: false,
+        }
     }
 
     fn finish(mut self, file: &mut dyn File) -> io::Result<()> {
@@ -129,13 +150,19 @@ impl<'a> Unfinished<'a> {
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
         if !self.is_finished {
-            // The leftover would keep a full disk full. The caller reports the failure that left it.
+            // The leftover would keep a full disk full. The caller reports the failure that left
+            // it.
             let _ = self.files.remove(&self.temporary);
         }
     }
 }
 
-fn sync_and_rename(files: &dyn Files, file: &mut dyn File, from: &Path, to: &Path) -> io::Result<()> {
+fn sync_and_rename(
+    files: &dyn Files,
+    file: &mut dyn File,
+    from: &Path,
+    to: &Path,
+) -> io::Result<()> {
     file.sync()?;
     rename(files, from, to)
 }
@@ -164,7 +191,10 @@ mod tests {
             } else {
                 drop(new);
             }
-            assert_eq!(fs::read(&path).unwrap(), if finishes { b"new" } else { b"old" });
+            assert_eq!(
+                fs::read(&path).unwrap(),
+                if finishes { b"new" } else { b"old" }
+            );
             assert_eq!(fs::read_dir(folder.path().join("sub")).unwrap().count(), 1);
         }
     }

@@ -29,10 +29,17 @@ pub enum ErrorKind {
 
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), source: None }
+        Self {
+            kind,
+            message: message.into(),
+            source: None,
+        }
     }
 
-    pub(crate) fn because(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+    pub(crate) fn because(
+        mut self,
+        source: impl std::error::Error + Send + Sync + 'static,
+    ) -> Self {
         self.source = Some(Box::new(source));
         self
     }
@@ -40,13 +47,20 @@ impl Error {
     /// Adds a remedy to an error about damage, after its cause. Other errors have their own advice.
     pub(crate) fn advise(mut self, remedy: Remedy) -> Self {
         if self.kind == ErrorKind::Corrupt {
-            self.source = Some(Box::new(Advice { cause: self.source.take(), remedy }));
+            self.source = Some(Box::new(Advice {
+                cause: self.source.take(),
+                remedy,
+            }));
         }
         self
     }
 
     pub(crate) fn file(what: &str, path: &Path, source: io::Error) -> Self {
-        Self::new(ErrorKind::Unusable, format!("cannot {what} {}", path.display())).because(Advised(source))
+        Self::new(
+            ErrorKind::Unusable,
+            format!("cannot {what} {}", path.display()),
+        )
+        .because(Advised(source))
     }
 
     /// The error's category.
@@ -102,7 +116,8 @@ impl std::error::Error for Advised {}
 pub enum Remedy {
     /// For a file that does not change, such as a key.
     PutBack,
-    /// For the log and its snapshot. An old copy of these would take back the member's votes and acknowledgements.
+    /// For the log and its snapshot. An old copy of these would take back the member's votes and
+    /// acknowledgements.
     Replace,
     /// The same for a member that shares its data directory with the others.
     Recover,
@@ -115,7 +130,10 @@ pub enum Remedy {
 impl Remedy {
     /// The cause of an error with this remedy after it, as one line.
     pub fn after(self, cause: impl Into<Source>) -> impl std::error::Error + Send + Sync + 'static {
-        Advice { cause: Some(cause.into()), remedy: self }
+        Advice {
+            cause: Some(cause.into()),
+            remedy: self,
+        }
     }
 }
 
@@ -147,7 +165,10 @@ struct Advice {
 
 impl fmt::Display for Advice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first = self.cause.as_deref().map(|cause| cause as &(dyn std::error::Error + 'static));
+        let first = self
+            .cause
+            .as_deref()
+            .map(|cause| cause as &(dyn std::error::Error + 'static));
         for cause in std::iter::successors(first, |&cause| cause.source()) {
             write!(f, "{cause}; ")?;
         }

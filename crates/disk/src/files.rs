@@ -1,6 +1,7 @@
 //! The file system interface of this crate. Tests implement it with the losses of a real disk.
 //!
-//! A name is durable after [`Files::sync_folder`], the bytes of a file after [`File::sync`]: POSIX promises no more.
+//! A name is durable after [`Files::sync_folder`], the bytes of a file after [`File::sync`]: POSIX
+//! promises no more.
 
 use std::fmt::Debug;
 use std::fs::{
@@ -56,11 +57,11 @@ pub(crate) trait File: Read + Write + Seek + Debug + Send {
     fn length(&self) -> io::Result<u64>;
     /// Cuts it off, or makes it longer by zeros.
     fn set_length(&mut self, length: u64) -> io::Result<()>;
-    /// Reserves disk space for a range, so that writing it succeeds on a full disk. A shorter file grows by zeros. After an error a
-    /// part of the range may be reserved.
+    /// Reserves disk space for a range, so that writing it succeeds on a full disk. A shorter file
+    /// grows by zeros. After an error a part of the range may be reserved.
     fn allocate(&mut self, offset: u64, length: u64) -> io::Result<()>;
-    /// Makes the written bytes and the length durable. After an error both are unknown. Another call may then succeed without
-    /// writing, because the kernel drops failed writes.
+    /// Makes the written bytes and the length durable. After an error both are unknown. Another
+    /// call may then succeed without writing, because the kernel drops failed writes.
     fn sync(&mut self) -> io::Result<()>;
 }
 
@@ -115,7 +116,11 @@ impl Files for Machine {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        if fs::symlink_metadata(path)?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+        if fs::symlink_metadata(path)?.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        }
     }
 
     fn sync_folder(&self, folder: &Path) -> io::Result<()> {
@@ -134,12 +139,18 @@ impl File for fs::File {
 
     fn allocate(&mut self, offset: u64, length: u64) -> io::Result<()> {
         #[cfg(target_os = "linux")]
-        match rustix::io::retry_on_intr(|| rustix::fs::fallocate(&*self, FallocateFlags::empty(), offset, length)) {
+        match rustix::io::retry_on_intr(|| {
+            rustix::fs::fallocate(&*self, FallocateFlags::empty(), offset, length)
+        }) {
             Err(rustix::io::Errno::OPNOTSUPP) => {}
             allocated => return Ok(allocated?),
         }
         let end = self.seek(io::SeekFrom::End(0))?;
-        io::copy(&mut io::repeat(0).take((offset + length).saturating_sub(end)), self).map(drop)
+        io::copy(
+            &mut io::repeat(0).take((offset + length).saturating_sub(end)),
+            self,
+        )
+        .map(drop)
     }
 
     fn sync(&mut self) -> io::Result<()> {
@@ -149,10 +160,14 @@ impl File for fs::File {
 
 /// Whether an error means that the disk, or this user's share of it, is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge)
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
+    )
 }
 
-/// Creates an empty file for this user only. An existing one may be another user's link, so it is removed and never opened.
+/// Creates an empty file for this user only. An existing one may be another user's link, so it is
+/// removed and never opened.
 pub(crate) fn create(path: &Path) -> io::Result<fs::File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),

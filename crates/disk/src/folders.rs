@@ -1,4 +1,5 @@
-//! Files of a node's state: private folders, and files that need not survive a power cut. [`crate::write_file`] writes the lasting ones.
+//! Files of a node's state: private folders, and files that need not survive a power cut.
+//! [`crate::write_file`] writes the lasting ones.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,11 +11,13 @@ static NEXT: AtomicU64 = AtomicU64::new(0);
 /// The beginning of the names of unfinished files.
 const UNFINISHED: &str = ".unfinished-";
 
-/// The length of a folder's path in a tree, beyond which removal moves the folder to the top. It allows 128 levels at most.
+/// The length of a folder's path in a tree, beyond which removal moves the folder to the top. It
+/// allows 128 levels at most.
 const NESTED_BYTES_MAX: usize = 256;
 
-/// Writes a file beside its place with these permissions and moves it to its place. A loss of power soon after may leave a part of the
-/// file. So this is for files that the node writes again when it starts.
+/// Writes a file beside its place with these permissions and moves it to its place. A loss of power
+/// soon after may leave a part of the file. So this is for files that the node writes again when it
+/// starts.
 ///
 /// # Errors
 ///
@@ -65,7 +68,8 @@ pub fn remove_dir(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves deep folders to the top of a tree. A guest may nest folders without end, and recursive removal takes stack for each level.
+/// Moves deep folders to the top of a tree. A guest may nest folders without end, and recursive
+/// removal takes stack for each level.
 ///
 /// It goes by paths and follows no link, so the guests that wrote the tree must have ended.
 fn flatten(top: &Path) -> io::Result<()> {
@@ -104,7 +108,9 @@ mod tests {
             fs::rename(&top, outer.join("a")).unwrap();
             fs::rename(&outer, &top).unwrap();
         }
-        let removal = std::thread::Builder::new().stack_size(128 << 10).spawn(move || remove_dir(&top));
+        let removal = std::thread::Builder::new()
+            .stack_size(128 << 10)
+            .spawn(move || remove_dir(&top));
         removal.unwrap().join().unwrap().unwrap();
         assert_eq!(fs::read_dir(place.path()).unwrap().count(), 0);
     }

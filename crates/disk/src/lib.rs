@@ -1,7 +1,8 @@
 //! A member's data on disk: its log, its snapshots, the keys that seal them, and backups.
 //!
-//! This crate writes files and makes them durable. It treats Raft's entries and states as opaque bytes, and reports durability
-//! through the driver's callback. The other crates write their lasting files through it, too ([`write_file`]).
+//! This crate writes files and makes them durable. It treats Raft's entries and states as opaque
+//! bytes, and reports durability through the driver's callback. The other crates write their
+//! lasting files through it, too ([`write_file`]).
 
 mod backup;
 mod data_directory;
@@ -16,13 +17,18 @@ mod seal;
 mod wal;
 
 pub use backup::{
-    BackupContents, BackupHead, BackupKey, BackupPieces, BackupSections, BackupSource, read_backup, write_backup,
+    BackupContents, BackupHead, BackupKey, BackupPieces, BackupSections, BackupSource, read_backup,
+    write_backup,
 };
 pub use data_directory::{
-    DataDirectory, Life, MARK, check_vacant, create_whole, delete_data, has_log, lock_members, rotate_keys,
+    DataDirectory, Life, MARK, check_vacant, create_whole, delete_data, has_log, lock_members,
+    rotate_keys,
 };
 pub use durable::{NewFile, move_into_place, remove_durably, write_file};
 pub use error::{Error, ErrorKind, Remedy};
 pub use memory_disk::MemoryDisk;
 pub use seal::Sealer;
-pub use wal::{Event, Found, LogFile, LogLock, Opened, Saving, Snapshots, Timed, Wal, begin_anew, lock, open, prepare};
+pub use wal::{
+    Event, Found, LogFile, LogLock, Opened, Saving, Snapshots, Timed, Wal, begin_anew, lock, open,
+    prepare,
+};

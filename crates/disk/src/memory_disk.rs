@@ -1,4 +1,5 @@
-//! The log and last snapshot of an in-memory cluster's member. They survive the member's restarts, but not the process.
+//! The log and last snapshot of an in-memory cluster's member. They survive the member's restarts,
+//! but not the process.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -18,7 +19,8 @@ pub struct MemoryDisk {
 struct Kept {
     written: bool,
     log: coracle_raft::Restored,
-    /// Snapshots by the index of the last entry in them: the one that the log names, and later ones until one of them is named.
+    /// Snapshots by the index of the last entry in them: the one that the log names, and later ones
+    /// until one of them is named.
     snapshots: BTreeMap<u64, Bytes>,
 }
 
@@ -49,11 +51,16 @@ impl MemoryDisk {
             return None;
         }
         let state = kept.snapshots.get(&kept.log.snapshot.mark.index).cloned();
-        Some(Found { state, raft: kept.log.clone() })
+        Some(Found {
+            state,
+            raft: kept.log.clone(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().expect("nothing panics while it holds the lock")
+        self.kept
+            .lock()
+            .expect("nothing panics while it holds the lock")
     }
 }
 
@@ -67,8 +74,14 @@ mod tests {
     fn the_snapshot_that_the_log_names_stays_until_it_names_another() {
         let disk = MemoryDisk::default();
         let name = |index| {
-            let pointer = SnapshotPointer { mark: SnapshotMark { index, term: 1 }, ..SnapshotPointer::default() };
-            disk.write(WalBatch { snapshot: Some(pointer), ..WalBatch::default() });
+            let pointer = SnapshotPointer {
+                mark: SnapshotMark { index, term: 1 },
+                ..SnapshotPointer::default()
+            };
+            disk.write(WalBatch {
+                snapshot: Some(pointer),
+                ..WalBatch::default()
+            });
         };
         let state = || disk.found().unwrap().state;
         disk.save(3, Bytes::from_static(b"3"));

@@ -1,8 +1,9 @@
-//! Sealing of the data on disk: the log, snapshots, checkpoints and private keys are unreadable without a file of keys.
+//! Sealing of the data on disk: the log, snapshots, checkpoints and private keys are unreadable
+//! without a file of keys.
 //!
-//! Each text is sealed with AES-256-GCM under its own key, derived from the file's key and a random salt. So random nonces are
-//! safe for any number of records. No nonce derives from a log position, which may be written twice. Each text is bound to its
-//! purpose, so none can stand in for another.
+//! Each text is sealed with AES-256-GCM under its own key, derived from the file's key and a random
+//! salt. So random nonces are safe for any number of records. No nonce derives from a log position,
+//! which may be written twice. Each text is bound to its purpose, so none can stand in for another.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -23,7 +24,8 @@ const FORMAT: u8 = 1;
 pub(crate) const SALT: usize = 16;
 const ID: usize = 4;
 const HEAD: usize = 1 + ID + SALT + NONCE_LEN;
-/// How often a passphrase is hashed (OWASP's number for PBKDF2 with SHA-256): a guess takes a tenth of a second.
+/// How often a passphrase is hashed (OWASP's number for PBKDF2 with SHA-256): a guess takes a tenth
+/// of a second.
 const PASSPHRASE_ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not zero");
 /// The heading of a key file.
 const HEADING: &str = "# The key to a Coracle cluster's data, newest first. Without this file the data cannot be read: keep a copy elsewhere.\n";
@@ -58,40 +60,66 @@ pub(crate) enum OpenError {
 
 impl fmt::Debug for Sealer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sealer").field("path", &self.path).field("keys", &self.keys.len()).finish()
+        f.debug_struct("Sealer")
+            .field("path", &self.path)
+            .field("keys", &self.keys.len())
+            .finish()
     }
 }
 
 impl Sealer {
-    /// The keys of a file; where `create` allows it a file that is not there is made, with a new key.
+    /// The keys of a file; where `create` allows it a file that is not there is made, with a new
+    /// key.
     pub(crate) fn open_file(files: &dyn Files, path: &Path, create: bool) -> Result<Self, Error> {
         let found = files::read(files, path).map_err(|source| Error::file("read", path, source))?;
         let Some(bytes) = found else {
             if !create {
-                let message = format!("the key to the data, {}, is missing: put it back from its copy", path.display());
+                let message = format!(
+                    "the key to the data, {}, is missing: put it back from its copy",
+                    path.display()
+                );
                 return Err(Error::new(ErrorKind::Unusable, message));
             }
-            let sealer = Self { path: path.to_owned(), keys: vec![Key::generate()?] };
+            let sealer = Self {
+                path: path.to_owned(),
+                keys: vec![Key::generate()?],
+            };
             sealer.write(files)?;
             return Ok(sealer);
         };
         let text = String::from_utf8(bytes).unwrap_or_default();
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let lines = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with('#'));
         let keys: Option<Vec<Key>> = lines.map(Key::parse).collect();
         match keys {
-            Some(keys) if !keys.is_empty() => Ok(Self { path: path.to_owned(), keys }),
-            _ => {
-                Err(Error::new(ErrorKind::Corrupt, format!("{} is not a key file", path.display()))
-                    .advise(Remedy::PutBack))
-            }
+            Some(keys) if !keys.is_empty() => Ok(Self {
+                path: path.to_owned(),
+                keys,
+            }),
+            _ => Err(Error::new(
+                ErrorKind::Corrupt,
+                format!("{} is not a key file", path.display()),
+            )
+            .advise(Remedy::PutBack)),
         }
     }
 
     /// The key that a passphrase stands for; it is in no file.
     pub(crate) fn of_passphrase(passphrase: &str, salt: &[u8; SALT]) -> Self {
         let mut bytes = [0; 32];
-        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, PASSPHRASE_ROUNDS, salt, passphrase.as_bytes(), &mut bytes);
-        Self { path: PathBuf::new(), keys: vec![Key::new(bytes)] }
+        pbkdf2::derive(
+            pbkdf2::PBKDF2_HMAC_SHA256,
+            PASSPHRASE_ROUNDS,
+            salt,
+            passphrase.as_bytes(),
+            &mut bytes,
+        );
+        Self {
+            path: PathBuf::new(),
+            keys: vec![Key::new(bytes)],
+        }
     }
 
     /// The file that the keys are in.
@@ -111,7 +139,9 @@ impl Sealer {
         sealed.extend_from_slice(plain);
         let (head, body) = sealed.split_at_mut(HEAD);
         let aad = associated(purpose, head);
-        let tag = derived.seal_in_place_separate_tag(nonce, Aad::from(aad), body).expect("a text of less than 64 GiB");
+        let tag = derived
+            .seal_in_place_separate_tag(nonce, Aad::from(aad), body)
+            .expect("a text of less than 64 GiB");
         sealed.extend_from_slice(tag.as_ref());
         sealed
     }
@@ -124,21 +154,30 @@ impl Sealer {
             _ => return Err(OpenError::Damaged),
         }
         let (head, body) = sealed.split_at(HEAD);
-        let key = self.keys.iter().find(|key| key.id == head[1..=ID]).ok_or(OpenError::UnknownKey)?;
+        let key = self
+            .keys
+            .iter()
+            .find(|key| key.id == head[1..=ID])
+            .ok_or(OpenError::UnknownKey)?;
         let (derived, nonce) = key.derive(&head[1 + ID..]);
         let mut body = body.to_vec();
         let aad = associated(purpose, head);
-        let length = derived.open_in_place(nonce, Aad::from(aad), &mut body).map_err(|_| OpenError::Damaged)?.len();
+        let length = derived
+            .open_in_place(nonce, Aad::from(aad), &mut body)
+            .map_err(|_| OpenError::Damaged)?
+            .len();
         body.truncate(length);
         Ok(body)
     }
 
     /// Whether something begins like a text that one of the keys has sealed.
     pub(crate) fn has_sealed(&self, bytes: &[u8]) -> bool {
-        bytes.first() == Some(&FORMAT) && self.keys.iter().any(|key| bytes[1..].starts_with(&key.id))
+        bytes.first() == Some(&FORMAT)
+            && self.keys.iter().any(|key| bytes[1..].starts_with(&key.id))
     }
 
-    /// Puts a new key in front, in the file too: from here on it seals, and the older ones still open.
+    /// Puts a new key in front, in the file too: from here on it seals, and the older ones still
+    /// open.
     pub(crate) fn rotate(&mut self, files: &dyn Files) -> Result<(), Error> {
         self.keys.insert(0, Key::generate()?);
         self.write(files)
@@ -157,13 +196,17 @@ impl Sealer {
             text.push_str(&hex::encode(key.bytes));
             text.push('\n');
         }
-        durable::replace(files, &self.path, text.as_bytes()).map_err(|source| Error::file("write", &self.path, source))
+        durable::replace(files, &self.path, text.as_bytes())
+            .map_err(|source| Error::file("write", &self.path, source))
     }
 }
 
 impl Key {
     fn new(bytes: [u8; 32]) -> Self {
-        let digest = Sha256::new().chain_update(b"coracle key id").chain_update(bytes).finalize();
+        let digest = Sha256::new()
+            .chain_update(b"coracle key id")
+            .chain_update(bytes)
+            .finalize();
         let mut id = [0; ID];
         id.copy_from_slice(&digest[..ID]);
         Self { id, bytes }
@@ -181,12 +224,17 @@ impl Key {
         Some(Self::new(bytes))
     }
 
-    /// The key and nonce of one text: its first random bytes choose the key, the others are the nonce.
+    /// The key and nonce of one text: its first random bytes choose the key, the others are the
+    /// nonce.
     fn derive(&self, random: &[u8]) -> (LessSafeKey, Nonce) {
         let (salt, nonce) = random.split_at(SALT);
         let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.bytes), salt);
-        let key = UnboundKey::new(&AES_256_GCM, derived.as_ref()).expect("HMAC-SHA256 gives 32 bytes");
-        (LessSafeKey::new(key), Nonce::try_assume_unique_for_key(nonce).expect("it has the length of a nonce"))
+        let key =
+            UnboundKey::new(&AES_256_GCM, derived.as_ref()).expect("HMAC-SHA256 gives 32 bytes");
+        (
+            LessSafeKey::new(key),
+            Nonce::try_assume_unique_for_key(nonce).expect("it has the length of a nonce"),
+        )
     }
 }
 
@@ -196,7 +244,12 @@ fn associated(purpose: &str, head: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn random(bytes: &mut [u8]) -> Result<(), Error> {
-    let none = |_| Error::new(ErrorKind::Randomness, "the operating system gives no randomness");
+    let none = |_| {
+        Error::new(
+            ErrorKind::Randomness,
+            "the operating system gives no randomness",
+        )
+    };
     SystemRandom::new().fill(bytes).map_err(none)
 }
 
@@ -209,7 +262,8 @@ mod tests {
 
     fn sealer() -> (tempfile::TempDir, Sealer) {
         let directory = tempfile::tempdir().unwrap();
-        let sealer = Sealer::open_file(&Machine, &directory.path().join("keys/data.key"), true).unwrap();
+        let sealer =
+            Sealer::open_file(&Machine, &directory.path().join("keys/data.key"), true).unwrap();
         (directory, sealer)
     }
 
@@ -220,7 +274,11 @@ mod tests {
         assert!(!sealed.windows(4).any(|window| window == b"hush"));
         assert_eq!(sealer.open("entry 7", &sealed).unwrap(), b"hush");
         assert_eq!(sealer.open("entry 8", &sealed), Err(OpenError::Damaged));
-        assert_ne!(sealer.seal("entry 7", b"hush"), sealed, "never twice the same");
+        assert_ne!(
+            sealer.seal("entry 7", b"hush"),
+            sealed,
+            "never twice the same"
+        );
     }
 
     #[test]
@@ -231,7 +289,10 @@ mod tests {
             let mut flipped = sealed.clone();
             flipped[index] ^= 1;
             assert!(sealer.open("snapshot", &flipped).is_err(), "byte {index}");
-            assert!(sealer.open("snapshot", &sealed[..index]).is_err(), "{index} bytes");
+            assert!(
+                sealer.open("snapshot", &sealed[..index]).is_err(),
+                "{index} bytes"
+            );
         }
         assert_eq!(sealer.open("snapshot", &[9; 100]), Err(OpenError::Newer(9)));
     }
@@ -255,12 +316,18 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("data.key");
         let missing = Sealer::open_file(&Machine, &path, false).unwrap_err();
-        let expected = format!("the key to the data, {}, is missing: put it back from its copy", path.display());
+        let expected = format!(
+            "the key to the data, {}, is missing: put it back from its copy",
+            path.display()
+        );
         assert_eq!(missing.to_string(), expected);
         for text in ["", "no key\n", "# only a comment\n"] {
             fs::write(&path, text).unwrap();
             let foreign = Sealer::open_file(&Machine, &path, true).unwrap_err();
-            assert_eq!(foreign.to_string(), format!("{} is not a key file", path.display()));
+            assert_eq!(
+                foreign.to_string(),
+                format!("{} is not a key file", path.display())
+            );
         }
     }
 
@@ -269,6 +336,9 @@ mod tests {
     fn only_the_user_may_read_the_keys() {
         use std::os::unix::fs::PermissionsExt as _;
         let (_directory, sealer) = sealer();
-        assert_eq!(fs::metadata(&sealer.path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(&sealer.path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
     }
 }

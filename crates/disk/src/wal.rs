@@ -1,7 +1,8 @@
 //! The log on disk: one file, one fsync for all batches that wait, on a thread of its own.
 //!
-//! The log reports a batch only after it is durable. Snapshots are files beside the log: each is written whole, synced, renamed,
-//! and only then named in the log. Every record and every snapshot is sealed, and bound to its place.
+//! The log reports a batch only after it is durable. Snapshots are files beside the log: each is
+//! written whole, synced, renamed, and only then named in the log. Every record and every snapshot
+//! is sealed, and bound to its place.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,7 +13,9 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use bytes::Bytes;
-use coracle_raft::{HardState, MemberId, PersistId, Restored, SnapshotMark, SnapshotPointer, WalBatch};
+use coracle_raft::{
+    HardState, MemberId, PersistId, Restored, SnapshotMark, SnapshotPointer, WalBatch,
+};
 
 use crate::data_directory::{DataDirectory, Life, MARK};
 use crate::error::Advised;
@@ -40,10 +43,11 @@ const SPACE_INTERVAL: Duration = Duration::from_millis(250);
 pub enum Event {
     /// Every batch up to this one is durable.
     Persisted(PersistId),
-    /// The log cannot be written: no later batch becomes durable. The text gives the member's owner the reason and a remedy.
+    /// The log cannot be written: no later batch becomes durable. The text gives the member's owner
+    /// the reason and a remedy.
     Failed(String),
-    /// The part of the log's reserve that is left has changed, in percent. It begins at 100, and is lower only while the disk is full.
-    /// At 0 a batch waits for space.
+    /// The part of the log's reserve that is left has changed, in percent. It begins at 100, and is
+    /// lower only while the disk is full. At 0 a batch waits for space.
     Reserve(u8),
     /// A snapshot is durable.
     SnapshotSaved {
@@ -77,12 +81,15 @@ pub struct Saving {
 
 impl fmt::Debug for Saving {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Saving").field("index", &self.index).field("term", &self.term).finish_non_exhaustive()
+        f.debug_struct("Saving")
+            .field("index", &self.index)
+            .field("term", &self.term)
+            .finish_non_exhaustive()
     }
 }
 
-/// The thread that writes the log, and another that saves snapshots, because no write may wait for a large state. The driver bounds
-/// both queues: it has few batches and one snapshot on their way.
+/// The thread that writes the log, and another that saves snapshots, because no write may wait for
+/// a large state. The driver bounds both queues: it has few batches and one snapshot on their way.
 #[derive(Debug)]
 pub struct Wal {
     directory: DataDirectory,
@@ -120,7 +127,8 @@ impl Snapshots {
 /// The stored state of a restarting member.
 #[derive(Debug)]
 pub struct Found {
-    /// The state that the log's snapshot holds, as it was encoded; `None` when the log begins with the cluster.
+    /// The state that the log's snapshot holds, as it was encoded; `None` when the log begins with
+    /// the cluster.
     pub state: Option<Bytes>,
     /// The log and the hard state. It was checked ([`Restored::check`]).
     pub raft: Restored,
@@ -138,7 +146,8 @@ pub struct Opened {
 }
 
 impl Wal {
-    /// Starts the threads, which report durability to the driver. They wait while `told` or `timed` does.
+    /// Starts the threads, which report durability to the driver. They wait while `told` or `timed`
+    /// does.
     ///
     /// # Errors
     ///
@@ -157,9 +166,18 @@ impl Wal {
         let ended = told.clone();
         let also_ended = told.clone();
         let also_timed = timed.clone();
-        let writer = thread("coracle-wal", ended, move || run(&writer, &mut log, &to_write, &timed, &told))?;
-        let saver = thread("coracle-snapshots", also_ended, move || save(&saver, &to_save, &also_timed, &saved))?;
-        Ok(Self { directory, batches, snapshots, threads: [writer, saver] })
+        let writer = thread("coracle-wal", ended, move || {
+            run(&writer, &mut log, &to_write, &timed, &told)
+        })?;
+        let saver = thread("coracle-snapshots", also_ended, move || {
+            save(&saver, &to_save, &also_timed, &saved)
+        })?;
+        Ok(Self {
+            directory,
+            batches,
+            snapshots,
+            threads: [writer, saver],
+        })
     }
 
     /// Queues a batch. After [`Event::Failed`] it is dropped, and the driver hears of it no more.
@@ -174,11 +192,14 @@ impl Wal {
 
     /// The snapshots beside the log.
     pub fn snapshots(&self) -> Snapshots {
-        Snapshots { directory: self.directory.clone() }
+        Snapshots {
+            directory: self.directory.clone(),
+        }
     }
 
-    /// Writes the queued batches unless the disk has no space for them, closes the file and blocks until both threads have ended. A snapshot that is being saved is waited
-    /// for, because the next start may save another.
+    /// Writes the queued batches unless the disk has no space for them, closes the file and blocks
+    /// until both threads have ended. A snapshot that is being saved is waited for, because the
+    /// next start may save another.
     pub fn close(self) {
         drop((self.batches, self.snapshots));
         for thread in self.threads {
@@ -187,8 +208,8 @@ impl Wal {
     }
 }
 
-/// Starts a thread. When a defect ends it, the driver is told that nothing is durable any more. A member that waits for a dead thread would
-/// look alive.
+/// Starts a thread. When a defect ends it, the driver is told that nothing is durable any more. A
+/// member that waits for a dead thread would look alive.
 fn thread(
     name: &'static str,
     told: impl Fn(Event) + Send + 'static,
@@ -196,11 +217,19 @@ fn thread(
 ) -> Result<JoinHandle<()>, Error> {
     let watched = move || {
         if catch_unwind(AssertUnwindSafe(work)).is_err() {
-            told(Event::Failed(format!("a defect ended the thread {name}: its first lines in the log say where")));
+            told(Event::Failed(format!(
+                "a defect ended the thread {name}: its first lines in the log say where"
+            )));
         }
     };
     let started = std::thread::Builder::new().name(name.into()).spawn(watched);
-    started.map_err(|source| Error::new(ErrorKind::Unusable, format!("cannot start the thread {name}")).because(source))
+    started.map_err(|source| {
+        Error::new(
+            ErrorKind::Unusable,
+            format!("cannot start the thread {name}"),
+        )
+        .because(source)
+    })
 }
 
 /// Locks the log's file against other processes.
@@ -211,7 +240,8 @@ fn thread(
 pub fn lock(directory: &DataDirectory) -> Result<LogFile, Error> {
     let files = directory.files();
     let path = directory.log_path();
-    make_folders(&**files, folder_of(&path)).map_err(|source| Error::file("open", &path, source))?;
+    make_folders(&**files, folder_of(&path))
+        .map_err(|source| Error::file("open", &path, source))?;
     Ok(LogFile::new(files, &path, lock_at(&**files, &path)?))
 }
 
@@ -229,13 +259,23 @@ fn contents(log: &mut LogFile, directory: &DataDirectory) -> Result<Option<Conte
     let path = directory.log_path();
     log.read(directory.sealer()).map_err(|source| match source {
         ReadError::Format(format) => {
-            let age = if format > FORMAT { "a newer" } else { "an unreleased" };
-            let message = format!("{} was written by {age} version of Coracle (format {format})", path.display());
+            let age = if format > FORMAT {
+                "a newer"
+            } else {
+                "an unreleased"
+            };
+            let message = format!(
+                "{} was written by {age} version of Coracle (format {format})",
+                path.display()
+            );
             Error::new(ErrorKind::Corrupt, message).advise(Remedy::OtherVersion)
         }
         ReadError::Io(source) => Error::file("read", &path, source),
         ReadError::Damaged(_) | ReadError::Truncated(_) => {
-            let error = Error::new(ErrorKind::Corrupt, format!("cannot read {}", path.display()));
+            let error = Error::new(
+                ErrorKind::Corrupt,
+                format!("cannot read {}", path.display()),
+            );
             error.because(source).advise(directory.remedy_for_log())
         }
     })
@@ -243,7 +283,9 @@ fn contents(log: &mut LogFile, directory: &DataDirectory) -> Result<Option<Conte
 
 /// Seals everything with the newest key.
 pub(crate) fn reseal(directory: &DataDirectory, log: &mut LogFile) -> Result<(), Error> {
-    let Some(contents) = contents(log, directory)? else { return Ok(()) };
+    let Some(contents) = contents(log, directory)? else {
+        return Ok(());
+    };
     log.reseal(directory.sealer(), contents).map_err(|source| {
         let message = format!("cannot seal {} anew", directory.log_path().display());
         Error::new(ErrorKind::Unusable, message).because(source)
@@ -254,7 +296,8 @@ pub(crate) fn reseal(directory: &DataDirectory, log: &mut LogFile) -> Result<(),
 ///
 /// # Errors
 ///
-/// When the log or the directory's keys are missing, when either is damaged, or when the log cannot be written.
+/// When the log or the directory's keys are missing, when either is damaged, or when the log cannot
+/// be written.
 pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Result<(), Error> {
     let path = directory.log_path();
     if life == Life::Known && !directory.files().is_there(&path) {
@@ -264,7 +307,11 @@ pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Resul
     let mut log = lock(directory)?;
     let contents = contents(&mut log, directory)?;
     match life {
-        Life::New if contents.as_ref().is_some_and(|contents| contents.head.hard_state.is_some()) => {
+        Life::New
+            if contents
+                .as_ref()
+                .is_some_and(|contents| contents.head.hard_state.is_some()) =>
+        {
             let keys = directory.path().join(MARK);
             let message = format!(
                 "{} has a log, but its keys are missing: put {} back from its copy",
@@ -275,13 +322,20 @@ pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Resul
         }
         Life::Known => Ok(()),
         Life::New => {
-            let begun = log.begin(directory.sealer(), Head { member: Some(member), ..Head::default() });
+            let begun = log.begin(
+                directory.sealer(),
+                Head {
+                    member: Some(member),
+                    ..Head::default()
+                },
+            );
             begun.map_err(|source| Error::file("write", &path, source))
         }
     }
 }
 
-/// Restarts an unused log after a state. Writes the snapshot first, then replaces the log with one that names it.
+/// Restarts an unused log after a state. Writes the snapshot first, then replaces the log with one
+/// that names it.
 ///
 /// # Errors
 ///
@@ -294,49 +348,90 @@ pub fn begin_anew(
 ) -> Result<(), Error> {
     let SnapshotMark { index, term } = pointer.mark;
     let file = directory.snapshot_path(index);
-    directory.write(&snapshot_file(index), state).map_err(|source| Error::file("write", &file, source))?;
+    directory
+        .write(&snapshot_file(index), state)
+        .map_err(|source| Error::file("write", &file, source))?;
     let member = pointer.membership.voters.first().copied();
-    let hard_state = Some(HardState { term, vote: 0, commit: index });
-    let head = Head { member, hard_state, base: pointer.mark, snapshot: pointer };
-    log.begin(directory.sealer(), head).map_err(|source| Error::file("write", &directory.log_path(), source))?;
+    let hard_state = Some(HardState {
+        term,
+        vote: 0,
+        commit: index,
+    });
+    let head = Head {
+        member,
+        hard_state,
+        base: pointer.mark,
+        snapshot: pointer,
+    };
+    log.begin(directory.sealer(), head)
+        .map_err(|source| Error::file("write", &directory.log_path(), source))?;
     let named = snapshot_name(index);
     remove_snapshots(directory, |name| name != named);
     Ok(())
 }
 
-/// Opens and reads the log of a data directory. With `member`, the log must be that member's. All of that is durable then.
+/// Opens and reads the log of a data directory. With `member`, the log must be that member's. All
+/// of that is durable then.
 ///
 /// # Errors
 ///
-/// When the log is in use, damaged, or of another member or version. Also when its snapshot is missing or damaged, or the disk fails.
+/// When the log is in use, damaged, or of another member or version. Also when its snapshot is
+/// missing or damaged, or the disk fails.
 pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opened, Error> {
     let path = directory.log_path();
-    let corrupt = |what: String| Error::new(ErrorKind::Corrupt, format!("{} {what}", path.display()));
+    let corrupt =
+        |what: String| Error::new(ErrorKind::Corrupt, format!("{} {what}", path.display()));
     let mut log = lock(directory)?;
     let Some(Contents { head, log: raft }) = contents(&mut log, directory)? else {
-        return Ok(Opened { log, member: None, found: None });
+        return Ok(Opened {
+            log,
+            member: None,
+            found: None,
+        });
     };
     if let (Some(asked), Some(found)) = (member, head.member)
         && asked != found
     {
-        let message = format!("is the log of member {}, not of member {}: directories were mixed up", found.0, asked.0);
-        return Err(corrupt(message).because(io::Error::other("move each folder back to its member")));
+        let message = format!(
+            "is the log of member {}, not of member {}: directories were mixed up",
+            found.0, asked.0
+        );
+        return Err(
+            corrupt(message).because(io::Error::other("move each folder back to its member"))
+        );
     }
     let member = head.member;
     if head.hard_state.is_none() {
         remove_snapshots(directory, |name| name.ends_with(UNFINISHED));
-        return Ok(Opened { log, member, found: None });
+        return Ok(Opened {
+            log,
+            member,
+            found: None,
+        });
     }
-    raft.check().map_err(|why| corrupt("is damaged".into()).because(why).advise(directory.remedy_for_log()))?;
+    raft.check().map_err(|why| {
+        corrupt("is damaged".into())
+            .because(why)
+            .advise(directory.remedy_for_log())
+    })?;
     let state = match raft.snapshot.mark.index {
         0 => None,
-        index => Some(load_snapshot(directory, index).map_err(|error| error.advise(directory.remedy_for_log()))?),
+        index => Some(
+            load_snapshot(directory, index)
+                .map_err(|error| error.advise(directory.remedy_for_log()))?,
+        ),
     };
-    log.make_durable().map_err(|source| Error::file("write", &path, source))?;
-    // No snapshot is being saved now. Any other is the leftover of a process that ended before the log named it.
+    log.make_durable()
+        .map_err(|source| Error::file("write", &path, source))?;
+    // No snapshot is being saved now. Any other is the leftover of a process that ended before the
+    // log named it.
     let named = snapshot_name(log.snapshot());
     remove_snapshots(directory, |name| name != named);
-    Ok(Opened { log, member, found: Some(Found { state, raft }) })
+    Ok(Opened {
+        log,
+        member,
+        found: Some(Found { state, raft }),
+    })
 }
 
 pub(crate) fn run(
@@ -346,11 +441,21 @@ pub(crate) fn run(
     timed: &impl Fn(Timed),
     told: &impl Fn(Event),
 ) {
-    let mut writer = Writer { directory, log, timed, told, reserve: 100, next_line: Instant::now() };
+    let mut writer = Writer {
+        directory,
+        log,
+        timed,
+        told,
+        reserve: 100,
+        next_line: Instant::now(),
+    };
     if let Err(error) = writer.write_all(queue) {
         // No later batch may be called durable: the thread ends.
         let why = Advised(error);
-        told(Event::Failed(format!("{} cannot be written: {why}", directory.log_path().display())));
+        told(Event::Failed(format!(
+            "{} cannot be written: {why}",
+            directory.log_path().display()
+        )));
     }
 }
 
@@ -366,7 +471,8 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Commits batches until the queue closes. Batches that find no space wait for it, and Raft treats that as a hanging disk.
+    /// Commits batches until the queue closes. Batches that find no space wait for it, and Raft
+    /// treats that as a hanging disk.
     fn write_all(&mut self, queue: &Receiver<(PersistId, WalBatch)>) -> io::Result<()> {
         let mut ids = VecDeque::new();
         let mut batches = Vec::new();
@@ -377,14 +483,21 @@ impl Writer<'_> {
             let first = if !batches.is_empty() && !is_full {
                 None
             } else {
-                let wait = if self.reserve < 100 { SPACE_INTERVAL } else { Duration::MAX };
+                let wait = if self.reserve < 100 {
+                    SPACE_INTERVAL
+                } else {
+                    Duration::MAX
+                };
                 match queue.recv_timeout(wait) {
                     Ok(first) => Some(first),
                     Err(RecvTimeoutError::Timeout) => None,
                     Err(RecvTimeoutError::Disconnected) => return Ok(()),
                 }
             };
-            for (id, batch) in first.into_iter().chain(queue.try_iter().take(BATCHES_PER_COMMIT)) {
+            for (id, batch) in first
+                .into_iter()
+                .chain(queue.try_iter().take(BATCHES_PER_COMMIT))
+            {
                 ids.push_back(id);
                 batches.push(batch);
             }
@@ -416,7 +529,9 @@ impl Writer<'_> {
         if took >= SLOW_COMMIT && began + took >= self.next_line {
             self.next_line = began + took + LINE_EVERY;
             let bytes: usize = batches.iter().map(WalBatch::size).sum();
-            let compacts = batches.iter().any(|batch| batch.restart || batch.compact_to.is_some());
+            let compacts = batches
+                .iter()
+                .any(|batch| batch.restart || batch.compact_to.is_some());
             let path = self.directory.log_path();
             tracing::info!(path = %path.display(), ?took, bytes, compacts, "a sync of the log was slow");
         }
@@ -437,15 +552,24 @@ impl Writer<'_> {
             (_, 0) => {
                 tracing::error!(%path, "the disk is full and the log's reserve is used up; make room on that disk");
             }
-            (100, _) => tracing::warn!(%path, "the disk is full, so the member refuses most writes; deletions work"),
-            (_, 100) => tracing::warn!(%path, "the disk has room again, and the member accepts all writes"),
+            (100, _) => {
+                tracing::warn!(%path, "the disk is full, so the member refuses most writes; deletions work")
+            }
+            (_, 100) => {
+                tracing::warn!(%path, "the disk has room again, and the member accepts all writes")
+            }
             _ => {}
         }
         (self.told)(Event::Reserve(reserve));
     }
 }
 
-pub(crate) fn save(directory: &DataDirectory, queue: &Receiver<Saving>, timed: &impl Fn(Timed), told: &impl Fn(Event)) {
+pub(crate) fn save(
+    directory: &DataDirectory,
+    queue: &Receiver<Saving>,
+    timed: &impl Fn(Timed),
+    told: &impl Fn(Event),
+) {
     while let Ok(Saving { index, term, state }) = queue.recv() {
         let began = Instant::now();
         let written = directory.write(&snapshot_file(index), &state());
@@ -470,8 +594,8 @@ fn snapshot_name(index: u64) -> String {
     format!("{index:020}.snapshot")
 }
 
-/// Removes snapshots by their names, unfinished ones too. The log must not name them any more, and durably so: a member whose log names
-/// a snapshot that is gone never starts again.
+/// Removes snapshots by their names, unfinished ones too. The log must not name them any more, and
+/// durably so: a member whose log names a snapshot that is gone never starts again.
 fn remove_snapshots(directory: &DataDirectory, is_left_behind: impl Fn(&str) -> bool) {
     let folder = directory.path().join(SNAPSHOTS);
     let names = match directory.files().list(&folder) {
@@ -489,7 +613,12 @@ fn remove_snapshots(directory: &DataDirectory, is_left_behind: impl Fn(&str) -> 
 
 fn load_snapshot(directory: &DataDirectory, index: u64) -> Result<Bytes, Error> {
     let found = directory.read(&snapshot_file(index))?;
-    let missing = || Error::new(ErrorKind::Corrupt, format!("{} is missing", directory.snapshot_path(index).display()));
+    let missing = || {
+        Error::new(
+            ErrorKind::Corrupt,
+            format!("{} is missing", directory.snapshot_path(index).display()),
+        )
+    };
     found.map(Bytes::from).ok_or_else(missing)
 }
 

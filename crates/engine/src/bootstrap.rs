@@ -1,13 +1,14 @@
-//! The initial objects of every cluster: namespaces, priority classes, runtime classes, default roles, and the Service through
-//! which pods find the API server.
+//! The initial objects of every cluster: namespaces, priority classes, runtime classes, default
+//! roles, and the Service through which pods find the API server.
 
 mod roles;
 
 use std::net::Ipv4Addr;
 
 use coracle_api::resources::{
-    CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, FLOW_SCHEMAS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES,
-    PRIORITY_LEVEL_CONFIGURATIONS, ROLES, RUNTIME_CLASSES, SERVICE_CIDRS, SERVICES, STORAGE_CLASSES,
+    CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, FLOW_SCHEMAS, INGRESS_CLASSES, NAMESPACES,
+    PRIORITY_CLASSES, PRIORITY_LEVEL_CONFIGURATIONS, ROLES, RUNTIME_CLASSES, SERVICE_CIDRS,
+    SERVICES, STORAGE_CLASSES,
 };
 use coracle_api::{GroupResource, ObjectKey, storage};
 use coracle_apiserver::ServerOptions;
@@ -26,10 +27,13 @@ pub(crate) fn missing(view: &View, options: &ServerOptions) -> Vec<Action> {
     if options.components.controllers {
         objects.extend([dns(view, options)].into_iter().chain(local_class(view)));
     } else {
-        // kube-apiserver makes no such classes, and a default class would change the objects of a test.
+        // kube-apiserver makes no such classes, and a default class would change the objects of a
+        // test.
         objects.retain(|(key, _)| ![RUNTIME_CLASSES, INGRESS_CLASSES].contains(&key.resource));
     }
-    let missing = objects.into_iter().filter(|(key, _)| view.object(key).is_none());
+    let missing = objects
+        .into_iter()
+        .filter(|(key, _)| view.object(key).is_none());
     let creations = missing.map(|(key, object)| Action::Create { key, object });
     creations.chain(roles::wanted(view)).collect()
 }
@@ -41,7 +45,11 @@ fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
         objects.push((ObjectKey::new(resource, namespace, name), object));
     };
     for name in ["default", "kube-system", "kube-public", "kube-node-lease"] {
-        add(NAMESPACES, "", json!({"kind": "Namespace", "apiVersion": "v1", "metadata": {"name": name}}));
+        add(
+            NAMESPACES,
+            "",
+            json!({"kind": "Namespace", "apiVersion": "v1", "metadata": {"name": name}}),
+        );
     }
     for (name, value, description) in [
         (
@@ -110,10 +118,14 @@ fn local_class(view: &View) -> Option<(ObjectKey, Value)> {
 
 /// The mandatory objects of API Priority and Fairness, with Kubernetes' values.
 fn flow_control(add: &mut impl FnMut(GroupResource, &str, Value)) {
-    let limited =
-        json!({"type": "Limited", "limited": {"nominalConcurrencyShares": 5, "limitResponse": {"type": "Reject"}}});
+    let limited = json!({"type": "Limited", "limited": {"nominalConcurrencyShares": 5, "limitResponse": {"type": "Reject"}}});
     for (name, level, mut schema, groups) in [
-        ("exempt", json!({"type": "Exempt", "exempt": {}}), json!({"matchingPrecedence": 1}), &["system:masters"][..]),
+        (
+            "exempt",
+            json!({"type": "Exempt", "exempt": {}}),
+            json!({"matchingPrecedence": 1}),
+            &["system:masters"][..],
+        ),
         (
             "catch-all",
             limited,
@@ -127,13 +139,21 @@ fn flow_control(add: &mut impl FnMut(GroupResource, &str, Value)) {
             "resourceRules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "namespaces": ["*"], "clusterScope": true}],
             "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}],
         }]);
-        for (resource, spec) in [(PRIORITY_LEVEL_CONFIGURATIONS, level), (FLOW_SCHEMAS, schema)] {
-            add(resource, "", json!({"metadata": {"name": name}, "spec": spec}));
+        for (resource, spec) in [
+            (PRIORITY_LEVEL_CONFIGURATIONS, level),
+            (FLOW_SCHEMAS, schema),
+        ] {
+            add(
+                resource,
+                "",
+                json!({"metadata": {"name": name}, "spec": spec}),
+            );
         }
     }
 }
 
-/// The ConfigMap from which aggregated API servers learn how to recognise this server and its users, and the Role that reads it.
+/// The ConfigMap from which aggregated API servers learn how to recognise this server and its
+/// users, and the Role that reads it.
 fn front_proxy(options: &ServerOptions, add: &mut impl FnMut(GroupResource, &str, Value)) {
     const NAME: &str = "extension-apiserver-authentication";
     if options.front_proxy_ca_certificate.is_empty() {
@@ -162,14 +182,17 @@ fn front_proxy(options: &ServerOptions, add: &mut impl FnMut(GroupResource, &str
     add(ROLES, "kube-system", role);
 }
 
-/// The Service of the cluster's DNS, at the tenth address as users know it; another one where a Service of theirs has that.
+/// The Service of the cluster's DNS, at the tenth address as users know it; another one where a
+/// Service of theirs has that.
 ///
 /// It selects nothing: every node answers for it itself.
 fn dns(view: &View, options: &ServerOptions) -> (ObjectKey, Value) {
     let key = ObjectKey::new(SERVICES, "kube-system", "kube-dns");
     let address = u32::from(options.ranges.service_network) + DNS_ADDRESS;
     let held = view.allocations("service-addresses");
-    let is_taken = held.iter().any(|(value, owner)| *value == u64::from(address) && *owner != key);
+    let is_taken = held
+        .iter()
+        .any(|(value, owner)| *value == u64::from(address) && *owner != key);
     let mut object = json!({
         "kind": "Service", "apiVersion": "v1",
         "metadata": {
@@ -190,9 +213,14 @@ fn dns(view: &View, options: &ServerOptions) -> (ObjectKey, Value) {
     (key, object)
 }
 
-/// Where the Service leads: to the Service's own address, which every node answers for. The addresses of members change, some members have
-/// loopback alone, which an Endpoints object may not hold, and each member answers. Without a listening socket there are no endpoints.
-fn endpoints(options: &ServerOptions, address: Ipv4Addr, add: &mut impl FnMut(GroupResource, &str, Value)) {
+/// Where the Service leads: to the Service's own address, which every node answers for. The
+/// addresses of members change, some members have loopback alone, which an Endpoints object may not
+/// hold, and each member answers. Without a listening socket there are no endpoints.
+fn endpoints(
+    options: &ServerOptions,
+    address: Ipv4Addr,
+    add: &mut impl FnMut(GroupResource, &str, Value),
+) {
     if options.advertise.is_empty() {
         return;
     }
@@ -219,7 +247,11 @@ fn endpoints(options: &ServerOptions, address: Ipv4Addr, add: &mut impl FnMut(Gr
 }
 
 fn api_port(options: &ServerOptions) -> u16 {
-    options.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(6443)
+    options
+        .advertise
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse().ok())
+        .unwrap_or(6443)
 }
 
 #[cfg(test)]
@@ -228,7 +260,10 @@ mod tests {
 
     /// The endpoints and the slices that a server with this address wants, as JSON.
     fn endpoints_of(advertise: &str) -> Vec<Value> {
-        let options = ServerOptions { advertise: advertise.into(), ..ServerOptions::default() };
+        let options = ServerOptions {
+            advertise: advertise.into(),
+            ..ServerOptions::default()
+        };
         let objects = wanted(&options).into_iter();
         let found = objects.filter(|(key, _)| [ENDPOINTS, ENDPOINT_SLICES].contains(&key.resource));
         found.map(|(_, object)| object).collect()
@@ -237,10 +272,16 @@ mod tests {
     #[test]
     fn the_endpoint_of_the_api_is_its_services_own_address_whatever_the_members_have() {
         let [endpoints, slice] = endpoints_of("127.0.0.1:16443").try_into().unwrap();
-        assert_eq!(endpoints["subsets"][0]["addresses"], json!([{"ip": "10.43.0.1"}]));
+        assert_eq!(
+            endpoints["subsets"][0]["addresses"],
+            json!([{"ip": "10.43.0.1"}])
+        );
         assert_eq!(slice["endpoints"][0]["addresses"], json!(["10.43.0.1"]));
         assert_eq!(
-            (&endpoints["subsets"][0]["ports"][0]["port"], &slice["ports"][0]["port"]),
+            (
+                &endpoints["subsets"][0]["ports"][0]["port"],
+                &slice["ports"][0]["port"]
+            ),
             (&json!(443), &json!(443))
         );
     }

@@ -1,4 +1,5 @@
-//! The cluster's record of itself: one object of a resource of Coracle's own, in the same store as everything else.
+//! The cluster's record of itself: one object of a resource of Coracle's own, in the same store as
+//! everything else.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +15,23 @@ use serde_json::json;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterRecord {
-    /// Distinguishes the cluster's lives. It is empty at first, and a new random text after each restore or recovery.
+    /// Distinguishes the cluster's lives. It is empty at first, and a new random text after each
+    /// restore or recovery.
     pub incarnation: String,
     /// The lowest level of all members at the last check. It never falls.
     pub feature_level: u32,
     /// The level of each member's program, as the member says.
     pub levels: BTreeMap<MemberId, u32>,
-    /// The bytes of memory of each member that measures them. The API server derives the store's quota from the smallest voter's.
+    /// The bytes of memory of each member that measures them. The API server derives the store's
+    /// quota from the smallest voter's.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub memory: BTreeMap<MemberId, u64>,
-    /// The names of the voters, as long as `memory` has entries. While it is empty, the memory of all members counts.
+    /// The names of the voters, as long as `memory` has entries. While it is empty, the memory of
+    /// all members counts.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub voters: BTreeMap<MemberId, String>,
-    /// The public keys since their last replacement. Until the first one, the API server's options have them.
+    /// The public keys since their last replacement. Until the first one, the API server's options
+    /// have them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_keys: Option<PublicKeys>,
 }
@@ -46,14 +51,23 @@ pub struct PublicKeys {
 impl ClusterRecord {
     /// The record of a state; the default where there is none.
     pub fn of(view: &View) -> Self {
-        view.object(&key()).and_then(|object| Self::read(object)).unwrap_or_default()
+        view.object(&key())
+            .and_then(|object| Self::read(object))
+            .unwrap_or_default()
     }
 
     /// Writes the record unconditionally.
     pub(crate) fn replace(&self) -> Transaction {
         let body = json!({"metadata": {"name": NAME}, "spec": self});
-        let put = Write::Put { key: key(), body: canonical_json(&body).into(), attributes: Attributes::new() };
-        Transaction { writes: vec![put], ..Transaction::default() }
+        let put = Write::Put {
+            key: key(),
+            body: canonical_json(&body).into(),
+            attributes: Attributes::new(),
+        };
+        Transaction {
+            writes: vec![put],
+            ..Transaction::default()
+        }
     }
 
     /// Writes the record unless it has changed since this view.
@@ -62,7 +76,10 @@ impl ClusterRecord {
             Some(before) => Precondition::At(key(), before.revision()),
             None => Precondition::Absent(key()),
         };
-        Transaction { preconditions: vec![precondition], ..self.replace() }
+        Transaction {
+            preconditions: vec![precondition],
+            ..self.replace()
+        }
     }
 
     fn read(object: &Object) -> Option<Self> {

@@ -1,4 +1,5 @@
-//! One member's brain: consensus, the state, and (while it leads) the controllers and the scheduler.
+//! One member's brain: consensus, the state, and (while it leads) the controllers and the
+//! scheduler.
 
 mod propose;
 
@@ -32,13 +33,17 @@ use propose::{Batch, Queue};
 
 /// The salt that separates the boot number from other draws of the same seed.
 const BOOT: u64 = 0xb007;
-/// The read by which a member learns that its view has everything that was acknowledged before it was started.
+/// The read by which a member learns that its view has everything that was acknowledged before it
+/// was started.
 const OWN_READ: raft::ReadId = raft::ReadId(u64::MAX);
-/// How long a learner hears no peer before it asks whether it is still in the group. It repeats the question at this interval.
+/// How long a learner hears no peer before it asks whether it is still in the group. It repeats the
+/// question at this interval.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// How large the log behind the last snapshot becomes: a start reads no more than that, and a snapshot is not made for little.
+/// How large the log behind the last snapshot becomes: a start reads no more than that, and a
+/// snapshot is not made for little.
 pub const SNAPSHOT_AFTER_BYTES: usize = 64 << 20;
-/// This long after a snapshot, a quarter of that log causes the next one. The log is in memory too, and a slow writer can afford snapshots.
+/// This long after a snapshot, a quarter of that log causes the next one. The log is in memory too,
+/// and a slow writer can afford snapshots.
 const SNAPSHOT_EARLY_AFTER: Duration = Duration::from_mins(2);
 
 /// How a control plane is set up.
@@ -56,7 +61,8 @@ pub struct ControlPlaneOptions {
     pub seed: u64,
     /// How patient the leader is with its peers.
     pub autopilot: AutopilotOptions,
-    /// The log bytes after which the member takes a snapshot: [`SNAPSHOT_AFTER_BYTES`], except in tests.
+    /// The log bytes after which the member takes a snapshot: [`SNAPSHOT_AFTER_BYTES`], except in
+    /// tests.
     pub snapshot_after: usize,
     /// This program's feature level: [`crate::FEATURE_LEVEL`], except in tests.
     pub feature_level: u32,
@@ -91,7 +97,8 @@ pub struct ControlPlane {
     view: View,
     rng: Rng,
     leader: Option<Leader>,
-    /// The term of the lead, from the election on; `leader` is there once the term's first entry is applied.
+    /// The term of the lead, from the election on; `leader` is there once the term's first entry is
+    /// applied.
     leading: Option<u64>,
     next_action: u64,
     /// The transactions that wait to be proposed or forwarded.
@@ -105,11 +112,13 @@ pub struct ControlPlane {
     quorum: QuorumMonitor,
     /// When the leader looks at its group again.
     next_look: Instant,
-    /// The revision of the member list that the last look found fulfilled, in a group without learners.
+    /// The revision of the member list that the last look found fulfilled, in a group without
+    /// learners.
     fulfilled: Option<Revision>,
     /// The time of the last step.
     stepped: Instant,
-    /// Whether the view has everything that was acknowledged before this start, and whether that is being asked for.
+    /// Whether the view has everything that was acknowledged before this start, and whether that is
+    /// being asked for.
     current: bool,
     asking: bool,
     /// When another member was last heard of, or asked whether this one still belongs to the group.
@@ -140,10 +149,17 @@ impl ControlPlane {
             Some(Restored { store, raft }) => (store, Some(raft)),
             None => (None, None),
         };
-        let saved = log.as_ref().map_or((0, 0), |log| (log.snapshot.mark.index, log.snapshot.mark.term));
-        let behind = log.iter().flat_map(|log| &log.entries).filter(|entry| entry.index > saved.0);
+        let saved = log.as_ref().map_or((0, 0), |log| {
+            (log.snapshot.mark.index, log.snapshot.mark.term)
+        });
+        let behind = log
+            .iter()
+            .flat_map(|log| &log.entries)
+            .filter(|entry| entry.index > saved.0);
         let log_bytes = behind.map(|entry| entry.data.len()).sum();
-        let known = log.as_ref().map(|log| log.snapshot.membership.suffrage(options.raft.id));
+        let known = log
+            .as_ref()
+            .map(|log| log.snapshot.membership.suffrage(options.raft.id));
         let belonged = known.is_some_and(|suffrage| suffrage != raft::Suffrage::Outside);
         let store = store.unwrap_or_else(|| Store::new(options.store.clone()));
         let view = store.view();
@@ -188,7 +204,8 @@ impl ControlPlane {
         }
     }
 
-    /// The applied state. After a start it may lack acknowledged writes: see [`Self::current_view`].
+    /// The applied state. After a start it may lack acknowledged writes: see
+    /// [`Self::current_view`].
     pub fn view(&self) -> &View {
         &self.view
     }
@@ -208,18 +225,26 @@ impl ControlPlane {
         self.leading
     }
 
-    /// The view for clients, once it has every write that was acknowledged before this member started.
+    /// The view for clients, once it has every write that was acknowledged before this member
+    /// started.
     pub fn current_view(&self) -> Option<&View> {
         self.current.then_some(&self.view)
     }
 
     /// How far requests can trust the published view.
     pub fn readiness(&self) -> Readiness {
-        let raft::Membership { voters, learners, outgoing, .. } = self.membership();
+        let raft::Membership {
+            voters,
+            learners,
+            outgoing,
+            ..
+        } = self.membership();
         let mut members = voters.iter().chain(learners).chain(outgoing);
         match self.current {
             false => Readiness::Starting,
-            true if !voters.is_empty() && members.all(|member| *member == self.options.raft.id) => Readiness::Alone,
+            true if !voters.is_empty() && members.all(|member| *member == self.options.raft.id) => {
+                Readiness::Alone
+            }
             true => Readiness::Current,
         }
     }
@@ -246,8 +271,17 @@ impl ControlPlane {
 
     /// The figures for `/metrics`.
     pub fn statistics(&self) -> Statistics {
-        let queues = self.leader.as_ref().map(|leader| leader.manager().statistics()).unwrap_or_default();
-        Statistics { raft: self.raft.status(), log_bytes: self.raft.log_bytes(), counts: self.counts, queues }
+        let queues = self
+            .leader
+            .as_ref()
+            .map(|leader| leader.manager().statistics())
+            .unwrap_or_default();
+        Statistics {
+            raft: self.raft.status(),
+            log_bytes: self.raft.log_bytes(),
+            counts: self.counts,
+            queues,
+        }
     }
 
     /// When the next step has something to do without any other input.
@@ -255,22 +289,46 @@ impl ControlPlane {
         let leader = self.leader.as_ref().and_then(Leader::next_wakeup);
         let look = self.has_to_look().then_some(self.next_look);
         // A hanging disk must fail the waiting transactions, even when Raft needs no timer.
-        let hangs = if self.pending.is_empty() { None } else { self.raft.hangs_from() };
+        let hangs = if self.pending.is_empty() {
+            None
+        } else {
+            self.raft.hangs_from()
+        };
         // A quiescent member has its leader, and its driver reports a lost link.
-        let checks = if self.raft.is_quiescent() { self.next_check() } else { self.quorum.next_wakeup() };
-        [self.raft.next_wakeup(), leader, look, self.removal.next_wakeup(), hangs, checks].into_iter().flatten().min()
+        let checks = if self.raft.is_quiescent() {
+            self.next_check()
+        } else {
+            self.quorum.next_wakeup()
+        };
+        [
+            self.raft.next_wakeup(),
+            leader,
+            look,
+            self.removal.next_wakeup(),
+            hangs,
+            checks,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
-    /// The next step for the deadlines that Raft's ticks check in passing, while there are no ticks.
+    /// The next step for the deadlines that Raft's ticks check in passing, while there are no
+    /// ticks.
     fn next_check(&self) -> Option<Instant> {
         let is_waiting = !self.pending.is_empty() || !self.forwards.is_empty();
         let waiting = is_waiting.then(|| self.stepped + self.options.raft.heartbeat);
-        [waiting, self.next_look_at_levels()].into_iter().flatten().min()
+        [waiting, self.next_look_at_levels()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
-    /// Whether the autopilot may find a step. In a quiescent group without learners, only a change of the list causes one.
+    /// Whether the autopilot may find a step. In a quiescent group without learners, only a change
+    /// of the list causes one.
     fn has_to_look(&self) -> bool {
-        let rests = || self.raft.is_quiescent() && self.fulfilled == Some(self.view.last_change(&MEMBERS));
+        let rests =
+            || self.raft.is_quiescent() && self.fulfilled == Some(self.view.last_change(&MEMBERS));
         self.leader.is_some() && self.has_list() && !rests()
     }
 
@@ -294,8 +352,12 @@ impl ControlPlane {
         self.ask_around(now, &mut out);
         self.look_at_levels(now, &mut out);
         self.snapshot(now, &mut out);
-        let links =
-            self.quorum.step(now.mono, self.options.raft.id, self.raft.leader(), &self.raft.membership().voters);
+        let links = self.quorum.step(
+            now.mono,
+            self.options.raft.id,
+            self.raft.leader(),
+            &self.raft.membership().voters,
+        );
         out.extend(links.map(Output::CheckLinks));
         Self::forget_own(&mut out);
         self.counts.note(&out);
@@ -306,16 +368,24 @@ impl ControlPlane {
         match input {
             Input::Tick => self.step_raft(now, raft::Input::Tick, out),
             Input::Peer(from, message) => self.hear(now, from, message, out),
-            Input::Unreachable(member) => self.step_raft(now, raft::Input::Unreachable(member), out),
+            Input::Unreachable(member) => {
+                self.step_raft(now, raft::Input::Unreachable(member), out)
+            }
             Input::Gone(member) => self.step_raft(now, raft::Input::Gone(member), out),
             Input::LinksChanged => self.step_raft(now, raft::Input::LinksChanged, out),
-            Input::SnapshotReceived { from, message, store } => {
+            Input::SnapshotReceived {
+                from,
+                message,
+                store,
+            } => {
                 self.coming = Some(store);
                 self.step_raft(now, raft::Input::Snapshot(from, message), out);
                 // Too late for it, or for another term: the state is not needed.
                 self.coming = None;
             }
-            Input::SnapshotSent(to, complete) => self.step_raft(now, raft::Input::SnapshotSent(to, complete), out),
+            Input::SnapshotSent(to, complete) => {
+                self.step_raft(now, raft::Input::SnapshotSent(to, complete), out)
+            }
             Input::Persisted(id) => self.step_raft(now, raft::Input::Persisted(id), out),
             Input::Reserve(percent) => self.note_reserve(now, Reserve(percent), out),
             Input::Submit(id, transaction) => self.submit(now, id, transaction, out),
@@ -340,7 +410,11 @@ impl ControlPlane {
             }
             Input::TransferLead(to) => match self.raft.leader() {
                 Some(leader) if leader != self.options.raft.id => {
-                    out.push(Output::Send { to: leader, message: PeerMessage::TransferLead(to), after: None });
+                    out.push(Output::Send {
+                        to: leader,
+                        message: PeerMessage::TransferLead(to),
+                        after: None,
+                    });
                 }
                 _ => self.step_raft(now, raft::Input::TransferLead(to), out),
             },
@@ -360,25 +434,49 @@ impl ControlPlane {
     }
 
     /// A message of another member.
-    fn hear(&mut self, now: Now, from: raft::MemberId, message: PeerMessage, out: &mut Vec<Output>) {
+    fn hear(
+        &mut self,
+        now: Now,
+        from: raft::MemberId,
+        message: PeerMessage,
+        out: &mut Vec<Output>,
+    ) {
         self.heard = now.mono;
         if self.membership().suffrage(from) == raft::Suffrage::Outside
-            && MemberRecord::find(&self.view, from).is_some_and(|record| record.wants == Wants::Removed)
+            && MemberRecord::find(&self.view, from)
+                .is_some_and(|record| record.wants == Wants::Removed)
             && message != PeerMessage::Removed
         {
-            return out.push(Output::Send { to: from, message: PeerMessage::Removed, after: None });
+            return out.push(Output::Send {
+                to: from,
+                message: PeerMessage::Removed,
+                after: None,
+            });
         }
         match message {
-            PeerMessage::Raft(message) => self.step_raft(now, raft::Input::Message(from, message), out),
-            PeerMessage::Forward { term, boot, transactions } => {
+            PeerMessage::Raft(message) => {
+                self.step_raft(now, raft::Input::Message(from, message), out)
+            }
+            PeerMessage::Forward {
+                term,
+                boot,
+                transactions,
+            } => {
                 self.forwarded(now, (from, boot), term, transactions, out);
             }
-            PeerMessage::Forwarded { boot, term, index, positions } => {
+            PeerMessage::Forwarded {
+                boot,
+                term,
+                index,
+                positions,
+            } => {
                 self.forwards.placed(boot, term, index, positions);
             }
             PeerMessage::Declined { boot, numbers } => self.forwards.declined(boot, numbers),
             PeerMessage::Heartbeat { nodes } => self.heartbeats(now, &nodes),
-            PeerMessage::TransferLead(to) => self.step_raft(now, raft::Input::TransferLead(to), out),
+            PeerMessage::TransferLead(to) => {
+                self.step_raft(now, raft::Input::TransferLead(to), out)
+            }
             PeerMessage::Removed => out.push(Output::Removed),
         }
     }
@@ -396,9 +494,19 @@ impl ControlPlane {
         self.heartbeats(now, &nodes);
         let mut members = self.membership().members();
         // A new member knows its leader before the others.
-        members.extend(self.raft.leader().filter(|leader| !members.contains(leader)));
+        members.extend(
+            self.raft
+                .leader()
+                .filter(|leader| !members.contains(leader)),
+        );
         for to in members.into_iter().filter(|to| *to != self.options.raft.id) {
-            out.push(Output::Send { to, message: PeerMessage::Heartbeat { nodes: nodes.clone() }, after: None });
+            out.push(Output::Send {
+                to,
+                message: PeerMessage::Heartbeat {
+                    nodes: nodes.clone(),
+                },
+                after: None,
+            });
         }
     }
 
@@ -415,14 +523,34 @@ impl ControlPlane {
                 out.push(Output::Persist(id, batch));
             }
             raft::Output::Send { to, message, after } => {
-                out.push(Output::Send { to, message: PeerMessage::Raft(message), after });
+                out.push(Output::Send {
+                    to,
+                    message: PeerMessage::Raft(message),
+                    after,
+                });
             }
-            raft::Output::SendSnapshot { to, message, mark } => out.push(Output::SendSnapshot { to, message, mark }),
+            raft::Output::SendSnapshot { to, message, mark } => {
+                out.push(Output::SendSnapshot { to, message, mark })
+            }
             raft::Output::SnapshotWanted => self.snapshot_wanted = true,
             raft::Output::Install { mark, membership } => self.install(mark, membership, out),
-            raft::Output::Appended { proposal, term, index } => self.appended(proposal, term, index, out),
-            raft::Output::Apply { term, index, proposal, data } => self.apply(now, (term, index), proposal, &data, out),
-            raft::Output::Membership { term, index, membership, .. } => {
+            raft::Output::Appended {
+                proposal,
+                term,
+                index,
+            } => self.appended(proposal, term, index, out),
+            raft::Output::Apply {
+                term,
+                index,
+                proposal,
+                data,
+            } => self.apply(now, (term, index), proposal, &data, out),
+            raft::Output::Membership {
+                term,
+                index,
+                membership,
+                ..
+            } => {
                 self.applied = (index, term);
                 self.forwards.applied(index, term, &[]);
                 self.next_look = now.mono;
@@ -441,7 +569,8 @@ impl ControlPlane {
             raft::Output::Readable(OWN_READ) => self.current = true,
             raft::Output::Unreadable(OWN_READ) => self.asking = false,
             raft::Output::Readable(id) => {
-                // A client's read can overtake a repeated own read. It proves as much, and must not get the empty view.
+                // A client's read can overtake a repeated own read. It proves as much, and must not
+                // get the empty view.
                 self.current = true;
                 out.push(Output::Readable(id));
             }
@@ -450,7 +579,8 @@ impl ControlPlane {
         }
     }
 
-    /// Steps down. Waiting transactions can be retried elsewhere, and the leader's state is dropped.
+    /// Steps down. Waiting transactions can be retried elsewhere, and the leader's state is
+    /// dropped.
     fn follow(&mut self, out: &mut Vec<Output>) {
         self.leading = None;
         self.autopilot = Autopilot::default();
@@ -462,8 +592,16 @@ impl ControlPlane {
     }
 
     /// The state of another member takes the place of this one's.
-    fn install(&mut self, mark: raft::SnapshotMark, membership: raft::Membership, out: &mut Vec<Output>) {
-        let store = self.coming.take().expect("a snapshot is installed in the step that brings its state");
+    fn install(
+        &mut self,
+        mark: raft::SnapshotMark,
+        membership: raft::Membership,
+        out: &mut Vec<Output>,
+    ) {
+        let store = self
+            .coming
+            .take()
+            .expect("a snapshot is installed in the step that brings its state");
         self.store = *store;
         self.view = self.store.view();
         self.last_time = self.view.time();
@@ -499,27 +637,45 @@ impl ControlPlane {
         }
         let (origins, entry) = match proposal.and_then(|id| self.batches.remove(&id)) {
             Some(own) => (own.origins, own.entry),
-            // A committed entry that cannot be read would split the members: stop here rather than go on without it.
-            None => (Vec::new(), Entry::decode(data).expect("a committed entry is readable")),
+            // A committed entry that cannot be read would split the members: stop here rather than
+            // go on without it.
+            None => (
+                Vec::new(),
+                Entry::decode(data).expect("a committed entry is readable"),
+            ),
         };
         let before = self.view.clone();
         self.last_time = entry.time;
         let results = self.store.apply(term, &entry);
         self.view = self.store.view();
         self.forwards.applied(index, term, &results);
-        let own = origins.into_iter().zip(results).filter_map(|(origin, result)| Some((origin.own()?, result)));
+        let own = origins
+            .into_iter()
+            .zip(results)
+            .filter_map(|(origin, result)| Some((origin.own()?, result)));
         out.extend(own.map(|(id, result)| Output::Outcome(id, ProposalOutcome::Applied(result))));
         self.observe(&before);
     }
 
-    /// The empty entry that a new leader begins its term with: from here on its view has everything that was acknowledged before.
+    /// The empty entry that a new leader begins its term with: from here on its view has everything
+    /// that was acknowledged before.
     fn first_of_term(&mut self, now: Now, term: u64) {
         if self.leading != Some(term) {
             return;
         }
-        let manager = Manager::new((self.options.controllers)(&self.options.server, &mut self.rng));
+        let manager = Manager::new((self.options.controllers)(
+            &self.options.server,
+            &mut self.rng,
+        ));
         let member = (self.options.raft.id, Arc::clone(&self.options.server));
-        let leader = Leader::new(manager, &self.view, member, self.rng.fork(), self.next_action, now);
+        let leader = Leader::new(
+            manager,
+            &self.view,
+            member,
+            self.rng.fork(),
+            self.next_action,
+            now,
+        );
         self.leader = Some(leader);
         // A new leader has everything that was committed before its term.
         self.current = true;
@@ -527,20 +683,36 @@ impl ControlPlane {
 
     /// Passes the changes since a view to the leader.
     fn observe(&mut self, before: &View) {
-        let Some(leader) = &mut self.leader else { return };
+        let Some(leader) = &mut self.leader else {
+            return;
+        };
         let before = before.revision();
         for resource in self.view.changed_after(before) {
             // The window always reaches back to the entry before: it is trimmed in whole entries.
-            for change in self.view.changes_after(resource, before).unwrap_or_default() {
+            for change in self
+                .view
+                .changes_after(resource, before)
+                .unwrap_or_default()
+            {
                 leader.observe(&self.view, &change);
             }
         }
     }
 
     fn lead(&mut self, now: Now, is_tick: bool, out: &mut Vec<Output>) {
-        let (Some(leader), Some(term)) = (&mut self.leader, self.leading) else { return };
-        let requests = if is_tick { leader.run(&self.view, now) } else { leader.run_after_input(&self.view, now) };
-        out.extend(requests.into_iter().map(|(id, request)| Output::Prepare { id, term, request }));
+        let (Some(leader), Some(term)) = (&mut self.leader, self.leading) else {
+            return;
+        };
+        let requests = if is_tick {
+            leader.run(&self.view, now)
+        } else {
+            leader.run_after_input(&self.view, now)
+        };
+        out.extend(
+            requests
+                .into_iter()
+                .map(|(id, request)| Output::Prepare { id, term, request }),
+        );
     }
 
     /// Whether there is a list of members that the group is to follow.
@@ -548,8 +720,9 @@ impl ControlPlane {
         self.view.last_change(&MEMBERS) > Revision(0)
     }
 
-    /// After a silence, asks the voters whether this member is still in the group. A voter learns that by standing for election. A
-    /// learner that was removed while away would never get another message.
+    /// After a silence, asks the voters whether this member is still in the group. A voter learns
+    /// that by standing for election. A learner that was removed while away would never get another
+    /// message.
     fn ask_around(&mut self, now: Now, out: &mut Vec<Output>) {
         if now.mono.saturating_since(self.heard) < SILENCE_MAX
             || self.membership().suffrage(self.options.raft.id) != raft::Suffrage::Learner
@@ -559,7 +732,11 @@ impl ControlPlane {
         self.heard = now.mono;
         for to in self.membership().voters.clone() {
             let message = PeerMessage::Heartbeat { nodes: Vec::new() };
-            out.push(Output::Send { to, message, after: None });
+            out.push(Output::Send {
+                to,
+                message,
+                after: None,
+            });
         }
     }
 
@@ -577,13 +754,20 @@ impl ControlPlane {
         let settings = self.view.typed::<SettingsObject>(&ClusterSettings::key());
         let silence = settings.map(|object| Duration::from_secs(object.spec.voter_silence_seconds));
         let silent_max = silence.unwrap_or(self.options.autopilot.silent_max);
-        let options = AutopilotOptions { silent_max, ..self.options.autopilot };
+        let options = AutopilotOptions {
+            silent_max,
+            ..self.options.autopilot
+        };
         let step = self.autopilot.look(now.mono, &options, &records, &status);
-        let is_fulfilled = step.is_none() && status.membership.learners.is_empty() && !status.membership.is_joint();
+        let is_fulfilled = step.is_none()
+            && status.membership.learners.is_empty()
+            && !status.membership.is_joint();
         self.fulfilled = is_fulfilled.then(|| self.view.last_change(&MEMBERS));
         match step {
             None => {}
-            Some(autopilot::Step::TransferLead(to)) => self.step_raft(now, raft::Input::TransferLead(to), out),
+            Some(autopilot::Step::TransferLead(to)) => {
+                self.step_raft(now, raft::Input::TransferLead(to), out)
+            }
             Some(autopilot::Step::Change(change)) => {
                 tracing::info!(?change, "the members change");
                 let id = raft::ProposalId(self.next_batch);
@@ -594,13 +778,17 @@ impl ControlPlane {
     }
 
     fn snapshot(&mut self, now: Now, out: &mut Vec<Output>) {
-        // A large log may be unapplied right after a start. Saving now would only repeat the last snapshot.
+        // A large log may be unapplied right after a start. Saving now would only repeat the last
+        // snapshot.
         let nothing_new = self.applied.0 <= self.saved;
         // A snapshot costs as much as the state is large, so a larger state waits for a longer log.
         let factor = (self.view.total_bytes() / SNAPSHOT_AFTER_BYTES).max(1);
         let full = self.options.snapshot_after.saturating_mul(factor);
-        let enough =
-            if now.mono.saturating_since(self.snapshot_began) < SNAPSHOT_EARLY_AFTER { full } else { full / 4 };
+        let enough = if now.mono.saturating_since(self.snapshot_began) < SNAPSHOT_EARLY_AFTER {
+            full
+        } else {
+            full / 4
+        };
         let due = self.log_bytes >= enough || self.snapshot_wanted;
         if !due || self.snapshotting || nothing_new {
             return;
@@ -610,6 +798,10 @@ impl ControlPlane {
         self.snapshotting = true;
         self.snapshot_began = now.mono;
         let (index, term) = self.applied;
-        out.push(Output::SaveSnapshot { index, term, view: self.view.clone() });
+        out.push(Output::SaveSnapshot {
+            index,
+            term,
+            view: self.view.clone(),
+        });
     }
 }

@@ -1,8 +1,9 @@
-//! The feature level: a cluster uses new commands, deferred operations and encodings only once all members understand them.
+//! The feature level: a cluster uses new commands, deferred operations and encodings only once all
+//! members understand them.
 //!
-//! Every member writes its program's level and its memory into the cluster's record. The leader raises the cluster's level to the least of these,
-//! one record at a time, and never lowers it. A program that knows less than the cluster uses must not go on: it would misread the
-//! log.
+//! Every member writes its program's level and its memory into the cluster's record. The leader
+//! raises the cluster's level to the least of these, one record at a time, and never lowers it. A
+//! program that knows less than the cluster uses must not go on: it would misread the log.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::control_plane::ControlPlane;
 use crate::membership::members::{MEMBERS, MemberRecord};
 use crate::{Input, Output, ProposalId};
 
-/// This program's level. It rises with every version that writes data which its predecessor cannot read.
+/// This program's level. It rises with every version that writes data which its predecessor cannot
+/// read.
 pub const FEATURE_LEVEL: u32 = 1;
 /// How often a member says its level until the record has it, and the leader looks at the others'.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -42,17 +44,25 @@ type LookInputs = (Revision, Revision, bool);
 impl ControlPlane {
     /// The level that every member of the cluster understands: members must write nothing newer.
     pub fn feature_level(&self) -> u32 {
-        if self.has_list() { self.levels.level } else { self.options.feature_level }
+        if self.has_list() {
+            self.levels.level
+        } else {
+            self.options.feature_level
+        }
     }
 
-    /// Looks whether the cluster has become too new, and says this member's level where it is not known.
+    /// Looks whether the cluster has become too new, and says this member's level where it is not
+    /// known.
     pub(crate) fn look_at_levels(&mut self, now: Now, out: &mut Vec<Output>) {
         let changed = self.view().last_change(&CLUSTERS);
         if self.levels.seen != Some(changed) {
             self.levels.seen = Some(changed);
             self.levels.level = ClusterRecord::of(self.view()).feature_level;
             if self.levels.level > self.options.feature_level {
-                out.push(Output::Outdated { cluster: self.levels.level, own: self.options.feature_level });
+                out.push(Output::Outdated {
+                    cluster: self.levels.level,
+                    own: self.options.feature_level,
+                });
             }
         }
         // A stale view does no harm: its proposal fails the precondition.
@@ -70,15 +80,20 @@ impl ControlPlane {
         }
     }
 
-    /// When this member compares the record with its own level; `None` while nothing has changed since they agreed.
+    /// When this member compares the record with its own level; `None` while nothing has changed
+    /// since they agreed.
     pub(crate) fn next_look_at_levels(&self) -> Option<coracle_base::Instant> {
-        let is_agreed =
-            self.levels.agreed == Some(self.look_inputs()) && self.levels.agreed_voters == self.membership().voters;
+        let is_agreed = self.levels.agreed == Some(self.look_inputs())
+            && self.levels.agreed_voters == self.membership().voters;
         (self.has_list() && !is_agreed).then_some(self.levels.next_look)
     }
 
     fn look_inputs(&self) -> LookInputs {
-        (self.view().last_change(&CLUSTERS), self.view().last_change(&MEMBERS), self.is_leading())
+        (
+            self.view().last_change(&CLUSTERS),
+            self.view().last_change(&MEMBERS),
+            self.is_leading(),
+        )
     }
 
     /// The desired record, if it differs from the stored one.
@@ -96,15 +111,25 @@ impl ControlPlane {
             };
         }
         if self.is_leading() {
-            record.levels.retain(|id, _| members.iter().filter(stays).any(|member| member.id == *id));
+            record
+                .levels
+                .retain(|id, _| members.iter().filter(stays).any(|member| member.id == *id));
             record.memory.retain(|id, _| record.levels.contains_key(id));
             record.voters.clear();
             if !record.memory.is_empty() {
-                let voters = members.iter().filter(stays).filter(|it| self.membership().voters.contains(&it.id));
-                record.voters.extend(voters.map(|voter| (voter.id, voter.name.clone())));
+                let voters = members
+                    .iter()
+                    .filter(stays)
+                    .filter(|it| self.membership().voters.contains(&it.id));
+                record
+                    .voters
+                    .extend(voters.map(|voter| (voter.id, voter.name.clone())));
             }
-            let levels: Option<Vec<u32>> =
-                members.iter().filter(stays).map(|member| record.levels.get(&member.id).copied()).collect();
+            let levels: Option<Vec<u32>> = members
+                .iter()
+                .filter(stays)
+                .map(|member| record.levels.get(&member.id).copied())
+                .collect();
             if let Some(least) = levels.and_then(|levels| levels.into_iter().min()) {
                 record.feature_level = record.feature_level.max(least);
             }

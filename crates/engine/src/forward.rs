@@ -1,7 +1,8 @@
 //! Tracks forwarded transactions, on the forwarding member and on the leader.
 //!
-//! A member sends no transaction twice. Its own log shows the outcome of every transaction that may have been appended. A transaction that was
-//! never appended can be retried. Any other outcome is reported as unknown.
+//! A member sends no transaction twice. Its own log shows the outcome of every transaction that may
+//! have been appended. A transaction that was never appended can be retried. Any other outcome is
+//! reported as unknown.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -16,7 +17,8 @@ use crate::{ProposalId, ProposalOutcome};
 pub(crate) const WAITING_MAX: usize = 16_384;
 /// How long a member waits for the leader's receipt, which comes within a round trip or never.
 const WORD_WAIT: Duration = Duration::from_secs(10);
-/// Entries whose results are kept for transactions whose place is not known yet: the log may be faster than the leader's receipt.
+/// Entries whose results are kept for transactions whose place is not known yet: the log may be
+/// faster than the leader's receipt.
 const RECENT_MAX: usize = 1024;
 /// How many numbers of one member a leader remembers: it refuses any number older than these.
 const SEEN_MAX: usize = 16_384;
@@ -92,7 +94,16 @@ impl Forwards {
             self.next += 1;
             let bytes = transaction.size();
             self.bytes += bytes;
-            self.waiting.insert(number, Waiting { proposal, term, since: now, place: None, bytes });
+            self.waiting.insert(
+                number,
+                Waiting {
+                    proposal,
+                    term,
+                    since: now,
+                    place: None,
+                    bytes,
+                },
+            );
             numbered.push((number, transaction));
         }
         numbered
@@ -104,7 +115,13 @@ impl Forwards {
             return;
         }
         for (number, position) in positions {
-            let Some(waiting) = self.waiting.get_mut(&number).filter(|waiting| waiting.term == term) else { continue };
+            let Some(waiting) = self
+                .waiting
+                .get_mut(&number)
+                .filter(|waiting| waiting.term == term)
+            else {
+                continue;
+            };
             let position = usize::try_from(position).unwrap_or(usize::MAX);
             waiting.place = Some((index, position));
             self.bytes -= std::mem::take(&mut waiting.bytes);
@@ -125,7 +142,11 @@ impl Forwards {
             return;
         }
         for number in numbers {
-            if self.waiting.get(&number).is_some_and(|waiting| waiting.place.is_none()) {
+            if self
+                .waiting
+                .get(&number)
+                .is_some_and(|waiting| waiting.place.is_none())
+            {
                 self.finish(number, ProposalOutcome::NotLeader);
             }
         }
@@ -141,7 +162,9 @@ impl Forwards {
         let mut ended = Vec::new();
         for (number, waiting) in &self.waiting {
             let became = match waiting.place {
-                Some((place, position)) if place == index => outcome(waiting.term, position, term, outcomes),
+                Some((place, position)) if place == index => {
+                    outcome(waiting.term, position, term, outcomes)
+                }
                 // Terms never fall along a log, so no entry of an earlier term can follow.
                 Some(_) if waiting.term < term => ProposalOutcome::NotLeader,
                 // It may stand before this entry or have gone nowhere.
@@ -180,9 +203,16 @@ impl Forwards {
 
     /// Gives up on overdue receipts.
     pub(crate) fn expire(&mut self, now: Instant) {
-        // Every step calls this. Numbers rise with time, so the search ends at the first recent transaction.
-        let old = self.waiting.iter().take_while(|(_, waiting)| now.saturating_since(waiting.since) > WORD_WAIT);
-        let expired: Vec<u64> = old.filter(|(_, waiting)| waiting.place.is_none()).map(|(number, _)| *number).collect();
+        // Every step calls this. Numbers rise with time, so the search ends at the first recent
+        // transaction.
+        let old = self
+            .waiting
+            .iter()
+            .take_while(|(_, waiting)| now.saturating_since(waiting.since) > WORD_WAIT);
+        let expired: Vec<u64> = old
+            .filter(|(_, waiting)| waiting.place.is_none())
+            .map(|(number, _)| *number)
+            .collect();
         for number in expired {
             self.finish(number, ProposalOutcome::Unknown);
         }
@@ -206,10 +236,15 @@ fn outcome(term: u64, position: usize, applied: u64, outcomes: &[Outcome]) -> Pr
     if term != applied {
         return ProposalOutcome::NotLeader;
     }
-    outcomes.get(position).map_or(ProposalOutcome::Unknown, |outcome| ProposalOutcome::Applied(outcome.clone()))
+    outcomes
+        .get(position)
+        .map_or(ProposalOutcome::Unknown, |outcome| {
+            ProposalOutcome::Applied(outcome.clone())
+        })
 }
 
-/// The numbers that a leader has accepted from each member in its term, so that it ignores duplicates.
+/// The numbers that a leader has accepted from each member in its term, so that it ignores
+/// duplicates.
 #[derive(Debug, Default)]
 pub(crate) struct Accepted {
     term: u64,
@@ -219,17 +254,21 @@ pub(crate) struct Accepted {
 impl Accepted {
     /// This member leads in a new term.
     pub(crate) fn begin(&mut self, term: u64) {
-        *self = Self { term, seen: BTreeMap::new() };
+        *self = Self {
+            term,
+            seen: BTreeMap::new(),
+        };
     }
 
-    /// Whether a number arrives for the first time. A number for another term, or one older than all remembered ones, counts as
-    /// a possible duplicate.
+    /// Whether a number arrives for the first time. A number for another term, or one older than
+    /// all remembered ones, counts as a possible duplicate.
     pub(crate) fn is_new(&mut self, term: u64, from: MemberId, boot: u64, number: u64) -> bool {
         if term != self.term {
             return false;
         }
         // A start of a member ends every earlier one.
-        self.seen.retain(|(member, other), _| *member != from || *other == boot);
+        self.seen
+            .retain(|(member, other), _| *member != from || *other == boot);
         let seen = self.seen.entry((from, boot)).or_default();
         let too_old = seen.len() >= SEEN_MAX && seen.first().is_some_and(|oldest| number < *oldest);
         if too_old || !seen.insert(number) {

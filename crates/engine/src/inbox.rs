@@ -1,6 +1,7 @@
 //! The order in which a busy control plane takes its inputs.
 //!
-//! Raft's timeouts assume that a peer's message never waits behind thousands of proposals. So a driver keeps two queues.
+//! Raft's timeouts assume that a peer's message never waits behind thousands of proposals. So a
+//! driver keeps two queues.
 
 use crate::Input;
 
@@ -59,7 +60,15 @@ mod tests {
         let mut order = InboxOrder::default();
         let mut urgent = "AB".chars();
         let mut ordinary = "abcd".chars();
-        let pop = || order.next(|queue| if queue == Priority::Urgent { urgent.next() } else { ordinary.next() });
+        let pop = || {
+            order.next(|queue| {
+                if queue == Priority::Urgent {
+                    urgent.next()
+                } else {
+                    ordinary.next()
+                }
+            })
+        };
         assert_eq!(std::iter::from_fn(pop).collect::<String>(), "AaBbcd");
     }
 }

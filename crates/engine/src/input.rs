@@ -13,15 +13,18 @@ use crate::{ActionId, PeerMessage};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId(pub u64);
 
-/// How far the two clocks may drift apart between two steps before the driver says [`Input::ClockJumped`]. This exceeds clock
-/// slewing, and no grace period is shorter.
+/// How far the two clocks may drift apart between two steps before the driver says
+/// [`Input::ClockJumped`]. This exceeds clock slewing, and no grace period is shorter.
 pub const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(2);
 
 /// Whether the clocks drifted apart between two readings.
 pub fn clock_jumped(before: Now, now: Now) -> bool {
     let mono = now.mono.saturating_since(before.mono);
     let expected = before.wall + mono;
-    now.wall.saturating_since(expected).max(expected.saturating_since(now.wall)) > CLOCK_DRIFT_MAX
+    now.wall
+        .saturating_since(expected)
+        .max(expected.saturating_since(now.wall))
+        > CLOCK_DRIFT_MAX
 }
 
 /// An input of [`crate::ControlPlane::step`].
@@ -36,9 +39,11 @@ pub enum Input {
     Unreachable(MemberId),
     /// A member's process appears to have ended: its connection broke, and its port is closed.
     Gone(MemberId),
-    /// A member has started or stopped, or a link has failed or healed: see [`coracle_raft::Config::quiesce`].
+    /// A member has started or stopped, or a link has failed or healed: see
+    /// [`coracle_raft::Config::quiesce`].
     LinksChanged,
-    /// The state that another member sent with [`crate::Output::SendSnapshot`] is here, complete, durable and read.
+    /// The state that another member sent with [`crate::Output::SendSnapshot`] is here, complete,
+    /// durable and read.
     SnapshotReceived {
         /// The sender.
         from: MemberId,
@@ -49,8 +54,8 @@ pub enum Input {
     },
     /// A state is complete on another member, or did not get there.
     SnapshotSent(MemberId, bool),
-    /// A request is to see everything that was acknowledged before it was made: see [`crate::Wait::Read`]. The driver chooses the id, below
-    /// the highest that there is.
+    /// A request is to see everything that was acknowledged before it was made: see
+    /// [`crate::Wait::Read`]. The driver chooses the id, below the highest that there is.
     Read(ReadId),
     /// This member, whether it leads or not, asks that another one leads.
     TransferLead(MemberId),
@@ -58,7 +63,8 @@ pub enum Input {
     HandOver,
     /// Everything up to this batch is durable.
     Persisted(PersistId),
-    /// How much of the log's reserve is left, from 0 to 100 percent. Below 100 the disk is full: see [`crate::ProposalOutcome::DiskFull`].
+    /// How much of the log's reserve is left, from 0 to 100 percent. Below 100 the disk is full:
+    /// see [`crate::ProposalOutcome::DiskFull`].
     Reserve(u8),
     /// A transaction that a request machine prepared. A member that does not lead forwards it.
     Submit(ProposalId, Transaction),
@@ -66,14 +72,18 @@ pub enum Input {
     Answered(ActionId, Response),
     /// A node's agent is alive; a member that does not lead tells the leader.
     Heartbeat(String),
-    /// The monotonic and the wall clock drifted apart by more than [`crate::CLOCK_DRIFT_MAX`] since the last step: the machine
-    /// slept, or its clock was set. Nothing counts as missed for that time.
+    /// The monotonic and the wall clock drifted apart by more than [`crate::CLOCK_DRIFT_MAX`] since
+    /// the last step: the machine slept, or its clock was set. Nothing counts as missed for that
+    /// time.
     ClockJumped,
-    /// The answer to [`crate::Output::CheckLinks`]: the members without a connection, and their names for messages.
+    /// The answer to [`crate::Output::CheckLinks`]: the members without a connection, and their
+    /// names for messages.
     LinksDown(Vec<(MemberId, String)>),
-    /// The snapshot that was asked for last could not be saved: the next one is when the log has grown again.
+    /// The snapshot that was asked for last could not be saved: the next one is when the log has
+    /// grown again.
     SnapshotFailed,
-    /// The snapshot of this index is damaged or missing. If it is the last one, the member saves another: its peers and its next start need it.
+    /// The snapshot of this index is damaged or missing. If it is the last one, the member saves
+    /// another: its peers and its next start need it.
     SnapshotUnreadable(u64),
     /// A snapshot of the state at this index is durable.
     SnapshotSaved {
@@ -93,8 +103,19 @@ mod tests {
         let before = Now::default();
         let later = before.after(Duration::from_secs(100));
         assert!(!clock_jumped(before, later));
-        assert!(!clock_jumped(before, Now { wall: later.wall + CLOCK_DRIFT_MAX, ..later }));
-        let slept = Now { wall: later.wall + Duration::from_secs(3), ..later };
-        assert!(clock_jumped(before, slept) && clock_jumped(slept, later.after(Duration::from_secs(1))));
+        assert!(!clock_jumped(
+            before,
+            Now {
+                wall: later.wall + CLOCK_DRIFT_MAX,
+                ..later
+            }
+        ));
+        let slept = Now {
+            wall: later.wall + Duration::from_secs(3),
+            ..later
+        };
+        assert!(
+            clock_jumped(before, slept) && clock_jumped(slept, later.after(Duration::from_secs(1)))
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A leader's work besides replication: it runs the controllers and the scheduler, and sends their actions to the API server.
+//! A leader's work besides replication: it runs the controllers and the scheduler, and sends their
+//! actions to the API server.
 //!
 //! This state ends with the leadership. A new leader resyncs from its view.
 
@@ -27,11 +28,12 @@ use serde_json::Value;
 use crate::bootstrap;
 use crate::leader::action::ActionId;
 
-/// How many keys are reconciled in one step, and how many pods are placed: a step stays under a millisecond.
+/// How many keys are reconciled in one step, and how many pods are placed: a step stays under a
+/// millisecond.
 const RECONCILES_PER_STEP: usize = 8;
 const DECISIONS_PER_STEP: usize = 16;
-/// The inputs that may go before the next slice of a resync, which takes milliseconds. With a slice for each input, a client's
-/// write would wait for most of a new leader's resync.
+/// The inputs that may go before the next slice of a resync, which takes milliseconds. With a slice
+/// for each input, a client's write would wait for most of a new leader's resync.
 const INPUTS_PER_SLICE: usize = 64;
 /// The scheduler's name in its Events.
 const SCHEDULER: &str = "default-scheduler";
@@ -47,12 +49,14 @@ const ROLE_AGGREGATION: &str = "clusterrole-aggregation-controller";
 /// The most requests that the leader has in flight. Further decisions wait for a later step.
 const ACTIONS_IN_FLIGHT_MAX: usize = 2048;
 
-/// How long the leader waits for an answer. A driver ends every request sooner: a proposal takes 30 s at most, and conflicts allow
-/// five more of them and 30 s of overtaken runs. After this time, the request's task must have died.
+/// How long the leader waits for an answer. A driver ends every request sooner: a proposal takes 30
+/// s at most, and conflicts allow five more of them and 30 s of overtaken runs. After this time,
+/// the request's task must have died.
 const ANSWER_MAX: Duration = Duration::from_mins(5);
 
-/// How many Normal Events of one reason the controllers record at once, and how far apart after that. The recorder limits only the
-/// Events of each object. client-go also drops Events beyond a queue of 1,000, which a controller drains at 20 requests a second.
+/// How many Normal Events of one reason the controllers record at once, and how far apart after
+/// that. The recorder limits only the Events of each object. client-go also drops Events beyond a
+/// queue of 1,000, which a controller drains at 20 requests a second.
 const NOTICES_MAX: u32 = 1000;
 const NOTICE_MILLIS: u64 = 50;
 
@@ -61,7 +65,8 @@ const NOTICE_MILLIS: u64 = 50;
 enum Origin {
     Controller(WorkId),
     Scheduler(Box<Scheduled>),
-    /// With the objects that follow this flight's. A cluster counts as started once its Services exist, so the order matters.
+    /// With the objects that follow this flight's. A cluster counts as started once its Services
+    /// exist, so the order matters.
     Bootstrap(VecDeque<Action>),
     /// No component waits for the result.
     Nobody,
@@ -83,7 +88,8 @@ struct Flight {
     origin: Origin,
     user: &'static str,
     execution: Execution,
-    /// The time of the decision. Its Events carry this time, so they sort before the effects of its other actions.
+    /// The time of the decision. Its Events carry this time, so they sort before the effects of its
+    /// other actions.
     begun: Now,
 }
 
@@ -130,7 +136,8 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// A new leader, which checks every object once. `first_action` keeps ids apart from an earlier lead's.
+    /// A new leader, which checks every object once. `first_action` keeps ids apart from an earlier
+    /// lead's.
     pub(crate) fn new(
         manager: Manager,
         view: &View,
@@ -217,12 +224,21 @@ impl Leader {
         }
     }
 
-    /// Gives up on answers that never come: their keys fail, and are tried again like any that failed.
+    /// Gives up on answers that never come: their keys fail, and are tried again like any that
+    /// failed.
     fn expire(&mut self, now: Now) {
-        while let Some((id, _)) = self.awaited.first_key_value().filter(|(_, (until, _))| *until <= now.mono) {
+        while let Some((id, _)) = self
+            .awaited
+            .first_key_value()
+            .filter(|(_, (until, _))| *until <= now.mono)
+        {
             let id = *id;
-            tracing::error!(id = id.0, "a request of the control plane was never answered");
-            let status = Status::failure(504, Some(Reason::Timeout), "the request was never answered");
+            tracing::error!(
+                id = id.0,
+                "a request of the control plane was never answered"
+            );
+            let status =
+                Status::failure(504, Some(Reason::Timeout), "the request was never answered");
             self.answered(id, &status.into(), now);
         }
     }
@@ -242,9 +258,16 @@ impl Leader {
             let works = self.manager.next(view, now, RECONCILES_PER_STEP);
             self.more |= works.len() == RECONCILES_PER_STEP;
             for work in works {
-                self.launch(Origin::Controller(work.id), work.controller, work.actions, now);
+                self.launch(
+                    Origin::Controller(work.id),
+                    work.controller,
+                    work.actions,
+                    now,
+                );
             }
-            let decisions = self.scheduler.schedule(view, now, &mut self.rng, DECISIONS_PER_STEP);
+            let decisions = self
+                .scheduler
+                .schedule(view, now, &mut self.rng, DECISIONS_PER_STEP);
             self.more |= decisions.len() == DECISIONS_PER_STEP;
             for decision in decisions {
                 self.decide(&decision, view, now);
@@ -253,13 +276,20 @@ impl Leader {
                 self.write_event(SCHEDULER, write, now);
             }
         }
-        self.inputs_first = if self.is_resyncing() { INPUTS_PER_SLICE } else { 0 };
+        self.inputs_first = if self.is_resyncing() {
+            INPUTS_PER_SLICE
+        } else {
+            0
+        };
         std::mem::take(&mut self.out)
     }
 
-    /// [`Self::run`] after an input. During a resync it leaves most slices to ticks, which a driver gives when no input waits.
+    /// [`Self::run`] after an input. During a resync it leaves most slices to ticks, which a driver
+    /// gives when no input waits.
     pub(crate) fn run_after_input(&mut self, view: &View, now: Now) -> Vec<(ActionId, Request)> {
-        let Some(left) = self.inputs_first.checked_sub(1) else { return self.run(view, now) };
+        let Some(left) = self.inputs_first.checked_sub(1) else {
+            return self.run(view, now);
+        };
         self.inputs_first = left;
         std::mem::take(&mut self.out)
     }
@@ -279,55 +309,101 @@ impl Leader {
         }
         let manager = self.manager.next_wakeup();
         let scheduler = self.scheduler.next_wakeup();
-        [manager, scheduler, self.series.next_wakeup(), given_up].into_iter().flatten().min()
+        [manager, scheduler, self.series.next_wakeup(), given_up]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn decide(&mut self, decision: &Decision, view: &View, now: Now) {
         let mut actions = Vec::new();
-        actions.extend(decision.status_patch(view, now).map(|patch| status(decision.pod(), patch)));
+        actions.extend(
+            decision
+                .status_patch(view, now)
+                .map(|patch| status(decision.pod(), patch)),
+        );
         match decision {
             Decision::Bind { pod, uid, node } => {
-                actions.push(Action::Bind { pod: pod.clone(), uid: uid.clone(), node: node.clone() });
+                actions.push(Action::Bind {
+                    pod: pod.clone(),
+                    uid: uid.clone(),
+                    node: node.clone(),
+                });
             }
             Decision::Reserve { patches, .. } => {
-                let write = |(key, patch)| Action::Patch { key, subresource: None, patch: Patch::Merge(patch) };
+                let write = |(key, patch)| Action::Patch {
+                    key,
+                    subresource: None,
+                    patch: Patch::Merge(patch),
+                };
                 actions.extend(patches.iter().cloned().map(write));
             }
             Decision::Unschedulable { victims, .. } => {
-                let patches =
-                    victims.iter().filter_map(|v| Some(status(&v.pod, Decision::victim_patch(view, v, now)?)));
+                let patches = victims
+                    .iter()
+                    .filter_map(|v| Some(status(&v.pod, Decision::victim_patch(view, v, now)?)));
                 actions.extend(patches);
                 actions.extend(victims.iter().map(|victim| {
                     let key = victim.pod.clone();
                     let uid = Some(victim.uid.clone());
-                    Action::Delete { key, uid, revision: None, propagation: None, grace_period: None }
-                        .after([victim.pod.clone()])
+                    Action::Delete {
+                        key,
+                        uid,
+                        revision: None,
+                        propagation: None,
+                        grace_period: None,
+                    }
+                    .after([victim.pod.clone()])
                 }));
             }
         }
         let with_revision = |event: SchedulerEvent| {
-            let revision = view.object(&event.pod).map(|pod| pod.revision()).unwrap_or_default();
+            let revision = view
+                .object(&event.pod)
+                .map(|pod| pod.revision())
+                .unwrap_or_default();
             (event, revision)
         };
         let events = decision.events().into_iter().map(with_revision).collect();
-        let attempts = actions.iter().map(|action| (action.verb(), action.target().clone())).collect();
-        let scheduled = Scheduled { decision: decision.clone(), attempts, events };
-        self.launch(Origin::Scheduler(Box::new(scheduled)), SCHEDULER, actions, now);
+        let attempts = actions
+            .iter()
+            .map(|action| (action.verb(), action.target().clone()))
+            .collect();
+        let scheduled = Scheduled {
+            decision: decision.clone(),
+            attempts,
+            events,
+        };
+        self.launch(
+            Origin::Scheduler(Box::new(scheduled)),
+            SCHEDULER,
+            actions,
+            now,
+        );
     }
 
     /// Gives the pod the Event and the condition about a refused decision.
     fn report(&mut self, decision: &Decision, failure: &Failure, view: &View, now: Now) {
-        let Some(pod) = view.object(decision.pod()) else { return };
+        let Some(pod) = view.object(decision.pod()) else {
+            return;
+        };
         let event = decision.refusal(&failure.status.message);
-        let patch = decision.error_patch(view, &event.message, now).map(|patch| status(decision.pod(), patch));
+        let patch = decision
+            .error_patch(view, &event.message, now)
+            .map(|patch| status(decision.pod(), patch));
         self.launch(Origin::Nobody, SCHEDULER, Vec::from_iter(patch), now);
         self.record_series(&event, pod.revision(), now, now);
     }
 
     /// Creates the first missing objects, as far as they are of one resource.
     fn bootstrap(&mut self, mut missing: VecDeque<Action>, now: Now) {
-        let Some(resource) = missing.front().map(|first| first.target().resource.clone()) else { return };
-        let count = missing.iter().take_while(|action| action.target().resource == resource).count();
+        let Some(resource) = missing.front().map(|first| first.target().resource.clone()) else {
+            return;
+        };
+        let count = missing
+            .iter()
+            .take_while(|action| action.target().resource == resource)
+            .count();
         let actions = missing.drain(..count).collect();
         self.launch(Origin::Bootstrap(missing), SERVER, actions, now);
     }
@@ -335,7 +411,15 @@ impl Leader {
     fn launch(&mut self, origin: Origin, user: &'static str, actions: Vec<Action>, now: Now) {
         let id = self.next_flight;
         self.next_flight += 1;
-        self.flights.insert(id, Flight { origin, user, execution: Execution::new(actions), begun: now });
+        self.flights.insert(
+            id,
+            Flight {
+                origin,
+                user,
+                execution: Execution::new(actions),
+                begun: now,
+            },
+        );
         self.advance(id, now);
     }
 
@@ -355,18 +439,34 @@ impl Leader {
                 self.record(user, record, decided, now);
                 continue;
             }
-            let account = if user == SERVER { UserInfo::admin(SERVER) } else { UserInfo::controller(user) };
+            let account = if user == SERVER {
+                UserInfo::admin(SERVER)
+            } else {
+                UserInfo::controller(user)
+            };
             let target = action.target().clone();
             match action::request(&self.registry, account, manager_of(user), action) {
                 Some(request) => self.request(Awaited::Action { flight: id, index }, request, now),
-                None => flight.execution.answered(index, Err(Status::not_found(&target.resource, &target.name))),
+                None => flight.execution.answered(
+                    index,
+                    Err(Status::not_found(&target.resource, &target.name)),
+                ),
             }
         }
     }
 
-    fn record_series(&mut self, event: &SchedulerEvent, revision: Revision, decided: Now, now: Now) {
+    fn record_series(
+        &mut self,
+        event: &SchedulerEvent,
+        revision: Revision,
+        decided: Now,
+        now: Now,
+    ) {
         let reporter = (SCHEDULER, self.instance.as_str());
-        if let Some(write) = self.series.record(reporter, event, revision, decided, &mut self.rng) {
+        if let Some(write) = self
+            .series
+            .record(reporter, event, revision, decided, &mut self.rng)
+        {
             self.write_event(SCHEDULER, write, now);
         }
     }
@@ -376,7 +476,10 @@ impl Leader {
         if record.event_type == EventType::Normal && !tokens.has_token(now.mono) {
             return;
         }
-        if let Some(write) = self.recorder.record(component, None, record, decided, &mut self.rng) {
+        if let Some(write) = self
+            .recorder
+            .record(component, None, record, decided, &mut self.rng)
+        {
             tokens.take(now.mono);
             self.write_event(component, write, now);
         }
@@ -384,17 +487,33 @@ impl Leader {
 
     fn write_event(&mut self, component: &str, write: EventWrite, now: Now) {
         let (awaited, action) = match write {
-            EventWrite::Create { namespace, object } => {
-                (Awaited::Event, Action::Create { key: ObjectKey::new(EVENTS, &namespace, ""), object })
-            }
-            EventWrite::Count { namespace, name, patch } => {
+            EventWrite::Create { namespace, object } => (
+                Awaited::Event,
+                Action::Create {
+                    key: ObjectKey::new(EVENTS, &namespace, ""),
+                    object,
+                },
+            ),
+            EventWrite::Count {
+                namespace,
+                name,
+                patch,
+            } => {
                 let key = ObjectKey::new(EVENTS, &namespace, &name);
                 let patch = Patch::Merge(patch);
-                (Awaited::EventCount(name), Action::Patch { key, subresource: None, patch })
+                (
+                    Awaited::EventCount(name),
+                    Action::Patch {
+                        key,
+                        subresource: None,
+                        patch,
+                    },
+                )
             }
         };
         let user = UserInfo::controller(component);
-        if let Some(request) = action::request(&self.registry, user, manager_of(component), action) {
+        if let Some(request) = action::request(&self.registry, user, manager_of(component), action)
+        {
             self.request(awaited, request, now);
         }
     }
@@ -407,11 +526,15 @@ impl Leader {
     }
 
     fn land(&mut self, id: u64, now: Now) {
-        let Some(flight) = self.flights.remove(&id) else { return };
+        let Some(flight) = self.flights.remove(&id) else {
+            return;
+        };
         let results = flight.execution.into_results();
         match flight.origin {
             Origin::Controller(work) => self.manager.finished(now, work, results),
-            Origin::Scheduler(scheduled) => self.land_decision(*scheduled, results, flight.begun, now),
+            Origin::Scheduler(scheduled) => {
+                self.land_decision(*scheduled, results, flight.begun, now)
+            }
             Origin::Bootstrap(missing) => {
                 for status in results.into_iter().flatten().filter_map(Result::err) {
                     tracing::warn!(%status, "an object that every cluster has cannot be made");
@@ -422,15 +545,37 @@ impl Leader {
         }
     }
 
-    fn land_decision(&mut self, scheduled: Scheduled, results: Vec<ActionResult>, decided: Now, now: Now) {
-        let Scheduled { decision, attempts, events } = scheduled;
-        let failure =
-            |((verb, target), result): (_, ActionResult)| Some(Failure { verb, target, status: result?.err()? });
-        let failures: Vec<Failure> = attempts.into_iter().zip(results).filter_map(failure).collect();
-        self.scheduler.finished(now, decision.pod(), failures.is_empty());
+    fn land_decision(
+        &mut self,
+        scheduled: Scheduled,
+        results: Vec<ActionResult>,
+        decided: Now,
+        now: Now,
+    ) {
+        let Scheduled {
+            decision,
+            attempts,
+            events,
+        } = scheduled;
+        let failure = |((verb, target), result): (_, ActionResult)| {
+            Some(Failure {
+                verb,
+                target,
+                status: result?.err()?,
+            })
+        };
+        let failures: Vec<Failure> = attempts
+            .into_iter()
+            .zip(results)
+            .filter_map(failure)
+            .collect();
+        self.scheduler
+            .finished(now, decision.pod(), failures.is_empty());
         for (event, revision) in events {
             // A Normal Event reports a binding or a deletion, which must have happened.
-            if event.event_type == EventType::Warning || failures.iter().all(|failure| failure.target != event.pod) {
+            if event.event_type == EventType::Warning
+                || failures.iter().all(|failure| failure.target != event.pod)
+            {
                 self.record_series(&event, revision, decided, now);
             }
         }
@@ -442,7 +587,11 @@ impl Leader {
 }
 
 fn status(pod: &ObjectKey, patch: Value) -> Action {
-    Action::Patch { key: pod.clone(), subresource: Some("status"), patch: Patch::Merge(patch) }
+    Action::Patch {
+        key: pod.clone(),
+        subresource: Some("status"),
+        patch: Patch::Merge(patch),
+    }
 }
 
 fn manager_of(user: &str) -> &'static str {

@@ -1,7 +1,8 @@
 //! `ControlPlane` and `NodeAgent` composed, behind closed `Input` and `Output` enums.
 //!
-//! The engine only routes: consensus decides in `raft`, state lives in `store`, semantics in `apiserver`, decisions in
-//! `controllers`, `scheduler` and `node`. It reads no clock and does no IO: a driver (or a simulator) does things.
+//! The engine only routes: consensus decides in `raft`, state lives in `store`, semantics in
+//! `apiserver`, decisions in `controllers`, `scheduler` and `node`. It reads no clock and does no
+//! IO: a driver (or a simulator) does things.
 
 mod bootstrap;
 mod cluster_record;
@@ -25,7 +26,9 @@ mod statistics;
 pub mod worker;
 
 pub use cluster_record::{CLUSTERS, ClusterRecord, PublicKeys};
-pub use control_plane::{ControlPlane, ControlPlaneOptions, Restored, SNAPSHOT_AFTER_BYTES, default_controllers};
+pub use control_plane::{
+    ControlPlane, ControlPlaneOptions, Restored, SNAPSHOT_AFTER_BYTES, default_controllers,
+};
 pub use feature_level::FEATURE_LEVEL;
 pub use inbox::{InboxOrder, Priority};
 pub use input::{CLOCK_DRIFT_MAX, Input, ProposalId, clock_jumped};

@@ -1,6 +1,8 @@
-//! The controllers that need a disk, a key or a socket. They run on every member, with the watches and the queue of the leader's controllers.
+//! The controllers that need a disk, a key or a socket. They run on every member, with the watches
+//! and the queue of the leader's controllers.
 //!
-//! A reconcile is a chain of pure steps. Each step asks the driver for one [`Job`], and names the step that takes its result.
+//! A reconcile is a chain of pure steps. Each step asks the driver for one [`Job`], and names the
+//! step that takes its result.
 
 mod aggregator;
 mod image_copies;
@@ -25,7 +27,9 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 pub use self::aggregator::{Availability, SweepCall, Sweeper};
-pub use self::image_copies::{ImageCall, ImageCopies, ImageStep, LocalImage, Occasion, compare_image, write_image};
+pub use self::image_copies::{
+    ImageCall, ImageCopies, ImageStep, LocalImage, Occasion, compare_image, write_image,
+};
 pub use self::manager::{Input, Job, MemberManager, Output};
 pub use self::misplaced_pods::MisplacedPods;
 pub use self::removed_nodes::RemovedNodes;
@@ -45,23 +49,34 @@ pub fn ready_nodes(view: &View, own: &str) -> Vec<(String, NodeRuntimes)> {
         let runtimes = NodeRuntimes::of(view.object(&ObjectKey::new(NODES, "", &name))?)?;
         is_ready(view, &name).then_some((name, runtimes))
     };
-    member_names(view, own).into_iter().filter_map(ready).collect()
+    member_names(view, own)
+        .into_iter()
+        .filter_map(ready)
+        .collect()
 }
 
 /// The same without workers. Only their copies of an image count, because a worker may lie.
 pub fn trusted_nodes(view: &View, own: &str) -> Vec<(String, NodeRuntimes)> {
     let workers = workers(view);
-    ready_nodes(view, own).into_iter().filter(|(node, _)| !workers.contains(node)).collect()
+    ready_nodes(view, own)
+        .into_iter()
+        .filter(|(node, _)| !workers.contains(node))
+        .collect()
 }
 
 /// The names of the workers' nodes.
 pub fn workers(view: &View) -> Vec<String> {
     let members = MemberRecord::all(view).into_iter();
-    members.filter(|member| member.wants == Wants::Worker).map(|member| member.name).collect()
+    members
+        .filter(|member| member.wants == Wants::Worker)
+        .map(|member| member.name)
+        .collect()
 }
 
 fn member_names(view: &View, own: &str) -> Vec<String> {
-    let members = MemberRecord::all(view).into_iter().filter(|member| member.wants != Wants::Removed);
+    let members = MemberRecord::all(view)
+        .into_iter()
+        .filter(|member| member.wants != Wants::Removed);
     let mut names: Vec<String> = members.map(|member| member.name).collect();
     if names.iter().all(|name| name != own) {
         names.push(own.to_owned());
@@ -70,12 +85,17 @@ fn member_names(view: &View, own: &str) -> Vec<String> {
 }
 
 fn is_ready(view: &View, node: &str) -> bool {
-    view.typed::<Value>(&ObjectKey::new(NODES, "", node)).is_some_and(|node| Node(&node).is_ready())
+    view.typed::<Value>(&ObjectKey::new(NODES, "", node))
+        .is_some_and(|node| Node(&node).is_ready())
 }
 
 /// The request that deletes this pod with its grace period, and no successor of the same name.
 fn deletion_of(pod: &Object, user: &str) -> Request {
-    let path = format!("/api/v1/namespaces/{}/pods/{}", pod.key().namespace, pod.key().name);
+    let path = format!(
+        "/api/v1/namespaces/{}/pods/{}",
+        pod.key().namespace,
+        pod.key().name
+    );
     Request::new(Method::Delete, path, UserInfo::admin(user))
         .json(json!({"preconditions": {"uid": pod.metadata().uid}}))
 }
@@ -91,7 +111,8 @@ pub struct Context<'a> {
     pub leads: bool,
 }
 
-/// A controller of one member. Only this crate can build its steps, so a driver cannot implement it.
+/// A controller of one member. Only this crate can build its steps, so a driver cannot implement
+/// it.
 pub trait MemberController: Sized + Send + 'static {
     /// The name in metrics and spans.
     const NAME: &'static str;
@@ -125,7 +146,10 @@ enum Requeue {
 type Then<C, T> = Box<dyn FnOnce(&mut C, Context<'_>, T) -> Step<C> + Send>;
 
 /// The decision of one step: a job, or the end of the reconcile.
-#[expect(missing_debug_implementations, reason = "it holds a closure, and the manager takes it apart at once")]
+#[expect(
+    missing_debug_implementations,
+    reason = "it holds a closure, and the manager takes it apart at once"
+)]
 pub struct Step<C: MemberController>(Next<C>);
 
 enum Next<C: MemberController> {
@@ -135,11 +159,17 @@ enum Next<C: MemberController> {
 }
 
 impl<C: MemberController> Step<C> {
-    fn request(request: Request, then: impl FnOnce(&mut C, Context<'_>, Response) -> Self + Send + 'static) -> Self {
+    fn request(
+        request: Request,
+        then: impl FnOnce(&mut C, Context<'_>, Response) -> Self + Send + 'static,
+    ) -> Self {
         Self(Next::Request(Box::new(request), Box::new(then)))
     }
 
-    fn call(call: C::Call, then: impl FnOnce(&mut C, Context<'_>, C::Answer) -> Self + Send + 'static) -> Self {
+    fn call(
+        call: C::Call,
+        then: impl FnOnce(&mut C, Context<'_>, C::Answer) -> Self + Send + 'static,
+    ) -> Self {
         Self(Next::Call(call, Box::new(then)))
     }
 

@@ -1,6 +1,8 @@
-//! The nodes of one process: their agents, the feed of their objects, their Events, and the fake nodes of a leader.
+//! The nodes of one process: their agents, the feed of their objects, their Events, and the fake
+//! nodes of a leader.
 //!
-//! The set decides which agent hears what and when. Its driver carries outputs to runtimes, the API server and the brain.
+//! The set decides which agent hears what and when. Its driver carries outputs to runtimes, the API
+//! server and the brain.
 
 mod adoption;
 mod events;
@@ -43,7 +45,8 @@ pub enum NodeSetInput {
     Tick,
     /// The agent of a node with a real runtime joins. It hears of no object before [`Self::List`].
     Join(Box<NodeAgent>),
-    /// A node gets a full listing, because it is new or may have missed changes. No view may be older than an earlier one.
+    /// A node gets a full listing, because it is new or may have missed changes. No view may be
+    /// older than an earlier one.
     List(Arc<str>, View),
     /// The newest view, whenever it changes and when [`NodeSet::wants_view`] says so.
     View {
@@ -56,7 +59,8 @@ pub enum NodeSetInput {
     Agent(Arc<str>, Input),
     /// The answer to [`NodeSetOutput::Request`].
     Answer(Arc<str>, NodeRequest, Response),
-    /// A test kills a container behind the back of its node's agent. A set without that node ignores it.
+    /// A test kills a container behind the back of its node's agent. A set without that node
+    /// ignores it.
     Kill(Arc<str>, ContainerId),
 }
 
@@ -69,7 +73,8 @@ pub enum NodeSetOutput {
     Runtime(RuntimeCommand),
     /// Save this, and tell the agent [`Input::CheckpointSaved`].
     Checkpoint(Checkpoint),
-    /// Give the control plane [`crate::Input::Heartbeat`]. A fake node that still waits for its agent has no measurements.
+    /// Give the control plane [`crate::Input::Heartbeat`]. A fake node that still waits for its
+    /// agent has no measurements.
     Heartbeat(Option<Heartbeat>),
     /// A pod has this address from now on, or (`None`) no pod has.
     Route(IpAddr, Option<Uid>),
@@ -116,7 +121,8 @@ pub struct NodeSet {
     /// One recorder serves all nodes, so that its bound holds for the process.
     recorder: EventRecorder,
     event_budget: EventBudget,
-    /// Events that runtimes sent before their nodes joined. A runtime starts first, and reports a missing Engine only once.
+    /// Events that runtimes sent before their nodes joined. A runtime starts first, and reports a
+    /// missing Engine only once.
     early: Vec<(Arc<str>, Input)>,
     timers: DelayQueue<Arc<str>>,
     /// The inputs since the last tick.
@@ -152,17 +158,23 @@ impl NodeSet {
 
     /// When the next step has something to do without any other input.
     pub fn next_wakeup(&self) -> Option<Instant> {
-        if self.adoption.needs_tick() { Some(Instant::ZERO) } else { self.timers.next() }
+        if self.adoption.needs_tick() {
+            Some(Instant::ZERO)
+        } else {
+            self.timers.next()
+        }
     }
 
     /// Whether [`NodeSetInput::View`] must come before other inputs, even with an unchanged view.
     ///
-    /// Waiting fake nodes and pods have room, or a stream of inputs would hide changes until the watch window has lost them.
+    /// Waiting fake nodes and pods have room, or a stream of inputs would hide changes until the
+    /// watch window has lost them.
     pub fn wants_view(&self) -> bool {
         self.turns >= TURNS_MAX || self.adoption.can_start()
     }
 
-    /// Whether the next view starts a fake node. That is a long step, so the driver lets other work go first.
+    /// Whether the next view starts a fake node. That is a long step, so the driver lets other work
+    /// go first.
     pub fn adopts_next(&self) -> bool {
         self.adoption.can_adopt()
     }
@@ -173,7 +185,11 @@ impl NodeSet {
     }
 
     /// One step. It never waits. Each output comes with the name of its node.
-    pub fn step(&mut self, now: Now, input: NodeSetInput) -> std::vec::Drain<'_, (Arc<str>, NodeSetOutput)> {
+    pub fn step(
+        &mut self,
+        now: Now,
+        input: NodeSetInput,
+    ) -> std::vec::Drain<'_, (Arc<str>, NodeSetOutput)> {
         if crate::clock_jumped(std::mem::replace(&mut self.now, now), now) {
             self.step_all(|| Input::ClockJumped);
         }
@@ -193,11 +209,17 @@ impl NodeSet {
                     self.tick();
                 }
             }
-            NodeSetInput::Agent(node, input) if self.nodes.contains_key(&node) => self.step_agent(&node, input),
-            NodeSetInput::Agent(node, input @ Input::Runtime(_)) if self.early.len() < EARLY_MAX => {
+            NodeSetInput::Agent(node, input) if self.nodes.contains_key(&node) => {
+                self.step_agent(&node, input)
+            }
+            NodeSetInput::Agent(node, input @ Input::Runtime(_))
+                if self.early.len() < EARLY_MAX =>
+            {
                 self.early.push((node, input));
             }
-            NodeSetInput::Agent(node, _) => tracing::debug!(%node, "an input for an unknown node is dropped"),
+            NodeSetInput::Agent(node, _) => {
+                tracing::debug!(%node, "an input for an unknown node is dropped")
+            }
             NodeSetInput::Answer(node, NodeRequest(Requester::Agent(id)), response) => {
                 self.adoption.requests = self.adoption.requests.saturating_sub(1);
                 self.step_agent(&node, Input::Answer(id, response));
@@ -217,17 +239,30 @@ impl NodeSet {
 
     /// Ends the set, and returns each node with the addresses of its pods.
     pub fn into_routes(self) -> impl Iterator<Item = (Arc<str>, BTreeSet<IpAddr>)> {
-        self.nodes.into_iter().map(|(name, node)| (name, node.addresses))
+        self.nodes
+            .into_iter()
+            .map(|(name, node)| (name, node.addresses))
     }
 
     fn join(&mut self, agent: NodeAgent, fake: Option<FakeNode>) -> Arc<str> {
         let name: Arc<str> = agent.config().name.as_str().into();
         let addresses = BTreeSet::new();
         let events = EventQueue::default();
-        let node = Node { name: Arc::clone(&name), agent, fake, addresses, events, due: None };
+        let node = Node {
+            name: Arc::clone(&name),
+            agent,
+            fake,
+            addresses,
+            events,
+            due: None,
+        };
         self.nodes.insert(Arc::clone(&name), Box::new(node));
         self.step_agent(&name, Input::Tick);
-        for (_, input) in self.early.extract_if(.., |(node, _)| *node == name).collect::<Vec<_>>() {
+        for (_, input) in self
+            .early
+            .extract_if(.., |(node, _)| *node == name)
+            .collect::<Vec<_>>()
+        {
             self.step_agent(&name, input);
         }
         self.step_agent(&name, Input::HeartbeatEvery(self.heartbeat_interval));
@@ -261,7 +296,11 @@ impl NodeSet {
         self.find_fake_nodes(view);
         self.read_settings(view);
         let (news, anew) = self.feed.poll(view);
-        let relisted: Vec<String> = if anew { self.feed.nodes().cloned().collect() } else { Vec::new() };
+        let relisted: Vec<String> = if anew {
+            self.feed.nodes().cloned().collect()
+        } else {
+            Vec::new()
+        };
         for node in &relisted {
             self.step_agent(node, Input::Listing);
         }
@@ -284,7 +323,9 @@ impl NodeSet {
             return;
         }
         let settings = view.typed::<SettingsObject>(&ClusterSettings::key());
-        let interval = settings.map_or_else(ClusterSettings::default, |object| object.spec).heartbeat_interval();
+        let interval = settings
+            .map_or_else(ClusterSettings::default, |object| object.spec)
+            .heartbeat_interval();
         self.heartbeat_interval = interval;
         self.step_all(|| Input::HeartbeatEvery(interval));
     }
@@ -296,18 +337,35 @@ impl NodeSet {
     }
 
     fn tell(&mut self, name: &str, event: WatchEvent, view: &View) {
-        let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) = &event else {
+        let (WatchEvent::Added(object)
+        | WatchEvent::Modified(object)
+        | WatchEvent::Deleted(object)) = &event
+        else {
             return;
         };
-        let Some(node) = self.nodes.get_mut(name) else { return };
+        let Some(node) = self.nodes.get_mut(name) else {
+            return;
+        };
         let resource = object.key().resource.clone();
         match &mut node.fake {
-            Some(_) if resource == NODES && adoption::has_lost_mark(object, view) => return self.dismiss(name),
+            Some(_) if resource == NODES && adoption::has_lost_mark(object, view) => {
+                return self.dismiss(name);
+            }
             Some(fake) if resource == PODS => fake.pod_changed(object, self.now),
             None if resource == PODS => {
                 let is_deleted = matches!(event, WatchEvent::Deleted(_));
-                let output = if is_deleted { NodeSetOutput::PodDeleted } else { NodeSetOutput::PodExists };
-                self.out.extend(object.metadata().uid.clone().map(|uid| (Arc::clone(&node.name), output(uid))));
+                let output = if is_deleted {
+                    NodeSetOutput::PodDeleted
+                } else {
+                    NodeSetOutput::PodExists
+                };
+                self.out.extend(
+                    object
+                        .metadata()
+                        .uid
+                        .clone()
+                        .map(|uid| (Arc::clone(&node.name), output(uid))),
+                );
             }
             _ => {}
         }
@@ -317,7 +375,8 @@ impl NodeSet {
     fn tick(&mut self) {
         self.turns = 0;
         self.adoption.starts = 0;
-        // Wakes each agent once. An agent that is due again waits until other inputs have had their turn.
+        // Wakes each agent once. An agent that is due again waits until other inputs have had their
+        // turn.
         let due: Vec<Arc<str>> = std::iter::from_fn(|| self.timers.pop(self.now.mono)).collect();
         for name in due {
             if let Some(node) = self.nodes.get_mut(&name) {
@@ -334,7 +393,9 @@ impl NodeSet {
 
     /// Passes the due events of a fake runtime to its agent. Returns whether there were any.
     fn tell_due(&mut self, name: &str) -> bool {
-        let Some(fake) = self.nodes.get_mut(name).and_then(|node| node.fake.as_mut()) else { return false };
+        let Some(fake) = self.nodes.get_mut(name).and_then(|node| node.fake.as_mut()) else {
+            return false;
+        };
         let due = fake.due(self.now);
         let any = !due.is_empty();
         for event in due {
@@ -344,7 +405,9 @@ impl NodeSet {
     }
 
     fn step_agent(&mut self, name: &str, input: Input) {
-        let Some(node) = self.nodes.get_mut(name) else { return };
+        let Some(node) = self.nodes.get_mut(name) else {
+            return;
+        };
         let now = self.now;
         for output in node.agent.step(now, input) {
             let output = match (output, &mut node.fake) {
@@ -369,7 +432,9 @@ impl NodeSet {
                 }
                 (Output::Event(record), _) => {
                     if self.event_budget.allows(record.event_type, now.mono)
-                        && let Some(write) = self.recorder.record("kubelet", Some(name), &record, now, &mut self.rng)
+                        && let Some(write) =
+                            self.recorder
+                                .record("kubelet", Some(name), &record, now, &mut self.rng)
                     {
                         self.event_budget.spend(record.event_type, now.mono);
                         node.events.push(write);
@@ -381,8 +446,13 @@ impl NodeSet {
             };
             self.out.push((Arc::clone(&node.name), output));
         }
-        let due =
-            [node.agent.next_wakeup(), node.fake.as_ref().and_then(FakeNode::next_wakeup)].into_iter().flatten().min();
+        let due = [
+            node.agent.next_wakeup(),
+            node.fake.as_ref().and_then(FakeNode::next_wakeup),
+        ]
+        .into_iter()
+        .flatten()
+        .min();
         // A starting pod takes many steps, and each leaves its agent due at once.
         let from_now = |due: Option<Instant>| due.map(|due| due.max(now.mono));
         if from_now(due) == from_now(node.due) {

@@ -11,13 +11,14 @@ use crate::{ActionId, PeerMessage, ProposalId};
 pub enum ProposalOutcome {
     /// The transaction reached apply, which accepted or refused it.
     Applied(Result<Applied, Refused>),
-    /// There is no leader, or the leader changed before the proposal was applied. The proposal will never take effect. It can be
-    /// tried again.
+    /// There is no leader, or the leader changed before the proposal was applied. The proposal will
+    /// never take effect. It can be tried again.
     NotLeader,
-    /// Too much waits here already, or this member's disk does not answer: nothing was done, and nothing will be. It can be tried again later,
-    /// or at another member.
+    /// Too much waits here already, or this member's disk does not answer: nothing was done, and
+    /// nothing will be. It can be tried again later, or at another member.
     Busy,
-    /// This member's disk is full, and the log keeps its reserve for deletions and small updates. The proposal will never take effect.
+    /// This member's disk is full, and the log keeps its reserve for deletions and small updates.
+    /// The proposal will never take effect.
     DiskFull,
     /// The outcome is unknown: the leader died before its receipt, or this member lagged too far.
     Unknown,
@@ -38,8 +39,9 @@ pub enum Output {
         /// The batch that must be durable first.
         after: Option<PersistId>,
     },
-    /// Move the state of this snapshot, which was saved last, to another member: there `message` comes with it in
-    /// [`crate::Input::SnapshotReceived`]. Then tell [`crate::Input::SnapshotSent`] here, also after a failure.
+    /// Move the state of this snapshot, which was saved last, to another member: there `message`
+    /// comes with it in [`crate::Input::SnapshotReceived`]. Then tell
+    /// [`crate::Input::SnapshotSent`] here, also after a failure.
     SendSnapshot {
         /// The receiver.
         to: MemberId,
@@ -48,13 +50,16 @@ pub enum Output {
         /// Which one.
         mark: SnapshotMark,
     },
-    /// The state is now the one that came with [`crate::Input::SnapshotReceived`]. The batch that names it follows.
+    /// The state is now the one that came with [`crate::Input::SnapshotReceived`]. The batch that
+    /// names it follows.
     Installed(SnapshotMark),
-    /// This read can be answered from the view: it has everything that was acknowledged before the read was asked for.
+    /// This read can be answered from the view: it has everything that was acknowledged before the
+    /// read was asked for.
     Readable(ReadId),
     /// The read failed: no leader answered in time, or too many reads wait. The answer is 504.
     Unreadable(ReadId),
-    /// Tell in [`crate::Input::LinksDown`] which of these members have no connection. A driver without connections need not answer.
+    /// Tell in [`crate::Input::LinksDown`] which of these members have no connection. A driver
+    /// without connections need not answer.
     CheckLinks(Vec<MemberId>),
     /// The leader has changed, as far as this member knows.
     Leader(Option<MemberId>),
@@ -62,7 +67,8 @@ pub enum Output {
     Membership(Membership),
     /// This member was removed from the cluster: it can stop.
     Removed,
-    /// The cluster's feature level exceeds this program's. The member must stop and needs a newer program.
+    /// The cluster's feature level exceeds this program's. The member must stop and needs a newer
+    /// program.
     Outdated {
         /// The cluster's feature level.
         cluster: u32,
@@ -71,8 +77,8 @@ pub enum Output {
     },
     /// A proposal's outcome; the view has it already.
     Outcome(ProposalId, ProposalOutcome),
-    /// Take this request through the API server, with `term` in every transaction that comes of it, and tell
-    /// [`crate::Input::Answered`].
+    /// Take this request through the API server, with `term` in every transaction that comes of it,
+    /// and tell [`crate::Input::Answered`].
     Prepare {
         /// To be given back with the answer.
         id: ActionId,
@@ -81,7 +87,8 @@ pub enum Output {
         /// The request.
         request: Request,
     },
-    /// Save the state at this index: encode the view elsewhere, make it durable, and tell [`crate::Input::SnapshotSaved`].
+    /// Save the state at this index: encode the view elsewhere, make it durable, and tell
+    /// [`crate::Input::SnapshotSaved`].
     SaveSnapshot {
         /// The index of the last entry in it.
         index: u64,

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// The version of [`PeerMessage`] with all types in it.
 const FORMAT: u8 = 2;
-/// The longest message: an entry of one transaction is as large as a request's body, and others are cut before.
+/// The longest message: an entry of one transaction is as large as a request's body, and others are
+/// cut before.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// How many transactions one message forwards, and how many heartbeats it carries.
 pub(crate) const FORWARDED_MAX: usize = 4096;
@@ -34,7 +35,8 @@ pub enum PeerMessage {
         /// The transactions, each with a number that the sender uses once in this start.
         transactions: Vec<(u64, Transaction)>,
     },
-    /// Where forwarded transactions stand in the log. Their outcomes follow when that index is applied.
+    /// Where forwarded transactions stand in the log. Their outcomes follow when that index is
+    /// applied.
     Forwarded {
         /// The start of the receiver that forwarded them.
         boot: u64,
@@ -52,7 +54,8 @@ pub enum PeerMessage {
         /// Their numbers.
         numbers: Vec<u64>,
     },
-    /// To all members: the agents of these nodes are alive. Without any, to voters: am I still one of you?
+    /// To all members: the agents of these nodes are alive. Without any, to voters: am I still one
+    /// of you?
     Heartbeat {
         /// The nodes' names.
         nodes: Vec<String>,
@@ -83,7 +86,9 @@ impl PeerMessage {
             Self::Forward { transactions, .. } => (transactions.len(), FORWARDED_MAX),
             Self::Forwarded { positions, .. } => (positions.len(), FORWARDED_MAX),
             Self::Declined { numbers, .. } => (numbers.len(), FORWARDED_MAX),
-            Self::Heartbeat { nodes } if nodes.iter().any(|node| node.len() > NODE_NAME_BYTES_MAX) => {
+            Self::Heartbeat { nodes }
+                if nodes.iter().any(|node| node.len() > NODE_NAME_BYTES_MAX) =>
+            {
                 return Err("the name of a node is too long".into());
             }
             Self::Heartbeat { nodes } => (nodes.len(), NODES_MAX),
@@ -107,16 +112,29 @@ mod tests {
 
     fn messages() -> Vec<PeerMessage> {
         let key = ObjectKey::new(CONFIG_MAPS, "default", "a");
-        let transaction = Transaction { writes: vec![Write::Delete { key }], ..Transaction::default() };
+        let transaction = Transaction {
+            writes: vec![Write::Delete { key }],
+            ..Transaction::default()
+        };
         vec![
             PeerMessage::Forward {
                 term: 3,
                 boot: u64::MAX,
                 transactions: vec![(1, transaction.clone()), (7, transaction)],
             },
-            PeerMessage::Forwarded { boot: 1, term: 2, index: 300, positions: vec![(1, 0), (7, 1)] },
-            PeerMessage::Declined { boot: 1, numbers: vec![5, 6] },
-            PeerMessage::Heartbeat { nodes: vec!["node-1".into(), "node-2".into()] },
+            PeerMessage::Forwarded {
+                boot: 1,
+                term: 2,
+                index: 300,
+                positions: vec![(1, 0), (7, 1)],
+            },
+            PeerMessage::Declined {
+                boot: 1,
+                numbers: vec![5, 6],
+            },
+            PeerMessage::Heartbeat {
+                nodes: vec!["node-1".into(), "node-2".into()],
+            },
             PeerMessage::TransferLead(MemberId(3)),
             PeerMessage::Removed,
         ]
@@ -144,7 +162,10 @@ mod tests {
         let mut rng = Rng::seeded(1);
         for good in messages().iter().map(PeerMessage::encode) {
             for length in 0..good.len() {
-                assert!(PeerMessage::decode(&good[..length]).is_err(), "{length} bytes");
+                assert!(
+                    PeerMessage::decode(&good[..length]).is_err(),
+                    "{length} bytes"
+                );
             }
             for _ in 0..500 {
                 let mut bad = good.clone();
@@ -159,13 +180,28 @@ mod tests {
 
     #[test]
     fn what_is_beyond_its_bounds_is_refused() {
-        let long = PeerMessage::Heartbeat { nodes: vec!["n".repeat(254)] };
-        let many = PeerMessage::Declined { boot: 1, numbers: vec![0; FORWARDED_MAX + 1] };
+        let long = PeerMessage::Heartbeat {
+            nodes: vec!["n".repeat(254)],
+        };
+        let many = PeerMessage::Declined {
+            boot: 1,
+            numbers: vec![0; FORWARDED_MAX + 1],
+        };
         let huge = vec![FORMAT; PEER_MESSAGE_BYTES_MAX + 1];
         for bytes in [long.encode(), many.encode(), huge] {
             PeerMessage::decode(&bytes).unwrap_err();
         }
-        assert!(PeerMessage::decode(&[1, 6]).unwrap_err().to_string().contains("format version is 1"));
-        assert!(PeerMessage::decode(&[FORMAT, 99]).unwrap_err().to_string().contains("this version does not know"));
+        assert!(
+            PeerMessage::decode(&[1, 6])
+                .unwrap_err()
+                .to_string()
+                .contains("format version is 1")
+        );
+        assert!(
+            PeerMessage::decode(&[FORMAT, 99])
+                .unwrap_err()
+                .to_string()
+                .contains("this version does not know")
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Notices that a member reaches no majority, so that it can tell its clients at once.
 //!
-//! Otherwise each request would time out waiting for a leader, and a laptop's owner could not see its running pods.
+//! Otherwise each request would time out waiting for a leader, and a laptop's owner could not see
+//! its running pods.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,10 +14,12 @@ use coracle_raft::MemberId;
 const CHECK_EVERY: Duration = Duration::from_millis(150);
 /// How often a member with a leader checks its link to the leader.
 const LED_CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How many checks in a row find no majority before requests are refused: an election in a healthy group takes less.
+/// How many checks in a row find no majority before requests are refused: an election in a healthy
+/// group takes less.
 const CHECKS: u32 = 4;
 
-/// The state of a member that reaches no majority of the voters. Its text names the voters that do not answer.
+/// The state of a member that reaches no majority of the voters. Its text names the voters that do
+/// not answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumLoss {
     missing: Arc<[String]>,
@@ -25,14 +28,24 @@ pub struct QuorumLoss {
 impl QuorumLoss {
     /// The loss of the members with these names.
     pub fn without(names: impl IntoIterator<Item = String>) -> Self {
-        Self { missing: names.into_iter().collect() }
+        Self {
+            missing: names.into_iter().collect(),
+        }
     }
 }
 
 impl fmt::Display for QuorumLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verb = if self.missing.len() == 1 { "does" } else { "do" };
-        write!(f, "no majority of the members is there: {} {verb} not answer", self.missing.join(", "))
+        let verb = if self.missing.len() == 1 {
+            "does"
+        } else {
+            "do"
+        };
+        write!(
+            f,
+            "no majority of the members is there: {} {verb} not answer",
+            self.missing.join(", ")
+        )
     }
 }
 
@@ -41,7 +54,8 @@ impl fmt::Display for QuorumLoss {
 pub(crate) struct QuorumMonitor {
     leader: Option<MemberId>,
     voters: Vec<MemberId>,
-    /// When the next check is due. A leader needs none, because Raft makes it step down without a majority.
+    /// When the next check is due. A leader needs none, because Raft makes it step down without a
+    /// majority.
     due: Option<Instant>,
     /// The checks in a row that found no majority.
     failed: u32,
@@ -57,7 +71,8 @@ impl QuorumMonitor {
         self.due
     }
 
-    /// Takes the group after a step. Returns the members whose links the driver must check, if a check is due.
+    /// Takes the group after a step. Returns the members whose links the driver must check, if a
+    /// check is due.
     pub(crate) fn step(
         &mut self,
         now: Instant,
@@ -68,7 +83,8 @@ impl QuorumMonitor {
         if self.leader != leader || self.voters != voters {
             self.leader = leader;
             self.voters = voters.to_vec();
-            self.due = (leader != Some(me) && voters.iter().any(|voter| *voter != me)).then_some(now);
+            self.due =
+                (leader != Some(me) && voters.iter().any(|voter| *voter != me)).then_some(now);
             // A request that follows the new leader's first state must not meet the old verdict.
             if leader.is_some() || self.due.is_none() {
                 self.failed = 0;
@@ -78,21 +94,38 @@ impl QuorumMonitor {
         self.due.filter(|due| *due <= now)?;
         self.due = Some(now + CHECK_EVERY);
         let outgoing_leader = leader.filter(|leader| !voters.contains(leader));
-        Some(voters.iter().copied().chain(outgoing_leader).filter(|member| *member != me).collect())
+        Some(
+            voters
+                .iter()
+                .copied()
+                .chain(outgoing_leader)
+                .filter(|member| *member != me)
+                .collect(),
+        )
     }
 
-    /// Takes the members without a link, and their names. Returns whether this check made the loss certain.
+    /// Takes the members without a link, and their names. Returns whether this check made the loss
+    /// certain.
     pub(crate) fn checked(&mut self, now: Instant, mut down: Vec<(MemberId, String)>) -> bool {
-        let Some(due) = &mut self.due else { return false };
+        let Some(due) = &mut self.due else {
+            return false;
+        };
         // A learner starts no election, so it keeps a lost leader. Only the link shows the loss.
-        let is_led = self.leader.is_some_and(|leader| down.iter().all(|(member, _)| *member != leader));
+        let is_led = self
+            .leader
+            .is_some_and(|leader| down.iter().all(|(member, _)| *member != leader));
         if is_led {
             *due = now + LED_CHECK_EVERY;
         }
         down.retain(|(member, _)| self.voters.contains(member));
         let has_majority = is_led || down.len() * 2 < self.voters.len();
-        self.failed = if has_majority { 0 } else { self.failed.saturating_add(1) };
-        self.loss = (self.failed >= CHECKS).then(|| QuorumLoss::without(down.into_iter().map(|(_, name)| name)));
+        self.failed = if has_majority {
+            0
+        } else {
+            self.failed.saturating_add(1)
+        };
+        self.loss = (self.failed >= CHECKS)
+            .then(|| QuorumLoss::without(down.into_iter().map(|(_, name)| name)));
         self.failed == CHECKS
     }
 }

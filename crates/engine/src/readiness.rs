@@ -1,4 +1,5 @@
-//! What a member may answer from its own state, and which requests must first pass the read barrier.
+//! What a member may answer from its own state, and which requests must first pass the read
+//! barrier.
 
 use coracle_api::{Method, Request};
 use coracle_apiserver::ServerOptions;
@@ -10,9 +11,11 @@ use crate::QuorumLoss;
 /// How far a member's published view can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// The member may lack writes that were acknowledged before its start. It publishes the view of an empty store.
+    /// The member may lack writes that were acknowledged before its start. It publishes the view of
+    /// an empty store.
     Starting,
-    /// The view has every write from before the start. Other members may have acknowledged newer ones.
+    /// The view has every write from before the start. Other members may have acknowledged newer
+    /// ones.
     Current,
     /// The member is current and the only one, so its view is always the newest.
     Alone,
@@ -27,7 +30,8 @@ impl Readiness {
 
 /// What a driver has published of its [`crate::ControlPlane`]. Each call returns the newest value.
 ///
-/// The driver publishes a view before the readiness that describes it, and the machines read the readiness first.
+/// The driver publishes a view before the readiness that describes it, and the machines read the
+/// readiness first.
 pub trait Published {
     /// [`crate::ControlPlane::readiness`].
     fn readiness(&self) -> Readiness;
@@ -39,19 +43,20 @@ pub trait Published {
     fn quorum_loss(&self) -> Option<QuorumLoss>;
 }
 
-/// When a request passes the read barrier, after which the view has every earlier acknowledged write.
+/// When a request passes the read barrier, after which the view has every earlier acknowledged
+/// write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Barrier {
     /// The request runs on any view.
     Never,
     /// Before the request runs.
     First,
-    /// The request first runs on any view. If it yields one transaction, the preconditions check its assumptions at its position
-    /// in the log. After a refusal it runs on a view that includes that position. Any other result is dropped, and the request
-    /// runs again behind the barrier.
+    /// The request first runs on any view. If it yields one transaction, the preconditions check
+    /// its assumptions at its position in the log. After a refusal it runs on a view that includes
+    /// that position. Any other result is dropped, and the request runs again behind the barrier.
     ///
-    /// Inputs outside the preconditions (roles, limits, a custom kind's schema) may be as old as the view. kube-apiserver has the
-    /// same lag from its watches.
+    /// Inputs outside the preconditions (roles, limits, a custom kind's schema) may be as old as
+    /// the view. kube-apiserver has the same lag from its watches.
     UnlessProposed,
 }
 
@@ -62,10 +67,13 @@ impl Barrier {
         let is_stateless = || matches!(request.path.as_str(), "/livez" | "/healthz" | "/version");
         match member.readiness() {
             Readiness::Alone => Self::Never,
-            Readiness::Starting if is_stateless() && check_request(options, &member.view(), request).is_ok() => {
+            Readiness::Starting
+                if is_stateless() && check_request(options, &member.view(), request).is_ok() =>
+            {
                 Self::Never
             }
-            // The empty view was never the cluster's state, so it does not even answer `resourceVersion=0`.
+            // The empty view was never the cluster's state, so it does not even answer
+            // `resourceVersion=0`.
             Readiness::Starting => Self::First,
             Readiness::Current if is_stateless() => Self::Never,
             Readiness::Current => match request.method {
@@ -78,5 +86,9 @@ impl Barrier {
 }
 
 fn has_resource_version(request: &Request) -> bool {
-    request.query.iter().find(|(name, _)| name == "resourceVersion").is_some_and(|(_, value)| !value.is_empty())
+    request
+        .query
+        .iter()
+        .find(|(name, _)| name == "resourceVersion")
+        .is_some_and(|(_, value)| !value.is_empty())
 }

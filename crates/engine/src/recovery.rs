@@ -1,16 +1,20 @@
-//! A cluster that begins again with one member: from a backup, or from a survivor's data when the majority is lost for good.
+//! A cluster that begins again with one member: from a backup, or from a survivor's data when the
+//! majority is lost for good.
 
 use coracle_store::{Entry, Store};
 
 use crate::cluster_record::ClusterRecord;
 use crate::membership::members::MemberRecord;
 
-/// How far the revision jumps. No cluster writes this much between a backup and its loss, so no client sees time go back.
+/// How far the revision jumps. No cluster writes this much between a backup and its loss, so no
+/// client sees time go back.
 pub const REVISION_JUMP: u64 = 1_000_000_000;
 
-/// Begins a new incarnation of the cluster with `survivor`. The caller has removed every other full member.
+/// Begins a new incarnation of the cluster with `survivor`. The caller has removed every other full
+/// member.
 ///
-/// All earlier revisions count as compacted, so clients list again. A list of members that is empty stays so.
+/// All earlier revisions count as compacted, so clients list again. A list of members that is empty
+/// stays so.
 pub fn found_anew(store: &mut Store, term: u64, survivor: &MemberRecord, incarnation: &str) {
     let view = store.view();
     let mut entry = Entry::at(view.time());
@@ -50,18 +54,38 @@ mod tests {
         let mut store = Store::new(StoreOptions::default());
         for member in members {
             let transactions = vec![member.create(&store.view()).unwrap()];
-            store.apply(1, &Entry { transactions, ..Entry::at(Timestamp::from_secs(7)) });
+            store.apply(
+                1,
+                &Entry {
+                    transactions,
+                    ..Entry::at(Timestamp::from_secs(7))
+                },
+            );
         }
         store
     }
 
     #[test]
     fn the_survivor_votes_in_a_new_incarnation_and_a_worker_stays() {
-        let mut store = with_members(&[record(1, Wants::Removed), record(2, Wants::Auto), record(3, Wants::Worker)]);
-        let survivor = MemberRecord { wants: Wants::Voter, ..record(2, Wants::Auto) };
+        let mut store = with_members(&[
+            record(1, Wants::Removed),
+            record(2, Wants::Auto),
+            record(3, Wants::Worker),
+        ]);
+        let survivor = MemberRecord {
+            wants: Wants::Voter,
+            ..record(2, Wants::Auto)
+        };
         found_anew(&mut store, 9, &survivor, "second life");
         let view = store.view();
-        assert_eq!(MemberRecord::all(&view), [record(1, Wants::Removed), survivor, record(3, Wants::Worker)]);
+        assert_eq!(
+            MemberRecord::all(&view),
+            [
+                record(1, Wants::Removed),
+                survivor,
+                record(3, Wants::Worker)
+            ]
+        );
         assert_eq!(ClusterRecord::of(&view).incarnation, "second life");
         assert_eq!(view.time(), Timestamp::from_secs(7), "no time has passed");
     }

@@ -1,6 +1,8 @@
-//! The path of a request through a member: the read barrier, the API server, and the proposals that come of it.
+//! The path of a request through a member: the read barrier, the API server, and the proposals that
+//! come of it.
 //!
-//! Every driver steps a [`RequestHandler`] for each request, on any thread. The handler decides, and the driver only waits.
+//! Every driver steps a [`RequestHandler`] for each request, on any thread. The handler decides,
+//! and the driver only waits.
 
 mod proposal;
 mod wait;
@@ -11,7 +13,8 @@ use std::time::Duration;
 
 use coracle_api::{Method, Request, Response, Status};
 use coracle_apiserver::{
-    Callout, Heartbeats, Listing, Next, Proposed, RequestMachine, Resume, ServerOptions, TunnelSpec, Watcher,
+    Callout, Heartbeats, Listing, Next, Proposed, RequestMachine, Resume, ServerOptions,
+    TunnelSpec, Watcher,
 };
 use coracle_base::{Now, Rng};
 
@@ -20,7 +23,8 @@ use crate::readiness::{Barrier, Published};
 pub use proposal::Proposal;
 pub use wait::{Interrupted, Wait, Waited, unavailable};
 
-/// How long a read waits for a revision that the member has not reached (Kubernetes' own three seconds).
+/// How long a read waits for a revision that the member has not reached (Kubernetes' own three
+/// seconds).
 const REVISION_WAIT: Duration = Duration::from_secs(3);
 
 /// The API server's final result for a request.
@@ -42,7 +46,9 @@ impl Answer {
         match self {
             Self::Response(response) => response,
             Self::List(listing) => listing.into_response(),
-            Self::Watch(_) | Self::Tunnel(_) => Status::bad_request("streams are not served here").into(),
+            Self::Watch(_) | Self::Tunnel(_) => {
+                Status::bad_request("streams are not served here").into()
+            }
         }
     }
 }
@@ -71,7 +77,8 @@ pub struct RequestHandler {
 }
 
 impl RequestHandler {
-    /// Starts a request. `term` is that of [`crate::Output::Prepare`], and `None` for a client. `rng` gives uids and generated names.
+    /// Starts a request. `term` is that of [`crate::Output::Prepare`], and `None` for a client.
+    /// `rng` gives uids and generated names.
     pub fn start(
         member: &impl Published,
         (options, heartbeats): (&Arc<ServerOptions>, &Heartbeats),
@@ -81,13 +88,23 @@ impl RequestHandler {
         rng: Rng,
     ) -> (Self, Step) {
         // A leader's view is current, and apply refuses the transactions of a past term.
-        let barrier = if term.is_some() { Barrier::Never } else { Barrier::of(&request, options, member) };
+        let barrier = if term.is_some() {
+            Barrier::Never
+        } else {
+            Barrier::of(&request, options, member)
+        };
         let accepts_stale = barrier == Barrier::First && is_read_by_person(&request);
         let again = (barrier == Barrier::UnlessProposed).then(|| request.clone());
         let new = |request| {
-            RequestMachine::new(Arc::clone(options), request, rng.clone()).with_heartbeats(heartbeats.clone())
+            RequestMachine::new(Arc::clone(options), request, rng.clone())
+                .with_heartbeats(heartbeats.clone())
         };
-        let mut handler = Self { machine: new(request), term, accepts_stale, proposal: None };
+        let mut handler = Self {
+            machine: new(request),
+            term,
+            accepts_stale,
+            proposal: None,
+        };
         if barrier == Barrier::First {
             return (handler, Step::Wait(Wait::Read));
         }
@@ -106,7 +123,8 @@ impl RequestHandler {
     ///
     /// # Panics
     ///
-    /// After [`Step::Done`], or with a result that the last step did not ask for: that is a defect of the driver.
+    /// After [`Step::Done`], or with a result that the last step did not ask for: that is a defect
+    /// of the driver.
     pub fn resume(&mut self, member: &impl Published, now: Now, waited: Waited) -> Step {
         if let Some(proposal) = &mut self.proposal {
             let step = proposal.resume(member, waited);
@@ -118,11 +136,17 @@ impl RequestHandler {
                 let refusal = || Answer::Response(why.read_status().into());
                 return Step::Done(self.answer_from_last(member, now).unwrap_or_else(refusal));
             }
-            Waited::Submitted(_) => panic!("a request without a proposal was resumed with an outcome"),
+            Waited::Submitted(_) => {
+                panic!("a request without a proposal was resumed with an outcome")
+            }
             Waited::SubmittedAll(outcomes) => {
-                let outcomes = outcomes.into_iter().map(|outcome| proposal::result(member, outcome));
+                let outcomes = outcomes
+                    .into_iter()
+                    .map(|outcome| proposal::result(member, outcome));
                 Resume::CompletedAll(
-                    outcomes.map(|result| result.map_or_else(Proposed::Failed, Proposed::Completed)).collect(),
+                    outcomes
+                        .map(|result| result.map_or_else(Proposed::Failed, Proposed::Completed))
+                        .collect(),
                 )
             }
             Waited::Revision { reached: true } => Resume::Reached,
@@ -146,7 +170,10 @@ impl RequestHandler {
             Next::Watch(watcher) => Step::Done(Answer::Watch(watcher)),
             Next::Tunnel(tunnel) => Step::Done(Answer::Tunnel(tunnel)),
             Next::Call(callout) => Step::Call(callout),
-            Next::WaitFor(revision) => Step::Wait(Wait::Revision { revision, until: now.mono + REVISION_WAIT }),
+            Next::WaitFor(revision) => Step::Wait(Wait::Revision {
+                revision,
+                until: now.mono + REVISION_WAIT,
+            }),
             Next::Propose(mut transaction) => {
                 transaction.term = self.term;
                 let (proposal, step) = Proposal::retrying(member, now.mono, transaction);
@@ -155,13 +182,18 @@ impl RequestHandler {
             }
             Next::ProposeAll(mut transactions) => {
                 if let Some(loss) = member.quorum_loss() {
-                    let refusals = transactions.iter().map(|_| Proposed::Failed(wait::refused(&loss)));
+                    let refusals = transactions
+                        .iter()
+                        .map(|_| Proposed::Failed(wait::refused(&loss)));
                     return self.advance(member, now, Resume::CompletedAll(refusals.collect()));
                 }
                 for transaction in &mut transactions {
                     transaction.term = self.term;
                 }
-                Step::Wait(Wait::SubmitAll { transactions, until: now.mono + proposal::PROPOSAL_WAIT })
+                Step::Wait(Wait::SubmitAll {
+                    transactions,
+                    until: now.mono + proposal::PROPOSAL_WAIT,
+                })
             }
         }
     }
@@ -171,16 +203,25 @@ impl RequestHandler {
             ControlFlow::Continue(wait) => Step::Wait(wait),
             ControlFlow::Break(result) => {
                 self.proposal = None;
-                self.advance(member, now, result.map_or_else(Resume::Failed, Resume::Completed))
+                self.advance(
+                    member,
+                    now,
+                    result.map_or_else(Resume::Failed, Resume::Completed),
+                )
             }
         }
     }
 
-    /// Answers a person's read from the last state, with a warning. `None`: the request is no such read, or needs more than the state.
+    /// Answers a person's read from the last state, with a warning. `None`: the request is no such
+    /// read, or needs more than the state.
     fn answer_from_last(&mut self, member: &impl Published, now: Now) -> Option<Answer> {
         let loss = member.quorum_loss().filter(|_| self.accepts_stale)?;
-        self.machine.warn(format!("this is the last known state: {loss}"));
-        match self.machine.advance(&member.last_view(), now, Resume::Start) {
+        self.machine
+            .warn(format!("this is the last known state: {loss}"));
+        match self
+            .machine
+            .advance(&member.last_view(), now, Resume::Start)
+        {
             Next::Respond(response) => Some(Answer::Response(response)),
             Next::List(listing) => Some(Answer::List(listing)),
             // A command in a pod is no read, though newer clients ask for it with GET.
@@ -190,13 +231,18 @@ impl RequestHandler {
     }
 }
 
-/// Whether a request is a read by a person. A controller must not act on stale state, but a person gets a warning.
+/// Whether a request is a read by a person. A controller must not act on stale state, but a person
+/// gets a warning.
 fn is_read_by_person(request: &Request) -> bool {
     let agent = request.user_agent.as_deref().unwrap_or_default();
     let by_hand = agent.starts_with("kubectl") || agent.starts_with("coracle/");
-    let in_namespace = request.path.strip_prefix("/api/v1/namespaces/").and_then(|path| path.split_once('/'));
+    let in_namespace = request
+        .path
+        .strip_prefix("/api/v1/namespaces/")
+        .and_then(|path| path.split_once('/'));
     let in_pod = in_namespace.and_then(|(_, path)| path.strip_prefix("pods/")?.split_once('/'));
-    matches!(request.method, Method::Get | Method::Head) && (by_hand || matches!(in_pod, Some((_, "log"))))
+    matches!(request.method, Method::Get | Method::Head)
+        && (by_hand || matches!(in_pod, Some((_, "log"))))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Which transactions may use the log's reserve while the disk is full.
 //!
-//! Deletions free the disk, so they come first. The rule reads only the transaction, and so it holds for clients and controllers alike.
+//! Deletions free the disk, so they come first. The rule reads only the transaction, and so it
+//! holds for clients and controllers alike.
 
 use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::resources::{JOBS, NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS};
@@ -8,7 +9,8 @@ use coracle_store::{Transaction, View, Write};
 
 use crate::{CLUSTERS, MEMBERS};
 
-/// The most bytes of ordinary updates in a transaction on a full disk: enough for a pod's status, or to scale a workload down.
+/// The most bytes of ordinary updates in a transaction on a full disk: enough for a pod's status,
+/// or to scale a workload down.
 const UPDATE_BYTES_MAX: usize = 16 << 10;
 /// The part of the reserve that only essential writes may use, in percent.
 const ESSENTIAL_PERCENT: u8 = 50;
@@ -41,14 +43,26 @@ impl Reserve {
 
 /// Whether a write is a step of a deletion, or keeps a record that a member writes at its start.
 fn is_essential(view: &View, write: &Write) -> bool {
-    let Write::Put { key, body, attributes } = write else { return true };
+    let Write::Put {
+        key,
+        body,
+        attributes,
+    } = write
+    else {
+        return true;
+    };
     // A volume is released before it is deleted.
     if [NODES, MEMBERS, CLUSTERS, SETTINGS, PERSISTENT_VOLUMES].contains(&key.resource) {
         return true;
     }
-    let Some(old) = view.object(key) else { return false };
-    let Ok(new) = old.updated(old.revision(), body.clone(), attributes.clone()) else { return false };
-    // A namespace's admin can write no status, and so cannot use up the reserve by repeating such a write.
+    let Some(old) = view.object(key) else {
+        return false;
+    };
+    let Ok(new) = old.updated(old.revision(), body.clone(), attributes.clone()) else {
+        return false;
+    };
+    // A namespace's admin can write no status, and so cannot use up the reserve by repeating such a
+    // write.
     let changes = |field: &str| old.value(None)[field] != new.value(None)[field];
     let before = old.metadata();
     let after = new.metadata();
@@ -56,7 +70,8 @@ fn is_essential(view: &View, write: &Write) -> bool {
         // A Job counts its pods before they lose their finalizer.
         return true;
     }
-    // Pods and namespaces report their end in their status before they go. A namespace also has finalizers in its spec.
+    // Pods and namespaces report their end in their status before they go. A namespace also has
+    // finalizers in its spec.
     after.deletion_timestamp.is_some()
         && (after.deletion_timestamp != before.deletion_timestamp
             || after.finalizers.len() < before.finalizers.len()
@@ -78,14 +93,25 @@ mod tests {
 
     fn put(resource: GroupResource, name: &str, mut metadata: Value, bytes: usize) -> Write {
         metadata["name"] = name.into();
-        let body = canonical_json(&json!({"metadata": metadata, "data": {"a": "b".repeat(bytes)}})).into();
-        Write::Put { key: ObjectKey::new(resource, "", name), body, attributes: Attributes::new() }
+        let body =
+            canonical_json(&json!({"metadata": metadata, "data": {"a": "b".repeat(bytes)}})).into();
+        Write::Put {
+            key: ObjectKey::new(resource, "", name),
+            body,
+            attributes: Attributes::new(),
+        }
     }
 
     fn put_status(resource: GroupResource, name: &str, mut metadata: Value) -> Write {
         metadata["name"] = name.into();
-        let body = canonical_json(&json!({"metadata": metadata, "status": {"a": "b".repeat(LARGE)}})).into();
-        Write::Put { key: ObjectKey::new(resource, "", name), body, attributes: Attributes::new() }
+        let body =
+            canonical_json(&json!({"metadata": metadata, "status": {"a": "b".repeat(LARGE)}}))
+                .into();
+        Write::Put {
+            key: ObjectKey::new(resource, "", name),
+            body,
+            attributes: Attributes::new(),
+        }
     }
 
     fn going(finalizers: &[&str]) -> Value {
@@ -102,9 +128,20 @@ mod tests {
             put(PODS, "going", going(&[]), 1),
             put(JOBS, "job", json!({}), 1),
         ];
-        let transactions = vec![Transaction { writes, ..Transaction::default() }];
-        store.apply(1, &Entry { time: Timestamp::EPOCH, transactions });
-        let delete = || Write::Delete { key: ObjectKey::new(CONFIG_MAPS, "", "going") };
+        let transactions = vec![Transaction {
+            writes,
+            ..Transaction::default()
+        }];
+        store.apply(
+            1,
+            &Entry {
+                time: Timestamp::EPOCH,
+                transactions,
+            },
+        );
+        let delete = || Write::Delete {
+            key: ObjectKey::new(CONFIG_MAPS, "", "going"),
+        };
         // The lowest of these percentages at which the writes are admitted.
         let percentages = [100, 99, 50, 49, 0];
         for (what, writes, lowest) in [
@@ -112,18 +149,61 @@ mod tests {
             ("a large update", vec![map("kept", json!({}), LARGE)], 100),
             ("a small update", vec![map("kept", json!({}), 2)], 50),
             ("a deletion", vec![delete()], 0),
-            ("a deletion with a small update", vec![delete(), map("kept", json!({}), 2)], 0),
-            ("a deletion with a creation", vec![delete(), map("new", json!({}), 1)], 100),
-            ("the start of a deletion", vec![map("kept", going(&["a/b"]), LARGE)], 0),
-            ("the removal of a finalizer", vec![map("going", going(&["a/b"]), LARGE)], 0),
-            ("another change of a terminating object", vec![map("going", going(&["a/b", "c/d"]), LARGE)], 100),
-            ("the status of a terminating pod", vec![put_status(PODS, "going", going(&[]))], 0),
-            ("another change of a terminating pod", vec![put(PODS, "going", going(&[]), LARGE)], 100),
-            ("the status of a Job", vec![put_status(JOBS, "job", json!({}))], 0),
-            ("another change of a Job", vec![put(JOBS, "job", json!({}), LARGE)], 100),
-            ("a node's registration", vec![put(NODES, "new", json!({}), 1)], 0),
+            (
+                "a deletion with a small update",
+                vec![delete(), map("kept", json!({}), 2)],
+                0,
+            ),
+            (
+                "a deletion with a creation",
+                vec![delete(), map("new", json!({}), 1)],
+                100,
+            ),
+            (
+                "the start of a deletion",
+                vec![map("kept", going(&["a/b"]), LARGE)],
+                0,
+            ),
+            (
+                "the removal of a finalizer",
+                vec![map("going", going(&["a/b"]), LARGE)],
+                0,
+            ),
+            (
+                "another change of a terminating object",
+                vec![map("going", going(&["a/b", "c/d"]), LARGE)],
+                100,
+            ),
+            (
+                "the status of a terminating pod",
+                vec![put_status(PODS, "going", going(&[]))],
+                0,
+            ),
+            (
+                "another change of a terminating pod",
+                vec![put(PODS, "going", going(&[]), LARGE)],
+                100,
+            ),
+            (
+                "the status of a Job",
+                vec![put_status(JOBS, "job", json!({}))],
+                0,
+            ),
+            (
+                "another change of a Job",
+                vec![put(JOBS, "job", json!({}), LARGE)],
+                100,
+            ),
+            (
+                "a node's registration",
+                vec![put(NODES, "new", json!({}), 1)],
+                0,
+            ),
         ] {
-            let transaction = Transaction { writes, ..Transaction::default() };
+            let transaction = Transaction {
+                writes,
+                ..Transaction::default()
+            };
             for percent in percentages {
                 assert_eq!(
                     Reserve(percent).admits(&store.view(), &transaction),

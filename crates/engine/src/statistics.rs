@@ -13,7 +13,8 @@ pub struct Statistics {
     pub log_bytes: usize,
     /// The counts since the member's start.
     pub counts: Counts,
-    /// The queue of each controller, by its name. Only a leader has them, and they count from the start of its lead.
+    /// The queue of each controller, by its name. Only a leader has them, and they count from the
+    /// start of its lead.
     pub queues: Vec<(&'static str, QueueStatistics)>,
 }
 
@@ -36,7 +37,8 @@ impl Counts {
                 Output::Leader(Some(_)) => self.leader_changes += 1,
                 Output::Outcome(_, outcome) => {
                     self.proposals_pending = self.proposals_pending.saturating_sub(1);
-                    self.proposals_failed += u64::from(!matches!(outcome, ProposalOutcome::Applied(_)));
+                    self.proposals_failed +=
+                        u64::from(!matches!(outcome, ProposalOutcome::Applied(_)));
                 }
                 _ => {}
             }

@@ -1,7 +1,7 @@
 //! Workers: members outside the Raft group that run pods, and that the cluster does not trust.
 //!
-//! A full member sends a worker the objects that a [`Feed`] selects. The worker asks for everything else with a [`Call`], and
-//! the full member checks each call against its own state.
+//! A full member sends a worker the objects that a [`Feed`] selects. The worker asks for everything
+//! else with a [`Call`], and the full member checks each call against its own state.
 
 mod feed;
 mod restriction;
@@ -18,13 +18,16 @@ use coracle_store::View;
 use serde::{Deserialize, Serialize};
 
 pub use feed::{Feed, is_granted, secrets_of};
-pub use restriction::{Permitted, check_request, is_own_pod, may_dial, needs_image, receives_volume, record_copy};
+pub use restriction::{
+    Permitted, check_request, is_own_pod, may_dial, needs_image, receives_volume, record_copy,
+};
 pub use upstream::{Choice, Reached, Upstreams};
 
 /// The version of all messages of this module. A member refuses any other.
 pub const VERSION: u8 = 1;
 
-/// One message of the stream to a worker. The first batch of a stream has all of the worker's objects.
+/// One message of the stream to a worker. The first batch of a stream has all of the worker's
+/// objects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Item {
     /// A new or changed object, at its revision in the cluster.
@@ -61,7 +64,8 @@ pub enum Call {
     Request(ApiCall),
     /// A pod's call of a bucket. The answer is the call's result.
     KeyValue(Uid, String, KeyValueCall),
-    /// The worker has this copy of the image of a canonical name, or none. The answer is false after a conflict.
+    /// The worker has this copy of the image of a canonical name, or none. The answer is false
+    /// after a conflict.
     ImageCopy(String, Option<ImageCopy>),
 }
 
@@ -80,24 +84,46 @@ impl From<Request> for ApiCall {
             Body::Bytes(bytes) => bytes,
             Body::Value(value) => value.to_string().into(),
         };
-        Self { verb: request.method.as_verb().to_owned(), path: request.path, body }
+        Self {
+            verb: request.method.as_verb().to_owned(),
+            path: request.path,
+            body,
+        }
     }
 }
 
 impl ApiCall {
     fn method(&self) -> Option<Method> {
-        [Method::Post, Method::Patch, Method::Delete].into_iter().find(|method| method.as_verb() == self.verb)
+        [Method::Post, Method::Patch, Method::Delete]
+            .into_iter()
+            .find(|method| method.as_verb() == self.verb)
     }
 }
 
 /// The objects of a worker's view as one batch, for its next start.
 pub fn items_of(view: &View) -> Vec<Item> {
-    let put = |it: &Arc<Object>| Item::Put(it.key().clone(), it.revision(), it.attributes().clone(), it.body().clone());
-    view.resources().iter().flat_map(|resource| view.list(resource, None)).map(put).collect()
+    let put = |it: &Arc<Object>| {
+        Item::Put(
+            it.key().clone(),
+            it.revision(),
+            it.attributes().clone(),
+            it.body().clone(),
+        )
+    };
+    view.resources()
+        .iter()
+        .flat_map(|resource| view.list(resource, None))
+        .map(put)
+        .collect()
 }
 
-/// The changes that a batch makes to a worker's view, for [`coracle_store::Store::mirror`]. `is_whole`: the batch is a stream's first.
-pub fn changes_of(view: &View, items: Vec<Item>, is_whole: bool) -> Vec<(ObjectKey, Option<Arc<Object>>)> {
+/// The changes that a batch makes to a worker's view, for [`coracle_store::Store::mirror`].
+/// `is_whole`: the batch is a stream's first.
+pub fn changes_of(
+    view: &View,
+    items: Vec<Item>,
+    is_whole: bool,
+) -> Vec<(ObjectKey, Option<Arc<Object>>)> {
     let mut gone = std::collections::BTreeSet::new();
     let mut new = Vec::new();
     for resource in view.resources().iter().filter(|_| is_whole) {
@@ -105,25 +131,32 @@ pub fn changes_of(view: &View, items: Vec<Item>, is_whole: bool) -> Vec<(ObjectK
     }
     for item in items {
         let object = match item {
-            Item::Put(key, revision, attributes, body) => Object::from_body(key, revision, body, attributes),
+            Item::Put(key, revision, attributes, body) => {
+                Object::from_body(key, revision, body, attributes)
+            }
             Item::Delete(key) => {
                 gone.insert(key);
                 continue;
             }
             Item::End(_) => continue,
         };
-        let Ok(object) = object.inspect_err(|error| tracing::error!(%error, "a received object is damaged")) else {
+        let Ok(object) =
+            object.inspect_err(|error| tracing::error!(%error, "a received object is damaged"))
+        else {
             continue;
         };
         let key = object.key().clone();
         let old = view.object(object.key());
-        // A batch may skip the deletion of a pod whose successor has the same name, and the node must see that deletion.
+        // A batch may skip the deletion of a pod whose successor has the same name, and the node
+        // must see that deletion.
         if old.is_some_and(|old| old.metadata().uid != object.metadata().uid) {
             gone.insert(key.clone());
         } else {
             gone.remove(&key);
         }
-        if old.is_none_or(|old| old.revision() != object.revision() || old.attributes() != object.attributes()) {
+        if old.is_none_or(|old| {
+            old.revision() != object.revision() || old.attributes() != object.attributes()
+        }) {
             new.push((key, Some(Arc::new(object))));
         }
     }

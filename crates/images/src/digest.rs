@@ -1,6 +1,7 @@
 //! Digests as registries and the store write them: `sha256:` and hexadecimal digits.
 //!
-//! A first start waits for the digest, and ring is faster than sha2 on processors without SHA instructions.
+//! A first start waits for the digest, and ring is faster than sha2 on processors without SHA
+//! instructions.
 
 use std::fs::{
     File, {self},
@@ -33,12 +34,14 @@ pub(crate) fn digest_of(file: &mut File) -> std::io::Result<String> {
     }
 }
 
-/// The digest of the paths and contents of all files and links below a directory. It follows no link.
+/// The digest of the paths and contents of all files and links below a directory. It follows no
+/// link.
 pub(crate) fn digest_of_tree(top: &Path) -> std::io::Result<String> {
     let mut hash = Context::new(&SHA256);
     let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
-        let mut entries = fs::read_dir(top.join(&directory))?.collect::<std::io::Result<Vec<_>>>()?;
+        let mut entries =
+            fs::read_dir(top.join(&directory))?.collect::<std::io::Result<Vec<_>>>()?;
         entries.sort_by_cached_key(fs::DirEntry::file_name);
         for entry in entries {
             let path = directory.join(entry.file_name());

@@ -1,6 +1,7 @@
 //! The files of an image, which become a container's root, and the programs among them.
 //!
-//! After [`Unpacked::new`] every link is relative and leads to a place inside the tree. A guest can follow it, and no copy of it leads out.
+//! After [`Unpacked::new`] every link is relative and leads to a place inside the tree. A guest can
+//! follow it, and no copy of it leads out.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -24,14 +25,16 @@ const LINKS_MAX: usize = 40;
 /// The most bytes of a program. Compiling it takes about twenty times its size in memory.
 pub const IMAGE_SIZE_MAX: usize = 256 << 20;
 
-/// The program of an image with a file system, and its surroundings, as the image's config names them.
+/// The program of an image with a file system, and its surroundings, as the image's config names
+/// them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ImageConfig {
     /// The program and its first arguments.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub entrypoint: Vec<String>,
-    /// Further arguments for a container without arguments of its own. Without an entry point, the first is the program.
+    /// Further arguments for a container without arguments of its own. Without an entry point, the
+    /// first is the program.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cmd: Vec<String>,
     /// The environment, each variable as `NAME=value`.
@@ -40,7 +43,8 @@ pub struct ImageConfig {
     /// The working directory; empty: none is named.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
-    /// The description of an application. The image's files are then one folder, in which each has its [`content_name`].
+    /// The description of an application. The image's files are then one folder, in which each has
+    /// its [`content_name`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub application: Option<Description>,
 }
@@ -58,7 +62,10 @@ pub struct Description {
 /// The name of an application's file with this digest. `None`: the text is no SHA-256 digest.
 pub fn content_name(digest: &str) -> Option<String> {
     let is_hex = |hex: &&str| hex.len() == 64 && hex.bytes().all(|digit| digit.is_ascii_hexdigit());
-    digest.strip_prefix("sha256:").filter(is_hex).map(|hex| format!("sha256-{hex}"))
+    digest
+        .strip_prefix("sha256:")
+        .filter(is_hex)
+        .map(|hex| format!("sha256-{hex}"))
 }
 
 /// The file system of an image in the store.
@@ -88,8 +95,8 @@ pub struct Unpacked {
 }
 
 impl Unpacked {
-    /// Finishes the tree of these layers, and returns its program too. A config without a program gets the tree's only one.
-    /// An application's first program stands for it.
+    /// Finishes the tree of these layers, and returns its program too. A config without a program
+    /// gets the tree's only one. An application's first program stands for it.
     ///
     /// The error is a sentence that begins with "it".
     pub(crate) fn new(
@@ -101,22 +108,46 @@ impl Unpacked {
         let failed = |error: io::Error| format!("its files cannot be unpacked: {error}");
         let top = tree.path();
         let found = confine_links(top).map_err(failed)?;
-        let program = if let Some(Described { description, program }) = application {
-            config.application = Some(Description { media_type: description.media_type, digest: description.digest });
-            content_name(&program).ok_or_else(|| format!("its digest {program:?} is not of SHA-256"))?.into()
+        let program = if let Some(Described {
+            description,
+            program,
+        }) = application
+        {
+            config.application = Some(Description {
+                media_type: description.media_type,
+                digest: description.digest,
+            });
+            content_name(&program)
+                .ok_or_else(|| format!("its digest {program:?} is not of SHA-256"))?
+                .into()
         } else if let Some(name) = config.entrypoint.first().or(config.cmd.first()) {
-            let program = find(top, name, &config.working_dir, &config.env, |path| top.join(path).is_file());
-            program.ok_or_else(|| format!("it has no file {name:?}, which its entry point names"))?
+            let program = find(top, name, &config.working_dir, &config.env, |path| {
+                top.join(path).is_file()
+            });
+            program
+                .ok_or_else(|| format!("it has no file {name:?}, which its entry point names"))?
         } else {
-            let mut programs = found.iter().map(|(path, _)| path).filter(|path| has_wasm_extension(path));
-            let first = programs.next().ok_or("it has no entry point and no .wasm file")?;
-            config.entrypoint.extend(programs.next().is_none().then(|| format!("/{}", first.display())));
+            let mut programs = found
+                .iter()
+                .map(|(path, _)| path)
+                .filter(|path| has_wasm_extension(path));
+            let first = programs
+                .next()
+                .ok_or("it has no entry point and no .wasm file")?;
+            config.entrypoint.extend(
+                programs
+                    .next()
+                    .is_none()
+                    .then(|| format!("/{}", first.display())),
+            );
             first.clone()
         };
-        let mut from = open_program(&top.join(&program)).map_err(|why| format!("its program {why}"))?;
+        let mut from =
+            open_program(&top.join(&program)).map_err(|why| format!("its program {why}"))?;
         let mut file = NamedTempFile::new_in(top.parent().unwrap_or(top)).map_err(failed)?;
         io::copy(&mut from, file.as_file_mut()).map_err(failed)?;
-        // Each container gets a copy of the tree. Most images hold only their program, and their pods need no copy of that.
+        // Each container gets a copy of the tree. Most images hold only their program, and their
+        // pods need no copy of that.
         let size = if found.len() == 1 && config.application.is_none() {
             fs::remove_file(top.join(&program)).map_err(failed)?;
             0
@@ -127,21 +158,37 @@ impl Unpacked {
         let named = serde_json::to_vec(layers).map_err(|error| failed(error.into()))?;
         let id = digest(&named).replace(':', "-");
         let checksum = Some(digest_of_tree(top).map_err(failed)?);
-        let files = ImageFiles { id, size, program, chosen: BTreeMap::new(), checksum };
-        Ok((Self { files, tree: Some(tree) }, file))
+        let files = ImageFiles {
+            id,
+            size,
+            program,
+            chosen: BTreeMap::new(),
+            checksum,
+        };
+        Ok((
+            Self {
+                files,
+                tree: Some(tree),
+            },
+            file,
+        ))
     }
 }
 
-/// The bytes of a container's copy of these files. A hard link takes no room in a layer, but the copy has the file once for each link.
+/// The bytes of a container's copy of these files. A hard link takes no room in a layer, but the
+/// copy has the file once for each link.
 fn copied_size(files: &[(PathBuf, u64)]) -> Result<u64, String> {
-    let size = files.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
+    let size = files
+        .iter()
+        .fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
     (size <= BYTES_MAX)
         .then_some(size)
         .ok_or_else(|| format!("its files and hard links may have at most {BYTES_MAX} bytes"))
 }
 
 pub(crate) fn has_wasm_extension(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("wasm"))
+    path.extension()
+        .is_some_and(|extension| extension.eq_ignore_ascii_case("wasm"))
 }
 
 /// Opens a module or a component. The error continues a sentence about the file.
@@ -153,13 +200,15 @@ pub(crate) fn open_program(path: &Path) -> Result<File, String> {
         return Err("does not begin as a WebAssembly module or component does".to_owned());
     }
     match file.metadata().map_or(0, |found| found.len()) {
-        size if size > IMAGE_SIZE_MAX as u64 => Err(format!("has {size} bytes, and may have at most {IMAGE_SIZE_MAX}")),
+        size if size > IMAGE_SIZE_MAX as u64 => Err(format!(
+            "has {size} bytes, and may have at most {IMAGE_SIZE_MAX}"
+        )),
         _ => open(),
     }
 }
 
-/// The path below `top` of the program that a command names. A name without `/` is looked for in the `PATH` of `env` first.
-/// Then follow the working directory, and the root, as in runwasi.
+/// The path below `top` of the program that a command names. A name without `/` is looked for in
+/// the `PATH` of `env` first. Then follow the working directory, and the root, as in runwasi.
 pub(crate) fn find(
     top: &Path,
     name: &str,
@@ -167,16 +216,27 @@ pub(crate) fn find(
     env: &[String],
     exists: impl Fn(&Path) -> bool,
 ) -> Option<PathBuf> {
-    let search = env.iter().rev().find_map(|variable| variable.strip_prefix("PATH=")).filter(|_| !name.contains('/'));
-    let folders = search.into_iter().flat_map(|search| search.split(':')).chain([working_dir, "/"]);
-    folders.filter_map(|folder| resolve(top, &Path::new(folder).join(name))).find(|path| exists(path))
+    let search = env
+        .iter()
+        .rev()
+        .find_map(|variable| variable.strip_prefix("PATH="))
+        .filter(|_| !name.contains('/'));
+    let folders = search
+        .into_iter()
+        .flat_map(|search| search.split(':'))
+        .chain([working_dir, "/"]);
+    folders
+        .filter_map(|folder| resolve(top, &Path::new(folder).join(name)))
+        .find(|path| exists(path))
 }
 
-/// Resolves a path as if `top` were the root. The result is relative, has no links, and need not exist.
-/// `None`: too many links, or a name that this system forbids.
+/// Resolves a path as if `top` were the root. The result is relative, has no links, and need not
+/// exist. `None`: too many links, or a name that this system forbids.
 fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
     let names = |path: &Path| -> Vec<OsString> {
-        let kept = path.components().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
+        let kept = path
+            .components()
+            .filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
         kept.rev().map(|part| part.as_os_str().to_owned()).collect()
     };
     let mut left = names(path);
@@ -202,7 +262,8 @@ fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
     Some(here)
 }
 
-/// Gives each link the direct, relative path to its end, and removes the links without an end. Returns all that is no folder, with its size.
+/// Gives each link the direct, relative path to its end, and removes the links without an end.
+/// Returns all that is no folder, with its size.
 fn confine_links(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let mut found = Vec::new();
     let mut folders = vec![PathBuf::new()];
@@ -218,9 +279,16 @@ fn confine_links(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
                 let end = resolve(top, &path);
                 fs::remove_file(entry.path())?;
                 let Some(end) = end else { continue };
-                let shared = folder.iter().zip(&end).take_while(|(one, other)| one == other).count();
+                let shared = folder
+                    .iter()
+                    .zip(&end)
+                    .take_while(|(one, other)| one == other)
+                    .count();
                 let up = folder.iter().skip(shared).map(|_| "..".as_ref());
-                let target: PathBuf = std::iter::once(".".as_ref()).chain(up).chain(end.iter().skip(shared)).collect();
+                let target: PathBuf = std::iter::once(".".as_ref())
+                    .chain(up)
+                    .chain(end.iter().skip(shared))
+                    .collect();
                 link(&target, &entry.path())?;
             }
             found.push((path, metadata.len()));
@@ -261,7 +329,11 @@ mod tests {
         }
         confine_links(tree.path()).unwrap();
         for (path, _, wanted) in links {
-            assert_eq!(fs::read_link(tree.path().join(path)).ok(), wanted.map(PathBuf::from), "{path}");
+            assert_eq!(
+                fs::read_link(tree.path().join(path)).ok(),
+                wanted.map(PathBuf::from),
+                "{path}"
+            );
         }
     }
 
@@ -275,10 +347,23 @@ mod tests {
     fn a_program_is_looked_for_in_the_path_then_the_working_directory_and_then_the_root() {
         let tree = tempfile::tempdir().unwrap();
         let all = ["bin/a", "app/a", "app/b", "b", "c"].map(Path::new);
-        let found = |name| find(tree.path(), name, "/app", &["PATH=/sbin:/bin".into()], |path| all.contains(&path));
-        for (name, wanted) in
-            [("a", "bin/a"), ("./a", "app/a"), ("b", "app/b"), ("/b", "b"), ("c", "c"), ("../../b", "b")]
-        {
+        let found = |name| {
+            find(
+                tree.path(),
+                name,
+                "/app",
+                &["PATH=/sbin:/bin".into()],
+                |path| all.contains(&path),
+            )
+        };
+        for (name, wanted) in [
+            ("a", "bin/a"),
+            ("./a", "app/a"),
+            ("b", "app/b"),
+            ("/b", "b"),
+            ("c", "c"),
+            ("../../b", "b"),
+        ] {
             assert_eq!(found(name), Some(wanted.into()), "{name}");
         }
         assert_eq!(found("/a"), None);

@@ -34,12 +34,18 @@ impl Inspection {
     /// The program's WASI world.
     pub fn world(&self) -> &'static str {
         let exports = |name: &str| self.exports.iter().any(|export| export.starts_with(name));
-        match (self.component, exports("wasi:http/"), exports("wasi:cli/run@")) {
+        match (
+            self.component,
+            exports("wasi:http/"),
+            exports("wasi:cli/run@"),
+        ) {
             (true, true, true) => "a wasi:http service that runs wasi:cli/run first",
             (true, true, false) => "a wasi:http service",
             (true, false, true) => "a wasi:cli command",
             (true, false, false) => "a component without a program",
-            (false, ..) if self.exports.iter().any(|export| export == "_start") => "a WASI 0.1 command",
+            (false, ..) if self.exports.iter().any(|export| export == "_start") => {
+                "a WASI 0.1 command"
+            }
             (false, ..) => "a module without a program",
         }
     }
@@ -58,7 +64,9 @@ pub fn inspect(binary: &[u8]) -> Result<Inspection, String> {
     let failed = |error: wasmparser::BinaryReaderError| format!("it is malformed: {error}");
     for payload in Parser::new(0).parse_all(binary) {
         match payload.map_err(failed)? {
-            Payload::Version { encoding, .. } if depth == 0 => component = encoding == wasmparser::Encoding::Component,
+            Payload::Version { encoding, .. } if depth == 0 => {
+                component = encoding == wasmparser::Encoding::Component
+            }
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,
             Payload::End(_) => depth = depth.saturating_sub(1),
             Payload::ImportSection(section) if depth == 0 => {
@@ -85,7 +93,11 @@ pub fn inspect(binary: &[u8]) -> Result<Inspection, String> {
             _ => {}
         }
     }
-    Ok(Inspection { component, exports: exports.into_iter().collect(), imports: imports.into_iter().collect() })
+    Ok(Inspection {
+        component,
+        exports: exports.into_iter().collect(),
+        imports: imports.into_iter().collect(),
+    })
 }
 
 #[cfg(test)]
@@ -98,10 +110,14 @@ mod tests {
 
     #[test]
     fn a_module_tells_its_functions_and_its_imports() {
-        let found =
-            of(r#"(module (import "wasi_snapshot_preview1" "proc_exit" (func (param i32))) (func (export "_start")))"#);
+        let found = of(
+            r#"(module (import "wasi_snapshot_preview1" "proc_exit" (func (param i32))) (func (export "_start")))"#,
+        );
         assert_eq!(found.imports, ["wasi_snapshot_preview1.proc_exit"]);
-        assert_eq!((found.component, found.world()), (false, "a WASI 0.1 command"));
+        assert_eq!(
+            (found.component, found.world()),
+            (false, "a WASI 0.1 command")
+        );
     }
 
     #[test]
@@ -113,9 +129,15 @@ mod tests {
                 (export "wasi:cli/run@0.2.0" (instance $run)))"#);
         assert_eq!(
             (found.exports.as_slice(), found.imports.as_slice()),
-            (["wasi:cli/run@0.2.0".to_owned()].as_slice(), ["wasi:cli/environment@0.2.0".to_owned()].as_slice())
+            (
+                ["wasi:cli/run@0.2.0".to_owned()].as_slice(),
+                ["wasi:cli/environment@0.2.0".to_owned()].as_slice()
+            )
         );
-        assert_eq!((found.component, found.world()), (true, "a wasi:cli command"));
+        assert_eq!(
+            (found.component, found.world()),
+            (true, "a wasi:cli command")
+        );
     }
 
     #[test]

@@ -1,10 +1,13 @@
-//! WebAssembly images: the store of a node, the registries that images come from, and the contents of an image.
+//! WebAssembly images: the store of a node, the registries that images come from, and the contents
+//! of an image.
 //!
-//! [`ImageStore`] keeps images by name and digest, in files or in memory. [`Fetcher`] brings an image from a registry into the store,
-//! [`push`] sends one to a registry, and [`inspect`] reads which interfaces a binary needs. The crate compiles and runs nothing: importing,
-//! pushing and inspecting an image work without a runtime.
+//! [`ImageStore`] keeps images by name and digest, in files or in memory. [`Fetcher`] brings an
+//! image from a registry into the store, [`push`] sends one to a registry, and [`inspect`] reads
+//! which interfaces a binary needs. The crate compiles and runs nothing: importing, pushing and
+//! inspecting an image work without a runtime.
 //!
-//! The crate decides nothing: when to fetch an image, as which user, and which images to remove is the node agent's decision.
+//! The crate decides nothing: when to fetch an image, as which user, and which images to remove is
+//! the node agent's decision.
 
 #![warn(missing_docs)]
 
@@ -19,7 +22,7 @@ pub use error::Error;
 pub use files::{Description, IMAGE_SIZE_MAX, ImageConfig, ImageFiles, Unpacked, content_name};
 pub use inspect::{ImageDetails, Inspection, inspect};
 pub use registry::{
-    Contents, Endpoint, EndpointError, Fetched, Fetcher, HostSettings, Mirror, PushError, Registries, is_wasm_archive,
-    push,
+    Contents, Endpoint, EndpointError, Fetched, Fetcher, HostSettings, Mirror, PushError,
+    Registries, is_wasm_archive, push,
 };
 pub use store::{BuiltinImages, Image, ImageStore, check, compiled_size};

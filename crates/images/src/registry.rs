@@ -1,6 +1,7 @@
 //! Registries: their addresses, transports and logins.
 //!
-//! The settings are those of k3s' `registries.yaml`; the caller parses such a file into [`Registries`].
+//! The settings are those of k3s' `registries.yaml`; the caller parses such a file into
+//! [`Registries`].
 
 mod archive;
 mod artifact;
@@ -33,11 +34,13 @@ pub use push::{PushError, push};
 /// The settings of every registry that has none of its own.
 const ANY: &str = "*";
 
-/// The registries with mirrors or special settings. `localhost` and loopback addresses are spoken to by HTTP, as
-/// Docker does, unless an endpoint of the same name says otherwise, or the host has TLS settings of its own.
+/// The registries with mirrors or special settings. `localhost` and loopback addresses are spoken
+/// to by HTTP, as Docker does, unless an endpoint of the same name says otherwise, or the host has
+/// TLS settings of its own.
 #[derive(Clone, Debug, Default)]
 pub struct Registries {
-    /// Where to ask instead, in this order, before the registry itself; by registry, `*` for the others.
+    /// Where to ask instead, in this order, before the registry itself; by registry, `*` for the
+    /// others.
     pub mirrors: BTreeMap<String, Mirror>,
     /// How to speak to a host, by its name and port as an endpoint has it; `*` for the others.
     pub hosts: BTreeMap<String, HostSettings>,
@@ -81,11 +84,19 @@ struct Reference {
 }
 
 impl Reference {
-    /// Splits a result of [`coracle_runtime::canonical_image_name`], which always has a registry and a version.
+    /// Splits a result of [`coracle_runtime::canonical_image_name`], which always has a registry
+    /// and a version.
     fn of(canonical: &str) -> Self {
         let (registry, repository) = repository_of(canonical).split_once('/').unwrap_or_default();
-        let (_, version) = canonical.split_once('@').or_else(|| canonical.rsplit_once(':')).unwrap_or_default();
-        Self { registry: registry.to_owned(), repository: repository.to_owned(), version: version.to_owned() }
+        let (_, version) = canonical
+            .split_once('@')
+            .or_else(|| canonical.rsplit_once(':'))
+            .unwrap_or_default();
+        Self {
+            registry: registry.to_owned(),
+            repository: repository.to_owned(),
+            version: version.to_owned(),
+        }
     }
 }
 
@@ -106,13 +117,29 @@ impl Registries {
     /// The places to ask for an image, in order.
     fn sources(&self, image: &Reference) -> Vec<Source> {
         let mut sources: Vec<Source> = Vec::new();
-        if let Some(mirror) = self.mirrors.get(&image.registry).or_else(|| self.mirrors.get(ANY)) {
-            let reference = Reference { repository: mirror.rewritten(&image.repository), ..image.clone() };
-            let source = |endpoint: &Endpoint| Source { endpoint: endpoint.clone(), reference: reference.clone() };
+        if let Some(mirror) = self
+            .mirrors
+            .get(&image.registry)
+            .or_else(|| self.mirrors.get(ANY))
+        {
+            let reference = Reference {
+                repository: mirror.rewritten(&image.repository),
+                ..image.clone()
+            };
+            let source = |endpoint: &Endpoint| Source {
+                endpoint: endpoint.clone(),
+                reference: reference.clone(),
+            };
             sources.extend(mirror.endpoints.iter().map(source));
         }
-        if !sources.iter().any(|source| source.endpoint.is_registry(&image.registry)) {
-            sources.push(Source { endpoint: self.default_endpoint(&image.registry), reference: image.clone() });
+        if !sources
+            .iter()
+            .any(|source| source.endpoint.is_registry(&image.registry))
+        {
+            sources.push(Source {
+                endpoint: self.default_endpoint(&image.registry),
+                reference: image.clone(),
+            });
         }
         sources
     }
@@ -120,7 +147,10 @@ impl Registries {
     /// The server of a registry that no mirror's endpoint describes.
     fn default_endpoint(&self, registry: &str) -> Endpoint {
         let mut endpoint = Endpoint::of_registry(registry);
-        if self.own_settings(&endpoint).is_some_and(HostSettings::has_tls) {
+        if self
+            .own_settings(&endpoint)
+            .is_some_and(HostSettings::has_tls)
+        {
             endpoint.http = false;
         }
         endpoint
@@ -128,22 +158,30 @@ impl Registries {
 
     /// The settings under a host's own name. Docker Hub has two names.
     fn own_settings(&self, endpoint: &Endpoint) -> Option<&HostSettings> {
-        self.hosts.get(endpoint.server()).or_else(|| self.hosts.get(&endpoint.host))
+        self.hosts
+            .get(endpoint.server())
+            .or_else(|| self.hosts.get(&endpoint.host))
     }
 
     fn settings(&self, endpoint: &Endpoint) -> Option<&HostSettings> {
         self.own_settings(endpoint).or_else(|| self.hosts.get(ANY))
     }
 
-    /// Whether an administrator has named a host. Any other host comes from the name of an image, so a tenant may have chosen it.
+    /// Whether an administrator has named a host. Any other host comes from the name of an image,
+    /// so a tenant may have chosen it.
     fn is_listed(&self, endpoint: &Endpoint) -> bool {
         let mut endpoints = self.mirrors.values().flat_map(|mirror| &mirror.endpoints);
-        self.own_settings(endpoint).is_some() || endpoints.any(|listed| listed.host == endpoint.host)
+        self.own_settings(endpoint).is_some()
+            || endpoints.any(|listed| listed.host == endpoint.host)
     }
 
     /// Where a pull from a host may connect.
     fn reach(&self, endpoint: &Endpoint) -> Reach {
-        if self.is_listed(endpoint) { Reach::Administrator } else { Reach::TenantOrLoopback }
+        if self.is_listed(endpoint) {
+            Reach::Administrator
+        } else {
+            Reach::TenantOrLoopback
+        }
     }
 
     fn tls(&self, endpoint: &Endpoint) -> TlsClient {
@@ -151,24 +189,47 @@ impl Registries {
         let trust = if settings.skip_verify {
             Trust::Any
         } else {
-            Trust::Authorities(settings.authorities.into_iter().chain([Authorities::of_machine()]).collect())
+            Trust::Authorities(
+                settings
+                    .authorities
+                    .into_iter()
+                    .chain([Authorities::of_machine()])
+                    .collect(),
+            )
         };
-        TlsClient { trust, identity: settings.identity, alpn: Alpn::Http1 }
+        TlsClient {
+            trust,
+            identity: settings.identity,
+            alpn: Alpn::Http1,
+        }
     }
 
-    /// The logins to try at a host: the given ones, the host's own, and `None` for an anonymous user.
+    /// The logins to try at a host: the given ones, the host's own, and `None` for an anonymous
+    /// user.
     fn users(&self, endpoint: &Endpoint, logins: &[Login]) -> Vec<Option<Login>> {
         // Otherwise a tenant would get the password of `*` by naming a registry of their own.
         let settings = self.settings(endpoint).filter(|_| self.is_listed(endpoint));
         let own = settings.and_then(|settings| settings.login.as_ref());
-        logins.iter().chain(own).cloned().map(Some).chain([None]).collect()
+        logins
+            .iter()
+            .chain(own)
+            .cloned()
+            .map(Some)
+            .chain([None])
+            .collect()
     }
 }
 
 impl Mirror {
     fn rewritten(&self, repository: &str) -> String {
-        let rule = self.rewrite.iter().find(|(pattern, _)| pattern.is_match(repository));
-        rule.map_or_else(|| repository.to_owned(), |(pattern, with)| pattern.replace(repository, with).into_owned())
+        let rule = self
+            .rewrite
+            .iter()
+            .find(|(pattern, _)| pattern.is_match(repository));
+        rule.map_or_else(
+            || repository.to_owned(),
+            |(pattern, with)| pattern.replace(repository, with).into_owned(),
+        )
     }
 }
 
@@ -182,33 +243,65 @@ mod tests {
 
     fn places(registries: &Registries, name: &str) -> Vec<String> {
         let place = |source: Source| {
-            let scheme = if source.endpoint.http { "http" } else { "https" };
-            format!("{scheme}://{} {}", source.endpoint.host, source.reference.repository)
+            let scheme = if source.endpoint.http {
+                "http"
+            } else {
+                "https"
+            };
+            format!(
+                "{scheme}://{} {}",
+                source.endpoint.host, source.reference.repository
+            )
         };
-        registries.sources(&reference(name)).into_iter().map(place).collect()
+        registries
+            .sources(&reference(name))
+            .into_iter()
+            .map(place)
+            .collect()
     }
 
     fn endpoint(http: bool, host: &str) -> Endpoint {
-        Endpoint { http, ..Endpoint::of_registry(host) }
+        Endpoint {
+            http,
+            ..Endpoint::of_registry(host)
+        }
     }
 
     #[test]
     fn a_registry_on_this_machine_with_tls_settings_of_its_own_is_asked_by_https() {
         let mut registries = Registries::default();
-        let unverified = HostSettings { skip_verify: true, ..HostSettings::default() };
+        let unverified = HostSettings {
+            skip_verify: true,
+            ..HostSettings::default()
+        };
         registries.hosts.insert(ANY.into(), unverified.clone());
         registries.hosts.insert("localhost:5002".into(), unverified);
-        assert_eq!(places(&registries, "localhost:5002/web"), ["https://localhost:5002 web"]);
-        assert_eq!(places(&registries, "localhost:5000/web"), ["http://localhost:5000 web"]);
+        assert_eq!(
+            places(&registries, "localhost:5002/web"),
+            ["https://localhost:5002 web"]
+        );
+        assert_eq!(
+            places(&registries, "localhost:5000/web"),
+            ["http://localhost:5000 web"]
+        );
     }
 
     #[test]
     fn a_registry_is_asked_by_https_and_one_on_this_machine_by_http() {
         let registries = Registries::default();
-        assert_eq!(places(&registries, "web"), ["https://docker.io library/web"]);
-        assert_eq!(places(&registries, "r.example.com:5000/a/b"), ["https://r.example.com:5000 a/b"]);
+        assert_eq!(
+            places(&registries, "web"),
+            ["https://docker.io library/web"]
+        );
+        assert_eq!(
+            places(&registries, "r.example.com:5000/a/b"),
+            ["https://r.example.com:5000 a/b"]
+        );
         for host in ["localhost", "localhost:5000", "127.0.0.1:80"] {
-            assert_eq!(places(&registries, &format!("{host}/web")), [format!("http://{host} web")]);
+            assert_eq!(
+                places(&registries, &format!("{host}/web")),
+                [format!("http://{host} web")]
+            );
         }
     }
 
@@ -217,30 +310,54 @@ mod tests {
         let mut registries = Registries::default();
         let rewrite = vec![(Regex::new("^library/(.*)").unwrap(), "hub/$1".to_owned())];
         let endpoints = vec![endpoint(true, "m:1"), endpoint(false, "n")];
-        registries.mirrors.insert("docker.io".into(), Mirror { endpoints, rewrite });
+        registries
+            .mirrors
+            .insert("docker.io".into(), Mirror { endpoints, rewrite });
         assert_eq!(
             places(&registries, "web"),
-            ["http://m:1 hub/web", "https://n hub/web", "https://docker.io library/web"]
+            [
+                "http://m:1 hub/web",
+                "https://n hub/web",
+                "https://docker.io library/web"
+            ]
         );
-        assert_eq!(places(&registries, "r.example.com/web"), ["https://r.example.com web"]);
-        let any = Mirror { endpoints: vec![endpoint(false, "all")], rewrite: Vec::new() };
+        assert_eq!(
+            places(&registries, "r.example.com/web"),
+            ["https://r.example.com web"]
+        );
+        let any = Mirror {
+            endpoints: vec![endpoint(false, "all")],
+            rewrite: Vec::new(),
+        };
         registries.mirrors.insert("*".into(), any);
-        assert_eq!(places(&registries, "r.example.com/web"), ["https://all web", "https://r.example.com web"]);
+        assert_eq!(
+            places(&registries, "r.example.com/web"),
+            ["https://all web", "https://r.example.com web"]
+        );
     }
 
     #[test]
     fn an_endpoint_of_the_same_name_says_how_the_registry_itself_is_reached() {
         let mut registries = Registries::default();
-        let mirror = Mirror { endpoints: vec![endpoint(true, "r:5000")], rewrite: Vec::new() };
+        let mirror = Mirror {
+            endpoints: vec![endpoint(true, "r:5000")],
+            rewrite: Vec::new(),
+        };
         registries.mirrors.insert("r:5000".into(), mirror);
         assert_eq!(places(&registries, "r:5000/web"), ["http://r:5000 web"]);
     }
 
     #[test]
     fn a_pods_users_come_before_the_hosts_own_and_nobody_last() {
-        let login = |name: &str| Login { username: name.into(), password: "p".into() };
+        let login = |name: &str| Login {
+            username: name.into(),
+            password: "p".into(),
+        };
         let mut registries = Registries::default();
-        let settings = HostSettings { login: Some(login("own")), ..HostSettings::default() };
+        let settings = HostSettings {
+            login: Some(login("own")),
+            ..HostSettings::default()
+        };
         registries.hosts.insert("r".into(), settings);
         let users = registries.users(&endpoint(false, "r"), &[login("pod")]);
         assert_eq!(users, [Some(login("pod")), Some(login("own")), None]);
@@ -248,28 +365,55 @@ mod tests {
 
     #[test]
     fn the_settings_of_all_hosts_give_a_tenants_registry_no_password_and_no_wider_reach() {
-        let login = Login { username: "admin".into(), password: "p".into() };
+        let login = Login {
+            username: "admin".into(),
+            password: "p".into(),
+        };
         let mut registries = Registries::default();
-        let any = HostSettings { login: Some(login.clone()), skip_verify: true, ..HostSettings::default() };
+        let any = HostSettings {
+            login: Some(login.clone()),
+            skip_verify: true,
+            ..HostSettings::default()
+        };
         registries.hosts.insert(ANY.into(), any);
-        registries.hosts.insert("registry-1.docker.io".into(), HostSettings::default());
+        registries
+            .hosts
+            .insert("registry-1.docker.io".into(), HostSettings::default());
         let mirror = endpoint(false, "mirror");
-        registries.mirrors.insert(ANY.into(), Mirror { endpoints: vec![mirror.clone()], rewrite: Vec::new() });
+        registries.mirrors.insert(
+            ANY.into(),
+            Mirror {
+                endpoints: vec![mirror.clone()],
+                rewrite: Vec::new(),
+            },
+        );
         let tenants = endpoint(false, "tenant.example.com");
         assert!(matches!(registries.tls(&tenants).trust, Trust::Any));
         assert_eq!(registries.users(&tenants, &[]), [None]);
         assert_eq!(registries.reach(&tenants), Reach::TenantOrLoopback);
         assert_eq!(registries.users(&mirror, &[]), [Some(login), None]);
-        assert!(matches!(registries.tls(&endpoint(false, "docker.io")).trust, Trust::Authorities(_)));
+        assert!(matches!(
+            registries.tls(&endpoint(false, "docker.io")).trust,
+            Trust::Authorities(_)
+        ));
     }
 
     #[test]
     fn an_endpoint_with_a_path_does_not_stand_for_its_host() {
         let mut registries = Registries::default();
         let endpoints = vec!["r:5000/v2/cache".parse().unwrap()];
-        registries.mirrors.insert("r:5000".into(), Mirror { endpoints, rewrite: Vec::new() });
+        registries.mirrors.insert(
+            "r:5000".into(),
+            Mirror {
+                endpoints,
+                rewrite: Vec::new(),
+            },
+        );
         let sources = registries.sources(&reference("r:5000/web"));
-        let roots: Vec<String> = sources.iter().map(|source| source.endpoint.root()).collect();
+        let roots: Vec<String> = sources
+            .iter()
+            .map(|source| source.endpoint.root())
+            .collect();
         assert_eq!(roots, ["https://r:5000/v2/cache", "https://r:5000/v2"]);
     }
 }

@@ -25,7 +25,8 @@ use crate::registry::{Archive, Contents, Fetched};
 /// The most names, because each change writes the whole index.
 const IMAGES_MAX: usize = 1_000;
 
-/// Images that come with the program: the bytes of a canonical name (`docker.io/library/web:latest`), or nothing.
+/// Images that come with the program: the bytes of a canonical name
+/// (`docker.io/library/web:latest`), or nothing.
 pub type BuiltinImages = Arc<dyn Fn(&str) -> Option<Arc<[u8]>> + Send + Sync>;
 
 /// An image in the store.
@@ -49,7 +50,8 @@ pub struct Image {
     /// The files of an image with a file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<ImageFiles>,
-    /// The digest of the archive that it was imported from. The store keeps the archive for [`ImageStore::export`].
+    /// The digest of the archive that it was imported from. The store keeps the archive for
+    /// [`ImageStore::export`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<String>,
 }
@@ -69,7 +71,8 @@ impl Image {
         self.archive.as_ref().unwrap_or(&self.digest)
     }
 
-    /// The `imageID` of the image under a canonical name: with the digest of its manifest, or of its contents where it has none.
+    /// The `imageID` of the image under a canonical name: with the digest of its manifest, or of
+    /// its contents where it has none.
     pub fn id(&self, canonical: &str) -> String {
         image_id(canonical, self.manifest.as_ref().unwrap_or(&self.digest))
     }
@@ -81,7 +84,8 @@ pub struct ImageStore {
     dir: Option<PathBuf>,
     builtin: Option<BuiltinImages>,
     inner: Mutex<Inner>,
-    /// The digest and the contents that an import is writing. The import holds `inner` meanwhile, so they have their own lock.
+    /// The digest and the contents that an import is writing. The import holds `inner` meanwhile,
+    /// so they have their own lock.
     arriving: Mutex<Option<(String, Bytes)>>,
     /// Held while [`Self::verify`] reads, so that concurrent callers read an image once.
     verifying: Mutex<()>,
@@ -91,19 +95,24 @@ pub struct ImageStore {
 struct Inner {
     /// By canonical name.
     index: BTreeMap<String, Image>,
-    /// Contents by digest, where there is no folder; and built-in images, which are in memory anyway.
+    /// Contents by digest, where there is no folder; and built-in images, which are in memory
+    /// anyway.
     blobs: BTreeMap<String, Arc<[u8]>>,
     /// The files of images by their folder's name, where the store has no folder.
     trees: BTreeMap<String, TempDir>,
-    /// Built-in images that were asked for, by canonical name: they are translated and digested once.
+    /// Built-in images that were asked for, by canonical name: they are translated and digested
+    /// once.
     known_builtin: BTreeMap<String, Image>,
-    /// The digests of the contents and the ids of the files that [`ImageStore::verify`] has found undamaged.
+    /// The digests of the contents and the ids of the files that [`ImageStore::verify`] has found
+    /// undamaged.
     verified: BTreeSet<String>,
 }
 
 impl fmt::Debug for ImageStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ImageStore").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("ImageStore")
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
     }
 }
 
@@ -113,40 +122,72 @@ impl ImageStore {
         let mut inner = Inner::default();
         if let Some(dir) = &dir {
             let blobs = dir.join("blobs");
-            coracle_disk::folders::create_private_dir(&blobs).map_err(Error::io("create", &blobs))?;
+            coracle_disk::folders::create_private_dir(&blobs)
+                .map_err(Error::io("create", &blobs))?;
             let path = dir.join("index.json");
             match fs::read(&path) {
                 Ok(bytes) => {
-                    inner.index = serde_json::from_slice(&bytes).map_err(|source| Error::Index { path, source })?;
+                    inner.index = serde_json::from_slice(&bytes)
+                        .map_err(|source| Error::Index { path, source })?;
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => return Err(Error::io("read", path)(error)),
             }
             files::tidy(dir, &inner)?;
         }
-        Ok(Self { dir, builtin, inner: Mutex::new(inner), arriving: Mutex::default(), verifying: Mutex::default() })
+        Ok(Self {
+            dir,
+            builtin,
+            inner: Mutex::new(inner),
+            arriving: Mutex::default(),
+            verifying: Mutex::default(),
+        })
     }
 
-    /// Takes an image in: a module, a component, the text of either, or an [archive](crate::is_wasm_archive). A name that is there points at the new contents.
+    /// Takes an image in: a module, a component, the text of either, or an
+    /// [archive](crate::is_wasm_archive). A name that is there points at the new contents.
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, Error> {
         self.import_with(name, bytes, |_| ())
     }
 
-    /// Imports an image, and calls `on_readable` before it waits for the disk. The import may still fail after that call.
+    /// Imports an image, and calls `on_readable` before it waits for the disk. The import may still
+    /// fail after that call.
     ///
     /// The store is locked during the call: only [`Self::contents`] of this image answers at once.
-    pub fn import_with(&self, name: &str, bytes: &[u8], on_readable: impl FnOnce(&Image)) -> Result<Image, Error> {
-        let key = canonical_image_name(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
-        let too_large = |size| Error::TooLarge { name: name.to_owned(), size, limit: IMAGE_SIZE_MAX };
+    pub fn import_with(
+        &self,
+        name: &str,
+        bytes: &[u8],
+        on_readable: impl FnOnce(&Image),
+    ) -> Result<Image, Error> {
+        let key = canonical_image_name(name).map_err(|reason| Error::InvalidName {
+            name: name.to_owned(),
+            reason,
+        })?;
+        let too_large = |size| Error::TooLarge {
+            name: name.to_owned(),
+            size,
+            limit: IMAGE_SIZE_MAX,
+        };
         if bytes.len() > IMAGE_SIZE_MAX {
             return Err(too_large(bytes.len()));
         }
-        let unpacked = Archive::open(bytes).map(|archive| archive.unpack(&self.unpacking())).transpose();
-        let unpacked = unpacked.map_err(|reason| Error::Archive { name: name.to_owned(), reason })?;
+        let unpacked = Archive::open(bytes)
+            .map(|archive| archive.unpack(&self.unpacking()))
+            .transpose();
+        let unpacked = unpacked.map_err(|reason| Error::Archive {
+            name: name.to_owned(),
+            reason,
+        })?;
         let binary = to_binary(unpacked.as_ref().map_or(bytes, |(program, ..)| program));
-        let binary = binary.map_err(|reason| Error::NotWasm { name: name.to_owned(), reason })?;
+        let binary = binary.map_err(|reason| Error::NotWasm {
+            name: name.to_owned(),
+            reason,
+        })?;
         let archive = unpacked.is_some().then(|| digest(bytes));
-        let (config, files) = unpacked.map(|(_, config, files)| (config, files)).unwrap_or_default();
+        let (config, files) = unpacked
+            .map(|(_, config, files)| (config, files))
+            .unwrap_or_default();
         if binary.len() > IMAGE_SIZE_MAX {
             return Err(too_large(binary.len()));
         }
@@ -162,17 +203,25 @@ impl ImageStore {
         };
         let mut inner = self.lock();
         self.make_room(&mut inner, &key)?;
-        image.files = files.map(|files| self.take_files(&mut inner, files)).transpose()?;
+        image.files = files
+            .map(|files| self.take_files(&mut inner, files))
+            .transpose()?;
         let binary = Bytes::from(binary);
         *self.arriving() = Some((image.digest.clone(), binary.clone()));
         on_readable(&image);
         let stored = self
             .put(&mut inner, &image.digest, &binary)
-            .and_then(|()| image.archive.iter().try_for_each(|archive| self.put(&mut inner, archive, bytes)))
+            .and_then(|()| {
+                image
+                    .archive
+                    .iter()
+                    .try_for_each(|archive| self.put(&mut inner, archive, bytes))
+            })
             .and_then(|()| self.point(&mut inner, key, image.clone()));
         *self.arriving() = None;
         if stored.is_err() {
-            // No name leads to these contents, so nothing would ever remove them or the code compiled from them.
+            // No name leads to these contents, so nothing would ever remove them or the code
+            // compiled from them.
             self.collect(&mut inner, &image);
         }
         stored.map(|()| image)
@@ -195,13 +244,19 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Keeps a fetched image under a name and its canonical spelling. In a full store the oldest fetched image gives way.
+    /// Keeps a fetched image under a name and its canonical spelling. In a full store the oldest
+    /// fetched image gives way.
     ///
     /// # Errors
     ///
     /// When the disk fails, or all names belong to imported images.
     pub fn keep(&self, name: &str, canonical: &str, fetched: Fetched) -> Result<Image, Error> {
-        let Fetched { manifest, config, contents, files } = fetched;
+        let Fetched {
+            manifest,
+            config,
+            contents,
+            files,
+        } = fetched;
         let mut inner = self.lock();
         self.make_room(&mut inner, canonical)?;
         let (digest, size) = match contents {
@@ -210,16 +265,31 @@ impl ImageStore {
                 (digest, size)
             }
             Contents::File(mut file) => {
-                let digest = digest_of(file.as_file_mut()).map_err(Error::io("read", file.path()))?;
-                let size = file.as_file().metadata().map_err(Error::io("read", file.path()))?.len();
+                let digest =
+                    digest_of(file.as_file_mut()).map_err(Error::io("read", file.path()))?;
+                let size = file
+                    .as_file()
+                    .metadata()
+                    .map_err(Error::io("read", file.path()))?
+                    .len();
                 self.take(&mut inner, &digest, file)?;
                 (digest, size)
             }
         };
         let manifest = Some(manifest);
-        let files = files.map(|files| self.take_files(&mut inner, files)).transpose()?;
-        let image =
-            Image { name: name.to_owned(), digest, size, created: now(), manifest, config, files, archive: None };
+        let files = files
+            .map(|files| self.take_files(&mut inner, files))
+            .transpose()?;
+        let image = Image {
+            name: name.to_owned(),
+            digest,
+            size,
+            created: now(),
+            manifest,
+            config,
+            files,
+            archive: None,
+        };
         self.point(&mut inner, canonical.to_owned(), image.clone())
             .inspect_err(|_| self.collect(&mut inner, &image))?;
         Ok(image)
@@ -228,7 +298,8 @@ impl ImageStore {
     fn take(&self, inner: &mut Inner, digest: &str, file: NamedTempFile) -> Result<(), Error> {
         let from = file.path().to_owned();
         if let Some(path) = self.blob_path(digest) {
-            return coracle_disk::move_into_place(file.path(), &path).map_err(Error::io("write", path));
+            return coracle_disk::move_into_place(file.path(), &path)
+                .map_err(Error::io("write", path));
         }
         let bytes = fs::read(&from).map_err(Error::io("read", from))?;
         inner.blobs.insert(digest.to_owned(), bytes.into());
@@ -239,18 +310,30 @@ impl ImageStore {
         if let Some(bytes) = inner.blobs.get(digest) {
             return Ok(bytes.len() as u64);
         }
-        let path = self.blob_path(digest).unwrap_or_else(|| PathBuf::from(digest));
-        fs::metadata(&path).map(|metadata| metadata.len()).map_err(Error::io("read", path))
+        let path = self
+            .blob_path(digest)
+            .unwrap_or_else(|| PathBuf::from(digest));
+        fs::metadata(&path)
+            .map(|metadata| metadata.len())
+            .map_err(Error::io("read", path))
     }
 
-    /// Sees to it that one more name may be kept. Of those that were fetched the oldest gives way: it can be fetched again.
+    /// Sees to it that one more name may be kept. Of those that were fetched the oldest gives way:
+    /// it can be fetched again.
     fn make_room(&self, inner: &mut Inner, key: &str) -> Result<(), Error> {
         if inner.index.len() < IMAGES_MAX || inner.index.contains_key(key) {
             return Ok(());
         }
-        let fetched = inner.index.iter().filter(|(_, image)| image.manifest.is_some());
-        let oldest = fetched.min_by_key(|(_, image)| image.created).map(|(key, _)| key.clone());
-        let Some(oldest) = oldest else { return Err(Error::Full { limit: IMAGES_MAX }) };
+        let fetched = inner
+            .index
+            .iter()
+            .filter(|(_, image)| image.manifest.is_some());
+        let oldest = fetched
+            .min_by_key(|(_, image)| image.created)
+            .map(|(key, _)| key.clone());
+        let Some(oldest) = oldest else {
+            return Err(Error::Full { limit: IMAGES_MAX });
+        };
         self.unpoint(inner, &oldest).map(drop)
     }
 
@@ -270,7 +353,9 @@ impl ImageStore {
 
     /// Removes a name, and the contents if no other name has them.
     fn unpoint(&self, inner: &mut Inner, key: &str) -> Result<Option<Image>, Error> {
-        let Some(removed) = inner.index.remove(key) else { return Ok(None) };
+        let Some(removed) = inner.index.remove(key) else {
+            return Ok(None);
+        };
         if let Err(error) = self.write_index(&inner.index) {
             inner.index.insert(key.to_owned(), removed);
             return Err(error);
@@ -286,18 +371,30 @@ impl ImageStore {
 
     /// Removes a name, and the contents if no other name has them. `false`: there is no such name.
     pub fn remove(&self, name: &str) -> Result<bool, Error> {
-        let key = canonical_image_name(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
+        let key = canonical_image_name(name).map_err(|reason| Error::InvalidName {
+            name: name.to_owned(),
+            reason,
+        })?;
         Ok(self.unpoint(&mut self.lock(), &key)?.is_some())
     }
 
     /// The imported and the fetched images, each with its canonical name.
     pub fn named(&self) -> Vec<(String, Image)> {
-        self.lock().index.iter().map(|(name, image)| (name.clone(), image.clone())).collect()
+        self.lock()
+            .index
+            .iter()
+            .map(|(name, image)| (name.clone(), image.clone()))
+            .collect()
     }
 
     /// An undamaged image that was fetched by this manifest, under whichever name.
     pub(crate) fn of_manifest(&self, manifest: &str) -> Option<Image> {
-        let found = self.lock().index.values().find(|image| image.manifest.as_deref() == Some(manifest)).cloned();
+        let found = self
+            .lock()
+            .index
+            .values()
+            .find(|image| image.manifest.as_deref() == Some(manifest))
+            .cloned();
         found.filter(|image| self.verify(image).is_ok())
     }
 
@@ -308,30 +405,52 @@ impl ImageStore {
 
     /// Whether they are the undamaged own program of an image, which further images can share.
     pub(crate) fn has_own(&self, digest: &str) -> bool {
-        let is_stored = self.lock().index.values().any(|image| image.digest == digest);
+        let is_stored = self
+            .lock()
+            .index
+            .values()
+            .any(|image| image.digest == digest);
         is_stored && self.verify_blob(digest).is_ok()
     }
 
-    /// Whether the contents with this digest are in the store, or those of a built-in image that was asked for.
+    /// Whether the contents with this digest are in the store, or those of a built-in image that
+    /// was asked for.
     pub fn knows(&self, digest: &str) -> bool {
         let inner = self.lock();
-        inner.index.values().chain(inner.known_builtin.values()).any(|image| image.holds(digest))
+        inner
+            .index
+            .values()
+            .chain(inner.known_builtin.values())
+            .any(|image| image.holds(digest))
     }
 
-    /// The details of an image; `None`: there is no such name. Compiled code is looked for in this folder.
-    /// `missing` finds the imports of the binary that the caller's runtime lacks.
+    /// The details of an image; `None`: there is no such name. Compiled code is looked for in this
+    /// folder. `missing` finds the imports of the binary that the caller's runtime lacks.
     pub fn inspect(
         &self,
         name: &str,
         compiled: Option<&Path>,
         missing: impl FnOnce(&[u8]) -> Vec<String>,
     ) -> Result<Option<ImageDetails>, Error> {
-        let failed = |reason| Error::InvalidName { name: name.to_owned(), reason };
-        let Some(image) = self.find(&canonical_image_name(name).map_err(failed)?) else { return Ok(None) };
+        let failed = |reason| Error::InvalidName {
+            name: name.to_owned(),
+            reason,
+        };
+        let Some(image) = self.find(&canonical_image_name(name).map_err(failed)?) else {
+            return Ok(None);
+        };
         let bytes = self.contents(&image.digest)?;
-        let inspection = inspect(&bytes).map_err(|reason| Error::NotWasm { name: name.to_owned(), reason })?;
+        let inspection = inspect(&bytes).map_err(|reason| Error::NotWasm {
+            name: name.to_owned(),
+            reason,
+        })?;
         let compiled_size = compiled_size(compiled, &image.digest);
-        Ok(Some(ImageDetails { image, inspection, compiled_size, missing_imports: missing(&bytes) }))
+        Ok(Some(ImageDetails {
+            image,
+            inspection,
+            compiled_size,
+            missing_imports: missing(&bytes),
+        }))
     }
 
     /// The image of a canonical name: an imported or fetched one before a built-in one.
@@ -345,7 +464,11 @@ impl ImageStore {
         }
         let bytes = self.builtin.as_ref()?(canonical)?;
         // Invalid contents stay unchanged. The creation of a container then reports the defect.
-        let binary = if bytes.starts_with(b"\0asm") { bytes } else { to_binary(&bytes).map_or(bytes, Arc::from) };
+        let binary = if bytes.starts_with(b"\0asm") {
+            bytes
+        } else {
+            to_binary(&bytes).map_or(bytes, Arc::from)
+        };
         let image = Image {
             name: canonical.to_owned(),
             digest: digest(&binary),
@@ -357,7 +480,9 @@ impl ImageStore {
             archive: None,
         };
         inner.blobs.entry(image.digest.clone()).or_insert(binary);
-        inner.known_builtin.insert(canonical.to_owned(), image.clone());
+        inner
+            .known_builtin
+            .insert(canonical.to_owned(), image.clone());
         Some(image)
     }
 
@@ -367,8 +492,13 @@ impl ImageStore {
     ///
     /// When the store does not have them, they are damaged, or the disk fails.
     pub fn contents(&self, digest: &str) -> Result<Bytes, Error> {
-        if let Some((_, bytes)) = self.arriving().as_ref().filter(|(arriving, _)| arriving == digest) {
-            // A copy, so that the importing thread frees its own buffer. Under mimalloc a large block stays resident when another thread frees it.
+        if let Some((_, bytes)) = self
+            .arriving()
+            .as_ref()
+            .filter(|(arriving, _)| arriving == digest)
+        {
+            // A copy, so that the importing thread frees its own buffer. Under mimalloc a large
+            // block stays resident when another thread frees it.
             return Ok(Bytes::copy_from_slice(bytes));
         }
         if let Some(bytes) = self.lock().blobs.get(digest) {
@@ -384,7 +514,8 @@ impl ImageStore {
             }
         }
         self.forget_checks();
-        Err(failure.unwrap_or_else(|| Error::io("read", digest)(std::io::ErrorKind::NotFound.into())))
+        Err(failure
+            .unwrap_or_else(|| Error::io("read", digest)(std::io::ErrorKind::NotFound.into())))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -403,7 +534,8 @@ impl ImageStore {
     fn write_index(&self, index: &BTreeMap<String, Image>) -> Result<(), Error> {
         let Some(dir) = &self.dir else { return Ok(()) };
         let path = dir.join("index.json");
-        // In pieces: a buffer that is a little larger at each import would fit no freed block, and the heap would keep growing.
+        // In pieces: a buffer that is a little larger at each import would fit no freed block, and
+        // the heap would keep growing.
         let write = || {
             let mut file = coracle_disk::NewFile::begin(&path)?;
             let mut writer = std::io::BufWriter::new(file.file());
@@ -414,7 +546,8 @@ impl ImageStore {
         write().map_err(Error::io("write", &path))
     }
 
-    /// Removes an image's contents and files, if no name points at them. A failed removal only wastes space.
+    /// Removes an image's contents and files, if no name points at them. A failed removal only
+    /// wastes space.
     fn collect(&self, inner: &mut Inner, image: &Image) {
         if let Some(files) = &image.files {
             self.collect_files(inner, &files.id);
@@ -425,11 +558,19 @@ impl ImageStore {
     }
 
     fn collect_blob(&self, inner: &mut Inner, digest: &str) {
-        if inner.index.values().any(|image| image.digest == digest || image.checksum() == digest) {
+        if inner
+            .index
+            .values()
+            .any(|image| image.digest == digest || image.checksum() == digest)
+        {
             return;
         }
         inner.verified.remove(digest);
-        if !inner.known_builtin.values().any(|image| image.digest == digest) {
+        if !inner
+            .known_builtin
+            .values()
+            .any(|image| image.digest == digest)
+        {
             inner.blobs.remove(digest);
         }
         if let Some(path) = self.blob_path(digest)
@@ -440,45 +581,64 @@ impl ImageStore {
     }
 }
 
-/// Checks that a name is valid and that the bytes have the sections of a module or a component. It does not validate the code.
+/// Checks that a name is valid and that the bytes have the sections of a module or a component. It
+/// does not validate the code.
 ///
 /// # Errors
 ///
 /// [`Error::InvalidName`] or [`Error::NotWasm`].
 pub fn check(name: &str, bytes: &[u8]) -> Result<(), Error> {
-    canonical_image_name(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
+    canonical_image_name(name).map_err(|reason| Error::InvalidName {
+        name: name.to_owned(),
+        reason,
+    })?;
     let inspected = to_binary(bytes).and_then(|binary| crate::inspect(&binary));
-    inspected.map(drop).map_err(|reason| Error::NotWasm { name: name.to_owned(), reason })
+    inspected.map(drop).map_err(|reason| Error::NotWasm {
+        name: name.to_owned(),
+        reason,
+    })
 }
 
-/// The binary form of an image: text is translated, a binary is taken as it is if its first bytes are right.
+/// The binary form of an image: text is translated, a binary is taken as it is if its first bytes
+/// are right.
 pub(crate) fn to_binary(bytes: &[u8]) -> Result<Vec<u8>, String> {
     if bytes.is_empty() {
         return Err("the file is empty".to_owned());
     }
     if bytes.starts_with(b"\0asm") {
-        return if bytes.len() >= 8 { Ok(bytes.to_vec()) } else { Err("the file ends in its header".to_owned()) };
+        return if bytes.len() >= 8 {
+            Ok(bytes.to_vec())
+        } else {
+            Err("the file ends in its header".to_owned())
+        };
     }
     // Text begins with `(module` or `(component` after white space and comments.
     match std::str::from_utf8(bytes) {
         Ok(text) if matches!(text.trim_start().as_bytes().first(), Some(b'(' | b';')) => {
             wat::parse_str(text).map_err(|error| error.to_string())
         }
-        _ => Err("it begins with neither the magic bytes \"\\0asm\" nor the text of a module".to_owned()),
+        _ => Err(
+            "it begins with neither the magic bytes \"\\0asm\" nor the text of a module".to_owned(),
+        ),
     }
 }
 
-/// The size in bytes of the compiled code that a runtime keeps of an image in this folder. The names of the files begin with the digest's
-/// digits.
+/// The size in bytes of the compiled code that a runtime keeps of an image in this folder. The
+/// names of the files begin with the digest's digits.
 pub fn compiled_size(dir: Option<&Path>, digest: &str) -> u64 {
-    let (Some(dir), Some(hex)) = (dir, digest.strip_prefix("sha256:")) else { return 0 };
+    let (Some(dir), Some(hex)) = (dir, digest.strip_prefix("sha256:")) else {
+        return 0;
+    };
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let own = files.filter(|entry| entry.file_name().to_string_lossy().starts_with(hex));
-    own.filter_map(|entry| Some(entry.metadata().ok()?.len())).sum()
+    own.filter_map(|entry| Some(entry.metadata().ok()?.len()))
+        .sum()
 }
 
 fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     Timestamp::from_nanos(since.as_nanos() as i64)
 }
 
@@ -502,7 +662,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = ImageStore::open(Some(dir.path().into()), None).unwrap();
         fs::remove_dir(dir.path().join("blobs")).unwrap();
-        fs::write(dir.path().join("blobs"), "a file in the place of the folder").unwrap();
+        fs::write(
+            dir.path().join("blobs"),
+            "a file in the place of the folder",
+        )
+        .unwrap();
         let mut seen = None;
         let imported = store.import_with("web", MODULE, |image| {
             assert!(store.contents(&image.digest).is_ok());
@@ -514,7 +678,11 @@ mod tests {
     #[test]
     fn no_reader_keeps_the_buffer_of_an_import_alive() {
         let store = ImageStore::open(None, None).unwrap();
-        store.import_with("web", MODULE, |image| assert!(store.contents(&image.digest).unwrap().is_unique())).unwrap();
+        store
+            .import_with("web", MODULE, |image| {
+                assert!(store.contents(&image.digest).unwrap().is_unique())
+            })
+            .unwrap();
     }
 
     #[test]
@@ -532,9 +700,15 @@ mod tests {
         let store = ImageStore::open(None, None).unwrap();
         let mut image = store.import("web", MODULE).unwrap();
         image.digest = "sha256:ab".to_owned();
-        assert_eq!(image.id("docker.io/library/web:v1"), "docker.io/library/web@sha256:ab");
+        assert_eq!(
+            image.id("docker.io/library/web:v1"),
+            "docker.io/library/web@sha256:ab"
+        );
         image.manifest = Some("sha256:12".to_owned());
-        assert_eq!(image.id("localhost:5000/web@sha256:cd"), "localhost:5000/web@sha256:12");
+        assert_eq!(
+            image.id("localhost:5000/web@sha256:cd"),
+            "localhost:5000/web@sha256:12"
+        );
     }
 
     fn fetched(manifest: &str, binary: &[u8]) -> Fetched {
@@ -554,12 +728,22 @@ mod tests {
         for number in 0..IMAGES_MAX - 1 {
             store.import(&format!("own:{number}"), MODULE).unwrap();
         }
-        store.keep("a", "r/a:1", fetched("sha256:0a", b"\0asm\x01\0\0\0")).unwrap();
-        store.keep("b", "r/b:1", fetched("sha256:0b", b"\0asm\x01\0\0\0")).unwrap();
-        let fetched = store.named().into_iter().filter(|(_, image)| image.manifest.is_some());
+        store
+            .keep("a", "r/a:1", fetched("sha256:0a", b"\0asm\x01\0\0\0"))
+            .unwrap();
+        store
+            .keep("b", "r/b:1", fetched("sha256:0b", b"\0asm\x01\0\0\0"))
+            .unwrap();
+        let fetched = store
+            .named()
+            .into_iter()
+            .filter(|(_, image)| image.manifest.is_some());
         assert_eq!(fetched.map(|(name, _)| name).collect::<Vec<_>>(), ["r/b:1"]);
         store.import("own:new", MODULE).unwrap();
-        assert!(matches!(store.import("own:more", MODULE), Err(Error::Full { .. })));
+        assert!(matches!(
+            store.import("own:more", MODULE),
+            Err(Error::Full { .. })
+        ));
     }
 
     #[test]
@@ -572,7 +756,10 @@ mod tests {
         assert_eq!(store.list().len(), 2);
         assert!(store.remove("web:v1").unwrap());
         assert!(!store.remove("web:v1").unwrap());
-        assert!(store.contents(&image.digest).is_ok(), "the other name still points at it");
+        assert!(
+            store.contents(&image.digest).is_ok(),
+            "the other name still points at it"
+        );
         assert!(store.remove("web:v2").unwrap());
         assert!(store.contents(&image.digest).is_err());
     }
@@ -583,12 +770,16 @@ mod tests {
         let refusal = |bytes: &[u8]| store.import("web", bytes).unwrap_err().to_string();
         assert!(refusal(b"#!/bin/sh").contains("neither the magic bytes"));
         assert!(refusal(b"(module (func").contains("is not WebAssembly"));
-        assert_eq!(refusal(b""), "image \"web\" is not WebAssembly: the file is empty");
+        assert_eq!(
+            refusal(b""),
+            "image \"web\" is not WebAssembly: the file is empty"
+        );
     }
 
     #[test]
     fn an_imported_image_goes_before_a_builtin_one() {
-        let builtin: BuiltinImages = Arc::new(|name| (name == "coracle.dev/web:v1").then(|| b"\0asm1234"[..].into()));
+        let builtin: BuiltinImages =
+            Arc::new(|name| (name == "coracle.dev/web:v1").then(|| b"\0asm1234"[..].into()));
         let store = ImageStore::open(None, Some(builtin)).unwrap();
         let builtin = store.find("coracle.dev/web:v1").unwrap();
         assert_eq!(&*store.contents(&builtin.digest).unwrap(), b"\0asm1234");
@@ -598,7 +789,8 @@ mod tests {
 
     #[test]
     fn a_builtin_image_may_be_text_and_outlives_an_import_of_the_same_bytes() {
-        let builtin: BuiltinImages = Arc::new(|name| (name == "coracle.dev/web:v1").then(|| b"(module)"[..].into()));
+        let builtin: BuiltinImages =
+            Arc::new(|name| (name == "coracle.dev/web:v1").then(|| b"(module)"[..].into()));
         let store = ImageStore::open(None, Some(builtin)).unwrap();
         let found = store.find("coracle.dev/web:v1").unwrap();
         assert_eq!(&*store.contents(&found.digest).unwrap(), b"\0asm\x01\0\0\0");

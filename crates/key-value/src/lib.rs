@@ -1,11 +1,14 @@
-//! The guests' key-value store. Each row is an object in the cluster's store, of a resource that the API does not serve.
+//! The guests' key-value store. Each row is an object in the cluster's store, of a resource that
+//! the API does not serve.
 //!
-//! So replication, forwarding and snapshots need no special code for rows. Guests call through the node, and this pure crate computes
-//! a call's effect on a view. Each ServiceAccount has its own buckets: a row has the account's namespace and the name
-//! `<account>/<bucket>/<key>`, or `<account>/<scope>:<bucket>/<key>` in a scope. The leader removes the rows of a deleted namespace.
+//! So replication, forwarding and snapshots need no special code for rows. Guests call through the
+//! node, and this pure crate computes a call's effect on a view. Each ServiceAccount has its own
+//! buckets: a row has the account's namespace and the name `<account>/<bucket>/<key>`, or
+//! `<account>/<scope>:<bucket>/<key>` in a scope. The leader removes the rows of a deleted
+//! namespace.
 //!
-//! A member checks the bounds when it prepares a write. It cannot see other members' writes in flight, so an account may exceed the
-//! bounds by those.
+//! A member checks the bounds when it prepares a write. It cannot see other members' writes in
+//! flight, so an account may exceed the bounds by those.
 
 mod scope;
 
@@ -32,8 +35,8 @@ pub const KEY_BYTES_MAX: usize = 256;
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
 /// The most keys of a ServiceAccount, in all of its buckets.
 pub const ACCOUNT_KEYS_MAX: usize = 4096;
-/// The most bytes that the rows of a ServiceAccount take as they are stored. A value takes four thirds of its length, and a row about
-/// 40 bytes and its name.
+/// The most bytes that the rows of a ServiceAccount take as they are stored. A value takes four
+/// thirds of its length, and a row about 40 bytes and its name.
 pub const ACCOUNT_BYTES_MAX: usize = 8 << 20;
 /// The most keys of one call, and the most bytes of values that it writes.
 pub const BATCH_KEYS_MAX: usize = 1000;
@@ -83,46 +86,80 @@ pub enum Prepared {
 }
 
 impl Bucket {
-    /// The bucket of this name that a pod has by its ServiceAccount, without a scope. An empty name is `default`.
+    /// The bucket of this name that a pod has by its ServiceAccount, without a scope. An empty name
+    /// is `default`.
     ///
     /// # Errors
     ///
-    /// No such store where a bucket cannot be called so; access denied where the pod or its ServiceAccount is gone.
+    /// No such store where a bucket cannot be called so; access denied where the pod or its
+    /// ServiceAccount is gone.
     pub fn of_pod(view: &View, pod: &Uid, name: &str) -> Result<Self, KeyValueError> {
         if !is_plain(name, BUCKET_CHARS_MAX) {
             return Err(KeyValueError::NoSuchStore);
         }
-        let pod = view.by_uid(pod).filter(|pod| pod.key().resource == PODS).ok_or(KeyValueError::AccessDenied)?;
+        let pod = view
+            .by_uid(pod)
+            .filter(|pod| pod.key().resource == PODS)
+            .ok_or(KeyValueError::AccessDenied)?;
         let account = match pod.attribute("spec.serviceAccountName") {
             "" => "default",
             account => account,
         };
         let namespace = &pod.key().namespace;
-        if view.object(&ObjectKey::new(SERVICE_ACCOUNTS, namespace, account)).is_none() {
+        if view
+            .object(&ObjectKey::new(SERVICE_ACCOUNTS, namespace, account))
+            .is_none()
+        {
             return Err(KeyValueError::AccessDenied);
         }
-        let name = if name.is_empty() { DEFAULT_BUCKET } else { name };
-        Ok(Self { namespace: namespace.to_string(), account: account.to_owned(), name: name.to_owned() })
+        let name = if name.is_empty() {
+            DEFAULT_BUCKET
+        } else {
+            name
+        };
+        Ok(Self {
+            namespace: namespace.to_string(),
+            account: account.to_owned(),
+            name: name.to_owned(),
+        })
     }
 
     /// The same bucket in a scope that [`scope_of`] gave.
     #[must_use]
     pub fn in_scope(self, scope: &str) -> Self {
-        if scope.is_empty() { self } else { Self { name: format!("{scope}:{}", self.name), ..self } }
+        if scope.is_empty() {
+            self
+        } else {
+            Self {
+                name: format!("{scope}:{}", self.name),
+                ..self
+            }
+        }
     }
 
-    /// A bucket by its full name, `BUCKET` or `SCOPE:BUCKET`. Its ServiceAccount need not exist. `None`: a name is malformed.
+    /// A bucket by its full name, `BUCKET` or `SCOPE:BUCKET`. Its ServiceAccount need not exist.
+    /// `None`: a name is malformed.
     pub fn named(namespace: &str, account: &str, full_name: &str) -> Option<Self> {
         let is_name = |name: &str, max| !name.is_empty() && is_plain(name, max);
         let is_bucket = match full_name.split_once(':') {
-            Some((scope, name)) => is_name(scope, scope::CHARS_MAX) && is_name(name, BUCKET_CHARS_MAX),
+            Some((scope, name)) => {
+                is_name(scope, scope::CHARS_MAX) && is_name(name, BUCKET_CHARS_MAX)
+            }
             None => is_name(full_name, BUCKET_CHARS_MAX),
         };
-        let is_valid = is_bucket && [namespace, account].iter().all(|name| is_name(name, scope::CHARS_MAX));
-        is_valid.then(|| Self { namespace: namespace.into(), account: account.into(), name: full_name.into() })
+        let is_valid = is_bucket
+            && [namespace, account]
+                .iter()
+                .all(|name| is_name(name, scope::CHARS_MAX));
+        is_valid.then(|| Self {
+            namespace: namespace.into(),
+            account: account.into(),
+            name: full_name.into(),
+        })
     }
 
-    /// The start of its keys' names on a key-value server. It has no character that a pattern of `SCAN` treats specially.
+    /// The start of its keys' names on a key-value server. It has no character that a pattern of
+    /// `SCAN` treats specially.
     pub fn prefix(&self) -> String {
         format!("{}/{}/{}/", self.namespace, self.account, self.name)
     }
@@ -133,7 +170,11 @@ impl Bucket {
     }
 
     fn row(&self, key: &str) -> ObjectKey {
-        ObjectKey::new(KEY_VALUES, &self.namespace, &format!("{}/{}/{key}", self.account, self.name))
+        ObjectKey::new(
+            KEY_VALUES,
+            &self.namespace,
+            &format!("{}/{}/{key}", self.account, self.name),
+        )
     }
 
     /// Computes a call's effect. `reserved` is the growth from other writes in flight.
@@ -152,13 +193,22 @@ impl Bucket {
         if let Prepared::Write { growth, .. } = &prepared
             && *growth != Rows::default()
         {
-            let priority = if growth.count > 0 { Priority::Creation } else { Priority::Growth };
+            let priority = if growth.count > 0 {
+                Priority::Creation
+            } else {
+                Priority::Growth
+            };
             store_quota::check(options, view, &self.namespace, priority).map_err(other)?;
         }
         Ok(prepared)
     }
 
-    fn effect(&self, view: &View, call: &KeyValueCall, reserved: Rows) -> Result<Prepared, KeyValueError> {
+    fn effect(
+        &self,
+        view: &View,
+        call: &KeyValueCall,
+        reserved: Rows,
+    ) -> Result<Prepared, KeyValueError> {
         check(call, VALUE_BYTES_MAX)?;
         match call {
             KeyValueCall::Open => Ok(Prepared::Answer(KeyValueAnswer::Done)),
@@ -166,18 +216,37 @@ impl Bucket {
             KeyValueCall::Keys { after } => Ok(Prepared::Answer(self.keys(view, *after))),
             KeyValueCall::Set(pairs) => self.set(view, pairs, reserved),
             KeyValueCall::Delete(keys) => {
-                let rows: BTreeMap<&str, Write> =
-                    keys.iter().map(|key| (key.as_str(), Write::Delete { key: self.row(key) })).collect();
-                let transaction = Transaction { writes: rows.into_values().collect(), ..Transaction::default() };
-                Ok(Prepared::Write { transaction, answer: KeyValueAnswer::Done, growth: Rows::default() })
+                let rows: BTreeMap<&str, Write> = keys
+                    .iter()
+                    .map(|key| (key.as_str(), Write::Delete { key: self.row(key) }))
+                    .collect();
+                let transaction = Transaction {
+                    writes: rows.into_values().collect(),
+                    ..Transaction::default()
+                };
+                Ok(Prepared::Write {
+                    transaction,
+                    answer: KeyValueAnswer::Done,
+                    growth: Rows::default(),
+                })
             }
             KeyValueCall::Increment { key, delta } => self.increment(view, key, *delta, reserved),
-            KeyValueCall::Swap { key, expected, value } => {
+            KeyValueCall::Swap {
+                key,
+                expected,
+                value,
+            } => {
                 let (found, precondition) = self.read(view, key)?;
                 if found != *expected {
                     return Ok(Prepared::Answer(KeyValueAnswer::Values(vec![found])));
                 }
-                self.write(view, vec![precondition], vec![self.put(key, value)], KeyValueAnswer::Done, reserved)
+                self.write(
+                    view,
+                    vec![precondition],
+                    vec![self.put(key, value)],
+                    KeyValueAnswer::Done,
+                    reserved,
+                )
             }
         }
     }
@@ -186,10 +255,15 @@ impl Bucket {
         let mut values = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {
-            let value = view.object(&self.row(key)).map(|row| value_of(row)).transpose()?;
+            let value = view
+                .object(&self.row(key))
+                .map(|row| value_of(row))
+                .transpose()?;
             bytes += value.as_ref().map_or(0, Bytes::len);
             if bytes > ANSWER_BYTES_MAX {
-                return Err(other(format!("the values are more than {ANSWER_BYTES_MAX} bytes together")));
+                return Err(other(format!(
+                    "the values are more than {ANSWER_BYTES_MAX} bytes together"
+                )));
             }
             values.push(value);
         }
@@ -205,14 +279,30 @@ impl Bucket {
         keys.sort_unstable();
         let last = keys.get(PAGE_KEYS - 1).map(|(hash, _)| *hash);
         let next = last.filter(|last| keys.last().is_some_and(|(hash, _)| hash > last));
-        let page = keys.into_iter().take_while(|(hash, _)| next.is_none_or(|next| *hash <= next));
-        KeyValueAnswer::Keys { keys: page.map(|(_, key)| key.to_owned()).collect(), next }
+        let page = keys
+            .into_iter()
+            .take_while(|(hash, _)| next.is_none_or(|next| *hash <= next));
+        KeyValueAnswer::Keys {
+            keys: page.map(|(_, key)| key.to_owned()).collect(),
+            next,
+        }
     }
 
-    fn set(&self, view: &View, pairs: &[(String, Bytes)], reserved: Rows) -> Result<Prepared, KeyValueError> {
+    fn set(
+        &self,
+        view: &View,
+        pairs: &[(String, Bytes)],
+        reserved: Rows,
+    ) -> Result<Prepared, KeyValueError> {
         // The last value of a repeated key wins.
-        let pairs: BTreeMap<&str, &Bytes> = pairs.iter().map(|(key, value)| (key.as_str(), value)).collect();
-        let writes = pairs.into_iter().map(|(key, value)| self.put(key, value)).collect();
+        let pairs: BTreeMap<&str, &Bytes> = pairs
+            .iter()
+            .map(|(key, value)| (key.as_str(), value))
+            .collect();
+        let writes = pairs
+            .into_iter()
+            .map(|(key, value)| self.put(key, value))
+            .collect();
         self.write(view, Vec::new(), writes, KeyValueAnswer::Done, reserved)
     }
 
@@ -221,23 +311,50 @@ impl Bucket {
         let row = self.row(key);
         Ok(match view.object(&row) {
             None => (None, Precondition::Absent(row)),
-            Some(found) => (Some(value_of(found)?), Precondition::At(row, found.revision())),
+            Some(found) => (
+                Some(value_of(found)?),
+                Precondition::At(row, found.revision()),
+            ),
         })
     }
 
-    fn increment(&self, view: &View, key: &str, delta: i64, reserved: Rows) -> Result<Prepared, KeyValueError> {
+    fn increment(
+        &self,
+        view: &View,
+        key: &str,
+        delta: i64,
+        reserved: Rows,
+    ) -> Result<Prepared, KeyValueError> {
         let (value, precondition) = self.read(view, key)?;
-        let before = value.map_or(Some(0), |value| std::str::from_utf8(&value).ok()?.parse::<i128>().ok());
-        let sum = before.ok_or_else(|| no_number(key))?.checked_add(delta.into());
-        let after = sum.and_then(|sum| i64::try_from(sum).ok()).ok_or_else(|| overflow(key))?;
+        let before = value.map_or(Some(0), |value| {
+            std::str::from_utf8(&value).ok()?.parse::<i128>().ok()
+        });
+        let sum = before
+            .ok_or_else(|| no_number(key))?
+            .checked_add(delta.into());
+        let after = sum
+            .and_then(|sum| i64::try_from(sum).ok())
+            .ok_or_else(|| overflow(key))?;
         let put = self.put(key, after.to_string().as_bytes());
-        self.write(view, vec![precondition], vec![put], KeyValueAnswer::Number(after), reserved)
+        self.write(
+            view,
+            vec![precondition],
+            vec![put],
+            KeyValueAnswer::Number(after),
+            reserved,
+        )
     }
 
     fn put(&self, key: &str, value: &[u8]) -> Write {
         let key = self.row(key);
-        let body = canonical_json(&json!({"metadata": {"name": &*key.name}, "value": STANDARD.encode(value)}));
-        Write::Put { key, body: body.into(), attributes: Attributes::new() }
+        let body = canonical_json(
+            &json!({"metadata": {"name": &*key.name}, "value": STANDARD.encode(value)}),
+        );
+        Write::Put {
+            key,
+            body: body.into(),
+            attributes: Attributes::new(),
+        }
     }
 
     fn write(
@@ -249,16 +366,31 @@ impl Bucket {
         reserved: Rows,
     ) -> Result<Prepared, KeyValueError> {
         let growth = self.growth(view, &writes, reserved)?;
-        let deferred_ops = vec![DeferredOp::NotTerminating(ObjectKey::new(NAMESPACES, "", &self.namespace))];
-        let transaction = Transaction { preconditions, writes, deferred_ops, term: None };
-        Ok(Prepared::Write { transaction, answer, growth })
+        let deferred_ops = vec![DeferredOp::NotTerminating(ObjectKey::new(
+            NAMESPACES,
+            "",
+            &self.namespace,
+        ))];
+        let transaction = Transaction {
+            preconditions,
+            writes,
+            deferred_ops,
+            term: None,
+        };
+        Ok(Prepared::Write {
+            transaction,
+            answer,
+            growth,
+        })
     }
 
     /// The growth of the account's rows by these writes, if it is within the bounds.
     fn growth(&self, view: &View, writes: &[Write], reserved: Rows) -> Result<Rows, KeyValueError> {
         let mut growth = Rows::default();
         for write in writes {
-            let Write::Put { key, body, .. } = write else { continue };
+            let Write::Put { key, body, .. } = write else {
+                continue;
+            };
             let before = view.object(key).map(|row| row.body().len());
             growth.count += usize::from(before.is_none());
             growth.bytes += body.len().saturating_sub(before.unwrap_or(0));
@@ -266,17 +398,24 @@ impl Bucket {
         if growth == Rows::default() {
             return Ok(growth);
         }
-        let mut all = Rows { count: growth.count + reserved.count, bytes: growth.bytes + reserved.bytes };
+        let mut all = Rows {
+            count: growth.count + reserved.count,
+            bytes: growth.bytes + reserved.bytes,
+        };
         for row in below(view, &self.namespace, &format!("{}/", self.account)) {
             all.count += 1;
             all.bytes += row.body().len();
         }
         let owner = format!("ServiceAccount {}/{}", self.namespace, self.account);
         if growth.count > 0 && all.count > ACCOUNT_KEYS_MAX {
-            return Err(other(format!("{owner} has as many keys as it may: {ACCOUNT_KEYS_MAX}")));
+            return Err(other(format!(
+                "{owner} has as many keys as it may: {ACCOUNT_KEYS_MAX}"
+            )));
         }
         if growth.bytes > 0 && all.bytes > ACCOUNT_BYTES_MAX {
-            return Err(other(format!("{owner} stores as much as it may: {ACCOUNT_BYTES_MAX} bytes")));
+            return Err(other(format!(
+                "{owner} stores as much as it may: {ACCOUNT_BYTES_MAX} bytes"
+            )));
         }
         Ok(growth)
     }
@@ -287,14 +426,20 @@ pub fn buckets<'a>(view: &'a View, namespace: &str) -> BTreeMap<(&'a str, &'a st
     let mut all = BTreeMap::<_, Rows>::new();
     for row in below(view, namespace, "") {
         let mut parts = row.key().name.split('/');
-        let rows = all.entry((parts.next().unwrap_or_default(), parts.next().unwrap_or_default())).or_default();
+        let rows = all
+            .entry((
+                parts.next().unwrap_or_default(),
+                parts.next().unwrap_or_default(),
+            ))
+            .or_default();
         rows.count += 1;
         rows.bytes += row.body().len();
     }
     all
 }
 
-/// Checks the bounds that hold for a call on every backend. A backend chooses the longest value, in bytes.
+/// Checks the bounds that hold for a call on every backend. A backend chooses the longest value, in
+/// bytes.
 ///
 /// # Errors
 ///
@@ -302,10 +447,16 @@ pub fn buckets<'a>(view: &'a View, namespace: &str) -> BTreeMap<(&'a str, &'a st
 pub fn check(call: &KeyValueCall, value_bytes_max: usize) -> Result<(), KeyValueError> {
     let check_pair = |key: &str, value: &[u8]| {
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
-            return Err(other(format!("a key has 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
+            return Err(other(format!(
+                "a key has 1 to {KEY_BYTES_MAX} bytes, not {}",
+                key.len()
+            )));
         }
         if value.len() > value_bytes_max {
-            return Err(other(format!("a value has at most {value_bytes_max} bytes, not {}", value.len())));
+            return Err(other(format!(
+                "a value has at most {value_bytes_max} bytes, not {}",
+                value.len()
+            )));
         }
         Ok(())
     };
@@ -313,8 +464,13 @@ pub fn check(call: &KeyValueCall, value_bytes_max: usize) -> Result<(), KeyValue
         KeyValueCall::Open | KeyValueCall::Keys { .. } => Ok(()),
         KeyValueCall::Get(keys) | KeyValueCall::Delete(keys) => check_batch(keys.len(), 0),
         KeyValueCall::Set(pairs) => {
-            check_batch(pairs.len(), pairs.iter().map(|(_, value)| value.len()).sum())?;
-            pairs.iter().try_for_each(|(key, value)| check_pair(key, value))
+            check_batch(
+                pairs.len(),
+                pairs.iter().map(|(_, value)| value.len()).sum(),
+            )?;
+            pairs
+                .iter()
+                .try_for_each(|(key, value)| check_pair(key, value))
         }
         KeyValueCall::Increment { key, .. } => check_pair(key, &[]),
         KeyValueCall::Swap { key, value, .. } => check_pair(key, value),
@@ -323,7 +479,9 @@ pub fn check(call: &KeyValueCall, value_bytes_max: usize) -> Result<(), KeyValue
 
 /// The error of an increment whose key has some other value.
 pub fn no_number(key: &str) -> KeyValueError {
-    other(format!("the value of {key:?} is no number that could be incremented"))
+    other(format!(
+        "the value of {key:?} is no number that could be incremented"
+    ))
 }
 
 /// The error of an increment whose sum does not fit 64 bits with a sign.
@@ -343,7 +501,8 @@ fn is_plain_char(c: char) -> bool {
 fn below<'a>(view: &'a View, namespace: &str, prefix: &str) -> impl Iterator<Item = &'a Object> {
     let rows = view.list_after(&KEY_VALUES, Some(namespace), (namespace, prefix));
     let prefix = prefix.to_owned();
-    rows.map(|row| &**row).take_while(move |row| row.key().name.starts_with(&prefix))
+    rows.map(|row| &**row)
+        .take_while(move |row| row.key().name.starts_with(&prefix))
 }
 
 fn value_of(row: &Object) -> Result<Bytes, KeyValueError> {
@@ -355,10 +514,14 @@ fn value_of(row: &Object) -> Result<Bytes, KeyValueError> {
 
 fn check_batch(keys: usize, bytes: usize) -> Result<(), KeyValueError> {
     if keys > BATCH_KEYS_MAX {
-        return Err(other(format!("a call is about at most {BATCH_KEYS_MAX} keys, not {keys}")));
+        return Err(other(format!(
+            "a call is about at most {BATCH_KEYS_MAX} keys, not {keys}"
+        )));
     }
     if bytes > BATCH_BYTES_MAX {
-        return Err(other(format!("a call writes at most {BATCH_BYTES_MAX} bytes of values, not {bytes}")));
+        return Err(other(format!(
+            "a call writes at most {BATCH_BYTES_MAX} bytes of values, not {bytes}"
+        )));
     }
     Ok(())
 }
@@ -369,7 +532,9 @@ fn other(why: String) -> KeyValueError {
 
 /// FNV-1a. A deliberate collision only makes a page longer.
 fn hash(key: &str) -> u64 {
-    key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+    key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 #[cfg(test)]

@@ -11,10 +11,13 @@ pub(crate) const CHARS_MAX: usize = 253;
 
 /// The scope of a pod's keys; the empty scope is that of the whole ServiceAccount.
 ///
-/// The pod's annotation decides. Without it, a workload under the ServiceAccount `default` has the scope `KIND.NAME`,
-/// because nobody chose that account. A pod's owner can change, so the caller keeps the result while the pod runs.
+/// The pod's annotation decides. Without it, a workload under the ServiceAccount `default` has the
+/// scope `KIND.NAME`, because nobody chose that account. A pod's owner can change, so the caller
+/// keeps the result while the pod runs.
 pub fn scope_of(view: &View, pod: &Object) -> String {
-    let chosen = pod.value(None)["metadata"]["annotations"][KEY_VALUE_SCOPE].as_str().map(str::to_owned);
+    let chosen = pod.value(None)["metadata"]["annotations"][KEY_VALUE_SCOPE]
+        .as_str()
+        .map(str::to_owned);
     let is_default = matches!(pod.attribute("spec.serviceAccountName"), "" | "default");
     let of_workload = || {
         let owner = pod.metadata().controller().filter(|_| is_default)?;
@@ -23,15 +26,26 @@ pub fn scope_of(view: &View, pod: &Object) -> String {
     };
     // Nothing validates an owner's name, and older pods may have any annotation.
     let plain = |c| if is_plain_char(c) { c } else { '-' };
-    chosen.or_else(of_workload).unwrap_or_default().chars().map(plain).take(CHARS_MAX).collect()
+    chosen
+        .or_else(of_workload)
+        .unwrap_or_default()
+        .chars()
+        .map(plain)
+        .take(CHARS_MAX)
+        .collect()
 }
 
 /// The kind and name of the workload that outlasts a pod's direct owner.
 fn workload<'a>(view: &'a View, pod: &Object, owner: &'a OwnerReference) -> (&'a str, &'a str) {
     // The name tells the Deployment even while its old ReplicaSet is being deleted.
-    let hash = pod.metadata().labels.get("pod-template-hash").filter(|_| owner.kind == "ReplicaSet");
+    let hash = pod
+        .metadata()
+        .labels
+        .get("pod-template-hash")
+        .filter(|_| owner.kind == "ReplicaSet");
     let above = || view.by_uid(&owner.uid)?.metadata().controller();
-    let of_name = || hash.and_then(|hash| owner.name.strip_suffix(hash.as_str())?.strip_suffix('-'));
+    let of_name =
+        || hash.and_then(|hash| owner.name.strip_suffix(hash.as_str())?.strip_suffix('-'));
     match above().filter(|above| matches!(above.kind.as_str(), "Deployment" | "CronJob")) {
         Some(above) => (&above.kind, &above.name),
         None => of_name().map_or((&owner.kind, &owner.name), |name| ("Deployment", name)),

@@ -8,16 +8,34 @@ use super::*;
 
 fn put(key: ObjectKey, mut body: Value, attributes: &[(&str, &str)]) -> Transaction {
     body["metadata"]["name"] = key.name.to_string().into();
-    let attributes = attributes.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let put = Write::Put { key, body: canonical_json(&body).into(), attributes };
-    Transaction { writes: vec![put], ..Transaction::default() }
+    let attributes = attributes
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+        .collect();
+    let put = Write::Put {
+        key,
+        body: canonical_json(&body).into(),
+        attributes,
+    };
+    Transaction {
+        writes: vec![put],
+        ..Transaction::default()
+    }
 }
 
 /// A namespace `shop` with a ServiceAccount `till` and a pod of it.
 fn shop() -> Vec<Transaction> {
     vec![
-        put(ObjectKey::new(NAMESPACES, "", "shop"), json!({"metadata": {"uid": "shop"}}), &[]),
-        put(ObjectKey::new(SERVICE_ACCOUNTS, "shop", "till"), json!({"metadata": {"uid": "till"}}), &[]),
+        put(
+            ObjectKey::new(NAMESPACES, "", "shop"),
+            json!({"metadata": {"uid": "shop"}}),
+            &[],
+        ),
+        put(
+            ObjectKey::new(SERVICE_ACCOUNTS, "shop", "till"),
+            json!({"metadata": {"uid": "till"}}),
+            &[],
+        ),
         put(
             ObjectKey::new(PODS, "shop", "till-0"),
             json!({"metadata": {"uid": "pod"}}),
@@ -33,7 +51,10 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let mut world = Self { store: Store::new(StoreOptions::default()), options: ServerOptions::default() };
+        let mut world = Self {
+            store: Store::new(StoreOptions::default()),
+            options: ServerOptions::default(),
+        };
         for transaction in shop() {
             world.apply(transaction).unwrap();
         }
@@ -41,7 +62,10 @@ impl World {
     }
 
     fn apply(&mut self, transaction: Transaction) -> Result<Applied, Refused> {
-        let entry = Entry { transactions: vec![transaction], ..Entry::at(Timestamp::EPOCH) };
+        let entry = Entry {
+            transactions: vec![transaction],
+            ..Entry::at(Timestamp::EPOCH)
+        };
         self.store.apply(1, &entry).pop().unwrap()
     }
 
@@ -50,14 +74,19 @@ impl World {
     }
 
     fn prepare(&self, call: &KeyValueCall) -> Result<Prepared, KeyValueError> {
-        self.bucket("stock")?.prepare(&self.options, &self.store.view(), call, Rows::default())
+        self.bucket("stock")?
+            .prepare(&self.options, &self.store.view(), call, Rows::default())
     }
 
     /// Prepares a call and applies its write.
     fn call(&mut self, call: &KeyValueCall) -> Result<KeyValueAnswer, KeyValueError> {
         match self.prepare(call)? {
             Prepared::Answer(answer) => Ok(answer),
-            Prepared::Write { transaction, answer, .. } => {
+            Prepared::Write {
+                transaction,
+                answer,
+                ..
+            } => {
                 self.apply(transaction).unwrap();
                 Ok(answer)
             }
@@ -65,18 +94,26 @@ impl World {
     }
 
     fn set(&mut self, key: &str, value: &[u8]) -> Result<KeyValueAnswer, KeyValueError> {
-        self.call(&KeyValueCall::Set(vec![(key.to_owned(), Bytes::copy_from_slice(value))]))
+        self.call(&KeyValueCall::Set(vec![(
+            key.to_owned(),
+            Bytes::copy_from_slice(value),
+        )]))
     }
 
     fn get(&mut self, key: &str) -> Option<Bytes> {
-        let Ok(KeyValueAnswer::Values(mut values)) = self.call(&KeyValueCall::Get(vec![key.to_owned()])) else {
+        let Ok(KeyValueAnswer::Values(mut values)) =
+            self.call(&KeyValueCall::Get(vec![key.to_owned()]))
+        else {
             panic!("values are answered")
         };
         values.pop().unwrap()
     }
 
     fn increment(&mut self, key: &str, delta: i64) -> Result<KeyValueAnswer, KeyValueError> {
-        self.call(&KeyValueCall::Increment { key: key.to_owned(), delta })
+        self.call(&KeyValueCall::Increment {
+            key: key.to_owned(),
+            delta,
+        })
     }
 
     /// All keys, page by page, and how many pages there were.
@@ -85,7 +122,8 @@ impl World {
         let mut after = None;
         let mut pages = 0;
         loop {
-            let Ok(KeyValueAnswer::Keys { keys, next }) = self.call(&KeyValueCall::Keys { after }) else {
+            let Ok(KeyValueAnswer::Keys { keys, next }) = self.call(&KeyValueCall::Keys { after })
+            else {
                 panic!("keys are answered")
             };
             all.extend(keys);
@@ -123,21 +161,41 @@ fn what_is_set_is_read_whatever_its_bytes_and_its_key() {
     let mut world = World::new();
     assert_eq!(world.get("a/b c"), None);
     world.set("a/b c", &[0, 255, b'"']).unwrap();
-    assert_eq!(world.get("a/b c"), Some(Bytes::from_static(&[0, 255, b'"'])));
+    assert_eq!(
+        world.get("a/b c"),
+        Some(Bytes::from_static(&[0, 255, b'"']))
+    );
     world.set("a/b c", b"").unwrap();
     assert_eq!(world.get("a/b c"), Some(Bytes::new()));
-    world.call(&KeyValueCall::Delete(vec!["a/b c".into(), "never".into(), "never".into()])).unwrap();
+    world
+        .call(&KeyValueCall::Delete(vec![
+            "a/b c".into(),
+            "never".into(),
+            "never".into(),
+        ]))
+        .unwrap();
     assert_eq!(world.get("a/b c"), None);
 }
 
 #[test]
 fn a_batch_is_written_as_a_whole_and_of_a_key_twice_the_last_counts() {
     let mut world = World::new();
-    let pairs = [("a", "1"), ("b", "2"), ("a", "3")].map(|(key, value)| (key.to_owned(), Bytes::from(value)));
+    let pairs = [("a", "1"), ("b", "2"), ("a", "3")]
+        .map(|(key, value)| (key.to_owned(), Bytes::from(value)));
     world.call(&KeyValueCall::Set(pairs.into())).unwrap();
-    assert_eq!((world.get("a"), world.get("b")), (Some("3".into()), Some("2".into())));
+    assert_eq!(
+        (world.get("a"), world.get("b")),
+        (Some("3".into()), Some("2".into()))
+    );
     let values = world.call(&KeyValueCall::Get(vec!["b".into(), "c".into(), "a".into()]));
-    assert_eq!(values, Ok(KeyValueAnswer::Values(vec![Some("2".into()), None, Some("3".into())])));
+    assert_eq!(
+        values,
+        Ok(KeyValueAnswer::Values(vec![
+            Some("2".into()),
+            None,
+            Some("3".into())
+        ]))
+    );
 }
 
 #[test]
@@ -146,10 +204,18 @@ fn an_increment_leans_on_what_it_has_read() {
     assert_eq!(world.increment("n", 5), Ok(KeyValueAnswer::Number(5)));
     assert_eq!(world.increment("n", 2), Ok(KeyValueAnswer::Number(7)));
     assert_eq!(world.get("n"), Some("7".into()));
-    let prepared = world.prepare(&KeyValueCall::Increment { key: "n".into(), delta: 1 });
-    let Ok(Prepared::Write { transaction, .. }) = prepared else { panic!("it is a write") };
+    let prepared = world.prepare(&KeyValueCall::Increment {
+        key: "n".into(),
+        delta: 1,
+    });
+    let Ok(Prepared::Write { transaction, .. }) = prepared else {
+        panic!("it is a write")
+    };
     world.increment("n", 1).unwrap();
-    assert!(world.apply(transaction).unwrap_err().moved_on(), "another one came first");
+    assert!(
+        world.apply(transaction).unwrap_err().moved_on(),
+        "another one came first"
+    );
     world.set("n", b"many").unwrap();
     assert!(said(world.increment("n", 1)).contains("is no number"));
     world.set("n", u64::MAX.to_string().as_bytes()).unwrap();
@@ -164,10 +230,20 @@ fn buckets_and_accounts_do_not_see_each_other() {
     let other = world.bucket("stock2").unwrap();
     let get = KeyValueCall::Get(vec!["a".into()]);
     let nothing = Ok(Prepared::Answer(KeyValueAnswer::Values(vec![None])));
-    assert_eq!(other.prepare(&world.options, &view, &get, Rows::default()), nothing);
+    assert_eq!(
+        other.prepare(&world.options, &view, &get, Rows::default()),
+        nothing
+    );
     for account in ["til", "till2"] {
-        let other = Bucket { namespace: "shop".into(), account: account.into(), name: "stock".into() };
-        assert_eq!(other.prepare(&world.options, &view, &get, Rows::default()), nothing);
+        let other = Bucket {
+            namespace: "shop".into(),
+            account: account.into(),
+            name: "stock".into(),
+        };
+        assert_eq!(
+            other.prepare(&world.options, &view, &get, Rows::default()),
+            nothing
+        );
     }
     assert_eq!(world.bucket(""), world.bucket("default"));
 }
@@ -176,12 +252,21 @@ fn buckets_and_accounts_do_not_see_each_other() {
 fn a_bucket_has_a_plain_name_and_a_pod_that_is_there() {
     let mut world = World::new();
     for name in ["a/b", "ä", &"x".repeat(64)] {
-        assert_eq!(world.bucket(name), Err(KeyValueError::NoSuchStore), "{name}");
+        assert_eq!(
+            world.bucket(name),
+            Err(KeyValueError::NoSuchStore),
+            "{name}"
+        );
     }
-    assert_eq!(Bucket::of_pod(&world.store.view(), &"till".into(), "a"), Err(KeyValueError::AccessDenied));
+    assert_eq!(
+        Bucket::of_pod(&world.store.view(), &"till".into(), "a"),
+        Err(KeyValueError::AccessDenied)
+    );
     world
         .apply(Transaction {
-            writes: vec![Write::Delete { key: ObjectKey::new(SERVICE_ACCOUNTS, "shop", "till") }],
+            writes: vec![Write::Delete {
+                key: ObjectKey::new(SERVICE_ACCOUNTS, "shop", "till"),
+            }],
             ..Transaction::default()
         })
         .unwrap();
@@ -193,7 +278,9 @@ fn keys_and_values_have_their_bounds() {
     let mut world = World::new();
     assert!(said(world.set("", b"")).contains("1 to 256 bytes"));
     assert!(said(world.set(&"k".repeat(KEY_BYTES_MAX + 1), b"")).contains("not 257"));
-    world.set(&"k".repeat(KEY_BYTES_MAX), &large(VALUE_BYTES_MAX)).unwrap();
+    world
+        .set(&"k".repeat(KEY_BYTES_MAX), &large(VALUE_BYTES_MAX))
+        .unwrap();
     assert!(said(world.set("v", &large(VALUE_BYTES_MAX + 1))).contains("not 65537"));
     let many: Vec<String> = (0..=BATCH_KEYS_MAX).map(|key| key.to_string()).collect();
     assert!(said(world.call(&KeyValueCall::Get(many.clone()))).contains("at most 1000 keys"));
@@ -205,12 +292,26 @@ fn keys_and_values_have_their_bounds() {
 #[test]
 fn an_account_has_so_many_keys_and_no_more() {
     let mut world = World::new();
-    let pairs = |from: usize, to: usize| (from..to).map(|key| (key.to_string(), Bytes::from("v"))).collect();
+    let pairs = |from: usize, to: usize| {
+        (from..to)
+            .map(|key| (key.to_string(), Bytes::from("v")))
+            .collect()
+    };
     for thousand in 0..4 {
-        world.call(&KeyValueCall::Set(pairs(thousand * 1000, (thousand + 1) * 1000))).unwrap();
+        world
+            .call(&KeyValueCall::Set(pairs(
+                thousand * 1000,
+                (thousand + 1) * 1000,
+            )))
+            .unwrap();
     }
-    world.call(&KeyValueCall::Set(pairs(4000, ACCOUNT_KEYS_MAX))).unwrap();
-    assert!(said(world.set("one more", b"v")).contains("ServiceAccount shop/till has as many keys as it may: 4096"));
+    world
+        .call(&KeyValueCall::Set(pairs(4000, ACCOUNT_KEYS_MAX)))
+        .unwrap();
+    assert!(
+        said(world.set("one more", b"v"))
+            .contains("ServiceAccount shop/till has as many keys as it may: 4096")
+    );
     world.set("7", b"w").unwrap();
     let (keys, pages) = world.keys();
     assert_eq!((keys.len(), pages), (ACCOUNT_KEYS_MAX, 5));
@@ -222,16 +323,30 @@ fn an_account_has_so_many_keys_and_no_more() {
 fn an_account_stores_so_many_bytes_and_what_is_under_way_counts() {
     let mut world = World::new();
     let mut stored = 0;
-    while world.set(&stored.to_string(), &large(VALUE_BYTES_MAX)).is_ok() {
+    while world
+        .set(&stored.to_string(), &large(VALUE_BYTES_MAX))
+        .is_ok()
+    {
         stored += 1;
     }
     assert_eq!(stored, 95, "64 KiB take four thirds of that in base64");
     assert!(said(world.set("x", &large(VALUE_BYTES_MAX))).contains("stores as much as it may"));
     let set = KeyValueCall::Set(vec![("small".into(), "v".into())]);
-    let reserved = Rows { count: 0, bytes: 2 * VALUE_BYTES_MAX };
+    let reserved = Rows {
+        count: 0,
+        bytes: 2 * VALUE_BYTES_MAX,
+    };
     let bucket = world.bucket("stock").unwrap();
-    assert!(bucket.prepare(&world.options, &world.store.view(), &set, reserved).is_err());
-    assert!(bucket.prepare(&world.options, &world.store.view(), &set, Rows::default()).is_ok());
+    assert!(
+        bucket
+            .prepare(&world.options, &world.store.view(), &set, reserved)
+            .is_err()
+    );
+    assert!(
+        bucket
+            .prepare(&world.options, &world.store.view(), &set, Rows::default())
+            .is_ok()
+    );
     world.set("0", b"").unwrap();
     world.set("x", b"there is room again").unwrap();
 }
@@ -240,9 +355,14 @@ fn an_account_stores_so_many_bytes_and_what_is_under_way_counts() {
 fn nothing_is_written_into_a_namespace_that_goes() {
     let mut world = World::new();
     let set = KeyValueCall::Set(vec![("a".into(), "1".into())]);
-    let Ok(Prepared::Write { transaction, .. }) = world.prepare(&set) else { panic!("it is a write") };
+    let Ok(Prepared::Write { transaction, .. }) = world.prepare(&set) else {
+        panic!("it is a write")
+    };
     world.apply(terminating()).unwrap();
-    assert!(matches!(world.apply(transaction), Err(Refused::Terminating(_))));
+    assert!(matches!(
+        world.apply(transaction),
+        Err(Refused::Terminating(_))
+    ));
 }
 
 #[test]
@@ -266,24 +386,57 @@ fn a_swap_writes_only_over_the_value_that_it_expects() {
         expected: expected.map(Bytes::from),
         value: value.into(),
     };
-    assert_eq!(world.call(&swap(Some(""), "a")), Ok(KeyValueAnswer::Values(vec![None])));
+    assert_eq!(
+        world.call(&swap(Some(""), "a")),
+        Ok(KeyValueAnswer::Values(vec![None]))
+    );
     assert_eq!(world.call(&swap(None, "a")), Ok(KeyValueAnswer::Done));
-    assert_eq!(world.call(&swap(None, "b")), Ok(KeyValueAnswer::Values(vec![Some("a".into())])));
-    let Ok(Prepared::Write { transaction, .. }) = world.prepare(&swap(Some("a"), "b")) else { panic!("it is a write") };
+    assert_eq!(
+        world.call(&swap(None, "b")),
+        Ok(KeyValueAnswer::Values(vec![Some("a".into())]))
+    );
+    let Ok(Prepared::Write { transaction, .. }) = world.prepare(&swap(Some("a"), "b")) else {
+        panic!("it is a write")
+    };
     world.set("k", b"c").unwrap();
-    assert!(world.apply(transaction).unwrap_err().moved_on(), "another one came first");
+    assert!(
+        world.apply(transaction).unwrap_err().moved_on(),
+        "another one came first"
+    );
 }
 
 #[test]
 fn a_workload_under_the_default_account_has_a_scope_of_its_own_unless_its_pod_names_one() {
     let mut world = World::new();
     let owned = |kind: &str, name: &str| json!([{"apiVersion": "v1", "kind": kind, "name": name, "uid": name, "controller": true}]);
-    let job = json!({"metadata": {"uid": "nightly-7", "ownerReferences": owned("CronJob", "nightly")}});
-    world.apply(put(ObjectKey::new(coracle_api::resources::JOBS, "shop", "nightly-7"), job, &[])).unwrap();
+    let job =
+        json!({"metadata": {"uid": "nightly-7", "ownerReferences": owned("CronJob", "nightly")}});
+    world
+        .apply(put(
+            ObjectKey::new(coracle_api::resources::JOBS, "shop", "nightly-7"),
+            job,
+            &[],
+        ))
+        .unwrap();
     for (account, owners, chosen, scope) in [
-        ("default", owned("ReplicaSet", "web-5d4"), None, "deployment.web"),
-        ("default", owned("ReplicaSet", "web"), None, "replicaset.web"),
-        ("default", owned("Job", "nightly-7"), None, "cronjob.nightly"),
+        (
+            "default",
+            owned("ReplicaSet", "web-5d4"),
+            None,
+            "deployment.web",
+        ),
+        (
+            "default",
+            owned("ReplicaSet", "web"),
+            None,
+            "replicaset.web",
+        ),
+        (
+            "default",
+            owned("Job", "nightly-7"),
+            None,
+            "cronjob.nightly",
+        ),
         ("default", owned("Odd", "a/b:*"), None, "odd.a-b--"),
         ("default", json!([]), None, ""),
         ("default", owned("StatefulSet", "db"), Some(""), ""),
@@ -293,11 +446,20 @@ fn a_workload_under_the_default_account_has_a_scope_of_its_own_unless_its_pod_na
         let key = ObjectKey::new(PODS, "shop", "p");
         let labels = json!({"pod-template-hash": "5d4"});
         let annotations = json!({"coracle.dev/key-value-scope": chosen});
-        let pod =
-            json!({"metadata": {"uid": "p", "labels": labels, "annotations": annotations, "ownerReferences": owners}});
-        world.apply(put(key.clone(), pod, &[("spec.serviceAccountName", account)])).unwrap();
+        let pod = json!({"metadata": {"uid": "p", "labels": labels, "annotations": annotations, "ownerReferences": owners}});
+        world
+            .apply(put(
+                key.clone(),
+                pod,
+                &[("spec.serviceAccountName", account)],
+            ))
+            .unwrap();
         let view = world.store.view();
-        assert_eq!(scope_of(&view, view.object(&key).unwrap()), scope, "{account} {owners}");
+        assert_eq!(
+            scope_of(&view, view.object(&key).unwrap()),
+            scope,
+            "{account} {owners}"
+        );
     }
 }
 
@@ -305,8 +467,22 @@ fn a_workload_under_the_default_account_has_a_scope_of_its_own_unless_its_pod_na
 fn a_full_name_leads_to_the_bucket_of_a_scope_and_to_no_other_account() {
     let bucket = World::new().bucket("stock").unwrap();
     assert_eq!(Bucket::named("shop", "till", "stock"), Some(bucket.clone()));
-    assert_eq!(Bucket::named("shop", "till", "carts:stock"), Some(bucket.in_scope("carts")));
-    for (account, name) in [("till", ""), ("till", ":a"), ("till", "a:"), ("till", "a:b:c"), ("", "a"), ("a/b", "c")] {
-        assert_eq!(Bucket::named("shop", account, name), None, "{account} {name}");
+    assert_eq!(
+        Bucket::named("shop", "till", "carts:stock"),
+        Some(bucket.in_scope("carts"))
+    );
+    for (account, name) in [
+        ("till", ""),
+        ("till", ":a"),
+        ("till", "a:"),
+        ("till", "a:b:c"),
+        ("", "a"),
+        ("a/b", "c"),
+    ] {
+        assert_eq!(
+            Bucket::named("shop", account, name),
+            None,
+            "{account} {name}"
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! Authorization. `system:masters` may do everything, nodes have the node authorizer, and roles decide for all other users.
+//! Authorization. `system:masters` may do everything, nodes have the node authorizer, and roles
+//! decide for all other users.
 //!
-//! A decision is a function of a view, a user and the request's attributes. The controllers and the scheduler are parts of this
-//! program and in `system:masters`; their writes carry their own names.
+//! A decision is a function of a view, a user and the request's attributes. The controllers and the
+//! scheduler are parts of this program and in `system:masters`; their writes carry their own names.
 
 mod impersonate;
 mod index;
@@ -23,7 +24,8 @@ pub use self::node::node_rules;
 pub use self::rule::{PolicyRule, uncovered};
 pub(crate) use self::rule::{compact, quoted};
 
-/// Paths that every client may read without a role. A supervisor probes them before the roles exist.
+/// Paths that every client may read without a role. A supervisor probes them before the roles
+/// exist.
 const HEALTH: [&str; 3] = ["/healthz", "/livez", "/readyz"];
 
 /// A question to the authorizer.
@@ -61,7 +63,10 @@ pub struct ResourceAttributes<'a> {
 
 impl ResourceAttributes<'_> {
     fn group_resource(&self) -> GroupResource {
-        GroupResource { group: self.group.to_owned().into(), resource: self.resource.to_owned().into() }
+        GroupResource {
+            group: self.group.to_owned().into(),
+            resource: self.resource.to_owned().into(),
+        }
     }
 }
 
@@ -74,14 +79,18 @@ pub struct Decision {
     pub reason: String,
 }
 
-/// The RBAC and node authorizer. It keeps an index of the newest roles and bindings between requests.
+/// The RBAC and node authorizer. It keeps an index of the newest roles and bindings between
+/// requests.
 #[derive(Debug, Default)]
 pub struct Authorizer(Derived<Index, 4>);
 
 impl Authorizer {
     /// The permissions in this view.
     pub fn access<'a>(&'a self, view: &'a View) -> Access<'a> {
-        Access { authorizer: self, view }
+        Access {
+            authorizer: self,
+            view,
+        }
     }
 }
 
@@ -97,12 +106,20 @@ impl Access<'_> {
     pub fn decide(self, user: &UserInfo, attributes: &Attributes<'_>) -> Decision {
         let health = matches!(attributes, Attributes::Path { verb: "get" | "head", path } if HEALTH.contains(path));
         if health || user.is_master() {
-            return Decision { allowed: true, reason: String::new() };
+            return Decision {
+                allowed: true,
+                reason: String::new(),
+            };
         }
         let mut reasons = Vec::new();
         if let Some(node) = node::name_of(user) {
             match node::decide(self.view, node, attributes) {
-                Ok(()) => return Decision { allowed: true, reason: String::new() },
+                Ok(()) => {
+                    return Decision {
+                        allowed: true,
+                        reason: String::new(),
+                    };
+                }
                 Err(why) => reasons.extend(Some(why).filter(|why| !why.is_empty())),
             }
         }
@@ -115,7 +132,10 @@ impl Access<'_> {
         for grant in index.grants(user, namespace) {
             match &grant.rules {
                 Ok(rules) if rules.iter().any(|rule| rule.allows(attributes)) => {
-                    return Decision { allowed: true, reason: format!("RBAC: allowed by {}", grant.through) };
+                    return Decision {
+                        allowed: true,
+                        reason: format!("RBAC: allowed by {}", grant.through),
+                    };
                 }
                 Ok(_) => {}
                 Err(error) => errors.push(error.clone()),
@@ -125,7 +145,10 @@ impl Access<'_> {
         if !errors.is_empty() {
             reasons.push(format!("RBAC: {}", aggregate(&errors)));
         }
-        Decision { allowed: false, reason: reasons.join("\n") }
+        Decision {
+            allowed: false,
+            reason: reasons.join("\n"),
+        }
     }
 
     /// A 403 that names the forbidden action.
@@ -140,7 +163,8 @@ impl Access<'_> {
         }
     }
 
-    /// The rules that a user has in a namespace (or for the cluster, where it is empty), and which could not be found.
+    /// The rules that a user has in a namespace (or for the cluster, where it is empty), and which
+    /// could not be found.
     pub fn rules_for(self, user: &UserInfo, namespace: &str) -> (Vec<PolicyRule>, Vec<String>) {
         let mut rules = Vec::new();
         let mut errors = Vec::new();
@@ -157,29 +181,58 @@ impl Access<'_> {
     }
 
     fn index(self) -> Arc<Index> {
-        let sources = [&CLUSTER_ROLES, &ROLES, &CLUSTER_ROLE_BINDINGS, &ROLE_BINDINGS];
-        self.authorizer.0.of(self.view, sources, || Index::of(self.view))
+        let sources = [
+            &CLUSTER_ROLES,
+            &ROLES,
+            &CLUSTER_ROLE_BINDINGS,
+            &ROLE_BINDINGS,
+        ];
+        self.authorizer
+            .0
+            .of(self.view, sources, || Index::of(self.view))
     }
 }
 
 /// Kubernetes' message for a forbidden action.
 fn forbidden(user: &UserInfo, attributes: &Attributes<'_>, reason: &str) -> Status {
-    let because = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    let because = if reason.is_empty() {
+        String::new()
+    } else {
+        format!(": {reason}")
+    };
     match attributes {
         Attributes::Path { verb, path } => {
-            let message = format!("forbidden: User {:?} cannot {verb} path {path:?}{because}", user.name);
-            Status::failure(403, Some(coracle_api::Reason::Forbidden), message).with_details(StatusDetails::default())
+            let message = format!(
+                "forbidden: User {:?} cannot {verb} path {path:?}{because}",
+                user.name
+            );
+            Status::failure(403, Some(coracle_api::Reason::Forbidden), message)
+                .with_details(StatusDetails::default())
         }
         Attributes::Resource(asked) => {
-            let ResourceAttributes { verb, group, resource, subresource, namespace, name, .. } = *asked;
-            let full = if subresource.is_empty() { resource.to_owned() } else { format!("{resource}/{subresource}") };
+            let ResourceAttributes {
+                verb,
+                group,
+                resource,
+                subresource,
+                namespace,
+                name,
+                ..
+            } = *asked;
+            let full = if subresource.is_empty() {
+                resource.to_owned()
+            } else {
+                format!("{resource}/{subresource}")
+            };
             let place = if namespace.is_empty() {
                 "at the cluster scope".into()
             } else {
                 format!("in the namespace {namespace:?}")
             };
             let user = &user.name;
-            let why = format!("User {user:?} cannot {verb} resource {full:?} in API group {group:?} {place}{because}");
+            let why = format!(
+                "User {user:?} cannot {verb} resource {full:?} in API group {group:?} {place}{because}"
+            );
             Status::forbidden(&asked.group_resource(), name, why)
         }
     }

@@ -69,8 +69,8 @@ macro_rules! once {
     }};
 }
 
-/// The rules of a built-in resource, or of a subresource's body (`scales` of group `autoscaling`, `bindings` of the core group).
-/// A resource that has no rules of its own gets [`Rules::plain`].
+/// The rules of a built-in resource, or of a subresource's body (`scales` of group `autoscaling`,
+/// `bindings` of the core group). A resource that has no rules of its own gets [`Rules::plain`].
 pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
     match (&*resource.group, &*resource.resource) {
         ("", "configmaps") => once!(config_map::rules()),
@@ -91,20 +91,28 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
         ("", "replicationcontrollers") => once!(replication_controller::rules()),
         ("apps", "replicasets") => once!(replica_set::rules()),
         ("autoscaling", "scales") => once!(scale::rules()),
-        ("admissionregistration.k8s.io", "mutatingadmissionpolicies") => once!(admission_policy::mutating()),
+        ("admissionregistration.k8s.io", "mutatingadmissionpolicies") => {
+            once!(admission_policy::mutating())
+        }
         ("admissionregistration.k8s.io", "mutatingadmissionpolicybindings") => {
             once!(admission_policy::mutating_binding())
         }
-        ("admissionregistration.k8s.io", "validatingadmissionpolicies") => once!(admission_policy::validating()),
+        ("admissionregistration.k8s.io", "validatingadmissionpolicies") => {
+            once!(admission_policy::validating())
+        }
         ("admissionregistration.k8s.io", "validatingadmissionpolicybindings") => {
             once!(admission_policy::validating_binding())
         }
-        ("admissionregistration.k8s.io", "mutatingwebhookconfigurations") => once!(webhook_configuration::mutating()),
+        ("admissionregistration.k8s.io", "mutatingwebhookconfigurations") => {
+            once!(webhook_configuration::mutating())
+        }
         ("admissionregistration.k8s.io", "validatingwebhookconfigurations") => {
             once!(webhook_configuration::validating())
         }
         ("apiregistration.k8s.io", "apiservices") => once!(api_service::rules()),
-        ("apiextensions.k8s.io", "customresourcedefinitions") => once!(custom_resource_definition::rules()),
+        ("apiextensions.k8s.io", "customresourcedefinitions") => {
+            once!(custom_resource_definition::rules())
+        }
         ("coordination.k8s.io", "leases") => once!(lease::rules()),
         ("discovery.k8s.io", "endpointslices") => once!(endpoint_slice::rules()),
         ("metrics.k8s.io", "nodes") => once!(metrics::node_rules()),
@@ -114,11 +122,17 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
         ("networking.k8s.io", "networkpolicies") => once!(network_policy::rules()),
         ("node.k8s.io", "runtimeclasses") => once!(runtime_class::rules()),
         ("rbac.authorization.k8s.io", "clusterrolebindings") => {
-            once!(role_binding::rules(role_binding::RoleBindingStrategy::ClusterRoleBinding))
+            once!(role_binding::rules(
+                role_binding::RoleBindingStrategy::ClusterRoleBinding
+            ))
         }
-        ("rbac.authorization.k8s.io", "clusterroles") => once!(role::rules(role::RoleStrategy::ClusterRole)),
+        ("rbac.authorization.k8s.io", "clusterroles") => {
+            once!(role::rules(role::RoleStrategy::ClusterRole))
+        }
         ("rbac.authorization.k8s.io", "rolebindings") => {
-            once!(role_binding::rules(role_binding::RoleBindingStrategy::RoleBinding))
+            once!(role_binding::rules(
+                role_binding::RoleBindingStrategy::RoleBinding
+            ))
         }
         ("rbac.authorization.k8s.io", "roles") => once!(role::rules(role::RoleStrategy::Role)),
         ("scheduling.k8s.io", "priorityclasses") => once!(priority_class::rules()),
@@ -128,7 +142,9 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
         ("networking.k8s.io", "ipaddresses") => once!(addresses::ip_address()),
         ("networking.k8s.io", "servicecidrs") => once!(addresses::service_cidr()),
         ("flowcontrol.apiserver.k8s.io", "flowschemas") => once!(flow_control::flow_schema()),
-        ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") => once!(flow_control::priority_level()),
+        ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") => {
+            once!(flow_control::priority_level())
+        }
         ("autoscaling", "horizontalpodautoscalers") => once!(autoscaler::rules()),
         ("policy", "poddisruptionbudgets") => once!(disruption_budget::rules()),
         ("", "limitranges") => once!(limit_range::rules()),
@@ -140,7 +156,9 @@ pub fn rules_of(resource: &GroupResource) -> &'static Arc<Rules> {
         ("storage.k8s.io", "csistoragecapacities") => once!(csi::storage_capacity()),
         ("storage.k8s.io", "volumeattachments") => once!(csi::volume_attachment()),
         ("storage.k8s.io", "storageclasses") => once!(storage_class::rules()),
-        ("storage.k8s.io", "volumeattributesclasses") => once!(storage_class::volume_attributes_class()),
+        ("storage.k8s.io", "volumeattributesclasses") => {
+            once!(storage_class::volume_attributes_class())
+        }
         ("certificates.k8s.io", "certificatesigningrequests") => once!(signing_request::rules()),
         ("resource.k8s.io", "deviceclasses") => once!(device::class()),
         ("resource.k8s.io", "resourceclaims") => once!(device::claim::rules()),

@@ -22,7 +22,8 @@ pub struct ClientConfig {
     pub endpoint: Endpoint,
     /// The path, with its leading slash.
     pub path: String,
-    /// The authorities that vouch for the server, in PEM. When it is empty, those of the machine do.
+    /// The authorities that vouch for the server, in PEM. When it is empty, those of the machine
+    /// do.
     pub ca_bundle: Bytes,
 }
 
@@ -30,15 +31,32 @@ impl ClientConfig {
     /// Reads a `clientConfig` that passed validation.
     pub fn read(config: &Value) -> Self {
         let (endpoint, path) = match config["url"].as_str().map(Url::parse) {
-            Some(Ok(url)) => (Endpoint::Host { host: url.host.into(), port: url.port }, url.path),
-            _ => (Endpoint::of_service(&config["service"]), text(&config["service"], "path")),
+            Some(Ok(url)) => (
+                Endpoint::Host {
+                    host: url.host.into(),
+                    port: url.port,
+                },
+                url.path,
+            ),
+            _ => (
+                Endpoint::of_service(&config["service"]),
+                text(&config["service"], "path"),
+            ),
         };
-        let ca_bundle = STANDARD.decode(text(config, "caBundle")).unwrap_or_default().into();
-        Self { endpoint, path: format!("/{}", path.trim_start_matches('/')), ca_bundle }
+        let ca_bundle = STANDARD
+            .decode(text(config, "caBundle"))
+            .unwrap_or_default()
+            .into();
+        Self {
+            endpoint,
+            path: format!("/{}", path.trim_start_matches('/')),
+            ca_bundle,
+        }
     }
 }
 
-/// The parts of a URL (RFC 3986, appendix B). Messages quote them as written, so nothing is normalised.
+/// The parts of a URL (RFC 3986, appendix B). Messages quote them as written, so nothing is
+/// normalised.
 struct Url<'a> {
     scheme: &'a str,
     user: Option<&'a str>,
@@ -58,15 +76,33 @@ impl<'a> Url<'a> {
         let (url, query) = url.split_once('?').unwrap_or((url, ""));
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
-        let (host, port) = match host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((host, "")) {
+        let (user, host) = authority
+            .rsplit_once('@')
+            .map_or((None, authority), |(user, host)| (Some(user), host));
+        let (host, port) = match host
+            .rsplit_once(':')
+            .filter(|(_, port)| !port.ends_with(']'))
+            .unwrap_or((host, ""))
+        {
             (host, "") => (host, HTTPS_PORT),
-            (host, port) => (host, port.parse().map_err(|_| format!("invalid port \":{port}\" after host"))?),
+            (host, port) => (
+                host,
+                port.parse()
+                    .map_err(|_| format!("invalid port \":{port}\" after host"))?,
+            ),
         };
         if let Some(wrong) = host.matches([' ', '\\', '^', '`', '{', '|', '}']).next() {
             return Err(format!("invalid character {wrong:?} in host name"));
         }
-        Ok(Self { scheme, user, host: host.trim_matches(['[', ']']), port, path, query, fragment })
+        Ok(Self {
+            scheme,
+            user,
+            host: host.trim_matches(['[', ']']),
+            port,
+            path,
+            query,
+            fragment,
+        })
     }
 }
 
@@ -81,7 +117,9 @@ pub(crate) fn default_client_config(config: &mut Value) {
 pub(crate) fn check_client_config(config: &Value, path: &FieldPath, causes: &mut Causes) {
     match (config["url"].as_str(), &config["service"]) {
         (Some(url), Value::Null) => check_url(url, &path.child("url"), causes),
-        (None, service @ Value::Object(_)) => check_service(service, &path.child("service"), causes),
+        (None, service @ Value::Object(_)) => {
+            check_service(service, &path.child("service"), causes)
+        }
         _ => causes.required(path, "exactly one of url or service is required"),
     }
 }
@@ -90,11 +128,18 @@ fn check_url(text: &str, path: &FieldPath, causes: &mut Causes) {
     let url = match Url::parse(text) {
         Ok(url) => url,
         Err(why) => {
-            return causes.required(path, &format!("url must be a valid URL: parse {text:?}: {why}{URL_FORMAT}"));
+            return causes.required(
+                path,
+                &format!("url must be a valid URL: parse {text:?}: {why}{URL_FORMAT}"),
+            );
         }
     };
     if !url.scheme.eq_ignore_ascii_case("https") {
-        causes.invalid(path, url.scheme, format!("'https' is the only allowed URL scheme{URL_FORMAT}"));
+        causes.invalid(
+            path,
+            url.scheme,
+            format!("'https' is the only allowed URL scheme{URL_FORMAT}"),
+        );
     }
     if url.host.is_empty() {
         causes.invalid(path, "", format!("host must be specified{URL_FORMAT}"));
@@ -114,7 +159,11 @@ fn check_service(service: &Value, path: &FieldPath, causes: &mut Causes) {
     causes.text(service, path, "namespace").required();
     let port = service["port"].as_i64().unwrap_or(0);
     for why in port_number(port) {
-        causes.invalid(&path.child("port"), port, format!("port is not valid: {why}"));
+        causes.invalid(
+            &path.child("port"),
+            port,
+            format!("port is not valid: {why}"),
+        );
     }
     let stated = text(service, "path");
     let path = path.child("path");
@@ -125,11 +174,20 @@ fn check_service(service: &Value, path: &FieldPath, causes: &mut Causes) {
     if rest.next() != Some('/') {
         causes.invalid(&path, stated, "must start with a '/'");
     }
-    let segments = rest.as_str().strip_suffix('/').unwrap_or(rest.as_str()).split('/');
-    let faults = segments.enumerate().flat_map(|(index, segment)| match segment {
-        "" => vec![format!("segment[{index}] may not be empty")],
-        _ => dns_subdomain(segment).iter().map(|why| format!("segment[{index}]: {why}")).collect(),
-    });
+    let segments = rest
+        .as_str()
+        .strip_suffix('/')
+        .unwrap_or(rest.as_str())
+        .split('/');
+    let faults = segments
+        .enumerate()
+        .flat_map(|(index, segment)| match segment {
+            "" => vec![format!("segment[{index}] may not be empty")],
+            _ => dns_subdomain(segment)
+                .iter()
+                .map(|why| format!("segment[{index}]: {why}"))
+                .collect(),
+        });
     // Each cause repeats the whole path.
     causes.invalid_each(&path, stated, faults.take(4).collect());
 }

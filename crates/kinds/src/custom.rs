@@ -27,11 +27,18 @@ pub const STORED_VERSION: &str = "$version";
 
 /// The attribute with a hash of the version's schema at the time of an object's last write.
 pub const STAMP: &str = "$stamp";
-/// After one of these errors the CEL rules do not run: their types and their cost estimate rely on the schema.
-const BLOCKING: [&str; 5] =
-    ["FieldValueNotSupported", "FieldValueRequired", "FieldValueTooLong", "FieldValueTooMany", "FieldValueTypeInvalid"];
+/// After one of these errors the CEL rules do not run: their types and their cost estimate rely on
+/// the schema.
+const BLOCKING: [&str; 5] = [
+    "FieldValueNotSupported",
+    "FieldValueRequired",
+    "FieldValueTooLong",
+    "FieldValueTooMany",
+    "FieldValueTypeInvalid",
+];
 
-/// The rules of an item of `spec.versions`. They give each written object the attribute [`STAMP`] with the value `stamp`.
+/// The rules of an item of `spec.versions`. They give each written object the attribute [`STAMP`]
+/// with the value `stamp`.
 pub fn rules(version: &Value, stamp: &str) -> Rules {
     let mut columns = vec![table::NAME];
     let mut cells = Vec::new();
@@ -44,29 +51,43 @@ pub fn rules(version: &Value, stamp: &str) -> Rules {
             name: own("name").into(),
             kind: own("type").into(),
             format: own("format").into(),
-            description: column["description"].as_str().map_or(described, str::to_owned).into(),
+            description: column["description"]
+                .as_str()
+                .map_or(described, str::to_owned)
+                .into(),
             priority: column["priority"].as_i64().unwrap_or(0) as i32,
             cell: Cell::Row,
         });
     }
     if cells.is_empty() {
-        cells.push((JsonPath::parse(".metadata.creationTimestamp"), "date".to_owned()));
-        columns.push(Column { kind: "date".into(), ..table::AGE });
+        cells.push((
+            JsonPath::parse(".metadata.creationTimestamp"),
+            "date".to_owned(),
+        ));
+        columns.push(Column {
+            kind: "date".into(),
+            ..table::AGE
+        });
     }
     let strategy = CustomStrategy {
-        root: Compiler::default().root(&version["schema"]["openAPIV3Schema"], &FieldPath::default()),
+        root: Compiler::default()
+            .root(&version["schema"]["openAPIV3Schema"], &FieldPath::default()),
         scale: ScalePaths::of(version),
         cells,
         marks: [(STORED_VERSION, text(version, "name")), (STAMP, stamp)]
             .map(|(key, value)| (key.into(), value.into()))
             .into(),
     };
-    let fields = items(version, "selectableFields").iter().map(|field| text(field, "jsonPath").trim_start_matches('.'));
+    let fields = items(version, "selectableFields")
+        .iter()
+        .map(|field| text(field, "jsonPath").trim_start_matches('.'));
     Rules {
         finalizers: Finalizers::Any,
         generation: Generation::Content,
         unconditional_update: false,
-        initial_status: version["subresources"]["status"].is_object().then_some(Value::Null),
+        initial_status: version["subresources"]["status"]
+            .is_object()
+            .then_some(Value::Null),
         selectable: fields.map(|path| selectable(path.to_owned())).collect(),
         columns,
         warnings: warn,
@@ -78,7 +99,8 @@ pub fn rules(version: &Value, stamp: &str) -> Rules {
 struct CustomStrategy {
     root: Node,
     scale: Option<ScalePaths>,
-    /// The path and the type of each column behind the name. Kubernetes accepts a path that does not parse.
+    /// The path and the type of each column behind the name. Kubernetes accepts a path that does
+    /// not parse.
     cells: Vec<(Option<JsonPath>, String)>,
     /// The attributes that say under which version and schema an object was written.
     marks: Attributes,
@@ -93,7 +115,11 @@ impl Strategy for CustomStrategy {
         self.root.apply_only_defaults(object);
     }
 
-    fn prepare_create(&self, _: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        _: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         // The client's status is dropped by now, but the schema may have a default for it.
         if self.root.defaulted.iter().any(|name| name == "status") {
             self.root.apply_only_defaults(object);
@@ -101,7 +127,12 @@ impl Strategy for CustomStrategy {
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if context.subresource == "status" {
             let sent = std::mem::replace(object, old.clone());
             restore(object, &sent, "status");
@@ -111,10 +142,18 @@ impl Strategy for CustomStrategy {
     }
 
     fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, all: &mut Causes) {
-        let mut causes = match (subresource, self.root.properties.get("status").zip(object.get("status"))) {
+        let mut causes = match (
+            subresource,
+            self.root.properties.get("status").zip(object.get("status")),
+        ) {
             ("status", Some((node, status))) => {
                 let old = old.and_then(|old| old.get("status"));
-                validate::value(node, status, old, &LazyPath::Field(&LazyPath::Root, "status"))
+                validate::value(
+                    node,
+                    status,
+                    old,
+                    &LazyPath::Field(&LazyPath::Root, "status"),
+                )
             }
             ("status", None) => Vec::new(),
             _ => validate::value(&self.root, object, old, &LazyPath::Root),
@@ -122,12 +161,18 @@ impl Strategy for CustomStrategy {
         if let Some(scale) = &self.scale {
             causes.extend(scale.validate(object, subresource));
         }
-        if self.root.has_rules && causes.iter().any(|cause| BLOCKING.contains(&cause.reason.as_str())) {
+        if self.root.has_rules
+            && causes
+                .iter()
+                .any(|cause| BLOCKING.contains(&cause.reason.as_str()))
+        {
             let why = "some validation rules were not checked because the object was invalid; \
                        correct the existing errors to complete validation";
             causes.push(invalid_cause("<nil>", &Value::Null, why));
         } else {
-            causes.extend(rule::evaluate(&self.root, object, old, &mut { coracle_cel::BUDGET }));
+            causes.extend(rule::evaluate(&self.root, object, old, &mut {
+                coracle_cel::BUDGET
+            }));
         }
 
         for cause in causes {
@@ -142,17 +187,28 @@ impl Strategy for CustomStrategy {
     fn row(&self, object: &Value, now: Now) -> Row {
         let cell = |(path, kind): &(Option<JsonPath>, String)| match (
             kind.as_str(),
-            path.as_ref().and_then(|path| path.first(object)).unwrap_or(&Value::Null),
+            path.as_ref()
+                .and_then(|path| path.first(object))
+                .unwrap_or(&Value::Null),
         ) {
             ("string", found @ Value::String(_))
             | ("number", found @ Value::Number(_))
             | ("boolean", found @ Value::Bool(_)) => found.clone(),
             ("string", found) if !found.is_null() => found.to_string().into(),
-            ("integer", found) => found.as_i64().or(found.as_f64().map(|number| number as i64)).into(),
+            ("integer", found) => found
+                .as_i64()
+                .or(found.as_f64().map(|number| number as i64))
+                .into(),
             ("date", found @ Value::String(_)) => table::since(found, now).into(),
             _ => Value::Null,
         };
-        Row { cells: [table::name(object)].into_iter().chain(self.cells.iter().map(cell)).collect(), ..Row::default() }
+        Row {
+            cells: [table::name(object)]
+                .into_iter()
+                .chain(self.cells.iter().map(cell))
+                .collect(),
+            ..Row::default()
+        }
     }
 }
 
@@ -160,13 +216,21 @@ fn warn(object: &Value, old: Option<&Value>, _: &str) -> Vec<String> {
     /// Each warning is a header of the response.
     const FINALIZERS_MAX: usize = 16;
     let known = old.map_or(&[][..], |old| items(&old["metadata"], "finalizers"));
-    let finalizers = items(&object["metadata"], "finalizers").iter().take(FINALIZERS_MAX);
+    let finalizers = items(&object["metadata"], "finalizers")
+        .iter()
+        .take(FINALIZERS_MAX);
     finalizers
         .filter(|name| !known.contains(name))
         .filter_map(Value::as_str)
-        .filter(|name| !name.contains('/') && !matches!(*name, "kubernetes" | "orphan" | "foregroundDeletion"))
+        .filter(|name| {
+            !name.contains('/') && !matches!(*name, "kubernetes" | "orphan" | "foregroundDeletion")
+        })
         .map(|name| {
-            let path = if name.contains('.') { " including a path (/)" } else { "" };
+            let path = if name.contains('.') {
+                " including a path (/)"
+            } else {
+                ""
+            };
             format!(
                 "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{path} \
                  to avoid accidental conflicts with other finalizer writers"

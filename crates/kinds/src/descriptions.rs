@@ -21,8 +21,7 @@ pub(crate) const CLUSTER_IP: &str = "clusterIP is the IP address of the service 
 pub(crate) const CONFIG_DATA: &str = "Data contains the configuration data. Each key must consist of alphanumeric characters, '-', '_' or '.'. Values \
     with non-UTF-8 byte sequences must use the BinaryData field. The keys stored in Data must not overlap with the \
     keys in the BinaryData field, this is enforced during validation process.";
-pub(crate) const CONTAINER_RUNTIME: &str =
-    "ContainerRuntime Version reported by the node through runtime remote API (e.g. containerd://1.4.2).";
+pub(crate) const CONTAINER_RUNTIME: &str = "ContainerRuntime Version reported by the node through runtime remote API (e.g. containerd://1.4.2).";
 pub(crate) const DEPLOYMENT_SELECTOR: &str = "Label selector for pods. Existing ReplicaSets whose pods are selected by this will be the ones affected by this \
     deployment. It must match the pod template's labels.";
 pub(crate) const ENDPOINTS: &str = "The set of all endpoints is the union of all subsets. Addresses are placed into subsets according to the IPs \
@@ -39,14 +38,17 @@ pub(crate) const EVENT_FIELD_PATH: &str = "If referring to a piece of an object 
     part of an object.";
 pub(crate) const EVENT_FIRST: &str =
     "The time at which the event was first recorded. (Time of server receipt is in TypeMeta.)";
-pub(crate) const EVENT_LAST: &str = "The time at which the most recent occurrence of this event was recorded.";
-pub(crate) const EVENT_MESSAGE: &str = "A human-readable description of the status of this operation.";
+pub(crate) const EVENT_LAST: &str =
+    "The time at which the most recent occurrence of this event was recorded.";
+pub(crate) const EVENT_MESSAGE: &str =
+    "A human-readable description of the status of this operation.";
 pub(crate) const EVENT_OBJECT: &str = "The object that this event is about.";
 pub(crate) const EVENT_REASON: &str = "This should be a short, machine understandable string that gives the reason for the transition into the \
     object's current status.";
 pub(crate) const EVENT_SOURCE: &str =
     "The component reporting this event. Should be a short machine understandable string.";
-pub(crate) const EVENT_TYPE: &str = "Type of this event (Normal, Warning), new types could be added in the future";
+pub(crate) const EVENT_TYPE: &str =
+    "Type of this event (Normal, Warning), new types could be added in the future";
 pub(crate) const EXTERNAL_IP: &str = "externalIPs is a list of IP addresses for which nodes in the cluster will also accept traffic for this service. \
     \x20These IPs are not managed by Kubernetes.  The user is responsible for ensuring that traffic arrives at a node \
     with this IP.  A common example is external load-balancers that are not part of the Kubernetes system.";
@@ -78,8 +80,7 @@ pub(crate) const NOMINATED_NODE: &str = "nominatedNodeName is set only when this
     scheduled.";
 pub(crate) const OS_IMAGE: &str =
     "OS Image reported by the node from /etc/os-release (e.g. Debian GNU/Linux 7 (wheezy)).";
-pub(crate) const POD_IP: &str =
-    "podIP address allocated to the pod. Routable at least within the cluster. Empty if not yet allocated.";
+pub(crate) const POD_IP: &str = "podIP address allocated to the pod. Routable at least within the cluster. Empty if not yet allocated.";
 pub(crate) const PRIORITY_GLOBAL_DEFAULT: &str = "globalDefault specifies whether this PriorityClass should be considered as the default priority for pods that \
     do not have any priority class. Only one PriorityClass can be marked as `globalDefault`. However, if more than \
     one PriorityClasses exists with their `globalDefault` field set to true, the smallest value of such global \
@@ -100,9 +101,12 @@ pub(crate) const REPLICA_SET_READY: &str =
 pub(crate) const REPLICA_SET_SELECTOR: &str = "Selector is a label query over pods that should match the replica count. Label keys and values that must match \
     in order to be controlled by this replica set. It must match the pod template's labels. More info: \
     https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/#label-selectors";
-pub(crate) const REVISION: &str = "Revision indicates the revision of the state represented by Data.";
-pub(crate) const SCALE_AVAILABLE: &str = "replicas is the actual number of observed instances of the scaled object.";
-pub(crate) const SCALE_DESIRED: &str = "replicas is the desired number of instances for the scaled object.";
+pub(crate) const REVISION: &str =
+    "Revision indicates the revision of the state represented by Data.";
+pub(crate) const SCALE_AVAILABLE: &str =
+    "replicas is the actual number of observed instances of the scaled object.";
+pub(crate) const SCALE_DESIRED: &str =
+    "replicas is the desired number of instances for the scaled object.";
 pub(crate) const SECRET_DATA: &str = "Data contains the secret data. Each key must consist of alphanumeric characters, '-', '_' or '.'. The \
     serialized form of the secret data is a base64 encoded string, representing the arbitrary (possibly non-string) \
     data value here. Described in https://tools.ietf.org/html/rfc4648#section-4";
@@ -129,11 +133,9 @@ pub(crate) const SLICE_ADDRESS_TYPE: &str = "addressType specifies the type of a
     IPv4: Represents an IPv4 Address. * IPv6: Represents an IPv6 Address. * FQDN: Represents a Fully Qualified \
     Domain Name. (Deprecated) The EndpointSlice controller only generates, and kube-proxy only processes, slices of \
     addressType \"IPv4\" and \"IPv6\". No semantics are defined for the \"FQDN\" type.";
-pub(crate) const SLICE_ENDPOINTS: &str =
-    "endpoints is a list of unique endpoints in this slice. Each slice may include a maximum of 1000 endpoints.";
+pub(crate) const SLICE_ENDPOINTS: &str = "endpoints is a list of unique endpoints in this slice. Each slice may include a maximum of 1000 endpoints.";
 pub(crate) const SLICE_PORTS: &str = "ports specifies the list of network ports exposed by each endpoint in this slice. Each port must have a unique \
     name. Each slice may include a maximum of 100 ports. Services always have at least 1 port, so EndpointSlices \
     generated by the EndpointSlice controller will likewise always have at least 1 port. EndpointSlices used for \
     other purposes may have an empty ports list.";
-pub(crate) const UP_TO_DATE: &str =
-    "Total number of non-terminating pods targeted by this deployment that have the desired template spec.";
+pub(crate) const UP_TO_DATE: &str = "Total number of non-terminating pods targeted by this deployment that have the desired template spec.";

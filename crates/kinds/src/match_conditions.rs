@@ -20,16 +20,28 @@ pub struct Conditions(Vec<(String, Result<Program, String>)>);
 fn compile(env: &Env, source: &str) -> Result<Program, String> {
     let program = env.compile(source).map_err(|error| error.to_string())?;
     if !program.result_type().is_bool() {
-        return Err(format!("must evaluate to bool but got {}", program.result_type()));
+        return Err(format!(
+            "must evaluate to bool but got {}",
+            program.result_type()
+        ));
     }
     Ok(program)
 }
 
 impl Conditions {
-    /// Compiles a list of `MatchCondition`. An expression that does not compile fails when it is evaluated.
+    /// Compiles a list of `MatchCondition`. An expression that does not compile fails when it is
+    /// evaluated.
     pub fn compile(env: &Env, list: &Value) -> Self {
-        let sources = list.as_array().into_iter().flatten().map(|condition| text(condition, "expression"));
-        Self(sources.map(|source| (source.to_owned(), compile(env, source))).collect())
+        let sources = list
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|condition| text(condition, "expression"));
+        Self(
+            sources
+                .map(|source| (source.to_owned(), compile(env, source)))
+                .collect(),
+        )
     }
 
     /// Checks the list of `MatchCondition` at `path`.
@@ -74,14 +86,23 @@ impl Conditions {
         let inputs = variables.inputs();
         let mut errors = Vec::new();
         for (source, program) in &self.0 {
-            match program.as_ref().map(|program| program.eval(&inputs, budget)) {
+            match program
+                .as_ref()
+                .map(|program| program.eval(&inputs, budget))
+            {
                 Ok(Ok(Value::Bool(false))) => return Ok(false),
                 Ok(Ok(_)) => {}
                 Ok(Err(error @ coracle_cel::Error::OutOfBudget)) => return Err(error.to_string()),
-                Ok(Err(error)) => errors.push(format!("expression '{source}' resulted in error: {error}")),
+                Ok(Err(error)) => {
+                    errors.push(format!("expression '{source}' resulted in error: {error}"))
+                }
                 Err(why) => errors.push(format!("compilation error: {why}")),
             }
         }
-        if errors.is_empty() { Ok(true) } else { Err(aggregate(&errors)) }
+        if errors.is_empty() {
+            Ok(true)
+        } else {
+            Err(aggregate(&errors))
+        }
     }
 }

@@ -40,7 +40,11 @@ pub(crate) fn default_spec(spec: &mut Value) {
     }
     for field in ["overhead", "resources"] {
         if let Some(list) = present_mut(spec, field) {
-            if field == "overhead" { round_list(list) } else { round_resources(list) }
+            if field == "overhead" {
+                round_list(list)
+            } else {
+                round_resources(list)
+            }
         }
     }
 }
@@ -52,7 +56,10 @@ pub(crate) fn default_pod_spec(spec: &mut Value) {
     for list in ["containers", "initContainers"] {
         for container in items_mut(spec, list) {
             default_requests(container);
-            for port in items_mut(container, "ports").iter_mut().filter(|_| host_network) {
+            for port in items_mut(container, "ports")
+                .iter_mut()
+                .filter(|_| host_network)
+            {
                 let number = port["containerPort"].clone();
                 default_zero(port, "hostPort", number);
             }
@@ -62,7 +69,8 @@ pub(crate) fn default_pod_spec(spec: &mut Value) {
     default(spec, "enableServiceLinks", true);
 }
 
-/// Completes the fields that admission gives to a defaulted spec: the account, amounts of LimitRanges, and the overhead.
+/// Completes the fields that admission gives to a defaulted spec: the account, amounts of
+/// LimitRanges, and the overhead.
 pub(crate) fn default_admitted(spec: &mut Value) {
     mirror_service_account(spec);
     for list in ["containers", "initContainers"] {
@@ -88,7 +96,11 @@ fn mirror_service_account(spec: &mut Value) {
     if name.is_empty() {
         text(spec, "serviceAccount").clone_into(&mut name);
     }
-    let name = if name.is_empty() { Value::Null } else { Value::String(name) };
+    let name = if name.is_empty() {
+        Value::Null
+    } else {
+        Value::String(name)
+    };
     set(spec, "serviceAccountName", name.clone());
     set(spec, "serviceAccount", name);
 }
@@ -115,7 +127,9 @@ fn default_container(container: &mut Value) {
         }
     }
     for hook in ["postStart", "preStop"] {
-        if let Some(hook) = present_mut(container, "lifecycle").and_then(|lifecycle| present_mut(lifecycle, hook)) {
+        if let Some(hook) =
+            present_mut(container, "lifecycle").and_then(|lifecycle| present_mut(lifecycle, hook))
+        {
             default_handler(hook);
         }
     }
@@ -123,7 +137,9 @@ fn default_container(container: &mut Value) {
 
 /// `Always` for an image whose tag is `latest` or left out; an image by digest does not change.
 fn pull_policy(image: &str) -> &'static str {
-    let (name, digest) = image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
+    let (name, digest) = image
+        .split_once('@')
+        .map_or((image, None), |(name, digest)| (name, Some(digest)));
     let last = name.rsplit('/').next().unwrap_or(name);
     match last.rsplit_once(':') {
         Some((_, "latest")) => "Always",
@@ -160,7 +176,11 @@ fn default_references(source: &mut Value) {
 }
 
 fn default_volume(volume: &mut Value) {
-    let sources = volume.as_object().map_or(0, |map| map.iter().filter(|(k, v)| *k != "name" && !v.is_null()).count());
+    let sources = volume.as_object().map_or(0, |map| {
+        map.iter()
+            .filter(|(k, v)| *k != "name" && !v.is_null())
+            .count()
+    });
     if sources == 0 {
         set(volume, "emptyDir", json!({}));
     }
@@ -183,7 +203,9 @@ fn default_volume(volume: &mut Value) {
         default_zero(source, "pullPolicy", policy);
     }
     if let Some(source) = present_mut(volume, "downwardAPI") {
-        items_mut(source, "items").iter_mut().for_each(default_references);
+        items_mut(source, "items")
+            .iter_mut()
+            .for_each(default_references);
     }
     if let Some(source) = present_mut(volume, "projected") {
         for projection in items_mut(source, "sources") {
@@ -191,7 +213,9 @@ fn default_volume(volume: &mut Value) {
                 default(token, "expirationSeconds", 3600);
             }
             if let Some(files) = present_mut(projection, "downwardAPI") {
-                items_mut(files, "items").iter_mut().for_each(default_references);
+                items_mut(files, "items")
+                    .iter_mut()
+                    .for_each(default_references);
             }
         }
     }
@@ -199,7 +223,9 @@ fn default_volume(volume: &mut Value) {
 
 /// A resource with a limit and no request gets the limit as its request.
 fn default_requests(container: &mut Value) {
-    let Some(Value::Object(limits)) = container["resources"].get("limits").cloned() else { return };
+    let Some(Value::Object(limits)) = container["resources"].get("limits").cloned() else {
+        return;
+    };
     if let Some(requests) = object_mut(&mut container["resources"], "requests") {
         for (name, amount) in limits {
             default(requests, &name, amount);
@@ -207,9 +233,14 @@ fn default_requests(container: &mut Value) {
     }
 }
 
-/// The requests of the whole pod, where only its limits are given: its containers' requests, else the limits.
+/// The requests of the whole pod, where only its limits are given: its containers' requests, else
+/// the limits.
 fn default_pod_requests(spec: &mut Value) {
-    let limits = spec["resources"].get("limits").and_then(Value::as_object).cloned().unwrap_or_default();
+    let limits = spec["resources"]
+        .get("limits")
+        .and_then(Value::as_object)
+        .cloned()
+        .unwrap_or_default();
     if limits.is_empty() {
         return;
     }
@@ -235,10 +266,18 @@ fn round_resources(resources: &mut Value) {
 /// Writes amounts in their canonical form, rounded up to thousandths.
 pub(crate) fn round_list(list: &mut Value) {
     for amount in list.as_object_mut().into_iter().flat_map(Map::values_mut) {
-        let Some(exact) = quantity(amount) else { continue };
-        let text = amount.as_str().map_or_else(|| amount.to_string(), str::to_owned);
+        let Some(exact) = quantity(amount) else {
+            continue;
+        };
+        let text = amount
+            .as_str()
+            .map_or_else(|| amount.to_string(), str::to_owned);
         let rounded = Quantity::from_millis(exact.millis());
-        let text = if rounded == exact { text } else { format!("{}m", exact.millis()) };
+        let text = if rounded == exact {
+            text
+        } else {
+            format!("{}m", exact.millis())
+        };
         if let Ok(canonical) = Quantity::canonical(&text) {
             *amount = canonical.into();
         }
@@ -265,9 +304,13 @@ mod tests {
 
     #[test]
     fn amounts_are_written_as_kubernetes_writes_them() {
-        let mut resources = json!({"limits": {"cpu": 1, "memory": "1024Mi"}, "requests": {"cpu": "0.0001"}});
+        let mut resources =
+            json!({"limits": {"cpu": 1, "memory": "1024Mi"}, "requests": {"cpu": "0.0001"}});
         round_resources(&mut resources);
-        assert_eq!(resources, json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1m"}}));
+        assert_eq!(
+            resources,
+            json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1m"}})
+        );
     }
 
     #[test]
@@ -277,7 +320,10 @@ mod tests {
         let mut template = spec;
         default_pod_spec(&mut pod);
         default_spec(&mut template);
-        assert_eq!(pod["containers"][0]["resources"]["requests"], json!({"cpu": "1"}));
+        assert_eq!(
+            pod["containers"][0]["resources"]["requests"],
+            json!({"cpu": "1"})
+        );
         assert_eq!(template["containers"][0]["resources"].get("requests"), None);
     }
 
@@ -293,11 +339,20 @@ mod tests {
         let probe = json!({"httpGet": {"port": 80, "path": "/", "scheme": "HTTP"}, "timeoutSeconds": 1, "periodSeconds": 10,
             "successThreshold": 1, "failureThreshold": 3});
         assert_eq!(spec["containers"][0]["readinessProbe"], probe);
-        assert_eq!(spec["containers"][0]["env"][0]["valueFrom"]["fieldRef"]["apiVersion"], "v1");
+        assert_eq!(
+            spec["containers"][0]["env"][0]["valueFrom"]["fieldRef"]["apiVersion"],
+            "v1"
+        );
         assert_eq!(spec["volumes"][0]["emptyDir"], json!({}));
         assert_eq!(spec["volumes"][1]["configMap"]["defaultMode"], 420);
-        assert_eq!(spec["volumes"][2]["projected"]["sources"][0]["serviceAccountToken"]["expirationSeconds"], 3600);
-        assert_eq!((&spec["serviceAccountName"], &spec["serviceAccount"]), (&json!("me"), &json!("me")));
+        assert_eq!(
+            spec["volumes"][2]["projected"]["sources"][0]["serviceAccountToken"]["expirationSeconds"],
+            3600
+        );
+        assert_eq!(
+            (&spec["serviceAccountName"], &spec["serviceAccount"]),
+            (&json!("me"), &json!("me"))
+        );
         let once = spec.clone();
         default_pod_spec(&mut spec);
         assert_eq!(spec, once);

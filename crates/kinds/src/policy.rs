@@ -1,4 +1,5 @@
-//! The parts of an admission policy that both its validation and its evaluation read: the CEL environment and the `paramKind`.
+//! The parts of an admission policy that both its validation and its evaluation read: the CEL
+//! environment and the `paramKind`.
 
 use coracle_api::json::{items, text};
 use coracle_api::{Registry, Resource};
@@ -7,7 +8,11 @@ use serde_json::Value;
 
 /// The variables of a policy's match conditions. Its other expressions also have `variables`.
 pub fn env_of(spec: &Value) -> Env {
-    if spec["paramKind"].is_null() { Env::admission() } else { Env::admission().variable("params", Type::DYN) }
+    if spec["paramKind"].is_null() {
+        Env::admission()
+    } else {
+        Env::admission().variable("params", Type::DYN)
+    }
 }
 
 /// Compiles `spec.variables` in their order, and declares each of them in `env`.

@@ -21,7 +21,11 @@ pub(crate) fn class_of(spec: &Value) -> &'static str {
     let lists: Vec<&Value> = if has_any(whole) {
         vec![whole]
     } else {
-        ["containers", "initContainers"].iter().flat_map(|list| items(spec, list)).map(|c| &c["resources"]).collect()
+        ["containers", "initContainers"]
+            .iter()
+            .flat_map(|list| items(spec, list))
+            .map(|c| &c["resources"])
+            .collect()
     };
     for resources in lists {
         add(&mut requests, resources, "requests");
@@ -36,30 +40,50 @@ pub(crate) fn class_of(spec: &Value) -> &'static str {
     }
 }
 
-/// The total requests of a pod's containers: the sum over concurrent containers, or more where an init container needs more.
+/// The total requests of a pod's containers: the sum over concurrent containers, or more where an
+/// init container needs more.
 pub(crate) fn requested_by_containers(spec: &Value) -> BTreeMap<String, Value> {
     // A sum is written in the form of the first amount in it: `64Mi` and `1Gi` make `1088Mi`.
     let mut forms = BTreeMap::<String, String>::new();
-    for (name, amount) in pod::containers(spec).flat_map(|container| entries(&container["resources"], "requests")) {
-        forms.entry(name.clone()).or_insert_with(|| quantity_text(amount));
+    for (name, amount) in
+        pod::containers(spec).flat_map(|container| entries(&container["resources"], "requests"))
+    {
+        forms
+            .entry(name.clone())
+            .or_insert_with(|| quantity_text(amount));
     }
     let total = pod::of_containers(spec, "requests");
     let written = |name: &String, amount: Quantity| {
         let bytes = amount.units();
-        let is_binary = forms.get(name).is_some_and(|form| form.ends_with('i')) && bytes % 1024 == 0;
-        quantity_text(&if is_binary { format!("{}Ki", bytes / 1024) } else { amount.to_string() }.into())
+        let is_binary =
+            forms.get(name).is_some_and(|form| form.ends_with('i')) && bytes % 1024 == 0;
+        quantity_text(
+            &if is_binary {
+                format!("{}Ki", bytes / 1024)
+            } else {
+                amount.to_string()
+            }
+            .into(),
+        )
     };
-    total.into_iter().map(|(name, amount)| (name.clone(), written(&name, amount).into())).collect()
+    total
+        .into_iter()
+        .map(|(name, amount)| (name.clone(), written(&name, amount).into()))
+        .collect()
 }
 
 fn has_any(resources: &Value) -> bool {
-    ["requests", "limits"].iter().any(|list| counted(resources, list).next().is_some())
+    ["requests", "limits"]
+        .iter()
+        .any(|list| counted(resources, list).next().is_some())
 }
 
 fn counted<'a>(resources: &'a Value, list: &str) -> impl Iterator<Item = (&'a String, Quantity)> {
     entries(resources, list)
         .filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"))
-        .filter_map(|(name, amount)| Some((name, quantity(amount).filter(|amount| !amount.is_zero())?)))
+        .filter_map(|(name, amount)| {
+            Some((name, quantity(amount).filter(|amount| !amount.is_zero())?))
+        })
 }
 
 fn add(sums: &mut Amounts, resources: &Value, list: &str) -> usize {
@@ -79,7 +103,10 @@ mod tests {
     use super::*;
 
     fn class(resources: &[Value]) -> &'static str {
-        let containers: Vec<Value> = resources.iter().map(|resources| json!({"resources": resources})).collect();
+        let containers: Vec<Value> = resources
+            .iter()
+            .map(|resources| json!({"resources": resources}))
+            .collect();
         class_of(&json!({"containers": containers}))
     }
 
@@ -87,7 +114,10 @@ mod tests {
     fn the_class_follows_requests_and_limits() {
         let equal = json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1000m", "memory": "1Gi"}});
         assert_eq!(class(&[json!({})]), "BestEffort");
-        assert_eq!(class(&[json!({"limits": {"coracle.dev/fuel": "1"}})]), "BestEffort");
+        assert_eq!(
+            class(&[json!({"limits": {"coracle.dev/fuel": "1"}})]),
+            "BestEffort"
+        );
         assert_eq!(class(&[json!({"requests": {"cpu": "1"}})]), "Burstable");
         assert_eq!(class(&[equal.clone(), equal.clone()]), "Guaranteed");
         assert_eq!(class(&[equal, json!({})]), "Burstable");

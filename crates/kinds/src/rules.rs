@@ -1,7 +1,9 @@
-//! The rules of a kind, as data: defaults, checks of fields, selectable fields, columns, and how the verbs treat it.
+//! The rules of a kind, as data: defaults, checks of fields, selectable fields, columns, and how
+//! the verbs treat it.
 //!
-//! A built-in kind fills a [`Rules`] in its file of `kinds/`; a CustomResourceDefinition fills one at run time. The verbs see no
-//! difference. The parts that a kind has to compute are hooks of its [`Strategy`], which run after the data.
+//! A built-in kind fills a [`Rules`] in its file of `kinds/`; a CustomResourceDefinition fills one
+//! at run time. The verbs see no difference. The parts that a kind has to compute are hooks of its
+//! [`Strategy`], which run after the data.
 
 mod check;
 mod column;
@@ -48,7 +50,8 @@ impl Generation {
 /// The value of a field that the client left out.
 #[derive(Clone, Debug)]
 pub struct FieldDefault {
-    /// Names parted by dots; `[]` after a name stands for each item. An absent parent gets no default.
+    /// Names parted by dots; `[]` after a name stands for each item. An absent parent gets no
+    /// default.
     pub path: Text,
     /// The value.
     pub value: Value,
@@ -58,12 +61,19 @@ pub struct FieldDefault {
 
 /// A default for a field that is absent or null.
 pub fn default(path: impl Into<Text>, value: impl Into<Value>) -> FieldDefault {
-    FieldDefault { path: path.into(), value: value.into(), replaces_zero: false }
+    FieldDefault {
+        path: path.into(),
+        value: value.into(),
+        replaces_zero: false,
+    }
 }
 
 /// A default for a field that is absent, null, an empty text or zero.
 pub fn default_zero(path: impl Into<Text>, value: impl Into<Value>) -> FieldDefault {
-    FieldDefault { replaces_zero: true, ..default(path, value) }
+    FieldDefault {
+        replaces_zero: true,
+        ..default(path, value)
+    }
 }
 
 /// A field that field selectors may name.
@@ -80,7 +90,11 @@ pub struct Selectable {
 /// A selectable field that is named by its path, and empty where it is absent.
 pub fn selectable(path: impl Into<Text>) -> Selectable {
     let path = path.into();
-    Selectable { name: path.clone(), path, absent: "" }
+    Selectable {
+        name: path.clone(),
+        path,
+        absent: "",
+    }
 }
 
 /// The rules of a kind. Values are whole objects with `kind` and `apiVersion`.
@@ -92,19 +106,23 @@ pub struct Rules {
     pub finalizers: Finalizers,
     /// Which changes raise `metadata.generation`, which starts at 1.
     pub generation: Generation,
-    /// Whether a PUT without `metadata.resourceVersion` overwrites the object; otherwise the server refuses it.
+    /// Whether a PUT without `metadata.resourceVersion` overwrites the object; otherwise the server
+    /// refuses it.
     pub unconditional_update: bool,
     /// Whether DELETE answers with the object even when it is gone; otherwise with a `Status`.
     pub returns_deleted: bool,
     /// Whether dependents stay when a deletion names no propagation policy.
     pub orphans_by_default: bool,
-    /// The JSON pointer of the pod template, for its defaults and for Pod Security. It is empty for a pod itself.
+    /// The JSON pointer of the pod template, for its defaults and for Pod Security. It is empty for
+    /// a pod itself.
     pub pod_template: Option<&'static str>,
-    /// Texts for `Warning` headers about valid but probably unintended fields. It gets the new object, the old one and the subresource.
+    /// Texts for `Warning` headers about valid but probably unintended fields. It gets the new
+    /// object, the old one and the subresource.
     pub warnings: fn(&Value, Option<&Value>, &str) -> Vec<String>,
     /// The warning that every answer about a deprecated kind carries.
     pub deprecation: Option<Text>,
-    /// The `status` of a new object (null for none), if only subresources may write it. `/status` then leaves `spec` alone.
+    /// The `status` of a new object (null for none), if only subresources may write it. `/status`
+    /// then leaves `spec` alone.
     pub initial_status: Option<Value>,
     /// Defaults, applied in this order on every write.
     pub defaults: Vec<FieldDefault>,
@@ -158,7 +176,10 @@ impl Rules {
             selectable: Vec::new(),
             not_selectable: "field label not supported: {}",
             columns: vec![table::NAME, table::CREATED_AT],
-            row_fields: Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]),
+            row_fields: Fields::Except(&[(
+                "metadata",
+                Fields::Except(&[("managedFields", Fields::Nothing)]),
+            )]),
             strategy,
         }
     }
@@ -169,7 +190,8 @@ impl Rules {
         self.strategy.default(object);
     }
 
-    /// The same after a server-side apply. A custom object keeps its nulls then, so that validation refuses them as in Kubernetes.
+    /// The same after a server-side apply. A custom object keeps its nulls then, so that validation
+    /// refuses them as in Kubernetes.
     pub fn default_applied(&self, object: &mut Value) {
         self.fill(object);
         self.strategy.default_applied(object);
@@ -179,18 +201,30 @@ impl Rules {
         for default in &self.defaults {
             path::fill(object, &default.path, default);
         }
-        if let Some(template) = self.pod_template.filter(|at| !at.is_empty()).and_then(|at| object.pointer_mut(at)) {
+        if let Some(template) = self
+            .pod_template
+            .filter(|at| !at.is_empty())
+            .and_then(|at| object.pointer_mut(at))
+        {
             default_template(template);
         }
     }
 
     /// Runs Kubernetes' own mutating admission over a new object.
-    pub fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    pub fn admit(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         self.strategy.admit(context, object)
     }
 
     /// Makes a new object ready for validation.
-    pub fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    pub fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         if let Some(status) = &self.initial_status {
             set(object, "status", status.clone());
         }
@@ -215,17 +249,27 @@ impl Rules {
         self.strategy.prepare_update(context, object, old)
     }
 
-    /// The errors of a new object (without `old`) or of an update. [`crate::validation::meta`] checks the metadata.
+    /// The errors of a new object (without `old`) or of an update. [`crate::validation::meta`]
+    /// checks the metadata.
     pub fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<Cause> {
-        let rules = if subresource == "status" { &self.status_fields } else { &self.fields };
+        let rules = if subresource == "status" {
+            &self.status_fields
+        } else {
+            &self.fields
+        };
         let mut causes = Causes::new();
         check(rules, object, old, &FieldPath::default(), &mut causes);
-        self.strategy.validate(object, old, subresource, &mut causes);
+        self.strategy
+            .validate(object, old, subresource, &mut causes);
         causes.into_vec()
     }
 
     /// See [`Strategy::validate_delete`].
-    pub fn validate_delete(&self, context: &mut StrategyContext<'_>, object: &Value) -> Result<(), Status> {
+    pub fn validate_delete(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &Value,
+    ) -> Result<(), Status> {
         self.strategy.validate_delete(context, object)
     }
 
@@ -253,9 +297,14 @@ impl Rules {
     pub fn generation_changed(&self, new: &Value, old: &Value) -> bool {
         match self.generation {
             Generation::None => false,
-            Generation::Of(paths) => paths.iter().any(|at| !same(json::at(new, at), json::at(old, at))),
+            Generation::Of(paths) => paths
+                .iter()
+                .any(|at| !same(json::at(new, at), json::at(old, at))),
             Generation::Content => {
-                let mut names = [new, old].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
+                let mut names = [new, old]
+                    .into_iter()
+                    .filter_map(Value::as_object)
+                    .flat_map(serde_json::Map::keys);
                 names.any(|name| name != "metadata" && new.get(name) != old.get(name))
             }
             Generation::Computed(changed) => changed(new, old),
@@ -277,11 +326,17 @@ impl Rules {
         let is_wanted = |name: &str| prefix.is_empty() || name.starts_with(prefix);
         let mut attributes = self.strategy.attributes(object);
         attributes.retain(|name, _| is_wanted(name));
-        for field in self.selectable.iter().filter(|field| is_wanted(&field.name)) {
-            attributes.entry(field.name.to_string()).or_insert_with(|| match json::at(object, &field.path) {
-                Value::Null => field.absent.to_owned(),
-                Value::String(text) => text.clone(),
-                other => other.to_string(),
+        for field in self
+            .selectable
+            .iter()
+            .filter(|field| is_wanted(&field.name))
+        {
+            attributes.entry(field.name.to_string()).or_insert_with(|| {
+                match json::at(object, &field.path) {
+                    Value::Null => field.absent.to_owned(),
+                    Value::String(text) => text.clone(),
+                    other => other.to_string(),
+                }
             });
         }
         attributes
@@ -291,7 +346,11 @@ impl Rules {
     pub fn row(&self, object: &Value, now: Now) -> Row {
         let mut row = self.strategy.row(object, now);
         if row.cells.is_empty() {
-            row.cells = self.columns.iter().map(|column| column.cell_of(object, now)).collect();
+            row.cells = self
+                .columns
+                .iter()
+                .map(|column| column.cell_of(object, now))
+                .collect();
         }
         row
     }

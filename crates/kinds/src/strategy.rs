@@ -45,7 +45,8 @@ impl Default for Ranges {
 /// The parts of a cluster that a test's API server may lack. A real cluster has them all.
 #[derive(Clone, Copy, Debug)]
 pub struct Components {
-    /// The work of kube-controller-manager and kube-scheduler. Without it, the cluster does only what kube-apiserver does.
+    /// The work of kube-controller-manager and kube-scheduler. Without it, the cluster does only
+    /// what kube-apiserver does.
     pub controllers: bool,
     /// The admission plugin `ServiceAccount`, which gives a pod its account and its token.
     pub service_account_admission: bool,
@@ -53,14 +54,19 @@ pub struct Components {
 
 impl Default for Components {
     fn default() -> Self {
-        Self { controllers: true, service_account_admission: true }
+        Self {
+            controllers: true,
+            service_account_admission: true,
+        }
     }
 }
 
-/// Pure functions over DER. The driver supplies them, because the library behind them links a source of randomness.
+/// Pure functions over DER. The driver supplies them, because the library behind them links a
+/// source of randomness.
 #[derive(Clone, Copy, Debug)]
 pub struct X509Parser {
-    /// Verifies the signature of a certificate request, and returns whether its subject names this organization.
+    /// Verifies the signature of a certificate request, and returns whether its subject names this
+    /// organization.
     pub request_names: fn(&[u8], &str) -> Result<bool, String>,
     /// Checks that the bytes are a certificate.
     pub check_certificate: fn(&[u8]) -> Result<(), String>,
@@ -91,7 +97,8 @@ pub struct StrategyContext<'a> {
     pub warnings: &'a mut Vec<String>,
 }
 
-/// The code of a kind. Values are whole objects with `kind` and `apiVersion`, in the storage version.
+/// The code of a kind. Values are whole objects with `kind` and `apiVersion`, in the storage
+/// version.
 pub trait Strategy: fmt::Debug + Send + Sync {
     /// Fills in omitted fields, on every write; it must be idempotent.
     fn default(&self, object: &mut Value) {
@@ -103,38 +110,65 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         self.default(object);
     }
 
-    /// Kubernetes' own mutating admission of a new object. It runs before and after mutating webhooks, so it must be idempotent.
+    /// Kubernetes' own mutating admission of a new object. It runs before and after mutating
+    /// webhooks, so it must be idempotent.
     fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         let _ = (context, object);
         Ok(())
     }
 
-    /// Prepares a new object after admission: drops server-owned fields, and sets the initial status.
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    /// Prepares a new object after admission: drops server-owned fields, and sets the initial
+    /// status.
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         let _ = (context, object);
         Ok(())
     }
 
     /// Prepares an update: restores the fields that this (sub)resource may not change.
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let _ = (context, object, old);
         Ok(())
     }
 
     /// Whether an object may be deleted at all: admission's last word before a deletion begins.
-    fn validate_delete(&self, context: &mut StrategyContext<'_>, object: &Value) -> Result<(), Status> {
+    fn validate_delete(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &Value,
+    ) -> Result<(), Status> {
         let _ = (context, object);
         Ok(())
     }
 
-    /// Validates a new object (without `old`) or an update, in Kubernetes' words and order. [`crate::validation::meta`] has
-    /// already checked the metadata.
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+    /// Validates a new object (without `old`) or an update, in Kubernetes' words and order.
+    /// [`crate::validation::meta`] has already checked the metadata.
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        subresource: &str,
+        causes: &mut Causes,
+    ) {
         let _ = (object, old, subresource, causes);
     }
 
-    /// The allocations and releases of a write. The object's `Put` is the first write of its transaction.
-    fn deferred_ops(&self, context: &mut StrategyContext<'_>, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
+    /// The allocations and releases of a write. The object's `Put` is the first write of its
+    /// transaction.
+    fn deferred_ops(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &Value,
+        old: Option<&Value>,
+    ) -> Vec<DeferredOp> {
         let _ = (context, object, old);
         Vec::new()
     }
@@ -145,14 +179,16 @@ pub trait Strategy: fmt::Debug + Send + Sync {
         Attributes::new()
     }
 
-    /// The whole row, for a kind whose cells depend on each other. A row without cells leaves them to the columns.
+    /// The whole row, for a kind whose cells depend on each other. A row without cells leaves them
+    /// to the columns.
     fn row(&self, object: &Value, now: Now) -> Row {
         let _ = (object, now);
         Row::default()
     }
 }
 
-/// Restores the metadata that a client changes. The right to a subresource must not change labels or owners.
+/// Restores the metadata that a client changes. The right to a subresource must not change labels
+/// or owners.
 pub(crate) fn restore_metadata(object: &mut Value, old: &Value) {
     for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
         restore(&mut object["metadata"], &old["metadata"], field);

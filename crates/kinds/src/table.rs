@@ -13,17 +13,25 @@ use crate::rules::{Cell, Column, Row, Text};
 pub(crate) const NAME: Column =
     formatted("Name", "string", "name", descriptions::NAME).showing(Cell::Field("metadata.name"));
 /// The time since the object was created.
-pub(crate) const AGE: Column = column("Age", "string", descriptions::AGE).showing(Cell::Computed(age));
+pub(crate) const AGE: Column =
+    column("Age", "string", descriptions::AGE).showing(Cell::Computed(age));
 /// The time at which the object was created.
-pub(crate) const CREATED_AT: Column =
-    column("Created At", "date", descriptions::AGE).showing(Cell::Field("metadata.creationTimestamp"));
+pub(crate) const CREATED_AT: Column = column("Created At", "date", descriptions::AGE)
+    .showing(Cell::Field("metadata.creationTimestamp"));
 
 /// The names of the containers in `spec.template`.
-pub(crate) const CONTAINERS: Column = wide("Containers", "Names of each container in the template.")
-    .showing(Cell::Computed(|object, _| joined(&object["spec"]["template"]["spec"], "containers", "name").into()));
+pub(crate) const CONTAINERS: Column =
+    wide("Containers", "Names of each container in the template.").showing(Cell::Computed(
+        |object, _| joined(&object["spec"]["template"]["spec"], "containers", "name").into(),
+    ));
 /// Their images.
-pub(crate) const IMAGES: Column = wide("Images", "Images referenced by each container in the template.")
-    .showing(Cell::Computed(|object, _| joined(&object["spec"]["template"]["spec"], "containers", "image").into()));
+pub(crate) const IMAGES: Column = wide(
+    "Images",
+    "Images referenced by each container in the template.",
+)
+.showing(Cell::Computed(|object, _| {
+    joined(&object["spec"]["template"]["spec"], "containers", "image").into()
+}));
 /// `spec.selector` in its query form.
 pub(crate) const SELECTOR: Cell =
     Cell::Computed(|object, _| or(&selector(&object["spec"]["selector"]), "<none>").into());
@@ -46,12 +54,20 @@ pub(crate) const fn formatted(
 }
 
 /// A column that is always shown.
-pub(crate) const fn column(name: &'static str, kind: &'static str, description: &'static str) -> Column {
+pub(crate) const fn column(
+    name: &'static str,
+    kind: &'static str,
+    description: &'static str,
+) -> Column {
     formatted(name, kind, "", description)
 }
 
 /// A column of type `string` that is always shown.
-pub(crate) const fn text_column(name: &'static str, description: &'static str, cell: Cell) -> Column {
+pub(crate) const fn text_column(
+    name: &'static str,
+    description: &'static str,
+    cell: Cell,
+) -> Column {
     column(name, "string", description).showing(cell)
 }
 
@@ -62,7 +78,10 @@ pub(crate) const fn wide(name: &'static str, description: &'static str) -> Colum
 
 /// A row of cells.
 pub(crate) fn row<const N: usize>(cells: [Value; N]) -> Row {
-    Row { cells: cells.into(), conditions: Vec::new() }
+    Row {
+        cells: cells.into(),
+        conditions: Vec::new(),
+    }
 }
 
 /// The object's name.
@@ -77,7 +96,9 @@ pub(crate) fn age(object: &Value, now: Now) -> Value {
 
 /// The time since a recorded one: `<unknown>` where there is none, `<invalid>` where it lies ahead.
 pub(crate) fn since(time: &Value, now: Now) -> String {
-    let Some(time) = time.as_str().and_then(|text| Timestamp::parse(text).ok()) else { return "<unknown>".into() };
+    let Some(time) = time.as_str().and_then(|text| Timestamp::parse(text).ok()) else {
+        return "<unknown>".into();
+    };
     // Clocks differ a little, and recorded times have whole seconds.
     if time.saturating_since(now.wall).as_secs() > 1 {
         return "<invalid>".into();
@@ -97,7 +118,9 @@ pub(crate) fn or<'a>(text: &'a str, none: &'a str) -> &'a str {
 
 /// One field of each item of a list, parted by commas; the items themselves where `field` is empty.
 pub(crate) fn joined(value: &Value, list: &str, field: &str) -> String {
-    let cells = items(value, list).iter().map(|item| item.as_str().unwrap_or_else(|| text(item, field)));
+    let cells = items(value, list)
+        .iter()
+        .map(|item| item.as_str().unwrap_or_else(|| text(item, field)));
     cells.collect::<Vec<_>>().join(",")
 }
 
@@ -115,8 +138,9 @@ pub(crate) fn selector(selector: &Value) -> String {
 
 /// A map of labels as `a=b,c=d`, `<none>` where it is empty.
 pub(crate) fn labels(object: &Value, field: &str) -> String {
-    let pairs: Vec<String> =
-        entries(object, field).map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
+    let pairs: Vec<String> = entries(object, field)
+        .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
+        .collect();
     or(&pairs.join(","), "<none>").to_owned()
 }
 
@@ -127,5 +151,9 @@ pub(crate) fn with_more(list: &[impl Borrow<str>], none: &str) -> String {
         return none.to_owned();
     }
     let shown = list[..list.len().min(SHOWN)].join(",");
-    if list.len() > SHOWN { format!("{shown} + {} more...", list.len() - SHOWN) } else { shown }
+    if list.len() > SHOWN {
+        format!("{shown} + {} more...", list.len() - SHOWN)
+    } else {
+        shown
+    }
 }

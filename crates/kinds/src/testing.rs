@@ -1,6 +1,8 @@
 //! Shared by the tests of the kinds: a small world, and the output of checks and rows.
 
-use coracle_api::{Attributes, Cause, GroupResource, Method, Object, ObjectKey, Request, Status, UserInfo};
+use coracle_api::{
+    Attributes, Cause, GroupResource, Method, Object, ObjectKey, Request, Status, UserInfo,
+};
 use coracle_base::{Now, Rng, Timestamp};
 use coracle_store::{DeferredOp, Entry, Store, StoreOptions, Transaction, View, Write};
 use serde_json::Value;
@@ -41,19 +43,41 @@ impl World {
         object: Value,
         deferred_ops: Vec<DeferredOp>,
     ) -> Self {
-        let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default().to_owned();
+        let text = |field: &str| {
+            object["metadata"][field]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned()
+        };
         let key = ObjectKey::new(resource.clone(), &text("namespace"), &text("name"));
-        let object = Object::new(key.clone(), coracle_api::Revision(0), object, Attributes::new());
-        let write = Write::Put { key, body: object.body().clone(), attributes: Attributes::new() };
+        let object = Object::new(
+            key.clone(),
+            coracle_api::Revision(0),
+            object,
+            Attributes::new(),
+        );
+        let write = Write::Put {
+            key,
+            body: object.body().clone(),
+            attributes: Attributes::new(),
+        };
         let mut entry = Entry::at(Timestamp::EPOCH);
-        entry.transactions.push(Transaction { writes: vec![write], deferred_ops, ..Transaction::default() });
+        entry.transactions.push(Transaction {
+            writes: vec![write],
+            deferred_ops,
+            ..Transaction::default()
+        });
         for result in self.store.apply(1, &entry) {
             result.expect("the object is written");
         }
         self
     }
 
-    fn context<R>(&mut self, subresource: &str, run: impl FnOnce(&mut StrategyContext<'_>) -> R) -> R {
+    fn context<R>(
+        &mut self,
+        subresource: &str,
+        run: impl FnOnce(&mut StrategyContext<'_>) -> R,
+    ) -> R {
         let view: View = self.store.view();
         run(&mut StrategyContext {
             view: &view,
@@ -84,7 +108,9 @@ impl World {
         old: &Value,
     ) -> Result<(), Status> {
         rules.default(object);
-        self.context(subresource, |context| rules.prepare_update(context, object, old))
+        self.context(subresource, |context| {
+            rules.prepare_update(context, object, old)
+        })
     }
 
     /// Asks whether an object may be deleted.
@@ -93,26 +119,40 @@ impl World {
     }
 
     /// The deferred operations of a write.
-    pub(crate) fn deferred_ops(&mut self, rules: &Rules, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
+    pub(crate) fn deferred_ops(
+        &mut self,
+        rules: &Rules,
+        object: &Value,
+        old: Option<&Value>,
+    ) -> Vec<DeferredOp> {
         self.context("", |context| rules.deferred_ops(context, object, old))
     }
 }
 
 /// The time of every test: 2026-11-22T10:31:34Z.
 pub(crate) fn now() -> Now {
-    Now { wall: Timestamp::parse("2026-11-22T10:31:34Z").unwrap(), ..Now::default() }
+    Now {
+        wall: Timestamp::parse("2026-11-22T10:31:34Z").unwrap(),
+        ..Now::default()
+    }
 }
 
 /// Causes as Kubernetes prints them.
 pub(crate) fn texts(causes: Vec<Cause>) -> Vec<String> {
-    causes.into_iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect()
+    causes
+        .into_iter()
+        .map(|cause| format!("{}: {}", cause.field, cause.message))
+        .collect()
 }
 
 /// The cells of an object's row, as many as there are columns.
 #[track_caller]
 pub(crate) fn cells(rules: &Rules, object: &Value) -> Value {
     // As a Table reads it.
-    let object = rules.row_fields.read(object.to_string().as_bytes()).unwrap();
+    let object = rules
+        .row_fields
+        .read(object.to_string().as_bytes())
+        .unwrap();
     let row = rules.row(&object, now());
     assert_eq!(row.cells.len(), rules.columns.len(), "one cell a column");
     row.cells.into()

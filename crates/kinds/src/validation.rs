@@ -1,7 +1,9 @@
-//! Validation in Kubernetes' words and order: the checks for every kind, and the parts that several kinds share.
+//! Validation in Kubernetes' words and order: the checks for every kind, and the parts that several
+//! kinds share.
 //!
-//! A check looks at JSON values that are typed already (strict decoding has seen them); a field of a wrong type counts as absent.
-//! Nothing here looks at the state: checks that need it belong to admission.
+//! A check looks at JSON values that are typed already (strict decoding has seen them); a field of
+//! a wrong type counts as absent. Nothing here looks at the state: checks that need it belong to
+//! admission.
 
 pub mod field;
 pub mod label;

@@ -1,6 +1,8 @@
-//! Accepts the connections of a socket, and shares a limited number of places fairly between the clients' addresses.
+//! Accepts the connections of a socket, and shares a limited number of places fairly between the
+//! clients' addresses.
 //!
-//! The listener never stops accepting. In the kernel's backlog, every client would wait behind the connections of one flooding address.
+//! The listener never stops accepting. In the kernel's backlog, every client would wait behind the
+//! connections of one flooding address.
 
 mod connection;
 mod places;
@@ -19,15 +21,18 @@ use self::places::{PlaceId, Places};
 
 /// How long a socket waits for others to close their file descriptors when there is none left.
 const EXHAUSTED_WAIT: Duration = Duration::from_millis(50);
-/// The most connections of a listener that wait for a place, and never more than it has places. Each holds a file descriptor.
+/// The most connections of a listener that wait for a place, and never more than it has places.
+/// Each holds a file descriptor.
 const WAITING_MAX: usize = 1_024;
 /// How often a listener with waiting clients looks for stalled connections.
 const STALL_CHECK: Duration = Duration::from_millis(250);
 
-/// Serves at most `most` connections at a time until the socket closes. Open connections outlive the socket.
+/// Serves at most `most` connections at a time until the socket closes. Open connections outlive
+/// the socket.
 ///
-/// One address gets three quarters of the places. A client without a place takes one from an address that has more, or from a
-/// stalled connection, and otherwise waits. The future of a connection that loses its place is dropped, which must close it.
+/// One address gets three quarters of the places. A client without a place takes one from an
+/// address that has more, or from a stalled connection, and otherwise waits. The future of a
+/// connection that loses its place is dropped, which must close it.
 pub async fn connections<Serving>(
     listener: &TcpListener,
     most: usize,
@@ -42,7 +47,10 @@ pub async fn connections<Serving>(
         let last_sent = connection.last_sent();
         let serving = serve(connection, from);
         places.insert(from.ip(), last_sent, |place| {
-            let ending = Ending { place, ended: ended.clone() };
+            let ending = Ending {
+                place,
+                ended: ended.clone(),
+            };
             let task = tokio::spawn(async move {
                 let _ending = ending;
                 serving.await;

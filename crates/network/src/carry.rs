@@ -1,4 +1,5 @@
-//! Copies bytes between streams with a growing buffer. Idle connections hold little memory, and fast ones need few system calls.
+//! Copies bytes between streams with a growing buffer. Idle connections hold little memory, and
+//! fast ones need few system calls.
 
 use std::io;
 
@@ -14,7 +15,10 @@ const MOST: usize = 64 << 10;
 /// # Errors
 ///
 /// The first error of either way, which ends both.
-pub async fn both_ways(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead + AsyncWrite) -> io::Result<()> {
+pub async fn both_ways(
+    one: impl AsyncRead + AsyncWrite,
+    other: impl AsyncRead + AsyncWrite,
+) -> io::Result<()> {
     let (mut from_one, mut to_one) = split(one);
     let (mut from_other, mut to_other) = split(other);
     let there = one_way(&mut from_one, &mut to_other);
@@ -27,7 +31,10 @@ pub async fn both_ways(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead +
 /// # Errors
 ///
 /// When either stream breaks.
-pub async fn one_way(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+pub async fn one_way(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
     let mut buffer = vec![0; FIRST];
     let mut end = None;
     while end.is_none() {
@@ -54,7 +61,8 @@ pub async fn one_way(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWr
     to.shutdown().await
 }
 
-/// Doubles a buffer up to `most` bytes, where a read has filled all of it behind the first `head` bytes.
+/// Doubles a buffer up to `most` bytes, where a read has filled all of it behind the first `head`
+/// bytes.
 pub fn grow(buffer: &mut Vec<u8>, head: usize, filled: usize, most: usize) {
     if head + filled == buffer.len() && buffer.len() < most {
         buffer.resize((2 * buffer.len()).min(most), 0);
@@ -79,13 +87,26 @@ mod tests {
     }
 
     impl AsyncRead for Pieces {
-        fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-            Poll::Ready(self.gives.pop_front().unwrap().map(|piece| buffer.put_slice(piece.as_bytes())))
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            buffer: &mut ReadBuf<'_>,
+        ) -> Poll<io::Result<()>> {
+            Poll::Ready(
+                self.gives
+                    .pop_front()
+                    .unwrap()
+                    .map(|piece| buffer.put_slice(piece.as_bytes())),
+            )
         }
     }
 
     impl AsyncWrite for Pieces {
-        fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
             self.taken.push(String::from_utf8(bytes.to_vec()).unwrap());
             Poll::Ready(Ok(bytes.len()))
         }
@@ -102,9 +123,15 @@ mod tests {
     #[tokio::test]
     async fn what_is_there_goes_on_together_and_before_what_went_wrong() {
         let broken = io::Error::from(io::ErrorKind::ConnectionReset);
-        let mut from = Pieces { gives: [Ok("one"), Ok(", two"), Err(broken)].into(), taken: Vec::new() };
+        let mut from = Pieces {
+            gives: [Ok("one"), Ok(", two"), Err(broken)].into(),
+            taken: Vec::new(),
+        };
         let mut to = Pieces::default();
-        assert_eq!(one_way(&mut from, &mut to).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        assert_eq!(
+            one_way(&mut from, &mut to).await.unwrap_err().kind(),
+            io::ErrorKind::ConnectionReset
+        );
         assert_eq!(to.taken, ["one, two"]);
     }
 
@@ -113,7 +140,9 @@ mod tests {
         let (mut client, near) = duplex(1 << 20);
         let (far, mut server) = duplex(1 << 20);
         let carrying = tokio::spawn(both_ways(near, far));
-        let sent: Vec<u8> = (0..3 << 20).map(|number: u32| number.to_le_bytes()[1]).collect();
+        let sent: Vec<u8> = (0..3 << 20)
+            .map(|number: u32| number.to_le_bytes()[1])
+            .collect();
         let pouring = {
             let sent = sent.clone();
             tokio::spawn(async move {

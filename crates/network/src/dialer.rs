@@ -1,7 +1,8 @@
-//! The Dialer opens every connection into the cluster: it finds the ready endpoint behind a name or an address.
+//! The Dialer opens every connection into the cluster: it finds the ready endpoint behind a name or
+//! an address.
 //!
-//! For Wasm pods the network is virtual. A connection is a pair of byte streams in the process, and nothing touches the
-//! operating system unless the destination is outside the cluster.
+//! For Wasm pods the network is virtual. A connection is a pair of byte streams in the process, and
+//! nothing touches the operating system unless the destination is outside the cluster.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -34,17 +35,23 @@ mod host;
 mod join;
 mod names;
 mod outside;
-#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only the host network lists openings"))]
+#[cfg_attr(
+    not(target_os = "linux"),
+    expect(dead_code, reason = "only the host network lists openings")
+)]
 mod policy;
 mod requests;
 mod turns;
 
 pub use addresses::Addresses;
 pub use callee::{Callee, CalleePod, Callees};
-pub(crate) use datagrams::{DATAGRAM_MAX, dial_datagrams, read_datagram, still_takes, write_datagram};
+pub(crate) use datagrams::{
+    DATAGRAM_MAX, dial_datagrams, read_datagram, still_takes, write_datagram,
+};
 use endpoints::{Candidates, Unroutable};
 pub(crate) use endpoints::{
-    Endpoint, Published, Service, external_name, published, published_in, ready_on, service, service_at, service_port,
+    Endpoint, Published, Service, external_name, published, published_in, ready_on, service,
+    service_at, service_port,
 };
 use guests::plain;
 pub use guests::{datagrams_from_pod, resolve};
@@ -65,8 +72,8 @@ pub(crate) use policy::{End, is_within};
 pub(crate) use requests::{Connection, Place, Taken, reach_for_request};
 pub use turns::Turns;
 
-/// How long a connection waits for new endpoints when all that are known refuse it. A pod that ends refuses before its
-/// endpoint is taken out, which takes milliseconds.
+/// How long a connection waits for new endpoints when all that are known refuse it. A pod that ends
+/// refuses before its endpoint is taken out, which takes milliseconds.
 const ENDPOINTS_WAIT: Duration = Duration::from_secs(2);
 
 /// The transport protocol of a port.
@@ -85,9 +92,11 @@ pub(crate) enum Via {
     Inside(String),
     /// By a node port, or an address that it has outside, on this node: `externalTrafficPolicy`.
     Outside(String),
-    /// By the embedding program, or as a pod by an address from outside: wherever the endpoints are.
+    /// By the embedding program, or as a pod by an address from outside: wherever the endpoints
+    /// are.
     Anyhow,
-    /// By the API server or an Ingress: wherever the endpoints are, and at the target port also of a headless service.
+    /// By the API server or an Ingress: wherever the endpoints are, and at the target port also of
+    /// a headless service.
     Proxy,
 }
 
@@ -107,17 +116,25 @@ pub(crate) struct ServicePort {
 impl ServicePort {
     /// A TCP port that the API server connects to.
     pub(crate) fn for_api_server(service: ObjectKey, port: u16) -> Self {
-        Self { service, port, protocol: Protocol::Tcp, peer: "apiserver".into(), via: Via::Proxy, from: End::Node }
+        Self {
+            service,
+            port,
+            protocol: Protocol::Tcp,
+            peer: "apiserver".into(),
+            via: Via::Proxy,
+            from: End::Node,
+        }
     }
 }
 
 /// Whether a connection to a pod that is being deleted is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum WhileEnding {
-    /// Connect while the pod listens: the client wants this very pod, or there is no other endpoint.
+    /// Connect while the pod listens: the client wants this very pod, or there is no other
+    /// endpoint.
     Connect,
-    /// Refuse, so that the client goes to another endpoint. This begins when the pod's node knows of the deletion, which is before the
-    /// pod is asked to end.
+    /// Refuse, so that the client goes to another endpoint. This begins when the pod's node knows
+    /// of the deletion, which is before the pod is asked to end.
     Refuse,
 }
 
@@ -141,17 +158,31 @@ pub struct PodPort {
 impl PodPort {
     /// A port of this very pod, for a client whose address the pod is not told.
     pub(crate) fn of(node: String, pod: Uid, port: u16, protocol: Protocol) -> Self {
-        Self { node, pod, port, protocol, while_ending: WhileEnding::Connect, from: None }
+        Self {
+            node,
+            pod,
+            port,
+            protocol,
+            while_ending: WhileEnding::Connect,
+            from: None,
+        }
     }
 
-    /// The same for a client whose address the pod is told. The machine's own loopback is not the pod's.
+    /// The same for a client whose address the pod is told. The machine's own loopback is not the
+    /// pod's.
     pub(crate) fn from(self, from: Option<SocketAddr>) -> Self {
-        Self { from: from.filter(|from| !from.ip().is_loopback()), ..self }
+        Self {
+            from: from.filter(|from| !from.ip().is_loopback()),
+            ..self
+        }
     }
 
     /// The same from inside of the pod.
     pub(crate) fn inside(self) -> Self {
-        Self { from: Some((Ipv4Addr::LOCALHOST, 0).into()), ..self }
+        Self {
+            from: Some((Ipv4Addr::LOCALHOST, 0).into()),
+            ..self
+        }
     }
 }
 
@@ -165,17 +196,31 @@ pub(crate) enum Meant {
 }
 
 /// The destination of an address, for the host or one of its containers.
-#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only the host network asks"))]
+#[cfg_attr(
+    not(target_os = "linux"),
+    expect(dead_code, reason = "only the host network asks")
+)]
 pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: Protocol) -> Meant {
     let view = plane.view();
     let end = end_at(plane, &view, from);
     let service = |service, via| {
         let peer = from.to_string();
         let from = end.clone();
-        Meant::Service(ServicePort { service, port: to.port(), protocol, peer, via, from })
+        Meant::Service(ServicePort {
+            service,
+            port: to.port(),
+            protocol,
+            peer,
+            via,
+            from,
+        })
     };
     // One member routes the containers of all nodes on its machine.
-    let node = if let End::Pod(pod) = &end { node_of(&view, pod) } else { plane.node.clone() };
+    let node = if let End::Pod(pod) = &end {
+        node_of(&view, pod)
+    } else {
+        plane.node.clone()
+    };
     match endpoints::service_at(&view, to.ip()) {
         Some(key) => service(key, Via::Inside(node)),
         None => match endpoints::service_outside(plane, &view, to.ip(), to.port(), protocol) {
@@ -186,10 +231,15 @@ pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: P
 }
 
 /// Connects to a destination inside the cluster.
-pub(crate) async fn dial_meant(plane: &Arc<DataPlane>, meant: &Meant) -> Result<ByteStream, OpenError> {
+pub(crate) async fn dial_meant(
+    plane: &Arc<DataPlane>,
+    meant: &Meant,
+) -> Result<ByteStream, OpenError> {
     match meant {
         Meant::Service(port) => dial_service(plane, port.clone()).await,
-        Meant::Address(to, from) => dial_address(plane, from, *to, Protocol::Tcp, source(plane, from)).await,
+        Meant::Address(to, from) => {
+            dial_address(plane, from, *to, Protocol::Tcp, source(plane, from)).await
+        }
     }
 }
 
@@ -197,7 +247,8 @@ pub(crate) async fn dial_meant(plane: &Arc<DataPlane>, meant: &Meant) -> Result<
 ///
 /// # Errors
 ///
-/// When nothing has the name or the address, a policy forbids the connection, or the other end refuses it.
+/// When nothing has the name or the address, a policy forbids the connection, or the other end
+/// refuses it.
 pub fn dial_from_pod<'a>(
     plane: &'a Arc<DataPlane>,
     from: &'a Uid,
@@ -210,22 +261,45 @@ pub fn dial_from_pod<'a>(
         let service_via = |service, via| {
             let peer = from.to_string();
             let from = end.clone();
-            ServicePort { service, port, protocol: Protocol::Tcp, peer, via, from }
+            ServicePort {
+                service,
+                port,
+                protocol: Protocol::Tcp,
+                peer,
+                via,
+                from,
+            }
         };
         let service = |service| service_via(service, Via::Inside(node_of(&view, from)));
         match meaning(&view, from, &to.host) {
-            Name::Address(address) if address.is_loopback() => own_port(plane, &view, from, port).await,
+            Name::Address(address) if address.is_loopback() => {
+                own_port(plane, &view, from, port).await
+            }
             Name::Address(address) => match endpoints::service_at(&view, address) {
                 Some(key) => dial_service(plane, service(key)).await,
-                None => match endpoints::service_outside(plane, &view, address, port, Protocol::Tcp) {
-                    Some(key) => dial_service(plane, service_via(key, Via::Anyhow)).await,
-                    None => dial_address(plane, &end, (address, port).into(), Protocol::Tcp, source(plane, &end)).await,
-                },
+                None => {
+                    match endpoints::service_outside(plane, &view, address, port, Protocol::Tcp) {
+                        Some(key) => dial_service(plane, service_via(key, Via::Anyhow)).await,
+                        None => {
+                            dial_address(
+                                plane,
+                                &end,
+                                (address, port).into(),
+                                Protocol::Tcp,
+                                source(plane, &end),
+                            )
+                            .await
+                        }
+                    }
+                }
             },
             Name::Service(key) => dial_service(plane, service(key)).await,
             Name::Endpoint(key, label) => {
                 let ready = endpoints::of_label(&view, &key, &label, port);
-                let endpoint = ready.into_iter().next().ok_or_else(|| no_such_host(&to.host))?;
+                let endpoint = ready
+                    .into_iter()
+                    .next()
+                    .ok_or_else(|| no_such_host(&to.host))?;
                 open(plane, &end, &endpoint).await
             }
             Name::Outside(name) => Ok(dial_outside(plane, &end, &name, port, Scheme::Tcp).await?),
@@ -242,8 +316,12 @@ pub(crate) fn leaves_cluster(plane: &DataPlane, from: &Uid, host: &str) -> bool 
     }
 }
 
-/// A connection to a port of a service. When the endpoint ends before it begins the request, another takes over.
-pub(crate) async fn dial_service(plane: &Arc<DataPlane>, to: ServicePort) -> Result<ByteStream, OpenError> {
+/// A connection to a port of a service. When the endpoint ends before it begins the request,
+/// another takes over.
+pub(crate) async fn dial_service(
+    plane: &Arc<DataPlane>,
+    to: ServicePort,
+) -> Result<ByteStream, OpenError> {
     let open = count(plane, &to);
     let first = connect(plane, &to).await?;
     Ok(open.with(service_stream(plane, move || to.clone(), first)))
@@ -251,7 +329,11 @@ pub(crate) async fn dial_service(plane: &Arc<DataPlane>, to: ServicePort) -> Res
 
 /// Counts a connection as open until the result is dropped.
 fn count(plane: &DataPlane, to: &ServicePort) -> Open {
-    let pod = if let End::Pod(pod) = &to.from { Some(pod) } else { None };
+    let pod = if let End::Pod(pod) = &to.from {
+        Some(pod)
+    } else {
+        None
+    };
     plane.traffic.begin(&plane.view(), &to.service, pod)
 }
 
@@ -260,7 +342,8 @@ pub(crate) fn has_endpoints(plane: &DataPlane, to: &ServicePort) -> bool {
     endpoints::candidates(&plane.view(), to).is_ok() || scale_to_zero::is_scaled(plane, &to.service)
 }
 
-/// The endpoints of a port, and the last change of EndpointSlices. Waits for the first endpoint of a Service that scales to zero.
+/// The endpoints of a port, and the last change of EndpointSlices. Waits for the first endpoint of
+/// a Service that scales to zero.
 async fn candidates(
     plane: &DataPlane,
     hold: &mut Hold<'_>,
@@ -279,7 +362,8 @@ async fn candidates(
     }
 }
 
-/// A connection that outlives the endpoint that it has first. It calls `to` for each further endpoint.
+/// A connection that outlives the endpoint that it has first. It calls `to` for each further
+/// endpoint.
 fn service_stream(
     plane: &Arc<DataPlane>,
     to: impl Fn() -> ServicePort + Send + 'static,
@@ -320,12 +404,28 @@ pub async fn dial_pod_here(plane: &DataPlane, to: &PodPort) -> Result<ByteStream
 }
 
 /// The runtime that has a pod of this process, and the port as it knows it.
-fn runtime_of(plane: &DataPlane, to: &PodPort) -> Result<(Arc<dyn Runtime>, StreamSpec), OpenError> {
-    let PodPort { node, pod, port, protocol, while_ending, from } = to.clone();
-    let runtime = plane.pods.runtime(&node).ok_or_else(|| no_runtime(&plane.view(), &node))?;
-    // The node's agent never has a newer view than this one. So an admitted connection precedes the request to stop the pod.
+fn runtime_of(
+    plane: &DataPlane,
+    to: &PodPort,
+) -> Result<(Arc<dyn Runtime>, StreamSpec), OpenError> {
+    let PodPort {
+        node,
+        pod,
+        port,
+        protocol,
+        while_ending,
+        from,
+    } = to.clone();
+    let runtime = plane
+        .pods
+        .runtime(&node)
+        .ok_or_else(|| no_runtime(&plane.view(), &node))?;
+    // The node's agent never has a newer view than this one. So an admitted connection precedes the
+    // request to stop the pod.
     if while_ending == WhileEnding::Refuse && is_ending(&plane.view(), &pod) {
-        return Err(OpenError(format!("pod {pod} port {port}: connect: connection refused: the pod is ending")));
+        return Err(OpenError(format!(
+            "pod {pod} port {port}: connect: connection refused: the pod is ending"
+        )));
     }
     let spec = match protocol {
         Protocol::Tcp => StreamSpec::Port { pod, port, from },
@@ -334,7 +434,8 @@ fn runtime_of(plane: &DataPlane, to: &PodPort) -> Result<(Arc<dyn Runtime>, Stre
     Ok((runtime, spec))
 }
 
-/// The error for a node without a runtime in this process. A fake node is Ready, so the error must name the cause.
+/// The error for a node without a runtime in this process. A fake node is Ready, so the error must
+/// name the cause.
 fn no_runtime(view: &View, node: &str) -> OpenError {
     OpenError(if is_fake(view, node) {
         format!("the pod is not reachable: node {node:?} is fake and runs no programs")
@@ -345,14 +446,17 @@ fn no_runtime(view: &View, node: &str) -> OpenError {
 
 /// Whether a node is a fake one, which runs no programs.
 pub fn is_fake(view: &View, node: &str) -> bool {
-    view.object(&ObjectKey::new(NODES, "", node)).is_some_and(|object| {
-        object.value(None)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION] == "fake"
-    })
+    view.object(&ObjectKey::new(NODES, "", node))
+        .is_some_and(|object| {
+            object.value(None)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION]
+                == "fake"
+        })
 }
 
 /// Whether a pod is being deleted.
 pub fn is_ending(view: &View, pod: &Uid) -> bool {
-    view.by_uid(pod).is_some_and(|pod| pod.metadata().deletion_timestamp.is_some())
+    view.by_uid(pod)
+        .is_some_and(|pod| pod.metadata().deletion_timestamp.is_some())
 }
 
 /// An endpoint that was found.
@@ -370,7 +474,8 @@ async fn connect(plane: &Arc<DataPlane>, to: &ServicePort) -> Result<ByteStream,
     }
 }
 
-/// Tries the endpoints in turn; when all refuse, those that come next. One that is not taken is opened.
+/// Tries the endpoints in turn; when all refuse, those that come next. One that is not taken is
+/// opened.
 async fn reach<T>(
     plane: &Arc<DataPlane>,
     to: &ServicePort,
@@ -397,9 +502,15 @@ async fn reach<T>(
 }
 
 /// A connection to a Service that the member serves itself; `None` for any other.
-async fn builtin_service(plane: &Arc<DataPlane>, to: &ServicePort) -> Option<Result<ByteStream, OpenError>> {
-    let is_api = &*to.service.name == "kubernetes" && to.service == ObjectKey::new(SERVICES, "default", "kubernetes");
-    if is_api && endpoints::service_port(&plane.view(), &to.service, Some(&to.port.to_string())).is_some() {
+async fn builtin_service(
+    plane: &Arc<DataPlane>,
+    to: &ServicePort,
+) -> Option<Result<ByteStream, OpenError>> {
+    let is_api = &*to.service.name == "kubernetes"
+        && to.service == ObjectKey::new(SERVICES, "default", "kubernetes");
+    if is_api
+        && endpoints::service_port(&plane.view(), &to.service, Some(&to.port.to_string())).is_some()
+    {
         return Some(api_server(plane).await);
     }
     (to.port == dns::PORT && to.service == dns::service()).then(|| Ok(dns::connect(plane)))
@@ -457,8 +568,12 @@ impl<'a> Attempts<'a> {
                 Some(_) if self.hold.expects_pods => self.hold.wait().await?,
                 Some(seen) => {
                     let mut views = plane.views.clone();
-                    let news = views.wait_for(|view| endpoints::last_change(view, &to.service) != seen);
-                    if !matches!(tokio::time::timeout_at(self.deadline, news).await, Ok(Ok(_))) {
+                    let news =
+                        views.wait_for(|view| endpoints::last_change(view, &to.service) != seen);
+                    if !matches!(
+                        tokio::time::timeout_at(self.deadline, news).await,
+                        Ok(Ok(_))
+                    ) {
                         return Err(self.last.clone());
                     }
                 }
@@ -468,14 +583,21 @@ impl<'a> Attempts<'a> {
             self.seen = Some(seen);
             self.is_denied = true;
             let mut order = plane.turns.order(to, candidates, Instant::now());
-            // A machine that does not answer costs a client seconds: it comes last, for as long as its pods count as ready.
-            order.sort_by_cached_key(|one| one.pod.as_ref().is_some_and(|(node, _)| plane.pods.is_silent(node)));
+            // A machine that does not answer costs a client seconds: it comes last, for as long as
+            // its pods count as ready.
+            order.sort_by_cached_key(|one| {
+                one.pod
+                    .as_ref()
+                    .is_some_and(|(node, _)| plane.pods.is_silent(node))
+            });
             self.untried = order.into_iter();
         }
     }
 
     fn connected(&self, endpoint: &Endpoint) {
-        self.plane.turns.connected(self.to, endpoint, self.affinity, Instant::now());
+        self.plane
+            .turns
+            .connected(self.to, endpoint, self.affinity, Instant::now());
     }
 }
 
@@ -483,9 +605,24 @@ async fn open(plane: &DataPlane, from: &End, endpoint: &Endpoint) -> Result<Byte
     permit_endpoint(plane, from, endpoint, Protocol::Tcp)?;
     match &endpoint.pod {
         Some((node, pod)) if is_of_member(plane, node) => {
-            dial_pod(plane, &endpoint.in_pod(node, pod, Protocol::Tcp).from(source(plane, from))).await
+            dial_pod(
+                plane,
+                &endpoint
+                    .in_pod(node, pod, Protocol::Tcp)
+                    .from(source(plane, from)),
+            )
+            .await
         }
-        _ => dial_address(plane, from, endpoint.place(), Protocol::Tcp, source(plane, from)).await,
+        _ => {
+            dial_address(
+                plane,
+                from,
+                endpoint.place(),
+                Protocol::Tcp,
+                source(plane, from),
+            )
+            .await
+        }
     }
 }
 
@@ -495,21 +632,39 @@ fn is_of_member(plane: &DataPlane, node: &str) -> bool {
 }
 
 /// Checks that the cluster's policies allow a connection.
-fn permit(plane: &DataPlane, from: &End, to: &End, port: u16, protocol: Protocol) -> Result<(), OpenError> {
+fn permit(
+    plane: &DataPlane,
+    from: &End,
+    to: &End,
+    port: u16,
+    protocol: Protocol,
+) -> Result<(), OpenError> {
     policy::check(&plane.view(), from, to, port, protocol)
         .map_err(|denied| OpenError(format!("connect: connection refused: {denied}")))
 }
 
-fn permit_endpoint(plane: &DataPlane, from: &End, to: &Endpoint, protocol: Protocol) -> Result<(), OpenError> {
+fn permit_endpoint(
+    plane: &DataPlane,
+    from: &End,
+    to: &Endpoint,
+    protocol: Protocol,
+) -> Result<(), OpenError> {
     // A slice that is written by hand may name a pod of another cluster.
-    let own_pod = to.pod.as_ref().filter(|(node, pod)| plane.view().by_uid(pod).is_some() || is_of_member(plane, node));
+    let own_pod = to
+        .pod
+        .as_ref()
+        .filter(|(node, pod)| plane.view().by_uid(pod).is_some() || is_of_member(plane, node));
     let end = own_pod.map_or(End::Address(to.address), |(_, pod)| End::Pod(pod.clone()));
     permit(plane, from, &end, to.port, protocol)
 }
 
 /// The end that has an address: a pod, a node, or an address outside.
 pub(crate) fn end_at(plane: &DataPlane, view: &View, address: IpAddr) -> End {
-    if let Some((_, pod)) = plane.pods.pod_at(address).or_else(|| pod_with(view, address)) {
+    if let Some((_, pod)) = plane
+        .pods
+        .pod_at(address)
+        .or_else(|| pod_with(view, address))
+    {
         return End::Pod(pod);
     }
     // The host's own traffic into the cluster's ranges may have a source address in them.
@@ -530,9 +685,12 @@ fn source(plane: &DataPlane, end: &End) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, 0))
 }
 
-/// The address of a pod. A pod that connects as soon as it starts does so before its status says the address.
+/// The address of a pod. A pod that connects as soon as it starts does so before its status says
+/// the address.
 fn own_address(plane: &DataPlane, view: &View, pod: &Uid) -> Option<IpAddr> {
-    let told = view.by_uid(pod).and_then(|object| object.attribute("status.podIP").parse().ok());
+    let told = view
+        .by_uid(pod)
+        .and_then(|object| object.attribute("status.podIP").parse().ok());
     told.or_else(|| plane.pods.address_of(pod))
 }
 
@@ -543,13 +701,24 @@ async fn api_server(plane: &DataPlane) -> Result<ByteStream, OpenError> {
     }
     match plane.api_address {
         Some(address) => tcp(address).await,
-        None => Err(OpenError("connection refused: the API server has no socket".into())),
+        None => Err(OpenError(
+            "connection refused: the API server has no socket".into(),
+        )),
     }
 }
 
 /// Connects a pod to its own localhost.
-async fn own_port(plane: &DataPlane, view: &View, from: &Uid, port: u16) -> Result<ByteStream, OpenError> {
-    dial_pod(plane, &PodPort::of(node_of(view, from), from.clone(), port, Protocol::Tcp).inside()).await
+async fn own_port(
+    plane: &DataPlane,
+    view: &View,
+    from: &Uid,
+    port: u16,
+) -> Result<ByteStream, OpenError> {
+    dial_pod(
+        plane,
+        &PodPort::of(node_of(view, from), from.clone(), port, Protocol::Tcp).inside(),
+    )
+    .await
 }
 
 async fn dial_address(
@@ -572,14 +741,23 @@ async fn dial_address(
         return dial_pod(plane, &PodPort::of(node, pod, port, protocol).from(source)).await;
     }
     let address = SocketAddr::new(address, port);
-    let network = if protocol == Protocol::Tcp { "tcp" } else { "udp" };
+    let network = if protocol == Protocol::Tcp {
+        "tcp"
+    } else {
+        "udp"
+    };
     if plane.is_in_cluster(address.ip()) {
-        return Err(OpenError(format!("dial {network} {address}: connect: no route to host")));
+        return Err(OpenError(format!(
+            "dial {network} {address}: connect: no route to host"
+        )));
     }
     permit(plane, from, &End::Address(address.ip()), port, protocol)?;
-    // Tenants also choose the addresses of an Ingress and of the API server's proxy, with an EndpointSlice.
+    // Tenants also choose the addresses of an Ingress and of the API server's proxy, with an
+    // EndpointSlice.
     if is_restricted(address.ip()) {
-        return Err(OpenError(format!("dial {network} {address}: connect: no route to host: {RESTRICTED}")));
+        return Err(OpenError(format!(
+            "dial {network} {address}: connect: no route to host: {RESTRICTED}"
+        )));
     }
     match protocol {
         Protocol::Tcp => tcp(address).await,
@@ -591,7 +769,9 @@ async fn dial_address(
 }
 
 async fn tcp(address: SocketAddr) -> Result<ByteStream, OpenError> {
-    let stream = coracle_outbound::tcp(address).await.map_err(|error| OpenError(error.to_string()))?;
+    let stream = coracle_outbound::tcp(address)
+        .await
+        .map_err(|error| OpenError(error.to_string()))?;
     Ok(Box::pin(stream.compat()))
 }
 
@@ -600,9 +780,14 @@ fn refused(view: &View, to: &ServicePort, why: &Unroutable) -> OpenError {
     if to.port == endpoints::ANY_PORT {
         return OpenError(why.to_string());
     }
-    let host = endpoints::cluster_ip(view, &to.service)
-        .map_or_else(|| to.service.name.to_string(), |address| address.to_string());
-    OpenError(format!("dial tcp {host}:{}: connect: connection refused: {why}", to.port))
+    let host = endpoints::cluster_ip(view, &to.service).map_or_else(
+        || to.service.name.to_string(),
+        |address| address.to_string(),
+    );
+    OpenError(format!(
+        "dial tcp {host}:{}: connect: connection refused: {why}",
+        to.port
+    ))
 }
 
 fn no_such_host(name: &str) -> OpenError {
@@ -622,12 +807,16 @@ fn meaning(view: &View, from: &Uid, name: &str) -> Name {
 }
 
 fn namespace_of(view: &View, pod: &Uid) -> String {
-    view.by_uid(pod).map(|pod| pod.key().namespace.to_string()).unwrap_or_default()
+    view.by_uid(pod)
+        .map(|pod| pod.key().namespace.to_string())
+        .unwrap_or_default()
 }
 
 /// The node that a pod is bound to.
 fn node_of(view: &View, pod: &Uid) -> String {
-    view.by_uid(pod).map(|pod| pod.attribute("spec.nodeName").to_owned()).unwrap_or_default()
+    view.by_uid(pod)
+        .map(|pod| pod.attribute("spec.nodeName").to_owned())
+        .unwrap_or_default()
 }
 
 /// The fields to read of a Node.
@@ -644,21 +833,33 @@ struct RangeSpec {
     pod_cidr: String,
 }
 
-/// The node and uid of the pod that has an address, which is in its node's range. A pod with the host's network has no address of its own.
+/// The node and uid of the pod that has an address, which is in its node's range. A pod with the
+/// host's network has no address of its own.
 fn pod_with(view: &View, address: IpAddr) -> Option<(String, Uid)> {
     let is_own = |pod: &&Arc<Object>| {
         let node = ObjectKey::new(NODES, "", pod.attribute("spec.nodeName"));
         let ended = coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"));
-        !ended && view.typed::<RangeOfNode>(&node).is_some_and(|node| is_within(&node.spec.pod_cidr, address))
+        !ended
+            && view
+                .typed::<RangeOfNode>(&node)
+                .is_some_and(|node| is_within(&node.spec.pod_cidr, address))
     };
-    let pod = view.by_attribute(&PODS, "status.podIP", &address.to_string())?.find(is_own)?;
-    Some((pod.attribute("spec.nodeName").to_owned(), pod.metadata().uid.clone()?))
+    let pod = view
+        .by_attribute(&PODS, "status.podIP", &address.to_string())?
+        .find(is_own)?;
+    Some((
+        pod.attribute("spec.nodeName").to_owned(),
+        pod.metadata().uid.clone()?,
+    ))
 }
 
 /// The node and uid of a pod by name.
 pub(crate) fn pod(view: &View, namespace: &str, name: &str) -> Option<(String, Uid)> {
     let pod = view.object(&ObjectKey::new(PODS, namespace, name))?;
-    Some((pod.attribute("spec.nodeName").to_owned(), pod.metadata().uid.clone()?))
+    Some((
+        pod.attribute("spec.nodeName").to_owned(),
+        pod.metadata().uid.clone()?,
+    ))
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
-//! The cluster's DNS: names of the cluster's domain are answered out of the view, others by the machine's resolvers.
+//! The cluster's DNS: names of the cluster's domain are answered out of the view, others by the
+//! machine's resolvers.
 //!
-//! Every node answers for itself: its Wasm pods ask in the process, others over UDP and TCP. Answers come from the same code.
+//! Every node answers for itself: its Wasm pods ask in the process, others over UDP and TCP.
+//! Answers come from the same code.
 
 use std::net::IpAddr;
 

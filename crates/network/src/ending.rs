@@ -1,7 +1,8 @@
 //! Bodies that wake their connection when they end.
 //!
-//! hyper 1.13 polls a pending body once more before it sleeps. If the body ends just then, hyper may already have read the peer's next bytes.
-//! Nothing would wake the connection until the peer gives up, so the body's end wakes it.
+//! hyper 1.13 polls a pending body once more before it sleeps. If the body ends just then, hyper
+//! may already have read the peer's next bytes. Nothing would wake the connection until the peer
+//! gives up, so the body's end wakes it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -19,7 +20,10 @@ pub struct Ending<B> {
 impl<B> Ending<B> {
     /// The body, which wakes its connection at its end.
     pub fn new(body: B) -> Self {
-        Self { body, waited: false }
+        Self {
+            body,
+            waited: false,
+        }
     }
 }
 
@@ -27,7 +31,10 @@ impl<B: Body + Unpin> Body for Ending<B> {
     type Data = B::Data;
     type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
             self.waited = true;
             return Poll::Pending;
@@ -79,10 +86,18 @@ mod tests {
         assert!(Pin::new(&mut body).poll_frame(&mut cx).is_pending());
         drop(pieces);
         let before = woken.0.load(Ordering::Relaxed);
-        assert!(matches!(Pin::new(&mut body).poll_frame(&mut cx), Poll::Ready(None)));
+        assert!(matches!(
+            Pin::new(&mut body).poll_frame(&mut cx),
+            Poll::Ready(None)
+        ));
         assert_eq!(woken.0.load(Ordering::Relaxed), before + 1);
-        let mut at_once = Ending::new(axum::body::Body::from_stream(stream::empty::<io::Result<Bytes>>()));
-        assert!(matches!(Pin::new(&mut at_once).poll_frame(&mut cx), Poll::Ready(None)));
+        let mut at_once = Ending::new(axum::body::Body::from_stream(stream::empty::<
+            io::Result<Bytes>,
+        >()));
+        assert!(matches!(
+            Pin::new(&mut at_once).poll_frame(&mut cx),
+            Poll::Ready(None)
+        ));
         assert_eq!(woken.0.load(Ordering::Relaxed), before + 1);
     }
 }

@@ -1,6 +1,7 @@
 //! The API server as a client of the servers that extend it: webhooks and aggregated API servers.
 //!
-//! It speaks HTTP/1.1 over TLS, through the Dialer. It follows no redirection and reads no review: the caller judges the answer.
+//! It speaks HTTP/1.1 over TLS, through the Dialer. It follows no redirection and reads no review:
+//! the caller judges the answer.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -36,7 +37,8 @@ use crate::tunnel::{StreamPermit, proxy};
 const IDLE_MAX: usize = 64;
 /// For how long a connection takes new calls.
 const REUSE_FOR: Duration = Duration::from_mins(1);
-/// When a connection is closed. A call that began in time has ended by then: its timeout is 30 seconds at most.
+/// When a connection is closed. A call that began in time has ended by then: its timeout is 30
+/// seconds at most.
 const CLOSE_AFTER: Duration = Duration::from_secs(95);
 /// How long an aggregated API server may take to begin its answer: Kubernetes' timeout of requests.
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
@@ -46,29 +48,47 @@ const ANSWER_WAIT: Duration = Duration::from_mins(1);
 pub struct Server {
     /// Where it is.
     pub endpoint: Endpoint,
-    /// The authorities that vouch for it, in PEM; empty for those of the machine. `None` accepts any certificate.
+    /// The authorities that vouch for it, in PEM; empty for those of the machine. `None` accepts
+    /// any certificate.
     pub ca_bundle: Option<Bytes>,
-    /// The certificate that the client shows: that of the front proxy, for aggregated API servers only.
+    /// The certificate that the client shows: that of the front proxy, for aggregated API servers
+    /// only.
     pub identity: Option<Arc<CertifiedKey>>,
 }
 
 impl Server {
     fn is(&self, other: &Self) -> bool {
         let identity = |server: &Self| server.identity.as_ref().map(Arc::as_ptr);
-        self.endpoint == other.endpoint && self.ca_bundle == other.ca_bundle && identity(self) == identity(other)
+        self.endpoint == other.endpoint
+            && self.ca_bundle == other.ca_bundle
+            && identity(self) == identity(other)
     }
 
-    /// Whether a webhook is called without TLS: a `wasi:http` component cannot speak it. Both sides must ask for that,
-    /// the configuration by naming no authority and the Service's port by `appProtocol: http`.
+    /// Whether a webhook is called without TLS: a `wasi:http` component cannot speak it. Both sides
+    /// must ask for that, the configuration by naming no authority and the Service's port by
+    /// `appProtocol: http`.
     fn is_plain(&self, view: &View) -> bool {
-        let Endpoint::Service { namespace, name, port } = &self.endpoint else { return false };
+        let Endpoint::Service {
+            namespace,
+            name,
+            port,
+        } = &self.endpoint
+        else {
+            return false;
+        };
         let is_http = |service: Arc<Value>| {
             let mut ports = service["spec"]["ports"].as_array().into_iter().flatten();
-            ports.any(|found| found["port"] == *port && found["protocol"] == "TCP" && found["appProtocol"] == "http")
+            ports.any(|found| {
+                found["port"] == *port
+                    && found["protocol"] == "TCP"
+                    && found["appProtocol"] == "http"
+            })
         };
         self.identity.is_none()
             && self.ca_bundle.as_ref().is_some_and(Bytes::is_empty)
-            && view.typed(&ObjectKey::new(SERVICES, namespace, name)).is_some_and(is_http)
+            && view
+                .typed(&ObjectKey::new(SERVICES, namespace, name))
+                .is_some_and(is_http)
     }
 }
 
@@ -81,17 +101,32 @@ struct Connection {
     routes: Vec<Revision>,
 }
 
-/// The revisions of a Service and its slices. When they change, a connection may lead to a pod that is no endpoint any more.
+/// The revisions of a Service and its slices. When they change, a connection may lead to a pod that
+/// is no endpoint any more.
 fn routes(view: &View, endpoint: &Endpoint) -> Vec<Revision> {
-    let Endpoint::Service { namespace, name, .. } = endpoint else { return Vec::new() };
+    let Endpoint::Service {
+        namespace, name, ..
+    } = endpoint
+    else {
+        return Vec::new();
+    };
     let slices = view.list(&ENDPOINT_SLICES, Some(namespace));
-    let slices = slices.filter(|slice| slice.metadata().labels.get("kubernetes.io/service-name") == Some(name));
-    slices.chain(view.object(&ObjectKey::new(SERVICES, namespace, name))).map(|object| object.revision()).collect()
+    let slices = slices
+        .filter(|slice| slice.metadata().labels.get("kubernetes.io/service-name") == Some(name));
+    slices
+        .chain(view.object(&ObjectKey::new(SERVICES, namespace, name)))
+        .map(|object| object.revision())
+        .collect()
 }
 
 /// Whether a kept connection would keep an idle Deployment running.
 fn scales_to_zero(plane: &DataPlane, endpoint: &Endpoint) -> bool {
-    let Endpoint::Service { namespace, name, .. } = endpoint else { return false };
+    let Endpoint::Service {
+        namespace, name, ..
+    } = endpoint
+    else {
+        return false;
+    };
     is_scaled(plane, &ObjectKey::new(SERVICES, namespace, name))
 }
 
@@ -102,7 +137,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Sends a request and reads the whole answer. The caller bounds the time, to 30 seconds at most.
+    /// Sends a request and reads the whole answer. The caller bounds the time, to 30 seconds at
+    /// most.
     ///
     /// # Errors
     ///
@@ -115,32 +151,42 @@ impl Client {
         bytes_max: usize,
     ) -> BoxFuture<'a, Result<coracle_api::Response, String>> {
         Box::pin(async move {
-            let host = HeaderValue::from_str(&server.endpoint.authority()).map_err(|error| error.to_string())?;
+            let host = HeaderValue::from_str(&server.endpoint.authority())
+                .map_err(|error| error.to_string())?;
             request.headers_mut().insert(header::HOST, host);
             let routes = routes(&plane.view(), &server.endpoint);
             let request = &request;
             let send = |mut connection: Connection| async move {
                 connection.sender.ready().await?;
-                let response = connection.sender.send_request(request.clone().map(Body::from)).await?;
+                let response = connection
+                    .sender
+                    .send_request(request.clone().map(Body::from))
+                    .await?;
                 Ok::<_, hyper::Error>((connection, response))
             };
-            // A server may close an idle connection at any moment, so a failure there says nothing about the server.
+            // A server may close an idle connection at any moment, so a failure there says nothing
+            // about the server.
             let reused = match self.take(server, &routes) {
                 Some(connection) => send(connection).await.ok(),
                 None => None,
             };
             let (connection, response) = match reused {
                 Some(answered) => answered,
-                None => send(open(plane, server, routes).await?).await.map_err(|error| error.to_string())?,
+                None => send(open(plane, server, routes).await?)
+                    .await
+                    .map_err(|error| error.to_string())?,
             };
             let status = response.status().as_u16();
-            let body = Limited::new(response.into_body(), bytes_max).collect().await.map_err(|error| {
-                if error.is::<LengthLimitError>() {
-                    format!("the answer is larger than {bytes_max} bytes")
-                } else {
-                    error.to_string()
-                }
-            })?;
+            let body = Limited::new(response.into_body(), bytes_max)
+                .collect()
+                .await
+                .map_err(|error| {
+                    if error.is::<LengthLimitError>() {
+                        format!("the answer is larger than {bytes_max} bytes")
+                    } else {
+                        error.to_string()
+                    }
+                })?;
             if !scales_to_zero(plane, &server.endpoint) {
                 let mut idle = self.idle();
                 if idle.len() == IDLE_MAX {
@@ -152,11 +198,13 @@ impl Client {
         })
     }
 
-    /// Passes a client's request on to an aggregated API server as `user`, and streams the answer back.
+    /// Passes a client's request on to an aggregated API server as `user`, and streams the answer
+    /// back.
     ///
     /// # Errors
     ///
-    /// 503 when the server cannot be reached, 502 when it redirects: the client would take its credentials elsewhere.
+    /// 503 when the server cannot be reached, 502 when it redirects: the client would take its
+    /// credentials elsewhere.
     pub fn pass_on<'a>(
         &'a self,
         plane: &'a Arc<DataPlane>,
@@ -166,20 +214,36 @@ impl Client {
         permit: StreamPermit,
     ) -> BoxFuture<'a, Result<Response<Body>, Status>> {
         Box::pin(async move {
-            let (protocol, upgrade) =
-                proxy::upgrade_of(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned()).unzip();
+            let (protocol, upgrade) = proxy::upgrade_of(&parts.headers)
+                .zip(parts.extensions.get::<OnUpgrade>().cloned())
+                .unzip();
             let host = server.endpoint.authority();
-            let mut request = proxy::request(parts, parts.uri.path(), &host, protocol.as_ref(), body.into())?;
+            let mut request = proxy::request(
+                parts,
+                parts.uri.path(),
+                &host,
+                protocol.as_ref(),
+                body.into(),
+            )?;
             proxy::tell_client(request.headers_mut(), address);
-            name_user(request.headers_mut(), user)
-                .map_err(|_| Status::bad_request("the name, groups or extras of the user do not fit into headers"))?;
+            name_user(request.headers_mut(), user).map_err(|_| {
+                Status::bad_request(
+                    "the name, groups or extras of the user do not fit into headers",
+                )
+            })?;
             let answering = async {
-                let stream = connect(plane, server).await.map_err(|why| proxy::unreachable(&why))?;
+                let stream = connect(plane, server)
+                    .await
+                    .map_err(|why| proxy::unreachable(&why))?;
                 proxy::send(stream.compat(), request).await
             };
             let late = |_| proxy::unreachable("context deadline exceeded");
-            let response = tokio::time::timeout(ANSWER_WAIT, answering).await.map_err(late)??;
-            if response.status().is_redirection() && response.headers().contains_key(header::LOCATION) {
+            let response = tokio::time::timeout(ANSWER_WAIT, answering)
+                .await
+                .map_err(late)??;
+            if response.status().is_redirection()
+                && response.headers().contains_key(header::LOCATION)
+            {
                 return Err(Status::failure(
                     502,
                     None,
@@ -205,11 +269,27 @@ impl Client {
     }
 }
 
-async fn open(plane: &Arc<DataPlane>, server: &Server, routes: Vec<Revision>) -> Result<Connection, String> {
+async fn open(
+    plane: &Arc<DataPlane>,
+    server: &Server,
+    routes: Vec<Revision>,
+) -> Result<Connection, String> {
     let stream = TokioIo::new(connect(plane, server).await?.compat());
-    let (sender, connection) = http1::handshake(stream).await.map_err(|error| error.to_string())?;
-    tokio::spawn(plane.shutdown.clone().run_until_cancelled_owned(tokio::time::timeout(CLOSE_AFTER, connection)));
-    Ok(Connection { server: server.clone(), sender, opened: Instant::now(), routes })
+    let (sender, connection) = http1::handshake(stream)
+        .await
+        .map_err(|error| error.to_string())?;
+    tokio::spawn(
+        plane
+            .shutdown
+            .clone()
+            .run_until_cancelled_owned(tokio::time::timeout(CLOSE_AFTER, connection)),
+    );
+    Ok(Connection {
+        server: server.clone(),
+        sender,
+        opened: Instant::now(),
+        routes,
+    })
 }
 
 async fn connect(plane: &Arc<DataPlane>, server: &Server) -> Result<ByteStream, String> {
@@ -220,18 +300,35 @@ async fn connect(plane: &Arc<DataPlane>, server: &Server) -> Result<ByteStream, 
     let trust = match server.ca_bundle.as_deref() {
         None => Trust::Any,
         Some([]) => Trust::machine(),
-        Some(bundle) => Trust::Authorities(vec![Authorities::of_pem(bundle).map_err(|error| error.to_string())?]),
+        Some(bundle) => Trust::Authorities(vec![
+            Authorities::of_pem(bundle).map_err(|error| error.to_string())?,
+        ]),
     };
-    let tls = TlsClient { trust, identity: server.identity.clone(), alpn: Alpn::Http1 };
+    let tls = TlsClient {
+        trust,
+        identity: server.identity.clone(),
+        alpn: Alpn::Http1,
+    };
     let name = server.endpoint.server_name();
-    let secured = tls.connect(&name, stream.compat()).await.map_err(|error| error.to_string())?;
+    let secured = tls
+        .connect(&name, stream.compat())
+        .await
+        .map_err(|error| error.to_string())?;
     Ok(Box::pin(secured.compat()))
 }
 
 async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream, String> {
     let (service, port) = match endpoint {
-        Endpoint::Host { host, port } => return dialer::dial_host(plane, host, *port).await.map_err(|error| error.0),
-        Endpoint::Service { namespace, name, port } => (ObjectKey::new(SERVICES, namespace, name), *port),
+        Endpoint::Host { host, port } => {
+            return dialer::dial_host(plane, host, *port)
+                .await
+                .map_err(|error| error.0);
+        }
+        Endpoint::Service {
+            namespace,
+            name,
+            port,
+        } => (ObjectKey::new(SERVICES, namespace, name), *port),
     };
     let view = plane.view();
     let name = service.name.clone();
@@ -239,7 +336,9 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
         return Err(format!("service {name:?} not found"));
     }
     if let Some(host) = dialer::external_name(&view, &service) {
-        return dialer::dial_host(plane, &host, port).await.map_err(|error| error.0);
+        return dialer::dial_host(plane, &host, port)
+            .await
+            .map_err(|error| error.0);
     }
     if dialer::service_port(&view, &service, Some(&port.to_string())).is_none() {
         return Err(format!("no service port {port} found for service {name:?}"));
@@ -248,7 +347,9 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
     if !dialer::has_endpoints(plane, &to) {
         return Err(format!("no endpoints available for service {name:?}"));
     }
-    dialer::dial_service(plane, to).await.map_err(|error| error.0)
+    dialer::dial_service(plane, to)
+        .await
+        .map_err(|error| error.0)
 }
 
 /// Names the user in the headers that the ConfigMap `extension-apiserver-authentication` names.
@@ -258,14 +359,19 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
 /// When a text has a control character, or there are too many of them.
 pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), http::Error> {
     let mut add = |name: &str, value: &String| {
-        headers.try_append(HeaderName::try_from(name)?, HeaderValue::from_bytes(value.as_bytes())?)?;
+        headers.try_append(
+            HeaderName::try_from(name)?,
+            HeaderValue::from_bytes(value.as_bytes())?,
+        )?;
         Ok::<_, http::Error>(())
     };
     add("x-remote-user", &user.name)?;
     if !user.uid.is_empty() {
         add("x-remote-uid", &user.uid)?;
     }
-    user.groups.iter().try_for_each(|group| add("x-remote-group", group))?;
+    user.groups
+        .iter()
+        .try_for_each(|group| add("x-remote-group", group))?;
     for (key, values) in &user.extra {
         let escaped = key.bytes().map(|byte| match byte {
             b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' => char::from(byte).to_string(),

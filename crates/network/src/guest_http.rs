@@ -1,6 +1,8 @@
-//! Connections for the `wasi:http` requests of guests. The node speaks TLS for them, and always verifies the server.
+//! Connections for the `wasi:http` requests of guests. The node speaks TLS for them, and always
+//! verifies the server.
 //!
-//! Each connection reads the pod's authorities and client certificate from the view, so a renewed Secret needs no restart.
+//! Each connection reads the pod's authorities and client certificate from the view, so a renewed
+//! Secret needs no restart.
 
 use std::sync::Arc;
 
@@ -20,12 +22,13 @@ use crate::{DataPlane, dialer, secrets};
 /// The ConfigMap of each namespace that has the cluster's authority.
 const CLUSTER_AUTHORITY: &str = "kube-root-ca.crt";
 
-/// Opens a connection for a guest's requests. With TLS, it offers HTTP/2 and HTTP/1.1. The member's proxy applies to
-/// servers outside the cluster.
+/// Opens a connection for a guest's requests. With TLS, it offers HTTP/2 and HTTP/1.1. The member's
+/// proxy applies to servers outside the cluster.
 ///
 /// # Errors
 ///
-/// When the pod names an object that is missing or malformed, the dial fails, or the handshake fails.
+/// When the pod names an object that is missing or malformed, the dial fails, or the handshake
+/// fails.
 pub fn connect<'a>(
     plane: &'a Arc<DataPlane>,
     from: &'a Uid,
@@ -35,16 +38,28 @@ pub fn connect<'a>(
     Box::pin(async move {
         let config = is_tls.then(|| config(&plane.view(), from)).transpose();
         let config = config.map_err(HttpConnectError::Configuration)?;
-        let stream = dial(plane, from, to, if is_tls { Scheme::Https } else { Scheme::Http }).await?;
+        let stream = dial(
+            plane,
+            from,
+            to,
+            if is_tls { Scheme::Https } else { Scheme::Http },
+        )
+        .await?;
         if let Some(config) = config {
             return handshake(config, &to.host, stream).await;
         }
-        // A new connection inside the cluster costs little. With it, each request follows the current endpoints and policies.
-        Ok(HttpConnection { stream, is_http2: false, is_reusable: dialer::leaves_cluster(plane, from, &to.host) })
+        // A new connection inside the cluster costs little. With it, each request follows the
+        // current endpoints and policies.
+        Ok(HttpConnection {
+            stream,
+            is_http2: false,
+            is_reusable: dialer::leaves_cluster(plane, from, &to.host),
+        })
     })
 }
 
-/// Opens a connection for another protocol than HTTP, with the same policies and the same TLS settings, but no proxy.
+/// Opens a connection for another protocol than HTTP, with the same policies and the same TLS
+/// settings, but no proxy.
 ///
 /// # Errors
 ///
@@ -58,8 +73,19 @@ pub async fn connect_stream(
     let config = is_tls.then(|| config(&plane.view(), from)).transpose();
     let config = config.map_err(HttpConnectError::Configuration)?;
     let stream = dialer::dial_from_pod(plane, from, to).await?;
-    let Some(config) = config else { return Ok(stream) };
-    Ok(handshake(TlsClient { alpn: Alpn::None, ..config }, &to.host, stream).await?.stream)
+    let Some(config) = config else {
+        return Ok(stream);
+    };
+    Ok(handshake(
+        TlsClient {
+            alpn: Alpn::None,
+            ..config
+        },
+        &to.host,
+        stream,
+    )
+    .await?
+    .stream)
 }
 
 async fn dial(
@@ -71,23 +97,38 @@ async fn dial(
     let Some(host) = dialer::outside_host(plane, from, to) else {
         return Ok(dialer::dial_from_pod(plane, from, to).await?);
     };
-    dialer::dial_outside(plane, &End::Pod(from.clone()), &host, to.port, scheme).await.map_err(|error| match error {
-        // The guest knows of no proxy, so its log must explain the failure.
-        OutsideError::Connect(ConnectError::Proxy(why)) => HttpConnectError::Configuration(why.to_string()),
-        error => HttpConnectError::Open(error.into()),
-    })
+    dialer::dial_outside(plane, &End::Pod(from.clone()), &host, to.port, scheme)
+        .await
+        .map_err(|error| match error {
+            // The guest knows of no proxy, so its log must explain the failure.
+            OutsideError::Connect(ConnectError::Proxy(why)) => {
+                HttpConnectError::Configuration(why.to_string())
+            }
+            error => HttpConnectError::Open(error.into()),
+        })
 }
 
-async fn handshake(config: TlsClient, host: &str, stream: ByteStream) -> Result<HttpConnection, HttpConnectError> {
-    let secured = config.connect(host, stream.compat()).await.map_err(|error| match error {
-        HandshakeError::UnknownAuthority => {
-            HttpConnectError::Certificate(format!("{error}; the pod's annotation {AUTHORITIES} adds authorities"))
-        }
-        _ if error.is_about_certificate() => HttpConnectError::Certificate(error.to_string()),
-        _ => HttpConnectError::Handshake(error.to_string()),
-    })?;
+async fn handshake(
+    config: TlsClient,
+    host: &str,
+    stream: ByteStream,
+) -> Result<HttpConnection, HttpConnectError> {
+    let secured = config
+        .connect(host, stream.compat())
+        .await
+        .map_err(|error| match error {
+            HandshakeError::UnknownAuthority => HttpConnectError::Certificate(format!(
+                "{error}; the pod's annotation {AUTHORITIES} adds authorities"
+            )),
+            _ if error.is_about_certificate() => HttpConnectError::Certificate(error.to_string()),
+            _ => HttpConnectError::Handshake(error.to_string()),
+        })?;
     let is_http2 = secured.get_ref().1.alpn_protocol() == Some(b"h2");
-    Ok(HttpConnection { stream: Box::pin(secured.compat()), is_http2, is_reusable: true })
+    Ok(HttpConnection {
+        stream: Box::pin(secured.compat()),
+        is_http2,
+        is_reusable: true,
+    })
 }
 
 /// The TLS settings of a pod. The error names the annotation and the object at fault.
@@ -101,7 +142,10 @@ fn config(view: &View, pod: &Uid) -> Result<TlsClient, String> {
         Authorities::of_pem(&bundle).map_err(|error| error.to_string())
     };
     let at = |name: &str, key: &ObjectKey, why: String| {
-        format!("the pod's annotation {name}: {} {:?}: {why}", key.resource, key.name)
+        format!(
+            "the pod's annotation {name}: {} {:?}: {why}",
+            key.resource, key.name
+        )
     };
     let mut trusted = vec![Authorities::of_machine()];
     // A controller publishes it with the namespace, and restores it after an edit.
@@ -111,11 +155,17 @@ fn config(view: &View, pod: &Uid) -> Result<TlsClient, String> {
     }
     let identity = annotation(CLIENT_CERTIFICATE).map(|name| {
         let key = ObjectKey::new(SECRETS, namespace, name);
-        let identity =
-            object(view, &key).and_then(|secret| secrets::certified_key(&secret).map_err(|error| error.to_string()));
-        identity.map(Arc::new).map_err(|why| at(CLIENT_CERTIFICATE, &key, why))
+        let identity = object(view, &key)
+            .and_then(|secret| secrets::certified_key(&secret).map_err(|error| error.to_string()));
+        identity
+            .map(Arc::new)
+            .map_err(|why| at(CLIENT_CERTIFICATE, &key, why))
     });
-    Ok(TlsClient { trust: Trust::Authorities(trusted), identity: identity.transpose()?, alpn: Alpn::Http2OrHttp1 })
+    Ok(TlsClient {
+        trust: Trust::Authorities(trusted),
+        identity: identity.transpose()?,
+        alpn: Alpn::Http2OrHttp1,
+    })
 }
 
 fn object(view: &View, key: &ObjectKey) -> Result<Arc<Value>, String> {
@@ -126,7 +176,10 @@ fn field(object: &Value, key: &ObjectKey, name: &'static str) -> Result<Vec<u8>,
     if key.resource == SECRETS {
         return secrets::field(object, name).map_err(|error| error.to_string());
     }
-    object["data"][name].as_str().map(Vec::from).ok_or_else(|| format!("it has no {name}"))
+    object["data"][name]
+        .as_str()
+        .map(Vec::from)
+        .ok_or_else(|| format!("it has no {name}"))
 }
 
 #[cfg(test)]

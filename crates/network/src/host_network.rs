@@ -1,9 +1,11 @@
-//! Routes the host and its containers to Services and remote pods, if this process may change the host's network.
+//! Routes the host and its containers to Services and remote pods, if this process may change the
+//! host's network.
 //!
-//! One nftables table redirects traffic for the cluster to sockets of this process, which asks the Dialer; two routes lead the ranges here.
-//! Both are ours alone, are put back when another program removes them, and go with the process. One process a host (a network namespace) has
-//! them; others say so in a condition of their node, and all else works. The process itself needs no privilege: where it has none, a helper
-//! changes the network for it ([`Privileged`]).
+//! One nftables table redirects traffic for the cluster to sockets of this process, which asks the
+//! Dialer; two routes lead the ranges here. Both are ours alone, are put back when another program
+//! removes them, and go with the process. One process a host (a network namespace) has them; others
+//! say so in a condition of their node, and all else works. The process itself needs no privilege:
+//! where it has none, a helper changes the network for it ([`Privileged`]).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +50,8 @@ pub use source::SourceNat;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before the next attempt to take the host's network.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// The name of the lock: an abstract socket, which the kernel gives to one process of a network namespace and takes back when it ends.
+/// The name of the lock: an abstract socket, which the kernel gives to one process of a network
+/// namespace and takes back when it ends.
 const LOCK: &[u8] = b"coracle-host-network";
 /// How many UDP ports of services have a socket; more share one.
 const KNOWN_MAX: usize = 1024;
@@ -62,24 +65,33 @@ type Condition = (bool, &'static str, String);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Refusal(&'static str, String);
 
-/// Routes the host's network until the member stops. On failure it reports a node condition and retries.
+/// Routes the host's network until the member stops. On failure it reports a node condition and
+/// retries.
 pub fn hold(plane: Arc<DataPlane>, privileged: Arc<Privileged>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let unenforced = Unenforced::new(&plane);
-        let mut host = HostNetwork { plane, privileged, known: BTreeMap::new(), told: None, unenforced };
+        let mut host = HostNetwork {
+            plane,
+            privileged,
+            known: BTreeMap::new(),
+            told: None,
+            unenforced,
+        };
         host.run().await;
     })
 }
 
-/// Runs on a member that has containers but leaves the host's network alone. Reports unenforced NetworkPolicies in Events until
-/// the member stops.
+/// Runs on a member that has containers but leaves the host's network alone. Reports unenforced
+/// NetworkPolicies in Events until the member stops.
 pub async fn leave_alone(plane: Arc<DataPlane>) {
     let mut unenforced = Unenforced::new(&plane);
     let mut views = plane.views.clone();
     loop {
         let view = views.borrow_and_update().clone();
         let seen = policy_rules::changes(&view);
-        unenforced.tell(&view, "it leaves the host's network alone").await;
+        unenforced
+            .tell(&view, "it leaves the host's network alone")
+            .await;
         drop(view);
         tokio::select! {
             changed = views.wait_for(|view| policy_rules::changes(view) != seen) => if changed.is_err() { return },
@@ -113,14 +125,22 @@ impl HostNetwork {
                 holder = privileged.holder.lock() => break holder,
                 _ = tokio::time::timeout(RETRY_AFTER, conditions.changed()) => {}
             }
-            let Some(condition) = conditions.borrow().clone() else { continue };
-            if let Some(why) = if condition.0 { policy_rules::blind() } else { Some(condition.2.clone()) } {
+            let Some(condition) = conditions.borrow().clone() else {
+                continue;
+            };
+            if let Some(why) = if condition.0 {
+                policy_rules::blind()
+            } else {
+                Some(condition.2.clone())
+            } {
                 self.unenforced.tell(&self.plane.view(), &why).await;
             }
             self.write_condition(condition).await;
         };
         loop {
-            let Err(Refusal(reason, message)) = self.try_hold().await else { return };
+            let Err(Refusal(reason, message)) = self.try_hold().await else {
+                return;
+            };
             let view = self.plane.view();
             self.unenforced.tell(&view, &message).await;
             drop(view);
@@ -134,7 +154,8 @@ impl HostNetwork {
 
     /// Has the network until the member stops (`Ok`) or it cannot be had.
     async fn try_hold(&mut self) -> Result<(), Refusal> {
-        // No helper is started in vain, and a process without a working helper does not hold the lock.
+        // No helper is started in vain, and a process without a working helper does not hold the
+        // lock.
         drop(acquire()?);
         let ready = tokio::select! {
             ready = self.privileged.ready() => ready,
@@ -159,9 +180,18 @@ impl HostNetwork {
         let _guard = closed.clone().drop_guard();
         let plane = Arc::clone(&self.plane);
         let handshakes = Arc::default();
-        tokio::spawn(sockets.serve(plane, Arc::clone(&self.privileged), Arc::clone(&handshakes), closed.clone()));
+        tokio::spawn(sockets.serve(
+            plane,
+            Arc::clone(&self.privileged),
+            Arc::clone(&handshakes),
+            closed.clone(),
+        ));
         let kept = self.keep(ports, &handshakes, &closed).await;
-        for order in ranges(&self.plane).into_iter().map(Order::RemoveRoute).chain([Order::Remove]) {
+        for order in ranges(&self.plane)
+            .into_iter()
+            .map(Order::RemoveRoute)
+            .chain([Order::Remove])
+        {
             if let Err(error) = self.privileged.carry_out(order).await {
                 tracing::debug!(%error, "something of the host's network is not removed");
             }
@@ -195,38 +225,67 @@ impl HostNetwork {
             plan.neighbours = tools::neighbours(&routes, &plan.bridges);
             let known = [&plan.bridges[..], &plan.neighbours].concat();
             if let Some(route) = tools::foreign_route(&routes, &plan.cluster, &known) {
-                let message =
-                    format!("the machine has a route into the cluster's addresses ({route}): it is left alone");
+                let message = format!(
+                    "the machine has a route into the cluster's addresses ({route}): it is left alone"
+                );
                 return Err(Refusal("RangeInUse", message));
             }
             let is_there = match &applied {
-                Some((was, listed)) if *was == plan => {
-                    self.privileged.carry_out(Order::List).await.is_ok_and(|now| now == *listed)
-                }
+                Some((was, listed)) if *was == plan => self
+                    .privileged
+                    .carry_out(Order::List)
+                    .await
+                    .is_ok_and(|now| now == *listed),
                 _ => false,
             };
             if !is_there {
                 if applied.as_ref().is_some_and(|(was, _)| *was == plan) {
                     tracing::warn!("somebody changed the table inet coracle: it is put back");
                 }
-                self.privileged.carry_out(Order::Apply(ruleset(&plan))).await.map_err(failed)?;
-                applied = Some((plan.clone(), self.privileged.carry_out(Order::List).await.map_err(failed)?));
+                self.privileged
+                    .carry_out(Order::Apply(ruleset(&plan)))
+                    .await
+                    .map_err(failed)?;
+                applied = Some((
+                    plan.clone(),
+                    self.privileged
+                        .carry_out(Order::List)
+                        .await
+                        .map_err(failed)?,
+                ));
             }
             if !tools::are_led(&routes, &plan.cluster) {
                 for range in &plan.cluster {
-                    self.privileged.carry_out(Order::AddRoute(*range)).await.map_err(failed)?;
+                    self.privileged
+                        .carry_out(Order::AddRoute(*range))
+                        .await
+                        .map_err(failed)?;
                 }
             }
             if Instant::now() >= check {
-                queues = self.privileged.carry_out(Order::AddQueueRules).await.map(drop);
+                queues = self
+                    .privileged
+                    .carry_out(Order::AddQueueRules)
+                    .await
+                    .map(drop);
                 if queues.is_ok() && verdicts.as_ref().is_none_or(JoinHandle::is_finished) {
-                    let task = Arc::clone(handshakes).follow(Arc::clone(&self.plane), &self.privileged, closed.clone());
+                    let task = Arc::clone(handshakes).follow(
+                        Arc::clone(&self.plane),
+                        &self.privileged,
+                        closed.clone(),
+                    );
                     queues = task.await.map(|task| verdicts = Some(task));
                 }
                 check = Instant::now() + CHECK_INTERVAL;
             }
-            let lack = queues.as_ref().err().map(|why| format!(", but a closed port accepts before it resets: {why}"));
-            let message = format!("the host and its containers reach Services and pods{}", lack.unwrap_or_default());
+            let lack = queues
+                .as_ref()
+                .err()
+                .map(|why| format!(", but a closed port accepts before it resets: {why}"));
+            let message = format!(
+                "the host and its containers reach Services and pods{}",
+                lack.unwrap_or_default()
+            );
             self.tell(true, "Held", message).await;
             tokio::select! {
                 changed = views.wait_for(|view| changes(view) != seen) => if changed.is_err() { return Ok(()) },
@@ -236,10 +295,11 @@ impl HostNetwork {
         }
     }
 
-    /// Keeps a socket for each UDP Service port and for the DNS. Those sockets need no kernel query for a datagram's original destination.
+    /// Keeps a socket for each UDP Service port and for the DNS. Those sockets need no kernel query
+    /// for a datagram's original destination.
     ///
-    /// All other datagrams go to one socket. A transparent proxy would keep their destination, but the kernel loses that state under
-    /// `br_netfilter`, which Docker loads. It keeps NAT state.
+    /// All other datagrams go to one socket. A transparent proxy would keep their destination, but
+    /// the kernel loses that state under `br_netfilter`, which Docker loads. It keeps NAT state.
     fn follow(&mut self, view: &View) -> io::Result<()> {
         let wanted = datagrams(&self.plane, view);
         self.known.retain(|at, _| wanted.contains(at));
@@ -256,11 +316,20 @@ impl HostNetwork {
     /// Reports a condition in the log, and on all nodes of this process.
     async fn tell(&mut self, holds: bool, reason: &'static str, message: String) {
         let condition = (holds, reason, message.clone());
-        let is_new = self.privileged.condition.send_replace(Some(condition.clone())).as_ref() != Some(&condition);
+        let is_new = self
+            .privileged
+            .condition
+            .send_replace(Some(condition.clone()))
+            .as_ref()
+            != Some(&condition);
         if is_new && holds {
             tracing::info!(reason, message, "the host's network is held");
         } else if is_new {
-            tracing::warn!(reason, message, "containers and the host do not reach Services");
+            tracing::warn!(
+                reason,
+                message,
+                "containers and the host do not reach Services"
+            );
         }
         self.write_condition(condition).await;
     }
@@ -277,9 +346,13 @@ impl HostNetwork {
             "type": CONDITION, "status": if holds { "True" } else { "False" }, "reason": reason, "message": message,
             "lastHeartbeatTime": now, "lastTransitionTime": now,
         });
-        let request = Request::new(Method::Patch, format!("/api/v1/nodes/{node}/status"), UserInfo::node(node))
-            .content_type("application/strategic-merge-patch+json")
-            .json(json!({"status": {"conditions": [condition]}}));
+        let request = Request::new(
+            Method::Patch,
+            format!("/api/v1/nodes/{node}/status"),
+            UserInfo::node(node),
+        )
+        .content_type("application/strategic-merge-patch+json")
+        .json(json!({"status": {"conditions": [condition]}}));
         match self.plane.api.respond(request).await.failure() {
             None => self.told = told,
             Some(status) => tracing::debug!(%status, "the condition is not written"),
@@ -294,9 +367,10 @@ fn lock() -> io::Result<UnixListener> {
 
 fn acquire() -> Result<UnixListener, Refusal> {
     lock().map_err(|error| match error.kind() {
-        io::ErrorKind::AddrInUse => {
-            Refusal("HeldByAnotherProcess", "another process of this host has the host's network".into())
-        }
+        io::ErrorKind::AddrInUse => Refusal(
+            "HeldByAnotherProcess",
+            "another process of this host has the host's network".into(),
+        ),
         _ => Refusal("RulesFailed", error.to_string()),
     })
 }
@@ -308,13 +382,23 @@ fn ranges(plane: &DataPlane) -> Vec<Range> {
 
 /// The revisions that the rules depend on.
 fn changes(view: &View) -> ([Revision; 2], [Revision; 3]) {
-    ([view.last_change(&NODES), view.last_change(&SERVICES)], policy_rules::changes(view))
+    (
+        [view.last_change(&NODES), view.last_change(&SERVICES)],
+        policy_rules::changes(view),
+    )
 }
 
-/// The fields that place a node's containers. Whole nodes of a large cluster would flush the cache of typed values.
+/// The fields that place a node's containers. Whole nodes of a large cluster would flush the cache
+/// of typed values.
 const PLACE: Fields = Fields::Only(&[
     ("spec", Fields::Only(&[("podCIDR", Fields::All)])),
-    ("status", Fields::Only(&[("addresses", Fields::All), ("nodeInfo", Fields::Only(&[("bootID", Fields::All)]))])),
+    (
+        "status",
+        Fields::Only(&[
+            ("addresses", Fields::All),
+            ("nodeInfo", Fields::Only(&[("bootID", Fields::All)])),
+        ]),
+    ),
 ]);
 
 type Known = BTreeMap<(Ipv4Addr, u16), (u16, DropGuard)>;
@@ -325,17 +409,41 @@ fn plan(plane: &DataPlane, view: &View, [tcp, udp, closed]: [u16; 3], known: &Kn
     let rules = policy_rules::of(view, &bridges);
     let cluster = ranges(plane);
     let external = external(plane, view);
-    Plan { cluster, external, bridges, neighbours: Vec::new(), rules, tcp, closed, udp, datagrams }
+    Plan {
+        cluster,
+        external,
+        bridges,
+        neighbours: Vec::new(),
+        rules,
+        tcp,
+        closed,
+        udp,
+        datagrams,
+    }
 }
 
-/// The addresses and UDP ports of services, and port 53 of the host among its containers; the first [`KNOWN_MAX`] of them.
+/// The addresses and UDP ports of services, and port 53 of the host among its containers; the first
+/// [`KNOWN_MAX`] of them.
 fn datagrams(plane: &DataPlane, view: &View) -> BTreeSet<(Ipv4Addr, u16)> {
-    let mut all: BTreeSet<(Ipv4Addr, u16)> =
-        bridges(view, &plane.node).into_iter().map(|bridge| (bridge.gateway(), crate::dns::PORT)).collect();
-    for service in view.list(&SERVICES, None).filter_map(|object| view.decode::<Service>(object)) {
-        let ports = service.spec.ports.iter().flatten().filter(|port| port.protocol() == Some(Protocol::Udp));
+    let mut all: BTreeSet<(Ipv4Addr, u16)> = bridges(view, &plane.node)
+        .into_iter()
+        .map(|bridge| (bridge.gateway(), crate::dns::PORT))
+        .collect();
+    for service in view
+        .list(&SERVICES, None)
+        .filter_map(|object| view.decode::<Service>(object))
+    {
+        let ports = service
+            .spec
+            .ports
+            .iter()
+            .flatten()
+            .filter(|port| port.protocol() == Some(Protocol::Udp));
         let ports: Vec<u16> = ports.filter_map(|port| port.port).collect();
-        let addresses = service.address().into_iter().chain(service.spec.external_ips.iter().flatten().copied());
+        let addresses = service
+            .address()
+            .into_iter()
+            .chain(service.spec.external_ips.iter().flatten().copied());
         for address in addresses {
             if let IpAddr::V4(address) = address {
                 all.extend(ports.iter().map(|port| (address, *port)));
@@ -347,16 +455,23 @@ fn datagrams(plane: &DataPlane, view: &View) -> BTreeSet<(Ipv4Addr, u16)> {
     all.into_iter().take(KNOWN_MAX).collect()
 }
 
-/// The ranges of the containers of all nodes on this host: those that booted with it and have its address.
+/// The ranges of the containers of all nodes on this host: those that booted with it and have its
+/// address.
 fn bridges(view: &View, own: &str) -> Vec<Range> {
     let host = |node: &Value| {
-        let boot = node["status"]["nodeInfo"]["bootID"].as_str().filter(|boot| !boot.is_empty())?.to_owned();
+        let boot = node["status"]["nodeInfo"]["bootID"]
+            .as_str()
+            .filter(|boot| !boot.is_empty())?
+            .to_owned();
         let mut addresses = node["status"]["addresses"].as_array().into_iter().flatten();
-        let address =
-            addresses.find(|address| address["type"] == "InternalIP").map(|address| address["address"].clone());
+        let address = addresses
+            .find(|address| address["type"] == "InternalIP")
+            .map(|address| address["address"].clone());
         Some((boot, address))
     };
-    let here = view.object(&ObjectKey::new(NODES, "", own)).and_then(|node| host(&node.fields(PLACE)));
+    let here = view
+        .object(&ObjectKey::new(NODES, "", own))
+        .and_then(|node| host(&node.fields(PLACE)));
     let mut bridges: Vec<Range> = view
         .list(&NODES, None)
         .map(|node| (&*node.key().name == own, node.fields(PLACE)))
@@ -374,23 +489,37 @@ fn own_bridge(view: &View, node: &str) -> Option<Range> {
     Range::parse(node["spec"]["podCIDR"].as_str()?).map(Range::lower_half)
 }
 
-/// The external addresses of services with their TCP ports. Addresses of load balancers are the nodes' own, where ports are opened.
+/// The external addresses of services with their TCP ports. Addresses of load balancers are the
+/// nodes' own, where ports are opened.
 fn external(plane: &DataPlane, view: &View) -> Vec<(Ipv4Addr, u16)> {
-    let mut all: Vec<_> = view
-        .list(&SERVICES, None)
-        .filter_map(|object| view.decode::<Service>(object))
-        .flat_map(|service| {
-            let addresses = service.spec.external_ips.iter().flatten().filter_map(|address| match address {
-                IpAddr::V4(address) => Some(*address),
-                IpAddr::V6(_) => None,
-            });
-            let ports = service.spec.ports.iter().flatten().filter(|port| port.protocol() == Some(Protocol::Tcp));
-            let ports: Vec<u16> = ports.filter_map(|port| port.port).collect();
-            addresses
-                .flat_map(|address| ports.iter().map(move |port| (address, *port)).collect::<Vec<_>>())
-                .collect::<Vec<_>>()
-        })
-        .collect();
+    let mut all: Vec<_> =
+        view.list(&SERVICES, None)
+            .filter_map(|object| view.decode::<Service>(object))
+            .flat_map(|service| {
+                let addresses =
+                    service.spec.external_ips.iter().flatten().filter_map(
+                        |address| match address {
+                            IpAddr::V4(address) => Some(*address),
+                            IpAddr::V6(_) => None,
+                        },
+                    );
+                let ports = service
+                    .spec
+                    .ports
+                    .iter()
+                    .flatten()
+                    .filter(|port| port.protocol() == Some(Protocol::Tcp));
+                let ports: Vec<u16> = ports.filter_map(|port| port.port).collect();
+                addresses
+                    .flat_map(|address| {
+                        ports
+                            .iter()
+                            .map(move |port| (address, *port))
+                            .collect::<Vec<_>>()
+                    })
+                    .collect::<Vec<_>>()
+            })
+            .collect();
     let reserved = ReservedPorts::of(plane);
     all.retain(|&to| !reserved.covers(plane, view, to.into(), Protocol::Tcp));
     all.sort_unstable();

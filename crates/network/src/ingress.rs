@@ -1,5 +1,5 @@
-//! Ingresses: requests from outside go to Services by their host and path. The sockets are opened when the first Ingress of a class of
-//! ours is there, on every node.
+//! Ingresses: requests from outside go to Services by their host and path. The sockets are opened
+//! when the first Ingress of a class of ours is there, on every node.
 //!
 //! The leader writes the status of Ingresses, and reports their faults in Events.
 
@@ -71,7 +71,12 @@ struct Shared {
 
 impl Shared {
     fn routes(&self) -> Arc<Routes> {
-        Arc::clone(&self.routes.read().expect("nothing panics while it holds the lock"))
+        Arc::clone(
+            &self
+                .routes
+                .read()
+                .expect("nothing panics while it holds the lock"),
+        )
     }
 }
 
@@ -93,8 +98,15 @@ pub fn serve(
         .with_cert_resolver(Arc::clone(&certificates) as _);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let reporter = Reporter::new(&plane, COMPONENT);
-    let proxy = Proxy { pool: Pool::new(Arc::clone(&plane)), plane, https_port: options.https.map(|at| at.port()) };
-    let shared = Arc::new(Shared { proxy, routes: RwLock::default() });
+    let proxy = Proxy {
+        pool: Pool::new(Arc::clone(&plane)),
+        plane,
+        https_port: options.https.map(|at| at.port()),
+    };
+    let shared = Arc::new(Shared {
+        proxy,
+        routes: RwLock::default(),
+    });
     let ingress = Ingresses {
         shared,
         certificates,
@@ -165,7 +177,11 @@ impl Ingresses {
         let is_wanted = !routes.ingresses.is_empty() && (is_leader || self.opens == Opens::Always);
         let faults = routes.faults.clone();
         let ingresses = routes.ingresses.clone();
-        *self.shared.routes.write().expect("nothing panics while it holds the lock") = Arc::new(routes);
+        *self
+            .shared
+            .routes
+            .write()
+            .expect("nothing panics while it holds the lock") = Arc::new(routes);
         if is_wanted {
             self.open(view, &ingresses, is_leader).await;
         } else {
@@ -184,7 +200,11 @@ impl Ingresses {
             }
             self.told = faults;
             let is_served = self.open.values().any(Option::is_some);
-            let served_at = if is_served { addresses(view) } else { Vec::new() };
+            let served_at = if is_served {
+                addresses(view)
+            } else {
+                Vec::new()
+            };
             for key in &ingresses {
                 self.write_status(view, key, &served_at).await;
             }
@@ -204,7 +224,12 @@ impl Ingresses {
                 Ok(listener) => {
                     let closed = self.shared.proxy.plane.shutdown.child_token();
                     let acceptor = is_tls.then(|| self.acceptor.clone());
-                    tokio::spawn(listen::serve(Arc::clone(&self.shared), listener, acceptor, closed.clone()));
+                    tokio::spawn(listen::serve(
+                        Arc::clone(&self.shared),
+                        listener,
+                        acceptor,
+                        closed.clone(),
+                    ));
                     Some(closed.drop_guard())
                 }
                 Err(error) => {
@@ -221,26 +246,53 @@ impl Ingresses {
         }
     }
 
-    async fn failed(&mut self, view: &View, ingresses: &[ObjectKey], address: SocketAddr, error: &std::io::Error) {
+    async fn failed(
+        &mut self,
+        view: &View,
+        ingresses: &[ObjectKey],
+        address: SocketAddr,
+        error: &std::io::Error,
+    ) {
         let node = self.shared.proxy.plane.node.clone();
         for key in ingresses {
-            let uid = view.object(key).and_then(|object| object.metadata().uid.clone());
-            let message = format!("node {node} cannot listen on {address}: {error}; it is tried again");
-            let record = EventRecord::new(key, uid.as_ref(), EventType::Warning, "FailedToListen", message);
+            let uid = view
+                .object(key)
+                .and_then(|object| object.metadata().uid.clone());
+            let message =
+                format!("node {node} cannot listen on {address}: {error}; it is tried again");
+            let record = EventRecord::new(
+                key,
+                uid.as_ref(),
+                EventType::Warning,
+                "FailedToListen",
+                message,
+            );
             self.reporter.report(&record).await;
         }
     }
 
     /// Says in an Ingress's status where it is served: at every node that is Ready.
     async fn write_status(&self, view: &View, key: &ObjectKey, ingress: &[Value]) {
-        let Some(object) = view.object(key) else { return };
+        let Some(object) = view.object(key) else {
+            return;
+        };
         let value = object.value(None);
-        let before = value["status"]["loadBalancer"]["ingress"].as_array().cloned().unwrap_or_default();
+        let before = value["status"]["loadBalancer"]["ingress"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
         if before == ingress {
             return;
         }
-        let wanted = if ingress.is_empty() { Value::Null } else { ingress.into() };
-        let path = format!("/apis/networking.k8s.io/v1/namespaces/{}/ingresses/{}/status", key.namespace, key.name);
+        let wanted = if ingress.is_empty() {
+            Value::Null
+        } else {
+            ingress.into()
+        };
+        let path = format!(
+            "/apis/networking.k8s.io/v1/namespaces/{}/ingresses/{}/status",
+            key.namespace, key.name
+        );
         let request = Request::new(Method::Patch, path, UserInfo::controller(COMPONENT))
             .content_type("application/merge-patch+json")
             .json(json!({"status": {"loadBalancer": {"ingress": wanted}}}));
@@ -250,28 +302,48 @@ impl Ingresses {
     }
 }
 
-/// The addresses of the nodes that are Ready, those outside where any has one. A worker serves no Ingress.
+/// The addresses of the nodes that are Ready, those outside where any has one. A worker serves no
+/// Ingress.
 fn addresses(view: &View) -> Vec<Value> {
-    const MARKS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
+    const MARKS: Fields =
+        Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
     let nodes: Vec<Value> = view
         .list(&NODES, None)
-        .filter(|node| node.fields(MARKS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION].is_null())
-        .filter(|node| !node.metadata().labels.contains_key(coracle_runtime::WORKER_ROLE))
+        .filter(|node| {
+            node.fields(MARKS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION]
+                .is_null()
+        })
+        .filter(|node| {
+            !node
+                .metadata()
+                .labels
+                .contains_key(coracle_runtime::WORKER_ROLE)
+        })
         .map(|node| node.value(None))
         .collect();
     let is_ready = |node: &&Value| Node(node).is_ready();
     let of_type = |wanted: &str| -> BTreeSet<String> {
-        let all = nodes.iter().filter(is_ready).flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());
+        let all = nodes
+            .iter()
+            .filter(is_ready)
+            .flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());
         all.filter(|address| address["type"] == wanted)
             .filter_map(|address| address["address"].as_str().map(str::to_owned))
             .collect()
     };
     let outside = of_type("ExternalIP");
-    let all = if outside.is_empty() { of_type("InternalIP") } else { outside };
-    all.into_iter().map(|address| json!({ "ip": address })).collect()
+    let all = if outside.is_empty() {
+        of_type("InternalIP")
+    } else {
+        outside
+    };
+    all.into_iter()
+        .map(|address| json!({ "ip": address }))
+        .collect()
 }
 
 /// The revisions that the rules and statuses depend on.
 fn changes(view: &View) -> [Revision; 5] {
-    [INGRESSES, INGRESS_CLASSES, SERVICES, SECRETS, NODES].map(|resource| view.last_change(&resource))
+    [INGRESSES, INGRESS_CLASSES, SERVICES, SECRETS, NODES]
+        .map(|resource| view.last_change(&resource))
 }

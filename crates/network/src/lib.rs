@@ -1,11 +1,13 @@
 //! The data plane of a member: every way to a pod, a Service or an Ingress.
 //!
-//! The [`dialer`] finds the endpoint behind a name or an address and opens the connection. Machine ports ([`services`]), Ingresses
-//! (`ingress`), the cluster's DNS ([`dns`]), the host's network (`host_network`) and clients of the API server ([`tunnel`]) use it. All
-//! of them work over one [`DataPlane`].
+//! The [`dialer`] finds the endpoint behind a name or an address and opens the connection. Machine
+//! ports ([`services`]), Ingresses (`ingress`), the cluster's DNS ([`dns`]), the host's network
+//! (`host_network`) and clients of the API server ([`tunnel`]) use it. All of them work over one
+//! [`DataPlane`].
 //!
-//! This crate reads the state in views and writes only status and Events, through the API. It does not know consensus, the API
-//! server's handlers or how members talk to each other: the driver gives it [`Pods`] and [`Api`].
+//! This crate reads the state in views and writes only status and Events, through the API. It does
+//! not know consensus, the API server's handlers or how members talk to each other: the driver
+//! gives it [`Pods`] and [`Api`].
 
 pub mod accept;
 pub mod carry;

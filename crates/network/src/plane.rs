@@ -32,7 +32,8 @@ pub struct DataPlane {
     pub pod_range: Range,
     /// The addresses of Services.
     pub service_range: Range,
-    /// Where the API server listens, for clients of the Service `default/kubernetes`; `None` where it has no socket.
+    /// Where the API server listens, for clients of the Service `default/kubernetes`; `None` where
+    /// it has no socket.
     pub api_address: Option<SocketAddr>,
     /// The ways to pods.
     pub pods: Arc<dyn Pods>,
@@ -58,7 +59,8 @@ impl DataPlane {
         self.views.borrow().clone()
     }
 
-    /// Whether an address belongs to the pods or Services, so that it must not be looked for outside.
+    /// Whether an address belongs to the pods or Services, so that it must not be looked for
+    /// outside.
     pub(crate) fn is_in_cluster(&self, address: IpAddr) -> bool {
         self.pod_range.contains(address) || self.service_range.contains(address)
     }
@@ -81,7 +83,8 @@ pub trait Pods: Debug + Send + Sync {
     /// Whether a node belongs to a member on another machine that does not answer at the moment.
     fn is_silent(&self, node: &str) -> bool;
 
-    /// Opens a connection to a port of a pod on another machine; `None` where the pod's node belongs to no other member.
+    /// Opens a connection to a port of a pod on another machine; `None` where the pod's node
+    /// belongs to no other member.
     fn dial(&self, to: &PodPort) -> Option<Connecting>;
 
     /// A connection to the API server of another member. `None`: this member serves the API itself.
@@ -89,8 +92,13 @@ pub trait Pods: Debug + Send + Sync {
         None
     }
 
-    /// Sends an encoded call to the member of a node on another machine, once. `None` where the node belongs to no other member.
-    fn call(&self, node: &str, request: Bytes) -> Option<BoxFuture<'static, Result<Bytes, Unanswered>>> {
+    /// Sends an encoded call to the member of a node on another machine, once. `None` where the
+    /// node belongs to no other member.
+    fn call(
+        &self,
+        node: &str,
+        request: Bytes,
+    ) -> Option<BoxFuture<'static, Result<Bytes, Unanswered>>> {
         let _ = (node, request);
         None
     }
@@ -119,11 +127,13 @@ pub trait Api: Debug + Send + Sync {
     /// The addresses at which the members listen, as far as this member knows them.
     fn member_addresses(&self) -> Vec<SocketAddr>;
 
-    /// Answers a request of the user that the request names. It must be one that ends in a whole response.
+    /// Answers a request of the user that the request names. It must be one that ends in a whole
+    /// response.
     fn respond(&self, request: Request) -> Responding;
 }
 
-/// Which member serves ports of the machine, where several members of one process would want the same ports.
+/// Which member serves ports of the machine, where several members of one process would want the
+/// same ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opens {
     /// This member, always.

@@ -16,8 +16,12 @@ pub struct Range {
 impl Range {
     /// Whether the range has an address. No IPv6 address is in it.
     pub fn contains(self, address: IpAddr) -> bool {
-        let IpAddr::V4(address) = address else { return false };
-        let mask = u32::MAX.checked_shl(32 - u32::from(self.prefix)).unwrap_or(0);
+        let IpAddr::V4(address) = address else {
+            return false;
+        };
+        let mask = u32::MAX
+            .checked_shl(32 - u32::from(self.prefix))
+            .unwrap_or(0);
         u32::from(address) & mask == u32::from(self.network) & mask
     }
 }
@@ -28,12 +32,18 @@ impl Range {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (network, prefix) = text.split_once('/')?;
         let prefix = prefix.parse().ok().filter(|prefix| *prefix <= 32)?;
-        Some(Self { network: network.parse().ok()?, prefix })
+        Some(Self {
+            network: network.parse().ok()?,
+            prefix,
+        })
     }
 
     /// The lower half of a node's range: the addresses of its containers.
     pub(crate) fn lower_half(self) -> Self {
-        Self { prefix: (self.prefix + 1).min(32), ..self }
+        Self {
+            prefix: (self.prefix + 1).min(32),
+            ..self
+        }
     }
 
     /// The first address: the host's own among its containers.
@@ -54,7 +64,10 @@ mod tests {
 
     #[test]
     fn a_range_has_the_addresses_that_share_its_prefix() {
-        let range = Range { network: Ipv4Addr::new(10, 42, 3, 0), prefix: 24 };
+        let range = Range {
+            network: Ipv4Addr::new(10, 42, 3, 0),
+            prefix: 24,
+        };
         let has = |address: &str| range.contains(address.parse().unwrap());
         assert!(has("10.42.3.0") && has("10.42.3.200"));
         assert!(!has("10.42.4.0") && !has("::ffff:10.42.3.1"));
@@ -64,8 +77,17 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn ranges_are_read_and_halved() {
-        assert_eq!(Range::parse("10.42.3.0/24").unwrap().lower_half().to_string(), "10.42.3.0/25");
-        assert_eq!(Range::parse("10.42.3.0/24").unwrap().gateway().to_string(), "10.42.3.1");
+        assert_eq!(
+            Range::parse("10.42.3.0/24")
+                .unwrap()
+                .lower_half()
+                .to_string(),
+            "10.42.3.0/25"
+        );
+        assert_eq!(
+            Range::parse("10.42.3.0/24").unwrap().gateway().to_string(),
+            "10.42.3.1"
+        );
         assert_eq!(Range::parse("10.42.3.0/33"), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Events of parts of the process that are no controllers: counted as others are, written as that part's user.
+//! Events of parts of the process that are no controllers: counted as others are, written as that
+//! part's user.
 
 use std::sync::Arc;
 
@@ -23,24 +24,40 @@ impl Reporter {
     pub fn new(plane: &Arc<DataPlane>, component: &'static str) -> Self {
         let rng = plane.api.fork_rng();
         let plane = Arc::clone(plane);
-        Self { plane, component, recorder: EventRecorder::default(), rng }
+        Self {
+            plane,
+            component,
+            recorder: EventRecorder::default(),
+            rng,
+        }
     }
 
     /// Writes an Event, and drops it on failure.
     pub async fn report(&mut self, record: &EventRecord) {
         let now = self.plane.api.now();
-        let write = self.recorder.record(self.component, None, record, now, &mut self.rng);
+        let write = self
+            .recorder
+            .record(self.component, None, record, now, &mut self.rng);
         let events = &EVENTS.resource;
         let user = UserInfo::controller(self.component);
         let request = match write {
-            Some(EventWrite::Create { namespace, object }) => {
-                Request::new(Method::Post, format!("/api/v1/namespaces/{namespace}/{events}"), user).json(object)
-            }
-            Some(EventWrite::Count { namespace, name, patch }) => {
-                Request::new(Method::Patch, format!("/api/v1/namespaces/{namespace}/{events}/{name}"), user)
-                    .content_type("application/merge-patch+json")
-                    .json(patch)
-            }
+            Some(EventWrite::Create { namespace, object }) => Request::new(
+                Method::Post,
+                format!("/api/v1/namespaces/{namespace}/{events}"),
+                user,
+            )
+            .json(object),
+            Some(EventWrite::Count {
+                namespace,
+                name,
+                patch,
+            }) => Request::new(
+                Method::Patch,
+                format!("/api/v1/namespaces/{namespace}/{events}/{name}"),
+                user,
+            )
+            .content_type("application/merge-patch+json")
+            .json(patch),
             None => return,
         };
         if let Some(status) = self.plane.api.respond(request).await.failure() {

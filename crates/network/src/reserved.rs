@@ -1,4 +1,5 @@
-//! The ports of the members' machines that no Service gets. With them a Service could cut off the cluster or the machine's owner.
+//! The ports of the members' machines that no Service gets. With them a Service could cut off the
+//! cluster or the machine's owner.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -20,7 +21,14 @@ pub(crate) struct ReservedPorts {
 
 impl ReservedPorts {
     pub(crate) fn of(plane: &DataPlane) -> Self {
-        Self { members: plane.api.member_addresses().into_iter().chain(plane.api_address).collect() }
+        Self {
+            members: plane
+                .api
+                .member_addresses()
+                .into_iter()
+                .chain(plane.api_address)
+                .collect(),
+        }
     }
 
     /// Whether a port is reserved on every member's machine.
@@ -31,9 +39,17 @@ impl ReservedPorts {
         }
     }
 
-    /// Whether a destination is a reserved port of a member's machine. Other addresses have no reserved ports.
-    pub(crate) fn covers(&self, plane: &DataPlane, view: &View, to: SocketAddr, protocol: Protocol) -> bool {
+    /// Whether a destination is a reserved port of a member's machine. Other addresses have no
+    /// reserved ports.
+    pub(crate) fn covers(
+        &self,
+        plane: &DataPlane,
+        view: &View,
+        to: SocketAddr,
+        protocol: Protocol,
+    ) -> bool {
         let is_member = |address: IpAddr| self.members.iter().any(|member| member.ip() == address);
-        self.has(to.port(), protocol) && (is_member(to.ip()) || plane.addresses.is_node(view, to.ip()))
+        self.has(to.port(), protocol)
+            && (is_member(to.ip()) || plane.addresses.is_node(view, to.ip()))
     }
 }

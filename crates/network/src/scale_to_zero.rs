@@ -1,6 +1,8 @@
-//! Scale to zero: an annotated Deployment stops while no client calls its Services, and the next connection starts it.
+//! Scale to zero: an annotated Deployment stops while no client calls its Services, and the next
+//! connection starts it.
 //!
-//! The member that gets the connection holds it (`hold.rs`), and its controller restores `spec.replicas`. The leader's controller stops idle Deployments.
+//! The member that gets the connection holds it (`hold.rs`), and its controller restores
+//! `spec.replicas`. The leader's controller stops idle Deployments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -38,7 +40,9 @@ struct State {
 
 impl Scaler {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nothing panics while it holds the lock")
+        self.state
+            .lock()
+            .expect("nothing panics while it holds the lock")
     }
 
     fn ask_to_start(&self, deployment: &ObjectKey) {
@@ -49,7 +53,8 @@ impl Scaler {
         }
     }
 
-    /// Waits for a stopped Deployment that a connection needs. It comes only once until [`Self::end_start`].
+    /// Waits for a stopped Deployment that a connection needs. It comes only once until
+    /// [`Self::end_start`].
     pub async fn next_to_start(&self) -> ObjectKey {
         loop {
             if let Some(key) = self.lock().wanted.pop_first() {

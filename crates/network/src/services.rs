@@ -1,4 +1,5 @@
-//! Services on the machine: node ports, ports of load balancers, external addresses. The Dialer takes their clients to ready endpoints.
+//! Services on the machine: node ports, ports of load balancers, external addresses. The Dialer
+//! takes their clients to ready endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -38,12 +39,19 @@ const COMPONENT: &str = "coracle-node-ports";
 /// The ports that a machine opens for all services.
 const PORTS_MAX: usize = 8_192;
 
-/// Opens the ports of Services on an address of this machine, and serves them until the member stops.
-pub fn serve(plane: Arc<DataPlane>, address: IpAddr, opens: Opens, open: Arc<OpenPorts>) -> BoxFuture<'static, ()> {
+/// Opens the ports of Services on an address of this machine, and serves them until the member
+/// stops.
+pub fn serve(
+    plane: Arc<DataPlane>,
+    address: IpAddr,
+    opens: Opens,
+    open: Arc<OpenPorts>,
+) -> BoxFuture<'static, ()> {
     Box::pin(Ports::new(plane, address, opens, open).run())
 }
 
-/// The ports of this machine that the members of a process hold for Services. A connection cannot tell them from the ports of other programs.
+/// The ports of this machine that the members of a process hold for Services. A connection cannot
+/// tell them from the ports of other programs.
 #[derive(Debug, Default)]
 pub struct OpenPorts(Mutex<Vec<Weak<Open>>>);
 
@@ -52,7 +60,10 @@ impl OpenPorts {
     pub fn tcp(&self) -> BTreeSet<u16> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let doors = all.iter().filter_map(Weak::upgrade).map(|open| open.door);
-        doors.filter(|door| door.protocol == Protocol::Tcp).map(|door| door.port).collect()
+        doors
+            .filter(|door| door.protocol == Protocol::Tcp)
+            .map(|door| door.port)
+            .collect()
     }
 
     fn add(&self, open: Open) -> Arc<Open> {
@@ -79,7 +90,8 @@ struct Slot {
     open: Option<Arc<Open>>,
 }
 
-/// How many ports services get. Each is an open file, and the log and the API need most of the process's files.
+/// How many ports services get. Each is an open file, and the log and the API need most of the
+/// process's files.
 fn room() -> usize {
     #[cfg(unix)]
     if let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
@@ -131,7 +143,10 @@ impl Ports {
             }
             drop(view);
             let retry = Instant::now() + RETRY_AFTER;
-            let may_change = self.slots.iter().any(|(door, slot)| slot.open.is_none() || door.address != self.address);
+            let may_change = self
+                .slots
+                .iter()
+                .any(|(door, slot)| slot.open.is_none() || door.address != self.address);
             tokio::select! {
                 changed = views.wait_for(|view| view.last_change(&SERVICES) != seen) => if changed.is_err() { return },
                 () = sleep_until(retry), if may_change => {}
@@ -143,12 +158,22 @@ impl Ports {
 
     /// Opens and closes ports to match the Services of a view.
     async fn follow(&mut self, view: &View) {
-        let own: BTreeSet<IpAddr> =
-            if_addrs::get_if_addrs().unwrap_or_default().iter().map(if_addrs::Interface::ip).collect();
+        let own: BTreeSet<IpAddr> = if_addrs::get_if_addrs()
+            .unwrap_or_default()
+            .iter()
+            .map(if_addrs::Interface::ip)
+            .collect();
         let room = room();
-        let wanted = wanted::wanted(view, self.address, &own, &ReservedPorts::of(&self.plane), room);
+        let wanted = wanted::wanted(
+            view,
+            self.address,
+            &own,
+            &ReservedPorts::of(&self.plane),
+            room,
+        );
         let wanted = wanted.on_each_address(&own, room);
-        self.slots.retain(|door, slot| wanted.doors.get(door) == Some(&slot.behind));
+        self.slots
+            .retain(|door, slot| wanted.doors.get(door) == Some(&slot.behind));
         for (door, behind) in wanted.doors {
             let slot = self.slots.get(&door);
             if slot.is_some_and(|slot| slot.open.is_some()) {
@@ -167,7 +192,9 @@ impl Ports {
             self.slots.insert(door, Slot { behind, open });
         }
         for service in &wanted.crowded_out - &self.crowded_out {
-            let message = format!("not all ports are opened: this machine opens at most {room} ports for services");
+            let message = format!(
+                "not all ports are opened: this machine opens at most {room} ports for services"
+            );
             self.report(view, &service, "TooManyPorts", message).await;
         }
         self.crowded_out = wanted.crowded_out;
@@ -189,18 +216,36 @@ impl Ports {
         match door.protocol {
             Protocol::Udp => {
                 let socket = UdpSocket::bind(address).await?;
-                tokio::spawn(datagrams::serve(plane, socket, behind.clone(), closed.clone()));
+                tokio::spawn(datagrams::serve(
+                    plane,
+                    socket,
+                    behind.clone(),
+                    closed.clone(),
+                ));
             }
             Protocol::Tcp => {
                 let listener = TcpListener::bind(address).await?;
                 if behind.purpose == Purpose::Health {
-                    tokio::spawn(health::serve(plane, listener, behind.service.clone(), closed.clone()));
+                    tokio::spawn(health::serve(
+                        plane,
+                        listener,
+                        behind.service.clone(),
+                        closed.clone(),
+                    ));
                 } else {
-                    tokio::spawn(door::accept(plane, listener, behind.clone(), closed.clone()));
+                    tokio::spawn(door::accept(
+                        plane,
+                        listener,
+                        behind.clone(),
+                        closed.clone(),
+                    ));
                 }
             }
         }
-        Ok(self.open.add(Open { door, _closes: closed.drop_guard() }))
+        Ok(self.open.add(Open {
+            door,
+            _closes: closed.drop_guard(),
+        }))
     }
 
     /// Says once that a port cannot be had.
@@ -212,22 +257,44 @@ impl Ports {
             Purpose::NodePort => "FailedToOpenNodePort",
             _ => "FailedToOpenPort",
         };
-        let message = format!("cannot open {name} {} on {}: {error}; it is tried again", door.port, door.address);
+        let message = format!(
+            "cannot open {name} {} on {}: {error}; it is tried again",
+            door.port, door.address
+        );
         self.report(view, service, reason, message).await;
     }
 
     /// Says once that a port is another service's, or reserved.
     async fn clash(&mut self, view: &View, door: Door, behind: &Behind, owner: Option<&ObjectKey>) {
         let (reason, why) = match owner {
-            Some(owner) => ("PortAlreadyTaken", format!("service {}/{} has it", owner.namespace, owner.name)),
-            None => ("PortReserved", "members keep it for SSH, the API or multicast DNS; choose another port".into()),
+            Some(owner) => (
+                "PortAlreadyTaken",
+                format!("service {}/{} has it", owner.namespace, owner.name),
+            ),
+            None => (
+                "PortReserved",
+                "members keep it for SSH, the API or multicast DNS; choose another port".into(),
+            ),
         };
-        let message = format!("{} {} on {} is not opened: {why}", behind.purpose.name(), door.port, door.address);
+        let message = format!(
+            "{} {} on {} is not opened: {why}",
+            behind.purpose.name(),
+            door.port,
+            door.address
+        );
         self.report(view, &behind.service, reason, message).await;
     }
 
-    async fn report(&mut self, view: &View, service: &ObjectKey, reason: &'static str, message: String) {
-        let uid = view.object(service).and_then(|object| object.metadata().uid.clone());
+    async fn report(
+        &mut self,
+        view: &View,
+        service: &ObjectKey,
+        reason: &'static str,
+        message: String,
+    ) {
+        let uid = view
+            .object(service)
+            .and_then(|object| object.metadata().uid.clone());
         let record = EventRecord::new(service, uid.as_ref(), EventType::Warning, reason, message);
         self.reporter.report(&record).await;
     }

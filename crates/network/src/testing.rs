@@ -3,7 +3,9 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use coracle_api::{Attributes, GroupResource, ObjectKey, Request, Status, canonical_json, resources as r};
+use coracle_api::{
+    Attributes, GroupResource, ObjectKey, Request, Status, canonical_json, resources as r,
+};
 use coracle_base::{Instant, Now, Rng, Timestamp};
 pub(crate) use coracle_outbound::provider;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
@@ -38,14 +40,34 @@ pub(crate) fn view_of(objects: &[Value]) -> View {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let put = |object: &Value| {
         let meta = &object["metadata"];
-        let key = ObjectKey::new(resource(&text(&object["kind"])), &text(&meta["namespace"]), &text(&meta["name"]));
+        let key = ObjectKey::new(
+            resource(&text(&object["kind"])),
+            &text(&meta["namespace"]),
+            &text(&meta["name"]),
+        );
         let attribute = |field: &str| (format!("spec.{field}"), text(&object["spec"][field]));
         let address = ("status.podIP".to_owned(), text(&object["status"]["podIP"]));
         let attributes = Attributes::from([attribute("clusterIP"), attribute("nodeName"), address]);
-        Write::Put { key, body: canonical_json(object).into(), attributes }
+        Write::Put {
+            key,
+            body: canonical_json(object).into(),
+            attributes,
+        }
     };
-    let transaction = Transaction { writes: objects.iter().map(put).collect(), ..Transaction::default() };
-    store.apply(1, &Entry { time: Timestamp::EPOCH, transactions: vec![transaction] }).remove(0).unwrap();
+    let transaction = Transaction {
+        writes: objects.iter().map(put).collect(),
+        ..Transaction::default()
+    };
+    store
+        .apply(
+            1,
+            &Entry {
+                time: Timestamp::EPOCH,
+                transactions: vec![transaction],
+            },
+        )
+        .remove(0)
+        .unwrap();
     store.view()
 }
 
@@ -55,7 +77,10 @@ struct Refusing;
 
 impl Api for Refusing {
     fn now(&self) -> Now {
-        Now { mono: Instant::ZERO, wall: Timestamp::EPOCH }
+        Now {
+            mono: Instant::ZERO,
+            wall: Timestamp::EPOCH,
+        }
     }
 
     fn fork_rng(&self) -> Rng {
@@ -67,13 +92,22 @@ impl Api for Refusing {
     }
 
     fn respond(&self, _request: Request) -> Responding {
-        Box::pin(std::future::ready(Status::bad_request("nothing is written in this test").into()))
+        Box::pin(std::future::ready(
+            Status::bad_request("nothing is written in this test").into(),
+        ))
     }
 }
 
 /// The data plane of the member with the node `here`, over a view that never changes.
-pub(crate) fn plane(view: View, pods: impl Pods + 'static, api_address: Option<SocketAddr>) -> Arc<DataPlane> {
-    let range = |second| Range { network: Ipv4Addr::new(10, second, 0, 0), prefix: 16 };
+pub(crate) fn plane(
+    view: View,
+    pods: impl Pods + 'static,
+    api_address: Option<SocketAddr>,
+) -> Arc<DataPlane> {
+    let range = |second| Range {
+        network: Ipv4Addr::new(10, second, 0, 0),
+        prefix: 16,
+    };
     Arc::new(DataPlane {
         node: "here".into(),
         views: watch::channel(view).1,
@@ -93,7 +127,9 @@ pub(crate) fn plane(view: View, pods: impl Pods + 'static, api_address: Option<S
 }
 
 /// The two ends of a stream in memory.
-pub(crate) fn duplex(capacity: usize) -> (coracle_runtime::ByteStream, coracle_runtime::ByteStream) {
+pub(crate) fn duplex(
+    capacity: usize,
+) -> (coracle_runtime::ByteStream, coracle_runtime::ByteStream) {
     let (near, far) = tokio::io::duplex(capacity);
     let stream = tokio_util::compat::TokioAsyncReadCompatExt::compat;
     (Box::pin(stream(near)), Box::pin(stream(far)))

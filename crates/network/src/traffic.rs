@@ -1,4 +1,5 @@
-//! The connections to Services that this process has opened. Scale to zero reads their times, and the dashboard their callers.
+//! The connections to Services that this process has opened. Scale to zero reads their times, and
+//! the dashboard their callers.
 //!
 //! The counts stay in memory: a connection writes nothing to the log.
 
@@ -17,7 +18,8 @@ use futures_io::{AsyncRead, AsyncWrite};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// How many callers of one Service are remembered. A new caller replaces the one with the oldest call.
+/// How many callers of one Service are remembered. A new caller replaces the one with the oldest
+/// call.
 const CALLERS_MAX: usize = 32;
 /// How many deleted Services are remembered before a sweep drops them.
 const DELETED_MAX: usize = 256;
@@ -44,7 +46,8 @@ pub struct ServiceTraffic {
     pub namespace: String,
     /// The Service's name.
     pub name: String,
-    /// The time since the last connection ended; zero while one is open. It is relative, because the clocks of members differ.
+    /// The time since the last connection ended; zero while one is open. It is relative, because
+    /// the clocks of members differ.
     pub idle: Duration,
     /// The most recent callers, 32 at most.
     pub callers: Vec<Caller>,
@@ -72,25 +75,42 @@ pub struct Workload {
 
 impl Traffic {
     /// Counts a connection of a pod, or of another client. It is open until the result is dropped.
-    pub(crate) fn begin(self: &Arc<Self>, view: &View, service: &ObjectKey, pod: Option<&Uid>) -> Open {
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        view: &View,
+        service: &ObjectKey,
+        pod: Option<&Uid>,
+    ) -> Open {
         let now = Instant::now();
         let caller = pod.and_then(|pod| workload_of(view, pod));
         let mut services = self.lock();
-        if !services.contains_key(service) && services.len() >= view.count(&SERVICES, None) + DELETED_MAX {
+        if !services.contains_key(service)
+            && services.len() >= view.count(&SERVICES, None) + DELETED_MAX
+        {
             services.retain(|key, counters| counters.open > 0 || view.object(key).is_some());
         }
-        let unused = || Counters { open: 0, closed: now, callers: BTreeMap::new() };
+        let unused = || Counters {
+            open: 0,
+            closed: now,
+            callers: BTreeMap::new(),
+        };
         let Counters { open, callers, .. } = services.entry(service.clone()).or_insert_with(unused);
         *open += 1;
         if callers.len() >= CALLERS_MAX
             && !callers.contains_key(&caller)
-            && let Some(oldest) = callers.iter().min_by_key(|(_, (last, _))| *last).map(|(key, _)| key.clone())
+            && let Some(oldest) = callers
+                .iter()
+                .min_by_key(|(_, (last, _))| *last)
+                .map(|(key, _)| key.clone())
         {
             callers.remove(&oldest);
         }
         let calls = callers.entry(caller).or_insert((now, 0));
         *calls = (now, calls.1 + 1);
-        Open { traffic: Arc::clone(self), service: service.clone() }
+        Open {
+            traffic: Arc::clone(self),
+            service: service.clone(),
+        }
     }
 
     /// The Services that clients have called since the process started.
@@ -106,14 +126,20 @@ impl Traffic {
         let service = |(key, counters): (&ObjectKey, &Counters)| ServiceTraffic {
             namespace: key.namespace.to_string(),
             name: key.name.to_string(),
-            idle: if counters.open > 0 { Duration::ZERO } else { counters.closed.elapsed() },
+            idle: if counters.open > 0 {
+                Duration::ZERO
+            } else {
+                counters.closed.elapsed()
+            },
             callers: counters.callers.iter().map(caller).collect(),
         };
         self.lock().iter().map(service).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Counters>> {
-        self.0.lock().expect("nothing panics while it holds the lock")
+        self.0
+            .lock()
+            .expect("nothing panics while it holds the lock")
     }
 }
 
@@ -122,7 +148,10 @@ fn workload_of(view: &View, pod: &Uid) -> Option<ObjectKey> {
         let owner = view.by_uid(&object.metadata().controller()?.uid)?;
         (owner.key().namespace == object.key().namespace).then_some(owner)
     };
-    std::iter::successors(view.by_uid(pod), owner).take(OWNERS_MAX).last().map(|object| object.key().clone())
+    std::iter::successors(view.by_uid(pod), owner)
+        .take(OWNERS_MAX)
+        .last()
+        .map(|object| object.key().clone())
 }
 
 /// One open connection in the counters.
@@ -150,7 +179,10 @@ impl Drop for Open {
 
 /// Keeps a value for as long as the stream lives.
 pub(crate) fn guarded(stream: ByteStream, guard: impl Send + Unpin + 'static) -> ByteStream {
-    Box::pin(Guarded { stream, _guard: guard })
+    Box::pin(Guarded {
+        stream,
+        _guard: guard,
+    })
 }
 
 struct Guarded<T> {
@@ -159,13 +191,21 @@ struct Guarded<T> {
 }
 
 impl<T: Unpin> AsyncRead for Guarded<T> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         self.stream.as_mut().poll_read(cx, buffer)
     }
 }
 
 impl<T: Unpin> AsyncWrite for Guarded<T> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.stream.as_mut().poll_write(cx, bytes)
     }
 

@@ -1,8 +1,9 @@
 //! Request bodies that a server answers without reading.
 //!
-//! When a handler drops such a body, hyper resets the HTTP/2 stream behind the answer, as RFC 9113, 8.1 allows.
-//! curl 7.88.1 then shows error 92 in place of the answer. With HTTP/1.1, hyper closes the connection while the client still writes.
-//! So the server receives the rest of the body before it answers.
+//! When a handler drops such a body, hyper resets the HTTP/2 stream behind the answer, as RFC 9113,
+//! 8.1 allows. curl 7.88.1 then shows error 92 in place of the answer. With HTTP/1.1, hyper closes
+//! the connection while the client still writes. So the server receives the rest of the body before
+//! it answers.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -13,22 +14,35 @@ use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
 
-/// How long the server receives a dropped body. It keeps none of the bytes, so only the time has a bound.
+/// How long the server receives a dropped body. It keeps none of the bytes, so only the time has a
+/// bound.
 const DISCARD_MAX: Duration = Duration::from_secs(5);
 
-/// Calls a handler. If the handler has dropped the request's body, its answer waits for the rest, five seconds at most.
+/// Calls a handler. If the handler has dropped the request's body, its answer waits for the rest,
+/// five seconds at most.
 ///
-/// The answer does not wait for a client that may wait for it: one of gRPC, or one that expects `100 Continue` and has got none.
-pub fn discard_unread<B, F, H>(request: Request<B>, handler: H) -> impl Future<Output = F::Output> + use<B, F, H>
+/// The answer does not wait for a client that may wait for it: one of gRPC, or one that expects
+/// `100 Continue` and has got none.
+pub fn discard_unread<B, F, H>(
+    request: Request<B>,
+    handler: H,
+) -> impl Future<Output = F::Output> + use<B, F, H>
 where
     B: Body + Unpin,
     F: Future,
     H: FnOnce(Request<HandlerBody<B>>) -> F,
 {
-    let (back, dropped) = (!request.body().is_end_stream() && !is_grpc(&request)).then(oneshot::channel).unzip();
+    let (back, dropped) = (!request.body().is_end_stream() && !is_grpc(&request))
+        .then(oneshot::channel)
+        .unzip();
     // With HTTP/2 hyper never sends `100 Continue`, and clients begin without it.
-    let is_coming = request.version() != Version::HTTP_11 || !request.headers().contains_key(header::EXPECT);
-    let answer = handler(request.map(|body| HandlerBody { body: Some(body), back, is_coming }));
+    let is_coming =
+        request.version() != Version::HTTP_11 || !request.headers().contains_key(header::EXPECT);
+    let answer = handler(request.map(|body| HandlerBody {
+        body: Some(body),
+        back,
+        is_coming,
+    }));
     async move {
         let answer = answer.await;
         if let Some(mut body) = dropped.and_then(|mut dropped| dropped.try_recv().ok()) {
@@ -41,7 +55,10 @@ where
 
 /// Whether a request is gRPC, which exists only over HTTP/2. gRPC-Web has another content type.
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
-    let kind = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+    let kind = request
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .map(HeaderValue::as_bytes);
     let rest = kind.and_then(|kind| kind.strip_prefix(b"application/grpc"));
     request.version() == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
 }
@@ -60,9 +77,16 @@ impl<B: Body + Unpin> Body for HandlerBody<B> {
     type Data = B::Data;
     type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         self.is_coming = true;
-        let frame = ready!(self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx)));
+        let frame = ready!(
+            self.body
+                .as_mut()
+                .map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
+        );
         self.is_coming = matches!(frame, Some(Ok(_)));
         Poll::Ready(frame)
     }
@@ -72,13 +96,16 @@ impl<B: Body + Unpin> Body for HandlerBody<B> {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(SizeHint::default, B::size_hint)
+        self.body
+            .as_ref()
+            .map_or_else(SizeHint::default, B::size_hint)
     }
 }
 
 impl<B: Body> Drop for HandlerBody<B> {
     fn drop(&mut self) {
-        if let (true, Some(back), Some(body)) = (self.is_coming, self.back.take(), self.body.take()) {
+        if let (true, Some(back), Some(body)) = (self.is_coming, self.back.take(), self.body.take())
+        {
             let _ = back.send(body);
         }
     }
@@ -100,31 +127,54 @@ mod tests {
     type Handler<T> = fn(HandlerBody<Body>) -> T;
 
     /// How long the answer waits beside an upload that takes this time.
-    async fn delay<T>(head: http::request::Builder, takes: Duration, handler: Handler<T>) -> Duration {
-        let body = Body::from_stream(stream::once(sleep(takes).map(|()| Ok::<_, Infallible>("x"))));
+    async fn delay<T>(
+        head: http::request::Builder,
+        takes: Duration,
+        handler: Handler<T>,
+    ) -> Duration {
+        let body = Body::from_stream(stream::once(
+            sleep(takes).map(|()| Ok::<_, Infallible>("x")),
+        ));
         let began = Instant::now();
-        discard_unread(head.body(body).unwrap(), |request| future::ready(handler(request.into_body()))).await;
+        discard_unread(head.body(body).unwrap(), |request| {
+            future::ready(handler(request.into_body()))
+        })
+        .await;
         began.elapsed()
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_waits_for_a_dropped_body_but_not_beyond_the_bound() {
         assert_eq!(delay(Request::post("/"), SECOND, drop).await, SECOND);
-        assert_eq!(delay(Request::post("/"), 10 * DISCARD_MAX, drop).await, DISCARD_MAX);
+        assert_eq!(
+            delay(Request::post("/"), 10 * DISCARD_MAX, drop).await,
+            DISCARD_MAX
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_waits_for_a_client_with_expect_only_if_that_client_sends() {
         let expecting = || Request::post("/").header("expect", "100-continue");
         assert_eq!(delay(expecting(), SECOND, drop).await, Duration::ZERO);
-        assert_eq!(delay(expecting(), SECOND, |mut body| body.frame().now_or_never()).await, SECOND);
-        assert_eq!(delay(expecting().version(Version::HTTP_2), SECOND, drop).await, SECOND);
+        assert_eq!(
+            delay(expecting(), SECOND, |mut body| body.frame().now_or_never()).await,
+            SECOND
+        );
+        assert_eq!(
+            delay(expecting().version(Version::HTTP_2), SECOND, drop).await,
+            SECOND
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_waits_neither_for_grpc_nor_for_a_body_that_the_handler_keeps() {
-        let call = Request::post("/").version(Version::HTTP_2).header("content-type", "application/grpc");
+        let call = Request::post("/")
+            .version(Version::HTTP_2)
+            .header("content-type", "application/grpc");
         assert_eq!(delay(call, SECOND, drop).await, Duration::ZERO);
-        assert_eq!(delay(Request::post("/"), SECOND, |body| body).await, Duration::ZERO);
+        assert_eq!(
+            delay(Request::post("/"), SECOND, |body| body).await,
+            Duration::ZERO
+        );
     }
 }

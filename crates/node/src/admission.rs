@@ -1,6 +1,7 @@
 //! Whether a node takes a pod at all: pods may be bound by hand, past the scheduler.
 //!
-//! A pod that is refused is `Failed` at once, with the kubelet's reason. The node never checks a running pod again.
+//! A pod that is refused is `Failed` at once, with the kubelet's reason. The node never checks a
+//! running pod again.
 //!
 //! Source of the rules and texts: the kubelet's `predicateAdmitHandler` and its lifecycle handlers.
 
@@ -31,7 +32,8 @@ pub(crate) struct Rejection {
 /// Amounts by resource: thousandths for `cpu`, else whole units.
 type Amounts = BTreeMap<String, i64>;
 
-/// The total requests of a node's pods. A running total avoids summing ten thousand pods for each new one.
+/// The total requests of a node's pods. A running total avoids summing ten thousand pods for each
+/// new one.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// The pod that holds each host port.
@@ -56,9 +58,15 @@ impl Ledger {
     }
 
     fn is_taken(&self, port: &HostPort) -> bool {
-        let first = HostPort { address: None, container_port: 0, ..*port };
+        let first = HostPort {
+            address: None,
+            container_port: 0,
+            ..*port
+        };
         let from_first = self.ports.range(first..).map(|(taken, _)| taken);
-        from_first.take_while(|taken| taken.number == port.number).any(|taken| taken.conflicts_with(port))
+        from_first
+            .take_while(|taken| taken.number == port.number)
+            .any(|taken| taken.conflicts_with(port))
     }
 
     /// A pod takes up none any more.
@@ -70,8 +78,13 @@ impl Ledger {
         }
     }
 
-    /// Gives a pod the room of its new size. The error is the reason and the message of `PodResizePending`.
-    pub(crate) fn resize(&mut self, wanted: &PodView, config: &NodeConfig) -> Result<(), Rejection> {
+    /// Gives a pod the room of its new size. The error is the reason and the message of
+    /// `PodResizePending`.
+    pub(crate) fn resize(
+        &mut self,
+        wanted: &PodView,
+        config: &NodeConfig,
+    ) -> Result<(), Rejection> {
         let requests = requests(wanted.spec());
         for resource in pod::RESIZABLE {
             let of = |amounts: &Amounts| amounts.get(resource).copied().unwrap_or_default();
@@ -80,8 +93,15 @@ impl Ledger {
             let used = of(&self.used).saturating_sub(held);
             let capacity = capacity(config, resource);
             if requested > held && requested > capacity.saturating_sub(used) {
-                let reason = if requested > capacity { INFEASIBLE } else { "Deferred" };
-                return Err(Rejection { reason, ..insufficient(resource, requested, used, capacity) });
+                let reason = if requested > capacity {
+                    INFEASIBLE
+                } else {
+                    "Deferred"
+                };
+                return Err(Rejection {
+                    reason,
+                    ..insufficient(resource, requested, used, capacity)
+                });
             }
         }
         self.remove(&wanted.uid);
@@ -112,7 +132,9 @@ pub(crate) fn check(
         return Err(insufficient("pods", 1, pods, limit));
     }
     let managed = |resource: &str| !is_extended(resource) || config.extended.contains_key(resource);
-    let requests = requests(spec).into_iter().filter(|(resource, requested)| *requested > 0 && managed(resource));
+    let requests = requests(spec)
+        .into_iter()
+        .filter(|(resource, requested)| *requested > 0 && managed(resource));
     for (resource, requested) in requests {
         let used = used.get(&resource).copied().unwrap_or_default();
         let capacity = capacity(config, &resource);
@@ -121,44 +143,65 @@ pub(crate) fn check(
         }
     }
     if !RequiredNodes::of(spec).matches(&config.name, labels) {
-        let message = "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
-        return Err(Rejection { reason: "NodeAffinity", message: message.into() });
+        let message =
+            "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
+        return Err(Rejection {
+            reason: "NodeAffinity",
+            message: message.into(),
+        });
     }
     if spec.host_ports().any(|port| others.is_taken(&port)) {
         let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
-        return Err(Rejection { reason: "NodePorts", message: message.into() });
+        return Err(Rejection {
+            reason: "NodePorts",
+            message: message.into(),
+        });
     }
     let os = spec.os().name();
     if !os.is_empty() && labels.get("kubernetes.io/os").is_some_and(|own| own != os) {
         let message = "Failed to admit pod as the OS field doesn't match node OS";
-        return Err(Rejection { reason: "PodOSNotSupported", message: message.into() });
+        return Err(Rejection {
+            reason: "PodOSNotSupported",
+            message: message.into(),
+        });
     }
     Ok(())
 }
 
-/// Whether a node with these true pressure conditions takes `pod`. Memory pressure alone keeps only `BestEffort` pods out.
+/// Whether a node with these true pressure conditions takes `pod`. Memory pressure alone keeps only
+/// `BestEffort` pods out.
 pub(crate) fn check_pressure(pod: &PodView, pressure: &BTreeSet<&str>) -> Result<(), Rejection> {
     if pressure.is_empty() || pod.is_critical() {
         return Ok(());
     }
     let taint = Taint::no_schedule("node.kubernetes.io/memory-pressure");
-    if pressure.iter().all(|condition| *condition == Signal::Memory.condition())
+    if pressure
+        .iter()
+        .all(|condition| *condition == Signal::Memory.condition())
         && (pod.qos_class() != "BestEffort" || taint.is_tolerated(&tolerations_of(&pod.object)))
     {
         return Ok(());
     }
     let conditions = pressure.iter().copied().collect::<Vec<_>>().join(" ");
-    Err(Rejection { reason: reasons::EVICTED, message: format!("The node had condition: [{conditions}]. ") })
+    Err(Rejection {
+        reason: reasons::EVICTED,
+        message: format!("The node had condition: [{conditions}]. "),
+    })
 }
 
 /// Whether a sysctl cannot affect other pods. Its name has either dots or slashes.
 fn is_safe(sysctl: &str) -> bool {
-    pod::SAFE_SYSCTLS.iter().any(|(safe, _)| *safe == sysctl || safe.split('.').eq(sysctl.split('/')))
+    pod::SAFE_SYSCTLS
+        .iter()
+        .any(|(safe, _)| *safe == sysctl || safe.split('.').eq(sysctl.split('/')))
 }
 
-/// Whether a resource is an extended one. A node admits a pod that requests an extended resource unknown to the node.
+/// Whether a resource is an extended one. A node admits a pod that requests an extended resource
+/// unknown to the node.
 pub(crate) fn is_extended(resource: &str) -> bool {
-    resource.split_once('/').is_some_and(|(domain, _)| !domain.ends_with("kubernetes.io"))
+    resource
+        .split_once('/')
+        .is_some_and(|(domain, _)| !domain.ends_with("kubernetes.io"))
 }
 
 fn capacity(config: &NodeConfig, resource: &str) -> i64 {
@@ -182,8 +225,9 @@ fn insufficient(resource: &str, requested: i64, used: i64, capacity: i64) -> Rej
 
 /// The room that a pod takes.
 fn requests(spec: PodSpec<'_>) -> Amounts {
-    let counted =
-        pod::requests(spec.json()).into_iter().filter(|(name, _)| !name.starts_with(pod::RUNTIME_RESOURCE_PREFIX));
+    let counted = pod::requests(spec.json())
+        .into_iter()
+        .filter(|(name, _)| !name.starts_with(pod::RUNTIME_RESOURCE_PREFIX));
     counted
         .map(|(name, amount)| {
             let number = size::count(&name, amount);

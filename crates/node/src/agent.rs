@@ -28,10 +28,11 @@ use pods::Pods;
 /// The default interval of a node's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The shortest time between checkpoints, unless a start waits for one. A crash loses at most this much, and the API server has
-/// the lost state.
+/// The shortest time between checkpoints, unless a start waits for one. A crash loses at most this
+/// much, and the API server has the lost state.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
-/// The further wait for each pod of the last checkpoint. A checkpoint holds all pods, so a full node would do little else.
+/// The further wait for each pod of the last checkpoint. A checkpoint holds all pods, so a full
+/// node would do little else.
 const CHECKPOINT_INTERVAL_A_POD: Duration = Duration::from_millis(1);
 
 /// The agent of one node.
@@ -49,14 +50,16 @@ pub struct NodeAgent {
     /// When the next checkpoint may be given; `None`: nothing has happened since the last.
     checkpoint_due: Option<Instant>,
     last_checkpoint: Option<(Instant, Checkpoint)>,
-    /// The instances whose start waits for the checkpoint that the driver is writing; `None`: it writes none.
+    /// The instances whose start waits for the checkpoint that the driver is writing; `None`: it
+    /// writes none.
     saving: Option<Vec<ContainerId>>,
 }
 
 impl NodeAgent {
     /// A new agent, optionally from a checkpoint. Give it an [`Input::Tick`] right away.
     ///
-    /// `rng` chooses the first id of probes and requests, so that answers to an earlier agent match none of this one's.
+    /// `rng` chooses the first id of probes and requests, so that answers to an earlier agent match
+    /// none of this one's.
     pub fn new(config: NodeConfig, checkpoint: Option<Checkpoint>, mut rng: Rng) -> Self {
         let checkpoint = checkpoint.unwrap_or_default();
         let mut objects = Objects::default();
@@ -115,10 +118,20 @@ impl NodeAgent {
         if was_unready && !self.shared.is_unready {
             self.pods.touch_all();
         }
-        let mut context = Context { now, shared: &mut self.shared, out: &mut out };
+        let mut context = Context {
+            now,
+            shared: &mut self.shared,
+            out: &mut out,
+        };
         self.pods.advance(&mut context);
-        self.node.advance(self.pods.is_clean(), || self.pods.delay_return(), &mut context);
-        if std::mem::replace(&mut self.shared.is_returning, self.node.is_returning()) && !self.shared.is_returning {
+        self.node.advance(
+            self.pods.is_clean(),
+            || self.pods.delay_return(),
+            &mut context,
+        );
+        if std::mem::replace(&mut self.shared.is_returning, self.node.is_returning())
+            && !self.shared.is_returning
+        {
             self.pods.touch_all();
         }
         if let Some(command) = self.images.advance(now.mono) {
@@ -129,26 +142,45 @@ impl NodeAgent {
         out
     }
 
-    /// When to give the next [`Input::Tick`]. Give other inputs first, because a pod's status changes gather until the tick
-    /// and form one patch.
+    /// When to give the next [`Input::Tick`]. Give other inputs first, because a pod's status
+    /// changes gather until the tick and form one patch.
     pub fn next_wakeup(&self) -> Option<Instant> {
         let heartbeat = self.begun.then_some(self.next_heartbeat);
         let checkpoint = self.checkpoint_due.filter(|_| self.may_checkpoint());
         let images = self.begun.then(|| self.images.next_wakeup());
-        [self.pods.next_wakeup(), self.node.next_wakeup(), checkpoint, heartbeat, images].into_iter().flatten().min()
+        [
+            self.pods.next_wakeup(),
+            self.node.next_wakeup(),
+            checkpoint,
+            heartbeat,
+            images,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
-    /// The checkpoint for an orderly stop, once the agent has adopted its pods. The driver saves it after any earlier one, and steps no more.
+    /// The checkpoint for an orderly stop, once the agent has adopted its pods. The driver saves it
+    /// after any earlier one, and steps no more.
     pub fn final_checkpoint(&self, now: Now) -> Option<Checkpoint> {
         let mut checkpoint = (self.shared.config.checkpoints && self.pods.has_begun())
             .then(|| self.pods.checkpoint(now, &self.shared.objects))?;
-        // These containers have never started. The next agent would take them for lost, and fail a pod that must not restart.
-        for id in self.shared.unsaved.iter().chain(self.saving.iter().flatten()) {
-            let containers =
-                checkpoint.pods.iter_mut().filter(|pod| pod.uid == id.pod).flat_map(|pod| &mut pod.containers);
-            for kept in containers
-                .filter(|kept| kept.name == id.container && kept.instance == Some(0) && kept.terminated.is_none())
-            {
+        // These containers have never started. The next agent would take them for lost, and fail a
+        // pod that must not restart.
+        for id in self
+            .shared
+            .unsaved
+            .iter()
+            .chain(self.saving.iter().flatten())
+        {
+            let containers = checkpoint
+                .pods
+                .iter_mut()
+                .filter(|pod| pod.uid == id.pod)
+                .flat_map(|pod| &mut pod.containers);
+            for kept in containers.filter(|kept| {
+                kept.name == id.container && kept.instance == Some(0) && kept.terminated.is_none()
+            }) {
                 kept.instance = None;
                 kept.runtime_id = None;
             }
@@ -160,13 +192,21 @@ impl NodeAgent {
         self.next_heartbeat = now.mono;
         self.pods.begin(now.mono);
         self.images.begin(now.mono);
-        let mut context = Context { now, shared: &mut self.shared, out };
+        let mut context = Context {
+            now,
+            shared: &mut self.shared,
+            out,
+        };
         NodeReport::begin(&mut context);
         context.command(RuntimeCommand::ListExisting);
     }
 
     fn take(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
-        let mut context = Context { now, shared: &mut self.shared, out };
+        let mut context = Context {
+            now,
+            shared: &mut self.shared,
+            out,
+        };
         match input {
             Input::Watch { resource, event } => self.watch(now, &resource, event, out),
             Input::Listing => self.pods.listing(),
@@ -184,14 +224,28 @@ impl NodeAgent {
             Input::ClockJumped => self.pods.clock_jumped(now),
             Input::TokenKeyReplaced => self.pods.renew_tokens(now.mono),
             Input::Measured(supplies) => {
-                self.eviction.measured(&supplies, (&mut self.pods, &mut self.images, &self.usage), &mut context);
+                self.eviction.measured(
+                    &supplies,
+                    (&mut self.pods, &mut self.images, &self.usage),
+                    &mut context,
+                );
             }
             Input::Runtime(RuntimeEvent::Stats(usage)) => self.usage = usage,
             Input::Runtime(RuntimeEvent::Images { disk, images }) => {
                 let in_use = self.pods.images();
                 let is_starting = !self.pods.is_clean() || !context.shared.pulls.is_empty();
-                let threshold = context.shared.config.eviction.of(Signal::NodeDisk, disk.capacity);
-                let listing = Listing { disk, threshold, images: &images, in_use: &in_use, is_starting };
+                let threshold = context
+                    .shared
+                    .config
+                    .eviction
+                    .of(Signal::NodeDisk, disk.capacity);
+                let listing = Listing {
+                    disk,
+                    threshold,
+                    images: &images,
+                    in_use: &in_use,
+                    is_starting,
+                };
                 let (commands, shortfall) = self.images.listed(now.mono, &listing);
                 for command in commands {
                     context.command(command);
@@ -204,12 +258,20 @@ impl NodeAgent {
             Input::Runtime(RuntimeEvent::Health { runtime, result }) => {
                 self.node.runtime_health(runtime, result, &mut context);
             }
-            Input::Runtime(RuntimeEvent::ImageImports(imports)) => self.node.image_imports(&imports, &mut context),
+            Input::Runtime(RuntimeEvent::ImageImports(imports)) => {
+                self.node.image_imports(&imports, &mut context)
+            }
             Input::Runtime(event) => {
                 match &event {
-                    RuntimeEvent::StorageMeasured { pod, used } => self.eviction.storage_measured(pod, used),
-                    RuntimeEvent::ClaimsMeasured { pod, used } => self.eviction.claims_measured(pod, used),
-                    RuntimeEvent::ImageReady { pull, result, .. } => self.node.pulled(*pull, result, &mut context),
+                    RuntimeEvent::StorageMeasured { pod, used } => {
+                        self.eviction.storage_measured(pod, used)
+                    }
+                    RuntimeEvent::ClaimsMeasured { pod, used } => {
+                        self.eviction.claims_measured(pod, used)
+                    }
+                    RuntimeEvent::ImageReady { pull, result, .. } => {
+                        self.node.pulled(*pull, result, &mut context)
+                    }
                     _ => {}
                 }
                 let waiting = context.shared.unsaved.len();
@@ -225,15 +287,26 @@ impl NodeAgent {
         }
     }
 
-    fn watch(&mut self, now: Now, resource: &GroupResource, event: WatchEvent, out: &mut Vec<Output>) {
-        let mut context = Context { now, shared: &mut self.shared, out };
+    fn watch(
+        &mut self,
+        now: Now,
+        resource: &GroupResource,
+        event: WatchEvent,
+        out: &mut Vec<Output>,
+    ) {
+        let mut context = Context {
+            now,
+            shared: &mut self.shared,
+            out,
+        };
         let (object, deleted) = match event {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => (object, false),
             WatchEvent::Deleted(object) => (object, true),
             WatchEvent::Bookmark(_) => return,
         };
         if *resource == PODS {
-            // Someone's write has succeeded. It may be the one that marks a pod as unready, which then waits for the Node.
+            // Someone's write has succeeded. It may be the one that marks a pod as unready, which
+            // then waits for the Node.
             if context.shared.is_unready {
                 self.node.retry_now();
             }
@@ -242,7 +315,8 @@ impl NodeAgent {
         } else if *resource == NODES {
             self.node.watch(&object, deleted, &mut context);
         } else if Objects::keeps(resource) {
-            self.pods.object_changed(&object, !deleted && context.shared.objects.has(&object));
+            self.pods
+                .object_changed(&object, !deleted && context.shared.objects.has(&object));
             if deleted {
                 context.shared.objects.remove(object.key());
             } else {
@@ -253,8 +327,14 @@ impl NodeAgent {
     }
 
     fn answer(&mut self, now: Now, id: RequestId, response: &Response, out: &mut Vec<Output>) {
-        let Some(purpose) = self.shared.requests.remove(&id) else { return };
-        let mut context = Context { now, shared: &mut self.shared, out };
+        let Some(purpose) = self.shared.requests.remove(&id) else {
+            return;
+        };
+        let mut context = Context {
+            now,
+            shared: &mut self.shared,
+            out,
+        };
         match purpose {
             Purpose::Pod(uid) => {
                 if response.is_success() {
@@ -264,7 +344,9 @@ impl NodeAgent {
                 // The answer may hold a token.
                 self.something_happened(now);
             }
-            Purpose::RegisterNode | Purpose::NodeStatus => self.node.answered(response, &mut context),
+            Purpose::RegisterNode | Purpose::NodeStatus => {
+                self.node.answered(response, &mut context)
+            }
         }
     }
 
@@ -273,11 +355,17 @@ impl NodeAgent {
             return;
         }
         self.next_heartbeat = now.mono + self.heartbeat_interval;
-        out.push(Output::Heartbeat(Heartbeat { usage: self.usage.clone() }));
+        out.push(Output::Heartbeat(Heartbeat {
+            usage: self.usage.clone(),
+        }));
         if self.pods.has_running_container() {
             out.push(Output::Runtime(RuntimeCommand::Stats));
             if !self.shared.config.steady_containers {
-                let measured = self.pods.limiting_storage().cloned().map(RuntimeCommand::MeasureStorage);
+                let measured = self
+                    .pods
+                    .limiting_storage()
+                    .cloned()
+                    .map(RuntimeCommand::MeasureStorage);
                 out.extend(measured.map(Output::Runtime));
             }
         } else {
@@ -289,9 +377,14 @@ impl NodeAgent {
         if !self.shared.config.checkpoints {
             return;
         }
-        let earliest = self.last_checkpoint.as_ref().map_or(now.mono, |(last, checkpoint)| {
-            *last + CHECKPOINT_INTERVAL.max(CHECKPOINT_INTERVAL_A_POD * checkpoint.pods.len() as u32)
-        });
+        let earliest = self
+            .last_checkpoint
+            .as_ref()
+            .map_or(now.mono, |(last, checkpoint)| {
+                *last
+                    + CHECKPOINT_INTERVAL
+                        .max(CHECKPOINT_INTERVAL_A_POD * checkpoint.pods.len() as u32)
+            });
         self.checkpoint_due.get_or_insert(earliest.max(now.mono));
     }
 
@@ -302,12 +395,16 @@ impl NodeAgent {
     fn checkpoint(&mut self, now: Now, out: &mut Vec<Output>) {
         // Starts gather until the tick, so that they share one write.
         let gathers = !self.shared.quiet && !self.shared.unsaved.is_empty();
-        if gathers || !self.may_checkpoint() || self.checkpoint_due.is_none_or(|due| due > now.mono) {
+        if gathers || !self.may_checkpoint() || self.checkpoint_due.is_none_or(|due| due > now.mono)
+        {
             return;
         }
         self.checkpoint_due = None;
         let checkpoint = self.pods.checkpoint(now, &self.shared.objects);
-        let changed = self.last_checkpoint.as_ref().is_none_or(|(_, last)| *last != checkpoint);
+        let changed = self
+            .last_checkpoint
+            .as_ref()
+            .is_none_or(|(_, last)| *last != checkpoint);
         if changed || !self.shared.unsaved.is_empty() {
             self.saving = Some(std::mem::take(&mut self.shared.unsaved));
             out.push(Output::Checkpoint(checkpoint.clone()));
@@ -315,9 +412,14 @@ impl NodeAgent {
         self.last_checkpoint = Some((now.mono, checkpoint));
     }
 
-    /// Starts the instances that the checkpoint records. After a failure they wait for the next attempt.
+    /// Starts the instances that the checkpoint records. After a failure they wait for the next
+    /// attempt.
     fn checkpoint_saved(&mut self, now: Now, result: &Result<(), String>, out: &mut Vec<Output>) {
-        let mut context = Context { now, shared: &mut self.shared, out };
+        let mut context = Context {
+            now,
+            shared: &mut self.shared,
+            out,
+        };
         for id in self.saving.take().into_iter().flatten() {
             self.pods.checkpoint_saved(&id, result, &mut context);
         }

@@ -47,10 +47,12 @@ pub struct ContainerCheckpoint {
     pub image_id: String,
     /// The crash loop's present wait, in milliseconds, and when it was last charged.
     pub backoff: Option<(u64, Timestamp)>,
-    /// Whether the latest instance had started: its `postStart` hook and its startup probe were over.
+    /// Whether the latest instance had started: its `postStart` hook and its startup probe were
+    /// over.
     #[serde(default)]
     pub started: bool,
-    /// Whether its readiness probe had succeeded last, or without one whether it had run long enough.
+    /// Whether its readiness probe had succeeded last, or without one whether it had run long
+    /// enough.
     #[serde(default)]
     pub ready: bool,
 }
@@ -73,16 +75,21 @@ impl ContainerCheckpoint {
         }
     }
 
-    /// Merges two checkpoints of one container. For the same instance either may be slightly older, so the further progress wins.
+    /// Merges two checkpoints of one container. For the same instance either may be slightly older,
+    /// so the further progress wins.
     pub(crate) fn newer(self, other: Self) -> Self {
         match self.instance.cmp(&other.instance) {
             Ordering::Less => other,
-            Ordering::Equal if self.terminated.is_none() && other.terminated.is_some() => {
-                Self { running_since: None, terminated: other.terminated, ..self }
-            }
-            Ordering::Equal => {
-                Self { started: self.started || other.started, ready: self.ready || other.ready, ..self }
-            }
+            Ordering::Equal if self.terminated.is_none() && other.terminated.is_some() => Self {
+                running_since: None,
+                terminated: other.terminated,
+                ..self
+            },
+            Ordering::Equal => Self {
+                started: self.started || other.started,
+                ready: self.ready || other.ready,
+                ..self
+            },
             Ordering::Greater => self,
         }
     }
@@ -115,7 +122,8 @@ fn write_pod<S: Serializer>(pod: &Arc<Object>, serializer: S) -> Result<S::Ok, S
 }
 
 fn read_pod<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<Object>, D::Error> {
-    pod_spec::object_of(Value::deserialize(deserializer)?).ok_or_else(|| serde::de::Error::custom("a pod has no uid"))
+    pod_spec::object_of(Value::deserialize(deserializer)?)
+        .ok_or_else(|| serde::de::Error::custom("a pod has no uid"))
 }
 
 /// The checkpoint of a whole node.

@@ -1,4 +1,5 @@
-//! A node's configuration: its name, size, address range and versions. Given once, when the agent is made.
+//! A node's configuration: its name, size, address range and versions. Given once, when the agent
+//! is made.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,7 +25,11 @@ pub struct Capacity {
 impl Default for Capacity {
     /// One core, 1 GiB, and Kubernetes' 110 pods.
     fn default() -> Self {
-        Self { cpu_millis: 1000, memory: 1 << 30, pods: 110 }
+        Self {
+            cpu_millis: 1000,
+            memory: 1 << 30,
+            pods: 110,
+        }
     }
 }
 
@@ -45,23 +50,39 @@ impl RuntimeInfo {
     pub fn wasm() -> Self {
         let handlers = Some(["wasm", "wasmtime"].map(str::to_owned).into());
         let features = BTreeSet::from([RuntimeFeature::Input, RuntimeFeature::Terminal]);
-        Self { scheme: "wasmtime".into(), features, handlers }
+        Self {
+            scheme: "wasmtime".into(),
+            features,
+            handlers,
+        }
     }
 
     /// The functions of the embedding program, which have no input and no terminal.
     pub fn functions() -> Self {
-        Self { scheme: "function".into(), features: BTreeSet::new(), handlers: Some(["function".to_owned()].into()) }
+        Self {
+            scheme: "function".into(),
+            features: BTreeSet::new(),
+            handlers: Some(["function".to_owned()].into()),
+        }
     }
 
     /// Docker Engine, with the features of Linux containers.
     pub fn docker() -> Self {
         let handlers = Some(["docker", "runc"].map(str::to_owned).into());
-        Self { scheme: "docker".into(), features: RuntimeFeature::of_linux(), handlers }
+        Self {
+            scheme: "docker".into(),
+            features: RuntimeFeature::of_linux(),
+            handlers,
+        }
     }
 
     /// A fake runtime, which has every feature and takes every pod.
     pub fn fake() -> Self {
-        Self { scheme: "fake".into(), features: RuntimeFeature::all(), handlers: None }
+        Self {
+            scheme: "fake".into(),
+            features: RuntimeFeature::all(),
+            handlers: None,
+        }
     }
 }
 
@@ -79,13 +100,15 @@ pub struct NodeConfig {
     pub taints: Vec<Value>,
     /// The capacity.
     pub capacity: Capacity,
-    /// The bytes of `memory` and of `ephemeral-storage` that are not allocatable, eviction thresholds included.
+    /// The bytes of `memory` and of `ephemeral-storage` that are not allocatable, eviction
+    /// thresholds included.
     pub reserved: BTreeMap<&'static str, u64>,
     /// The thresholds for [`crate::Input::Measured`].
     pub eviction: EvictionThresholds,
     /// Whole units of other resources, by name: `ephemeral-storage`, devices.
     pub extended: BTreeMap<String, u64>,
-    /// The pods' range: network and prefix length (8 to 30). Wasm pods have its upper half, containers the lower one.
+    /// The pods' range: network and prefix length (8 to 30). Wasm pods have its upper half,
+    /// containers the lower one.
     pub pod_range: (Ipv4Addr, u8),
     /// The node's own address: `InternalIP`, and `hostIP` of its pods.
     pub address: IpAddr,
@@ -107,30 +130,36 @@ pub struct NodeConfig {
     pub machine_id: String,
     /// `nodeInfo.bootID`: another one each time the agent starts.
     pub boot_id: String,
-    /// Its runtimes. A pod that asks for none runs on the only one, or on those that its images are for.
+    /// Its runtimes. A pod that asks for none runs on the only one, or on those that its images are
+    /// for.
     pub runtimes: BTreeMap<RuntimeKind, RuntimeInfo>,
     /// The node's own resolver. `dnsPolicy: Default` uses it, and the other policies forward to it.
     pub resolver: Resolver,
-    /// The addresses of the cluster's DNS as containers reach it; empty: there is none, and pods get the node's resolver.
+    /// The addresses of the cluster's DNS as containers reach it; empty: there is none, and pods
+    /// get the node's resolver.
     pub cluster_dns: Vec<IpAddr>,
     /// The most processes of a container (`podPidsLimit`); `None`: as many as the machine lets.
     pub processes_max: Option<u32>,
     /// The domain of the cluster's names, as in `web.default.svc.cluster.local`.
     pub cluster_domain: String,
-    /// Whether pods get the ServiceAccount tokens of their volumes; not where no container reads files.
+    /// Whether pods get the ServiceAccount tokens of their volumes; not where no container reads
+    /// files.
     pub service_account_tokens: bool,
     /// Whether every bound claim counts as mounted, for a node whose containers open no file.
     pub pretends_volumes: bool,
-    /// The absolute paths that no `hostPath` or PersistentVolume may show: the data and key directories, for example.
+    /// The absolute paths that no `hostPath` or PersistentVolume may show: the data and key
+    /// directories, for example.
     pub protected_paths: Vec<PathBuf>,
-    /// The absolute path of the folder in which the node makes the folders of claims, each with its PersistentVolume's name.
-    /// Pods mount those although they are below a protected path.
+    /// The absolute path of the folder in which the node makes the folders of claims, each with its
+    /// PersistentVolume's name. Pods mount those although they are below a protected path.
     pub volumes_dir: Option<PathBuf>,
-    /// Whether a passed probe holds until its container exits, and no pod uses the disk. The agent then repeats neither check.
+    /// Whether a passed probe holds until its container exits, and no pod uses the disk. The agent
+    /// then repeats neither check.
     pub steady_containers: bool,
     /// Whether the agent gives checkpoints.
     pub checkpoints: bool,
-    /// The longest wait of a crash loop (`crashLoopBackOff.maxContainerRestartPeriod`), 1 s to 300 s.
+    /// The longest wait of a crash loop (`crashLoopBackOff.maxContainerRestartPeriod`), 1 s to 300
+    /// s.
     pub crash_loop_max: Duration,
 }
 
@@ -193,12 +222,18 @@ impl NodeConfig {
 
     /// The scheme of a runtime's container ids. An unknown runtime counts as the first.
     pub(crate) fn runtime_scheme(&self, runtime: Option<RuntimeKind>) -> &str {
-        let info = runtime.and_then(|runtime| self.runtimes.get(&runtime)).or_else(|| self.runtimes.values().next());
+        let info = runtime
+            .and_then(|runtime| self.runtimes.get(&runtime))
+            .or_else(|| self.runtimes.values().next());
         info.map_or("", |info| info.scheme.as_str())
     }
 
     /// The runtime of a node that has exactly one.
     pub(crate) fn only_runtime(&self) -> Option<RuntimeKind> {
-        self.runtimes.keys().next().copied().filter(|_| self.runtimes.len() == 1)
+        self.runtimes
+            .keys()
+            .next()
+            .copied()
+            .filter(|_| self.runtimes.len() == 1)
     }
 }

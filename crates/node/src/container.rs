@@ -1,6 +1,7 @@
 //! One container of a pod, from its image to its end and its next start.
 //!
-//! It knows its own container only: the order among containers and the pod's end are the pod worker's.
+//! It knows its own container only: the order among containers and the pod's end are the pod
+//! worker's.
 
 mod image;
 mod lifecycle;
@@ -21,8 +22,8 @@ use coracle_api::typed::{
 };
 use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
-    RuntimeCommand, RuntimeKind, Security, Terminal,
+    ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult,
+    Propagation, PullId, RuntimeCommand, RuntimeKind, Security, Terminal,
 };
 
 use crate::context::Context;
@@ -39,12 +40,14 @@ use crate::{ContainerCheckpoint, reasons};
 const RETRY_INITIAL: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_mins(5);
 
-/// How long a failure to start shows as `RunContainerError`, which names the cause, before it shows as `CrashLoopBackOff`.
+/// How long a failure to start shows as `RunContainerError`, which names the cause, before it shows
+/// as `CrashLoopBackOff`.
 const RUN_ERROR_SHOWN: Duration = Duration::from_secs(10);
 
-/// How long a container without a readiness probe runs before it is ready, unless its runtime sees it listen. A kubelet looks at its
-/// containers about once a second, so a container that crashes at once is hardly ever ready there. Otherwise a rolling update would
-/// retire a copy that works for it.
+/// How long a container without a readiness probe runs before it is ready, unless its runtime sees
+/// it listen. A kubelet looks at its containers about once a second, so a container that crashes at
+/// once is hardly ever ready there. Otherwise a rolling update would retire a copy that works for
+/// it.
 const READY_AFTER: Duration = Duration::from_secs(1);
 
 /// Where a container is on its way.
@@ -57,7 +60,11 @@ pub(crate) enum Step {
     /// Its image is there, before its pod has a sandbox: the image says which runtime makes that.
     Pulled,
     /// The pull failed; `said` tells whether the status already reports the back-off.
-    PullBackOff { failed: Instant, until: Instant, said: bool },
+    PullBackOff {
+        failed: Instant,
+        until: Instant,
+        said: bool,
+    },
     /// An object that its spec refers to is missing.
     ConfigError,
     /// The agent has asked the runtime to create this instance.
@@ -70,8 +77,12 @@ pub(crate) enum Step {
     Starting,
     /// It runs; its `postStart` hook may not be over.
     Running,
-    /// It ended and waits for its next start; `say`: when that is to be reported, if it was not yet.
-    BackOff { until: Instant, say: Option<Instant> },
+    /// It ended and waits for its next start; `say`: when that is to be reported, if it was not
+    /// yet.
+    BackOff {
+        until: Instant,
+        say: Option<Instant>,
+    },
     /// It will not start (again).
     Ended,
 }
@@ -105,7 +116,10 @@ struct Stop {
 #[derive(Clone, Copy, Debug)]
 enum StopStep {
     /// The `preStop` hook: an answer that is waited for, or a sleep until a time.
-    Hook { id: Option<ProbeId>, until: Option<Instant> },
+    Hook {
+        id: Option<ProbeId>,
+        until: Option<Instant>,
+    },
     /// It was asked to end; `warn`: when an Event says that it still runs, unless one has.
     Asked { warn: Option<Instant> },
     /// It was killed.
@@ -140,7 +154,8 @@ pub(crate) struct Container {
     /// The logins of the last pull, and whether the agent has reported that pull.
     logins: Vec<Login>,
     said_pulling: bool,
-    /// Whether the image changed during that pull, so that a failure says nothing about the next one.
+    /// Whether the image changed during that pull, so that a failure says nothing about the next
+    /// one.
     is_pull_outdated: bool,
     /// The runtime that its image has to be for; `None`: any that the node has.
     pub(crate) only: Option<RuntimeKind>,
@@ -176,8 +191,15 @@ pub(crate) struct Container {
 
 impl Container {
     /// A container that has not begun.
-    pub(crate) fn new(role: Role, spec: typed::Container<'_>, pod: &PodView, crash_loop_max: Duration) -> Self {
-        let named = spec.restart_policy().map(|policy| RestartPolicy::parse(Some(policy)));
+    pub(crate) fn new(
+        role: Role,
+        spec: typed::Container<'_>,
+        pod: &PodView,
+        crash_loop_max: Duration,
+    ) -> Self {
+        let named = spec
+            .restart_policy()
+            .map(|policy| RestartPolicy::parse(Some(policy)));
         let policy = match (role, named.unwrap_or_else(|| pod.restart_policy())) {
             (Role::Sidecar, _) => RestartPolicy::Always,
             (Role::Init, RestartPolicy::Always) => RestartPolicy::OnFailure,
@@ -231,7 +253,11 @@ impl Container {
 
     /// The id of the latest instance.
     pub(crate) fn id(&self, pod: &PodView) -> Option<ContainerId> {
-        Some(ContainerId { pod: pod.uid.clone(), container: self.spec.name.clone(), instance: self.instance? })
+        Some(ContainerId {
+            pod: pod.uid.clone(),
+            container: self.spec.name.clone(),
+            instance: self.instance?,
+        })
     }
 
     /// `ready`: its probes and its program agree.
@@ -241,7 +267,9 @@ impl Container {
 
     /// Whether it runs for the first time, and only [`READY_AFTER`] keeps it from being ready.
     pub(crate) fn is_about_to_be_ready(&self) -> bool {
-        self.ready_at.is_some() && self.instance == Some(0) && matches!(self.role, Role::Main | Role::Sidecar)
+        self.ready_at.is_some()
+            && self.instance == Some(0)
+            && matches!(self.role, Role::Main | Role::Sidecar)
     }
 
     /// Its program said whether it is ready.
@@ -254,9 +282,14 @@ impl Container {
     /// The runtime saw it listen.
     pub(crate) fn is_listening(&mut self, id: &ContainerId) {
         if self.is_alive() && self.instance == Some(id.instance) {
-            // The first probe often precedes the listener. A kubelet also probes an unready container outside its period.
+            // The first probe often precedes the listener. A kubelet also probes an unready
+            // container outside its period.
             if !self.listens && !self.ready {
-                for prober in self.probers.iter_mut().filter(|prober| prober.kind == ProbeKind::Readiness) {
+                for prober in self
+                    .probers
+                    .iter_mut()
+                    .filter(|prober| prober.kind == ProbeKind::Readiness)
+                {
                     prober.skip_period();
                 }
             }
@@ -272,7 +305,11 @@ impl Container {
 
     /// Whether it ended for good, successfully.
     pub(crate) fn has_succeeded(&self) -> bool {
-        self.step == Step::Ended && self.terminated.as_ref().is_some_and(|end| end.exit_code == 0)
+        self.step == Step::Ended
+            && self
+                .terminated
+                .as_ref()
+                .is_some_and(|end| end.exit_code == 0)
     }
 
     /// Whether it ended for good, and not successfully.
@@ -282,17 +319,28 @@ impl Container {
 
     /// Whether an init container lets the next one begin.
     pub(crate) fn lets_next_begin(&self) -> bool {
-        if self.role == Role::Sidecar { self.started } else { self.has_succeeded() }
+        if self.role == Role::Sidecar {
+            self.started
+        } else {
+            self.has_succeeded()
+        }
     }
 
     /// When it wants to be advanced again.
     pub(crate) fn next_wakeup(&self) -> Option<Instant> {
         let step = match self.step {
-            Step::PullBackOff { failed, said: false, until } => Some(until.min(failed + image::ERR_IMAGE_PULL_SHOWN)),
-            Step::BackOff { until, say: Some(say) } => Some(until.min(say)),
-            Step::PullBackOff { until, .. } | Step::CreateBackOff { until } | Step::BackOff { until, .. } => {
-                Some(until)
-            }
+            Step::PullBackOff {
+                failed,
+                said: false,
+                until,
+            } => Some(until.min(failed + image::ERR_IMAGE_PULL_SHOWN)),
+            Step::BackOff {
+                until,
+                say: Some(say),
+            } => Some(until.min(say)),
+            Step::PullBackOff { until, .. }
+            | Step::CreateBackOff { until }
+            | Step::BackOff { until, .. } => Some(until),
             _ => None,
         };
         let stop = self.stop.as_ref().and_then(|stop| match stop.step {
@@ -303,8 +351,15 @@ impl Container {
         });
         let hook = self.post_start.and_then(|hook| hook.until);
         let probes = self.probers.iter().filter_map(Prober::next).min();
-        let resize = self.resizing.as_ref().and_then(|resizing| resizing.retry).filter(|_| !self.is_stopping());
-        [step, stop, hook, probes, resize, self.ready_at].into_iter().flatten().min()
+        let resize = self
+            .resizing
+            .as_ref()
+            .and_then(|resizing| resizing.retry)
+            .filter(|_| !self.is_stopping());
+        [step, stop, hook, probes, resize, self.ready_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether one of its probes will run again.
@@ -323,7 +378,10 @@ impl Container {
                 self.crash_loop.charge(now, self.finished);
                 self.begin_pull(pod, context);
             }
-            Step::BackOff { until, say: Some(say) } if say <= now => {
+            Step::BackOff {
+                until,
+                say: Some(say),
+            } if say <= now => {
                 self.step = Step::BackOff { until, say: None };
                 self.say_back_off(pod, context);
             }
@@ -334,7 +392,12 @@ impl Container {
     }
 
     /// Retries a creation that failed for a missing object.
-    pub(crate) fn objects_changed(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
+    pub(crate) fn objects_changed(
+        &mut self,
+        pod: &PodView,
+        address: IpAddr,
+        context: &mut Context<'_>,
+    ) {
         match self.step {
             Step::ConfigError => self.create(pod, address, context),
             Step::PullBackOff { .. } if context.logins(pod, self.image()).0 != self.logins => {
@@ -376,48 +439,76 @@ impl Container {
     ) -> Result<ContainerSpec, String> {
         let shared = &*context.shared;
         let own = self.spec.fields();
-        let runtime = self.runtime.and_then(|runtime| shared.config.runtimes.get(&runtime));
-        let features = runtime.map(|runtime| &runtime.features).ok_or("the container has no runtime yet")?;
+        let runtime = self
+            .runtime
+            .and_then(|runtime| shared.config.runtimes.get(&runtime));
+        let features = runtime
+            .map(|runtime| &runtime.features)
+            .ok_or("the container has no runtime yet")?;
         feature::check(pod.spec().json(), list_of(self.role), self.name(), features)?;
         let security = match self.runtime {
             // To ignore the annotation would leave open what the user believes closed.
-            Some(RuntimeKind::Container | RuntimeKind::Function) if pod.annotations().get(ALLOWED_HOSTS).is_some() => {
+            Some(RuntimeKind::Container | RuntimeKind::Function)
+                if pod.annotations().get(ALLOWED_HOSTS).is_some() =>
+            {
                 return Err(format!(
                     "the annotation {ALLOWED_HOSTS} restricts only WebAssembly; use a NetworkPolicy for a pod with containers"
                 ));
             }
             Some(RuntimeKind::Container) => security::of(pod, own, &self.image_user)?,
             _ => {
-                let read_only_root = own.security_context().read_only_root_filesystem() == Some(true);
-                Security { read_only_root, ..Security::default() }
+                let read_only_root =
+                    own.security_context().read_only_root_filesystem() == Some(true);
+                Security {
+                    read_only_root,
+                    ..Security::default()
+                }
             }
         };
-        let downward = Downward { pod, config: &shared.config, address: Some(address) };
+        let downward = Downward {
+            pod,
+            config: &shared.config,
+            address: Some(address),
+        };
         let environment = Environment::resolve(own, &shared.objects, downward)?;
         let expand_all = |texts: List<'_, &str>| -> Result<Vec<String>, String> {
             texts.map(|text| environment.expand(text)).collect()
         };
-        let mounts = own.volume_mounts().map(|mount| mount_of(mount, &environment));
+        let mounts = own
+            .volume_mounts()
+            .map(|mount| mount_of(mount, &environment));
         let mut mounts = mounts.collect::<Result<Vec<Mount>, String>>()?;
         for volume in crate::volume::claim::read_only(pod) {
             for mount in &mut mounts {
                 mount.read_only |= mount.volume == volume;
             }
         }
-        let ports = own.ports().filter(|port| matches!(port.protocol(), "" | "TCP"));
+        let ports = own
+            .ports()
+            .filter(|port| matches!(port.protocol(), "" | "TCP"));
         Ok(ContainerSpec {
-            id: ContainerId { pod: pod.uid.clone(), container: self.spec.name.clone(), instance },
+            id: ContainerId {
+                pod: pod.uid.clone(),
+                container: self.spec.name.clone(),
+                instance,
+            },
             runtime: self.runtime,
             image: self.image().to_owned(),
             command: expand_all(own.command())?,
             args: expand_all(own.args())?,
             working_dir: non_empty(own.working_dir()).map(str::to_owned),
             mounts,
-            ports: ports.filter_map(|port| u16::try_from(port.container_port()).ok()).collect(),
+            ports: ports
+                .filter_map(|port| u16::try_from(port.container_port()).ok())
+                .collect(),
             limits: self.allocated(pod).limits(pod, &shared.config),
             storage: storage::limits(pod, own),
             security,
-            terminal: Terminal { stdin: own.stdin(), stdin_once: own.stdin_once(), tty: own.tty() },
+            terminal: Terminal {
+                stdin: own.stdin(),
+                stdin_once: own.stdin_once(),
+                tty: own.tty(),
+            },
             pod: pod.told_metadata(&shared.config.name),
             course: self.role.course(pod.restart_policy()),
             stop_signal: own.lifecycle().stop_signal().map(str::to_owned),
@@ -436,7 +527,11 @@ impl Container {
         result: Result<Option<String>, ContainerError>,
         context: &mut Context<'_>,
     ) {
-        if self.step != (Step::Creating { instance: id.instance }) {
+        if self.step
+            != (Step::Creating {
+                instance: id.instance,
+            })
+        {
             return;
         }
         match result {
@@ -447,7 +542,13 @@ impl Container {
                     self.last = Some(end);
                 }
                 self.create_backoff.reset();
-                self.event(pod, context, EventType::Normal, reasons::CREATED, "Container created".into());
+                self.event(
+                    pod,
+                    context,
+                    EventType::Normal,
+                    reasons::CREATED,
+                    "Container created".into(),
+                );
                 if context.shared.config.checkpoints && self.has_recorded_start() {
                     self.step = Step::Created;
                     context.shared.unsaved.push(id.clone());
@@ -456,7 +557,12 @@ impl Container {
                 }
             }
             Err(ContainerError::Config(message)) => {
-                self.create_failed(pod, reasons::CREATE_CONTAINER_CONFIG_ERROR, message, context);
+                self.create_failed(
+                    pod,
+                    reasons::CREATE_CONTAINER_CONFIG_ERROR,
+                    message,
+                    context,
+                );
             }
             Err(ContainerError::Create(message)) => {
                 self.create_failed(pod, reasons::CREATE_CONTAINER_ERROR, message, context);
@@ -469,15 +575,24 @@ impl Container {
         }
     }
 
-    fn create_failed(&mut self, pod: &PodView, reason: &'static str, message: String, context: &mut Context<'_>) {
+    fn create_failed(
+        &mut self,
+        pod: &PodView,
+        reason: &'static str,
+        message: String,
+        context: &mut Context<'_>,
+    ) {
         self.resizing = None;
         self.waiting = Some((reason, message));
         self.fail_event(pod, context);
-        self.step = Step::CreateBackOff { until: context.now.mono + self.create_backoff.next_wait() };
+        self.step = Step::CreateBackOff {
+            until: context.now.mono + self.create_backoff.next_wait(),
+        };
     }
 
-    /// Whether it has an instance that a checkpoint must record before its start. After a crash the agent would otherwise run it a
-    /// second time. A container with the policy `Always` runs again in any case, so its start does not wait for the disk.
+    /// Whether it has an instance that a checkpoint must record before its start. After a crash the
+    /// agent would otherwise run it a second time. A container with the policy `Always` runs again
+    /// in any case, so its start does not wait for the disk.
     pub(crate) fn has_recorded_start(&self) -> bool {
         self.instance.is_some() && self.restart_rules.policy() != RestartPolicy::Always
     }
@@ -493,9 +608,13 @@ impl Container {
         if self.step != Step::Created || self.instance != Some(id.instance) {
             return;
         }
-        let Err(why) = result else { return self.start(id, context) };
+        let Err(why) = result else {
+            return self.start(id, context);
+        };
         context.shared.unsaved.push(id.clone());
-        let message = format!("the node cannot record the container's start on its disk, and tries again: {why}");
+        let message = format!(
+            "the node cannot record the container's start on its disk, and tries again: {why}"
+        );
         let waiting = Some((reasons::CREATE_CONTAINER_ERROR, message));
         if self.waiting != waiting {
             self.waiting = waiting;
@@ -509,15 +628,37 @@ impl Container {
     }
 
     /// The runtime compiles the image before it creates the instance.
-    pub(crate) fn compiling(&mut self, pod: &PodView, id: &ContainerId, message: String, context: &mut Context<'_>) {
-        if self.step == (Step::Creating { instance: id.instance }) {
-            self.event(pod, context, EventType::Normal, reasons::COMPILING, message.clone());
+    pub(crate) fn compiling(
+        &mut self,
+        pod: &PodView,
+        id: &ContainerId,
+        message: String,
+        context: &mut Context<'_>,
+    ) {
+        if self.step
+            == (Step::Creating {
+                instance: id.instance,
+            })
+        {
+            self.event(
+                pod,
+                context,
+                EventType::Normal,
+                reasons::COMPILING,
+                message.clone(),
+            );
             self.waiting = Some((reasons::COMPILING, message));
         }
     }
 
     /// Reports a warning of the runtime. The Events of further starts add to the first one's count.
-    pub(crate) fn warn(&mut self, pod: &PodView, reason: &'static str, message: String, context: &mut Context<'_>) {
+    pub(crate) fn warn(
+        &mut self,
+        pod: &PodView,
+        reason: &'static str,
+        message: String,
+        context: &mut Context<'_>,
+    ) {
         self.event(pod, context, EventType::Warning, reason, message);
     }
 
@@ -540,7 +681,13 @@ impl Container {
                 self.began = context.now.mono;
                 self.ran_before = Duration::ZERO;
                 self.running_since = Some(context.now.wall);
-                self.event(pod, context, EventType::Normal, reasons::STARTED, "Container started".into());
+                self.event(
+                    pod,
+                    context,
+                    EventType::Normal,
+                    reasons::STARTED,
+                    "Container started".into(),
+                );
                 self.begin_post_start(pod, address, context);
             }
             Err(error) => self.start_failed(pod, error.message().to_owned(), context),
@@ -568,7 +715,13 @@ impl Container {
     }
 
     /// The instance ended.
-    pub(crate) fn exited(&mut self, pod: &PodView, id: &ContainerId, exit: Exit, context: &mut Context<'_>) {
+    pub(crate) fn exited(
+        &mut self,
+        pod: &PodView,
+        id: &ContainerId,
+        exit: Exit,
+        context: &mut Context<'_>,
+    ) {
         if !self.is_alive() || self.instance != Some(id.instance) {
             return;
         }
@@ -579,8 +732,12 @@ impl Container {
         };
         let falls_back = self.spec.fields().termination_message_policy() == "FallbackToLogsOnError";
         let message = exit.message.filter(|message| !message.is_empty());
-        let message = message.filter(|message| !falls_back || message != coracle_runtime::EXIT_STATUS_UNKNOWN);
-        let message = message.or_else(|| exit.log_tail.filter(|tail| falls_back && exit.code != 0 && !tail.is_empty()));
+        let message = message
+            .filter(|message| !falls_back || message != coracle_runtime::EXIT_STATUS_UNKNOWN);
+        let message = message.or_else(|| {
+            exit.log_tail
+                .filter(|tail| falls_back && exit.code != 0 && !tail.is_empty())
+        });
         if let Some(before) = self.terminated.take() {
             self.last = Some(before);
         }
@@ -599,7 +756,12 @@ impl Container {
     }
 
     /// Whether and when it starts again, after it ended just now.
-    fn decide_restart(&mut self, pod: &PodView, stopped: Option<StopReason>, context: &mut Context<'_>) {
+    fn decide_restart(
+        &mut self,
+        pod: &PodView,
+        stopped: Option<StopReason>,
+        context: &mut Context<'_>,
+    ) {
         let now = context.now.mono;
         self.finished = now;
         self.running_since = None;
@@ -619,18 +781,28 @@ impl Container {
                 self.restarts_all = true;
                 false
             }
-            stopped => self.restart_rules.restarts(code, stopped == Some(StopReason::Unhealthy)),
+            stopped => self
+                .restart_rules
+                .restarts(code, stopped == Some(StopReason::Unhealthy)),
         };
         if restarts && !self.restart_rules.restarts(code, false) {
-            // The API server would take the state `terminated` for final, and refuse every later status.
-            self.waiting = Some((reasons::CONTAINER_CREATING, "The container starts again".into()));
+            // The API server would take the state `terminated` for final, and refuse every later
+            // status.
+            self.waiting = Some((
+                reasons::CONTAINER_CREATING,
+                "The container starts again".into(),
+            ));
         }
         if !restarts {
             self.waiting = None;
             self.step = Step::Ended;
-        } else if let Some((until, _)) = self.crash_loop.wait(now).filter(|(until, _)| *until > now) {
+        } else if let Some((until, _)) = self.crash_loop.wait(now).filter(|(until, _)| *until > now)
+        {
             let could_not_start = matches!(self.waiting, Some((reasons::RUN_CONTAINER_ERROR, _)));
-            self.step = Step::BackOff { until, say: could_not_start.then(|| now + RUN_ERROR_SHOWN) };
+            self.step = Step::BackOff {
+                until,
+                say: could_not_start.then(|| now + RUN_ERROR_SHOWN),
+            };
             if !could_not_start {
                 self.say_back_off(pod, context);
             }
@@ -642,8 +814,16 @@ impl Container {
 
     /// `state.waiting` of a crash loop.
     fn crash_loop_message(&self, pod: &PodView) -> String {
-        let wait = go_duration(self.crash_loop.entry().map_or(Duration::ZERO, |(wait, _)| wait));
-        format!("back-off {wait} restarting failed container={} pod={}", self.name(), pod.full_name())
+        let wait = go_duration(
+            self.crash_loop
+                .entry()
+                .map_or(Duration::ZERO, |(wait, _)| wait),
+        );
+        format!(
+            "back-off {wait} restarting failed container={} pod={}",
+            self.name(),
+            pod.full_name()
+        )
     }
 
     fn say_back_off(&mut self, pod: &PodView, context: &mut Context<'_>) {
@@ -653,7 +833,8 @@ impl Container {
             "default" => String::new(),
             namespace => format!(" -n {namespace}"),
         };
-        // Coracle adds this hint. The first failure usually holds the evidence, and users would not find its log.
+        // Coracle adds this hint. The first failure usually holds the evidence, and users would not
+        // find its log.
         let event = format!(
             "Back-off restarting failed container {name} in pod {full_name}; what it printed when it first failed: \
              coracle logs {}{namespace} -c {name} --instance first",
@@ -666,16 +847,33 @@ impl Container {
     /// Marks a container as lost when its pod ends before its exit was seen.
     pub(crate) fn mark_lost(&mut self, message: &str, now: Timestamp) {
         if self.terminated.is_none() {
-            let end = lost(self.instance.unwrap_or_default(), self.running_since.take(), message, now);
-            self.terminated = Some(Termination { runtime_id: self.runtime_id.clone(), ..end });
+            let end = lost(
+                self.instance.unwrap_or_default(),
+                self.running_since.take(),
+                message,
+                now,
+            );
+            self.terminated = Some(Termination {
+                runtime_id: self.runtime_id.clone(),
+                ..end
+            });
         }
         self.waiting = None;
     }
 
     /// `Error: <waiting message>`, as failures to create and start a container are told.
     fn fail_event(&self, pod: &PodView, context: &mut Context<'_>) {
-        let message = self.waiting.as_ref().map_or("", |(_, message)| message.as_str());
-        self.event(pod, context, EventType::Warning, reasons::FAILED, format!("Error: {message}"));
+        let message = self
+            .waiting
+            .as_ref()
+            .map_or("", |(_, message)| message.as_str());
+        self.event(
+            pod,
+            context,
+            EventType::Warning,
+            reasons::FAILED,
+            format!("Error: {message}"),
+        );
     }
 
     pub(crate) fn event(
@@ -691,7 +889,8 @@ impl Container {
     }
 }
 
-/// A mount with its path inside the volume resolved. The error is the message of `CreateContainerConfigError`, in the kubelet's words.
+/// A mount with its path inside the volume resolved. The error is the message of
+/// `CreateContainerConfigError`, in the kubelet's words.
 fn mount_of(mount: VolumeMount<'_>, environment: &Environment) -> Result<Mount, String> {
     let sub_path = match non_empty(mount.sub_path_expr()) {
         Some(expression) => Some(environment.expand_path(expression)?),
@@ -701,10 +900,14 @@ fn mount_of(mount: VolumeMount<'_>, environment: &Environment) -> Result<Mount, 
     if let Some(path) = &sub_path {
         crate::spec::budget::levels(path)?;
         if path.starts_with('/') {
-            return Err(format!("error SubPath `{path}` must not be an absolute path"));
+            return Err(format!(
+                "error SubPath `{path}` must not be an absolute path"
+            ));
         }
         if path.split('/').any(|part| part == "..") {
-            return Err(format!("unable to provision SubPath `{path}`: must not contain '..'"));
+            return Err(format!(
+                "unable to provision SubPath `{path}`: must not contain '..'"
+            ));
         }
     }
     Ok(Mount {
@@ -730,7 +933,12 @@ const fn list_of(role: Role) -> &'static str {
 }
 
 /// The status of a container whose exit the agent never saw.
-fn lost(instance: u32, started_at: Option<Timestamp>, message: &str, now: Timestamp) -> Termination {
+fn lost(
+    instance: u32,
+    started_at: Option<Timestamp>,
+    message: &str,
+    now: Timestamp,
+) -> Termination {
     Termination {
         instance,
         runtime_id: None,

@@ -7,7 +7,9 @@ use std::time::Duration;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::{Request, Uid};
 use coracle_base::Now;
-use coracle_runtime::{ContainerId, Login, ProbeAction, ProbeId, PullId, PullPolicy, RuntimeCommand, RuntimeKind};
+use coracle_runtime::{
+    ContainerId, Login, ProbeAction, ProbeId, PullId, PullPolicy, RuntimeCommand, RuntimeKind,
+};
 
 use crate::address::Addresses;
 use crate::objects::Objects;
@@ -51,7 +53,8 @@ pub(crate) struct Shared {
     pub(crate) next_request: u64,
 }
 
-/// A pull without an answer: containers that want the same of the same registry as the same user share one.
+/// A pull without an answer: containers that want the same of the same registry as the same user
+/// share one.
 #[derive(Clone, Debug)]
 pub(crate) struct Pull {
     pub(crate) image: String,
@@ -78,7 +81,8 @@ impl Context<'_> {
         self.out.push(Output::Runtime(command));
     }
 
-    /// Asks for an image for a pod, unless the same was asked already and not answered yet; also whether it is being fetched.
+    /// Asks for an image for a pod, unless the same was asked already and not answered yet; also
+    /// whether it is being fetched.
     pub(crate) fn pull(
         &mut self,
         pod: &Uid,
@@ -88,7 +92,10 @@ impl Context<'_> {
         runtime: Option<RuntimeKind>,
     ) -> (PullId, bool) {
         let same = |pull: &Pull| {
-            pull.image == image && pull.policy == policy && pull.logins == logins && pull.runtime == runtime
+            pull.image == image
+                && pull.policy == policy
+                && pull.logins == logins
+                && pull.runtime == runtime
         };
         if let Some((id, pull)) = self.shared.pulls.iter_mut().find(|(_, pull)| same(pull)) {
             pull.pods.insert(pod.clone());
@@ -99,9 +106,22 @@ impl Context<'_> {
         let image = image.to_owned();
         let logins = logins.to_vec();
         let pods = BTreeSet::from([pod.clone()]);
-        let pull = Pull { image: image.clone(), policy, logins: logins.clone(), runtime, fetching: false, pods };
+        let pull = Pull {
+            image: image.clone(),
+            policy,
+            logins: logins.clone(),
+            runtime,
+            fetching: false,
+            pods,
+        };
         self.shared.pulls.insert(id, pull);
-        self.command(RuntimeCommand::PullImage { pull: id, image, policy, logins, runtime });
+        self.command(RuntimeCommand::PullImage {
+            pull: id,
+            image,
+            policy,
+            logins,
+            runtime,
+        });
         (id, false)
     }
 
@@ -117,7 +137,13 @@ impl Context<'_> {
         self.shared.next_probe += 1;
         self.shared.probes.insert(probe, id.pod.clone());
         let timeout_millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        self.command(RuntimeCommand::Probe { id: probe, container: id, address, action, timeout_millis });
+        self.command(RuntimeCommand::Probe {
+            id: probe,
+            container: id,
+            address,
+            action,
+            timeout_millis,
+        });
         probe
     }
 

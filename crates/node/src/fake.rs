@@ -1,8 +1,9 @@
 //! A fake runtime: it runs nothing, and answers by a script for each image.
 //!
-//! It is the runtime of fake nodes and of simulations and tests. Without a script images are present, and containers start at once and are
-//! ready. Init containers end at once, and other finite ones after a second, or as their pod's annotations say. It is pure: a command gives
-//! the events that it leads to, each after a delay.
+//! It is the runtime of fake nodes and of simulations and tests. Without a script images are
+//! present, and containers start at once and are ready. Init containers end at once, and other
+//! finite ones after a second, or as their pod's annotations say. It is pure: a command gives the
+//! events that it leads to, each after a delay.
 
 mod annotations;
 mod resume;
@@ -14,9 +15,9 @@ use coracle_api::typed::Pod;
 use coracle_api::{Object, Uid};
 use coracle_base::Now;
 use coracle_runtime::{
-    ClaimsUse, ContainerError, ContainerId, ContainerSpec, DiskUse, ExistingContainer, Exit, ImageError, ImageInfo,
-    Login, ProbeResult, PullId, RuntimeCommand, RuntimeEvent, RuntimeKind, StorageUse, Usage, VolumeSource,
-    check_memory_limit,
+    ClaimsUse, ContainerError, ContainerId, ContainerSpec, DiskUse, ExistingContainer, Exit,
+    ImageError, ImageInfo, Login, ProbeResult, PullId, RuntimeCommand, RuntimeEvent, RuntimeKind,
+    StorageUse, Usage, VolumeSource, check_memory_limit,
 };
 
 use crate::spec::pod_spec::ANNOTATIONS;
@@ -36,11 +37,14 @@ pub struct Script {
     pub of_processes: bool,
     /// The error of each creation or start of a container.
     pub start: Option<ContainerError>,
-    /// When and how the containers exit after their start. Without it they run until they are stopped.
+    /// When and how the containers exit after their start. Without it they run until they are
+    /// stopped.
     pub exit: Option<(Duration, Exit)>,
-    /// How long after its start a container listens and its probes succeed. Without a probe it is ready after at most a second.
+    /// How long after its start a container listens and its probes succeed. Without a probe it is
+    /// ready after at most a second.
     pub ready_after: Duration,
-    /// How long a container takes to end when it is asked to; `None`: it does not, and must be killed.
+    /// How long a container takes to end when it is asked to; `None`: it does not, and must be
+    /// killed.
     pub stop_after: Option<Duration>,
     /// A container with this variable and value in its environment does not end by itself.
     pub healed_by: Option<(String, String)>,
@@ -49,48 +53,82 @@ pub struct Script {
 impl Script {
     /// Runs for ever, is ready at once, ends at once when asked.
     pub fn runs() -> Self {
-        Self { stop_after: Some(Duration::ZERO), ..Self::default() }
+        Self {
+            stop_after: Some(Duration::ZERO),
+            ..Self::default()
+        }
     }
 
-    /// Ends with `code` at a fixed time after each start, and listens after a second, if it still runs by then.
+    /// Ends with `code` at a fixed time after each start, and listens after a second, if it still
+    /// runs by then.
     pub fn exits(after: Duration, code: i32) -> Self {
-        let exit = Exit { code, signal: None, reason: None, message: None, log_tail: None };
-        Self { exit: Some((after, exit)), ..Self::ready_after(Duration::from_secs(1)) }
+        let exit = Exit {
+            code,
+            signal: None,
+            reason: None,
+            message: None,
+            log_tail: None,
+        };
+        Self {
+            exit: Some((after, exit)),
+            ..Self::ready_after(Duration::from_secs(1))
+        }
     }
 
     /// Runs for ever, as a Linux container.
     pub fn of_processes() -> Self {
-        Self { of_processes: true, ..Self::runs() }
+        Self {
+            of_processes: true,
+            ..Self::runs()
+        }
     }
 
     /// The image cannot be fetched, for this reason.
     pub fn pull_error(why: &str) -> Self {
-        Self { pull: Some(ImageError::Pull(why.into())), ..Self::runs() }
+        Self {
+            pull: Some(ImageError::Pull(why.into())),
+            ..Self::runs()
+        }
     }
 
     /// Only this user may fetch the image, which takes a second.
     pub fn private(user: &str) -> Self {
-        Self { pull_as: Some(user.into()), pull_takes: Some(Duration::from_secs(1)), ..Self::runs() }
+        Self {
+            pull_as: Some(user.into()),
+            pull_takes: Some(Duration::from_secs(1)),
+            ..Self::runs()
+        }
     }
 
     /// A container of this image cannot be started, for this reason.
     pub fn never_starts(why: &str) -> Self {
-        Self { start: Some(ContainerError::Run(why.into())), ..Self::runs() }
+        Self {
+            start: Some(ContainerError::Run(why.into())),
+            ..Self::runs()
+        }
     }
 
     /// The same, but containers with this variable in their environment run for ever.
     #[must_use]
     pub fn unless_env(self, name: &str, value: &str) -> Self {
-        Self { healed_by: Some((name.into(), value.into())), ..self }
+        Self {
+            healed_by: Some((name.into(), value.into())),
+            ..self
+        }
     }
 
-    /// Its probes succeed from `after` its start. Without a probe it is ready after at most a second.
+    /// Its probes succeed from `after` its start. Without a probe it is ready after at most a
+    /// second.
     pub fn ready_after(after: Duration) -> Self {
-        Self { ready_after: after, ..Self::runs() }
+        Self {
+            ready_after: after,
+            ..Self::runs()
+        }
     }
 }
 
-/// A runtime that runs nothing. The driver holds each event until it is due, checks [`Self::is_current`], and gives it to the agent.
+/// A runtime that runs nothing. The driver holds each event until it is due, checks
+/// [`Self::is_current`], and gives it to the agent.
 #[derive(Clone, Debug, Default)]
 pub struct FakeRuntime {
     scripts: BTreeMap<String, Script>,
@@ -123,7 +161,16 @@ impl Container {
         let image = spec.image.clone();
         let env = spec.env.clone();
         let load = load.map(|load| (load, now));
-        Ok(Self { image, env, pretends, load, used_nanos: 0, started: None, ran_before: Duration::ZERO, exit: None })
+        Ok(Self {
+            image,
+            env,
+            pretends,
+            load,
+            used_nanos: 0,
+            started: None,
+            ran_before: Duration::ZERO,
+            exit: None,
+        })
     }
 
     fn is_running(&self) -> bool {
@@ -134,7 +181,8 @@ impl Container {
     fn cpu_nanos(&self, now: Now) -> u64 {
         let since = self.load.map_or(0, |(load, since)| {
             // A thousandth of a core takes a nanosecond of each microsecond.
-            let micros = u64::try_from(now.mono.saturating_since(since.mono).as_micros()).unwrap_or(u64::MAX);
+            let micros = u64::try_from(now.mono.saturating_since(since.mono).as_micros())
+                .unwrap_or(u64::MAX);
             micros.saturating_mul(load.cpu_millis)
         });
         self.used_nanos.saturating_add(since)
@@ -142,7 +190,11 @@ impl Container {
 
     fn usage(&self, now: Now) -> Option<Usage> {
         let (load, _) = self.load.filter(|_| self.is_running())?;
-        Some(Usage { cpu_nanos: self.cpu_nanos(now), memory_bytes: load.memory, ..Usage::default() })
+        Some(Usage {
+            cpu_nanos: self.cpu_nanos(now),
+            memory_bytes: load.memory,
+            ..Usage::default()
+        })
     }
 }
 
@@ -169,10 +221,14 @@ impl FakeRuntime {
 
     /// How many containers run.
     pub fn running(&self) -> usize {
-        self.containers.values().filter(|container| container.is_running()).count()
+        self.containers
+            .values()
+            .filter(|container| container.is_running())
+            .count()
     }
 
-    /// Whether any pod has ever pretended a usage. Until then every answer to [`RuntimeCommand::Stats`] is empty.
+    /// Whether any pod has ever pretended a usage. Until then every answer to
+    /// [`RuntimeCommand::Stats`] is empty.
     pub fn has_had_load(&self) -> bool {
         self.has_had_load
     }
@@ -180,15 +236,25 @@ impl FakeRuntime {
     /// Reads a changed pod's usage annotations, and ignores invalid ones.
     pub fn pod_changed(&mut self, pod: &Object, now: Now) {
         // Most pods say nothing, and need not be read for that.
-        let Some(uid) = &pod.metadata().uid else { return };
-        let names_usage = || std::str::from_utf8(pod.body()).is_ok_and(|text| text.contains(annotations::USAGE));
-        if !self.has_load(uid).is_some_and(|has_load| has_load || names_usage()) {
+        let Some(uid) = &pod.metadata().uid else {
+            return;
+        };
+        let names_usage =
+            || std::str::from_utf8(pod.body()).is_ok_and(|text| text.contains(annotations::USAGE));
+        if !self
+            .has_load(uid)
+            .is_some_and(|has_load| has_load || names_usage())
+        {
             return;
         }
         let value = pod.fields(ANNOTATIONS);
         let pairs = Pod(&value).metadata().annotations().entries();
-        let annotations = pairs.map(|(name, value)| (name.into(), value.into())).collect();
-        let Ok(load) = annotations::load(&annotations) else { return };
+        let annotations = pairs
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect();
+        let Ok(load) = annotations::load(&annotations) else {
+            return;
+        };
         self.has_had_load |= load.is_some();
         for (_, container) in self.containers.iter_mut().filter(|(id, _)| id.pod == *uid) {
             if container.load.map(|(load, _)| load) != load {
@@ -200,8 +266,15 @@ impl FakeRuntime {
 
     /// `None` for a pod without containers.
     fn has_load(&self, pod: &Uid) -> Option<bool> {
-        let first = ContainerId { pod: pod.clone(), container: String::new(), instance: 0 };
-        let of_pod = self.containers.range(first..).take_while(|(id, _)| id.pod == *pod);
+        let first = ContainerId {
+            pod: pod.clone(),
+            container: String::new(),
+            instance: 0,
+        };
+        let of_pod = self
+            .containers
+            .range(first..)
+            .take_while(|(id, _)| id.pod == *pod);
         of_pod.map(|(_, container)| container.load.is_some()).max()
     }
 
@@ -209,38 +282,76 @@ impl FakeRuntime {
     pub fn command(&mut self, command: &RuntimeCommand, now: Now) -> Vec<(Duration, RuntimeEvent)> {
         match command {
             RuntimeCommand::ListExisting => at_once(RuntimeEvent::Existing(self.existing())),
-            RuntimeCommand::PullImage { pull, image, logins, .. } => self.pull(*pull, image, logins),
-            RuntimeCommand::ListImages => {
-                at_once(RuntimeEvent::Images { disk: DiskUse::default(), images: Vec::new() })
-            }
-            RuntimeCommand::RemoveImage(id) => at_once(RuntimeEvent::ImageRemoved { id: id.clone(), result: Ok(0) }),
-            RuntimeCommand::CreateSandbox(sandbox) => {
-                at_once(RuntimeEvent::SandboxCreated { pod: sandbox.pod.clone(), result: Ok(()) })
-            }
+            RuntimeCommand::PullImage {
+                pull,
+                image,
+                logins,
+                ..
+            } => self.pull(*pull, image, logins),
+            RuntimeCommand::ListImages => at_once(RuntimeEvent::Images {
+                disk: DiskUse::default(),
+                images: Vec::new(),
+            }),
+            RuntimeCommand::RemoveImage(id) => at_once(RuntimeEvent::ImageRemoved {
+                id: id.clone(),
+                result: Ok(0),
+            }),
+            RuntimeCommand::CreateSandbox(sandbox) => at_once(RuntimeEvent::SandboxCreated {
+                pod: sandbox.pod.clone(),
+                result: Ok(()),
+            }),
             RuntimeCommand::RemoveSandbox(pod) => {
                 self.containers.retain(|id, _| id.pod != *pod);
                 at_once(RuntimeEvent::SandboxRemoved { pod: pod.clone() })
             }
-            RuntimeCommand::WriteVolume { pod, volume, source } => {
+            RuntimeCommand::WriteVolume {
+                pod,
+                volume,
+                source,
+            } => {
                 let result = self.write_volume(source);
-                at_once(RuntimeEvent::VolumeWritten { pod: pod.clone(), volume: volume.clone(), result })
+                at_once(RuntimeEvent::VolumeWritten {
+                    pod: pod.clone(),
+                    volume: volume.clone(),
+                    result,
+                })
             }
             RuntimeCommand::CreateContainer(spec) => {
                 let result = self.create(spec, now).map(|()| None);
-                at_once(RuntimeEvent::ContainerCreated { id: spec.id.clone(), result })
+                at_once(RuntimeEvent::ContainerCreated {
+                    id: spec.id.clone(),
+                    result,
+                })
             }
             RuntimeCommand::StartContainer(id) => self.start(id, now),
             RuntimeCommand::ResizeContainer(id, limits) => {
-                let used = self.containers.get(id).and_then(|container| container.usage(now)).unwrap_or_default();
+                let used = self
+                    .containers
+                    .get(id)
+                    .and_then(|container| container.usage(now))
+                    .unwrap_or_default();
                 let result = check_memory_limit("container", limits.memory, used.memory_bytes);
-                at_once(RuntimeEvent::ContainerResized { id: id.clone(), result })
+                at_once(RuntimeEvent::ContainerResized {
+                    id: id.clone(),
+                    result,
+                })
             }
-            RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id) if self.end_of(id).is_some() => {
+            RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id)
+                if self.end_of(id).is_some() =>
+            {
                 let exit = self.end_of(id).cloned();
-                exit.map_or_else(Vec::new, |exit| at_once(RuntimeEvent::ContainerExited { id: id.clone(), exit }))
+                exit.map_or_else(Vec::new, |exit| {
+                    at_once(RuntimeEvent::ContainerExited {
+                        id: id.clone(),
+                        exit,
+                    })
+                })
             }
             RuntimeCommand::StopContainer(id) => {
-                let script = self.containers.get(id).map(|container| self.script_of(container));
+                let script = self
+                    .containers
+                    .get(id)
+                    .map(|container| self.script_of(container));
                 let stop = script.and_then(|script| script.stop_after);
                 stop.map_or_else(Vec::new, |after| vec![(after, exited(id, 0, None))])
             }
@@ -249,26 +360,40 @@ impl FakeRuntime {
                 self.containers.remove(id);
                 at_once(RuntimeEvent::ContainerRemoved { id: id.clone() })
             }
-            RuntimeCommand::Probe { id, container, .. } => {
-                at_once(RuntimeEvent::Probed { id: *id, result: self.probe(container, now) })
-            }
-            RuntimeCommand::MeasureClaims { pod, .. } => {
-                at_once(RuntimeEvent::ClaimsMeasured { pod: pod.clone(), used: ClaimsUse::default() })
-            }
+            RuntimeCommand::Probe { id, container, .. } => at_once(RuntimeEvent::Probed {
+                id: *id,
+                result: self.probe(container, now),
+            }),
+            RuntimeCommand::MeasureClaims { pod, .. } => at_once(RuntimeEvent::ClaimsMeasured {
+                pod: pod.clone(),
+                used: ClaimsUse::default(),
+            }),
             RuntimeCommand::MeasureStorage(pod) => {
                 let used = self.stored.clone();
-                at_once(RuntimeEvent::StorageMeasured { pod: pod.clone(), used })
+                at_once(RuntimeEvent::StorageMeasured {
+                    pod: pod.clone(),
+                    used,
+                })
             }
             RuntimeCommand::Stats => {
-                let usage = |(id, container): (&ContainerId, &Container)| Some((id.to_string(), container.usage(now)?));
-                at_once(RuntimeEvent::Stats(self.containers.iter().filter_map(usage).collect()))
+                let usage = |(id, container): (&ContainerId, &Container)| {
+                    Some((id.to_string(), container.usage(now)?))
+                };
+                at_once(RuntimeEvent::Stats(
+                    self.containers.iter().filter_map(usage).collect(),
+                ))
             }
         }
     }
 
     fn write_volume(&self, source: &VolumeSource) -> Result<(), String> {
-        let VolumeSource::Image { reference, .. } = source else { return Ok(()) };
-        let error = self.scripts.get(reference).and_then(|script| script.pull.clone());
+        let VolumeSource::Image { reference, .. } = source else {
+            return Ok(());
+        };
+        let error = self
+            .scripts
+            .get(reference)
+            .and_then(|script| script.pull.clone());
         error.map_or(Ok(()), |error| Err(error.sentence(reference)))
     }
 
@@ -277,10 +402,12 @@ impl FakeRuntime {
         self.containers.get(id)?.exit.as_ref()
     }
 
-    /// Whether an event still happens when its time has come, and notes it: a container ends once, and not after it was removed. One that is
-    /// asked to end after that tells the same end again.
+    /// Whether an event still happens when its time has come, and notes it: a container ends once,
+    /// and not after it was removed. One that is asked to end after that tells the same end again.
     pub fn is_current(&mut self, event: &RuntimeEvent) -> bool {
-        let RuntimeEvent::ContainerExited { id, exit } = event else { return true };
+        let RuntimeEvent::ContainerExited { id, exit } = event else {
+            return true;
+        };
         match self.containers.get_mut(id) {
             Some(container) if container.exit.is_none() => {
                 container.exit = Some(exit.clone());
@@ -292,12 +419,18 @@ impl FakeRuntime {
     }
 
     fn script_of(&self, container: &Container) -> Script {
-        self.scripts.get(&container.image).unwrap_or(container.pretends.as_ref()).clone()
+        self.scripts
+            .get(&container.image)
+            .unwrap_or(container.pretends.as_ref())
+            .clone()
     }
 
     fn create(&mut self, spec: &ContainerSpec, now: Now) -> Result<(), ContainerError> {
         let container = Container::new(spec, now).map_err(ContainerError::Create)?;
-        let refused = self.script_of(&container).start.filter(|error| !matches!(error, ContainerError::Run(_)));
+        let refused = self
+            .script_of(&container)
+            .start
+            .filter(|error| !matches!(error, ContainerError::Run(_)));
         self.has_had_load |= container.load.is_some();
         self.containers.insert(spec.id.clone(), container);
         refused.map_or(Ok(()), Err)
@@ -305,18 +438,41 @@ impl FakeRuntime {
 
     fn pull(&self, pull: PullId, image: &str, logins: &[Login]) -> Vec<(Duration, RuntimeEvent)> {
         let script = self.scripts.get(image).cloned().unwrap_or_default();
-        let ready = |result| RuntimeEvent::ImageReady { pull, image: image.to_owned(), result };
-        let refused = script.pull_as.filter(|user| logins.iter().all(|login| login.username != *user));
+        let ready = |result| RuntimeEvent::ImageReady {
+            pull,
+            image: image.to_owned(),
+            result,
+        };
+        let refused = script
+            .pull_as
+            .filter(|user| logins.iter().all(|login| login.username != *user));
         let refused = refused.map(|_| ImageError::Pull(format!("pull access denied for {image}")));
         if let Some(error) = script.pull.or(refused) {
             return at_once(ready(Err(error)));
         }
-        let runtime = if script.of_processes { RuntimeKind::Container } else { RuntimeKind::Wasm };
-        let info = ImageInfo { runtime, ..ImageInfo::present(image, 0) };
-        let Some(takes) = script.pull_takes else { return at_once(ready(Ok(info))) };
+        let runtime = if script.of_processes {
+            RuntimeKind::Container
+        } else {
+            RuntimeKind::Wasm
+        };
+        let info = ImageInfo {
+            runtime,
+            ..ImageInfo::present(image, 0)
+        };
+        let Some(takes) = script.pull_takes else {
+            return at_once(ready(Ok(info)));
+        };
         let millis = u64::try_from(takes.as_millis()).unwrap_or(u64::MAX);
-        let fetched = ImageInfo { present: false, pull_millis: millis, waited_millis: millis, ..info };
-        vec![(Duration::ZERO, RuntimeEvent::ImagePulling { pull }), (takes, ready(Ok(fetched)))]
+        let fetched = ImageInfo {
+            present: false,
+            pull_millis: millis,
+            waited_millis: millis,
+            ..info
+        };
+        vec![
+            (Duration::ZERO, RuntimeEvent::ImagePulling { pull }),
+            (takes, ready(Ok(fetched))),
+        ]
     }
 
     fn existing(&self) -> Vec<ExistingContainer> {
@@ -327,16 +483,33 @@ impl FakeRuntime {
             runtime: RuntimeKind::Wasm,
             runtime_id: None,
         };
-        self.containers.iter().filter(|(_, container)| container.started.is_some()).map(existing).collect()
+        self.containers
+            .iter()
+            .filter(|(_, container)| container.started.is_some())
+            .map(existing)
+            .collect()
     }
 
     fn start(&mut self, id: &ContainerId, now: Now) -> Vec<(Duration, RuntimeEvent)> {
-        let started = |result| (Duration::ZERO, RuntimeEvent::ContainerStarted { id: id.clone(), result });
+        let started = |result| {
+            (
+                Duration::ZERO,
+                RuntimeEvent::ContainerStarted {
+                    id: id.clone(),
+                    result,
+                },
+            )
+        };
         let Some(container) = self.containers.get(id) else {
-            return vec![started(Err(ContainerError::Run("no such container".into())))];
+            return vec![started(Err(ContainerError::Run(
+                "no such container".into(),
+            )))];
         };
         let script = self.script_of(container);
-        let healed = script.healed_by.as_ref().is_some_and(|variable| container.env.contains(variable));
+        let healed = script
+            .healed_by
+            .as_ref()
+            .is_some_and(|variable| container.env.contains(variable));
         if let Some(error) = script.start {
             return vec![started(Err(error))];
         }
@@ -347,21 +520,38 @@ impl FakeRuntime {
         }
         let mut events = vec![started(Ok(()))];
         let exit = script.exit.filter(|_| !healed);
-        if exit.as_ref().is_none_or(|(after, _)| script.ready_after < *after) {
-            events.push((script.ready_after, RuntimeEvent::Listening { id: id.clone() }));
+        if exit
+            .as_ref()
+            .is_none_or(|(after, _)| script.ready_after < *after)
+        {
+            events.push((
+                script.ready_after,
+                RuntimeEvent::Listening { id: id.clone() },
+            ));
         }
         if let Some((after, exit)) = exit {
-            events.push((after, RuntimeEvent::ContainerExited { id: id.clone(), exit }));
+            events.push((
+                after,
+                RuntimeEvent::ContainerExited {
+                    id: id.clone(),
+                    exit,
+                },
+            ));
         }
         events
     }
 
     fn probe(&self, id: &ContainerId, now: Now) -> ProbeResult {
-        let running = self.containers.get(id).filter(|container| container.exit.is_none());
+        let running = self
+            .containers
+            .get(id)
+            .filter(|container| container.exit.is_none());
         let Some((container, started)) = running.and_then(|c| Some((c, c.started?))) else {
             return ProbeResult::Failure("connection refused".into());
         };
-        if container.ran_before + now.mono.saturating_since(started.mono) >= self.script_of(container).ready_after {
+        if container.ran_before + now.mono.saturating_since(started.mono)
+            >= self.script_of(container).ready_after
+        {
             ProbeResult::Success
         } else {
             ProbeResult::Failure("HTTP probe failed with statuscode: 503".into())
@@ -376,6 +566,12 @@ fn at_once(event: RuntimeEvent) -> Vec<(Duration, RuntimeEvent)> {
 fn exited(id: &ContainerId, code: i32, signal: Option<i32>) -> RuntimeEvent {
     RuntimeEvent::ContainerExited {
         id: id.clone(),
-        exit: Exit { code, signal, reason: None, message: None, log_tail: None },
+        exit: Exit {
+            code,
+            signal,
+            reason: None,
+            message: None,
+            log_tail: None,
+        },
     }
 }

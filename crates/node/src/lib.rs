@@ -1,9 +1,11 @@
 //! The node agent: pod workers, restart back-off, probes, status, volumes' contents.
 //!
-//! The agent decides, and a [`coracle_runtime::Runtime`] executes. The crate depends only on `base`, `api` and `runtime`, so an agent can run on
-//! any machine. Wasm and Docker pods behave alike because they share it.
+//! The agent decides, and a [`coracle_runtime::Runtime`] executes. The crate depends only on
+//! `base`, `api` and `runtime`, so an agent can run on any machine. Wasm and Docker pods behave
+//! alike because they share it.
 //!
-//! [`NodeAgent`] is a pure machine: [`Input`] in, [`Output`]s out, time as an argument. It reads no clock and never waits.
+//! [`NodeAgent`] is a pure machine: [`Input`] in, [`Output`]s out, time as an argument. It reads no
+//! clock and never waits.
 
 mod address;
 mod admission;

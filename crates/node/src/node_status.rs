@@ -13,7 +13,9 @@ use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::NODES;
 use coracle_api::typed::{Condition, Node, READY};
 use coracle_api::workload::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
-use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo};
+use coracle_api::{
+    Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo,
+};
 use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{ImageError, ImageInfo, PullId, RuntimeKind, canonical_image_name};
 use serde_json::{Value, json};
@@ -26,9 +28,11 @@ use crate::{NodeConfig, Output, reasons};
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// How long a node that was silent waits for its deleted pods to end. Its other pods stay unready meanwhile.
+/// How long a node that was silent waits for its deleted pods to end. Its other pods stay unready
+/// meanwhile.
 const RETURN_WAIT: Duration = Duration::from_mins(1);
-/// A step that comes this late in that wait shows a paused process. Its watch is behind again, so the wait begins anew.
+/// A step that comes this late in that wait shows a paused process. Its watch is behind again, so
+/// the wait begins anew.
 const LATE: Duration = Duration::from_secs(2);
 
 /// How many container images a node publishes. A name has less than 512 bytes.
@@ -42,27 +46,52 @@ const PRESSURES: [(&str, [Words; 2]); 3] = [
     (
         "MemoryPressure",
         [
-            ["KubeletHasSufficientMemory", "kubelet has sufficient memory available", "NodeHasSufficientMemory"],
-            ["KubeletHasInsufficientMemory", "kubelet has insufficient memory available", "NodeHasInsufficientMemory"],
+            [
+                "KubeletHasSufficientMemory",
+                "kubelet has sufficient memory available",
+                "NodeHasSufficientMemory",
+            ],
+            [
+                "KubeletHasInsufficientMemory",
+                "kubelet has insufficient memory available",
+                "NodeHasInsufficientMemory",
+            ],
         ],
     ),
     (
         "DiskPressure",
         [
-            ["KubeletHasNoDiskPressure", "kubelet has no disk pressure", "NodeHasNoDiskPressure"],
-            ["KubeletHasDiskPressure", "kubelet has disk pressure", "NodeHasDiskPressure"],
+            [
+                "KubeletHasNoDiskPressure",
+                "kubelet has no disk pressure",
+                "NodeHasNoDiskPressure",
+            ],
+            [
+                "KubeletHasDiskPressure",
+                "kubelet has disk pressure",
+                "NodeHasDiskPressure",
+            ],
         ],
     ),
     (
         "PIDPressure",
         [
-            ["KubeletHasSufficientPID", "kubelet has sufficient PID available", "NodeHasSufficientPID"],
-            ["KubeletHasInsufficientPID", "kubelet has insufficient PID available", "NodeHasInsufficientPID"],
+            [
+                "KubeletHasSufficientPID",
+                "kubelet has sufficient PID available",
+                "NodeHasSufficientPID",
+            ],
+            [
+                "KubeletHasInsufficientPID",
+                "kubelet has insufficient PID available",
+                "NodeHasInsufficientPID",
+            ],
         ],
     ),
 ];
 
-/// The condition of a node one of whose runtimes is another program that may be missing, named as the node problem detector names it.
+/// The condition of a node one of whose runtimes is another program that may be missing, named as
+/// the node problem detector names it.
 const CONTAINER_RUNTIME_UNHEALTHY: &str = "ContainerRuntimeUnhealthy";
 
 /// How far the registration is.
@@ -81,7 +110,8 @@ enum Registration {
 #[derive(Debug)]
 pub(crate) struct NodeReport {
     registration: Registration,
-    /// The Ready value that the API server has; `None`: unknown, or another writer changed a condition.
+    /// The Ready value that the API server has; `None`: unknown, or another writer changed a
+    /// condition.
     acknowledged: Option<bool>,
     /// The pressure conditions that are true.
     pressure: BTreeSet<&'static str>,
@@ -90,7 +120,8 @@ pub(crate) struct NodeReport {
     /// The waits after writes of the status that succeeded but had no effect.
     undone: Backoff,
     retry: Option<Instant>,
-    /// Whether the wait of `retry` follows an outage of the API server, rather than a denial of this write.
+    /// Whether the wait of `retry` follows an outage of the API server, rather than a denial of
+    /// this write.
     waits_for_server: bool,
     /// The status and last transition of the conditions in the API, by type.
     observed: BTreeMap<String, (String, Timestamp)>,
@@ -101,7 +132,8 @@ pub(crate) struct NodeReport {
     returning: Option<Returning>,
     /// How the runtimes are that are not always there.
     runtimes: BTreeMap<RuntimeKind, Result<String, String>>,
-    /// The patch that brings the extended resources of `allocatable` in line with `capacity`, where clients advertise them.
+    /// The patch that brings the extended resources of `allocatable` in line with `capacity`, where
+    /// clients advertise them.
     advertised: BTreeMap<String, Value>,
     /// The Node's labels or annotations need another update.
     has_new_metadata: bool,
@@ -117,10 +149,12 @@ enum Sent {
     Status { ready: bool },
 }
 
-/// The wait of a node whose Ready condition is `Unknown`. The control plane may have replaced its pods, and they must end first.
+/// The wait of a node whose Ready condition is `Unknown`. The control plane may have replaced its
+/// pods, and they must end first.
 #[derive(Debug)]
 struct Returning {
-    /// The revision of the agent's first write after the silence. A watch that has reached it has told of the earlier deletions.
+    /// The revision of the agent's first write after the silence. A watch that has reached it has
+    /// told of the earlier deletions.
     revision: Revision,
     deadline: Instant,
     wakeup: Instant,
@@ -160,13 +194,18 @@ impl NodeReport {
         self.returning.is_some()
     }
 
-    /// Whether the API server has the Node as not Ready. The node lifecycle controller then marks each ready pod as unready.
+    /// Whether the API server has the Node as not Ready. The node lifecycle controller then marks
+    /// each ready pod as unready.
     pub(crate) fn is_unready(&self) -> bool {
-        self.observed.get(READY).is_some_and(|(status, _)| status != "True")
+        self.observed
+            .get(READY)
+            .is_some_and(|(status, _)| status != "True")
     }
 
     fn is_observed(&self, kind: &str, status: &str) -> bool {
-        self.observed.get(kind).is_some_and(|(known, _)| known == status)
+        self.observed
+            .get(kind)
+            .is_some_and(|(known, _)| known == status)
     }
 
     /// Says that the node starts.
@@ -188,10 +227,19 @@ impl NodeReport {
         self.acknowledged = None;
         match result {
             Err(why) => {
-                record(context, EventType::Warning, reasons::CONTAINER_RUNTIME_UNHEALTHY, why);
+                record(
+                    context,
+                    EventType::Warning,
+                    reasons::CONTAINER_RUNTIME_UNHEALTHY,
+                    why,
+                );
             }
             Ok(version) if before.is_some() => {
-                event(context, reasons::CONTAINER_RUNTIME_IS_HEALTHY, format!("{version} can be used again"));
+                event(
+                    context,
+                    reasons::CONTAINER_RUNTIME_IS_HEALTHY,
+                    format!("{version} can be used again"),
+                );
             }
             Ok(_) => {}
         }
@@ -205,30 +253,50 @@ impl NodeReport {
         annotations.extend(value.map(|value| (IMAGE_IMPORTS.to_owned(), value)));
     }
 
-    /// Publishes what a pull has shown about an image, because the scheduler cannot tell a container from WebAssembly by its name.
-    pub(crate) fn pulled(&mut self, pull: PullId, result: &Result<ImageInfo, ImageError>, context: &mut Context<'_>) {
-        let (Some(pull), config) = (context.shared.pulls.get(&pull), &mut context.shared.config) else { return };
+    /// Publishes what a pull has shown about an image, because the scheduler cannot tell a
+    /// container from WebAssembly by its name.
+    pub(crate) fn pulled(
+        &mut self,
+        pull: PullId,
+        result: &Result<ImageInfo, ImageError>,
+        context: &mut Context<'_>,
+    ) {
+        let (Some(pull), config) = (context.shared.pulls.get(&pull), &mut context.shared.config)
+        else {
+            return;
+        };
         let is_dockers = config.runtimes.contains_key(&RuntimeKind::Container)
-            && pull.runtime.is_none_or(|runtime| runtime == RuntimeKind::Container);
+            && pull
+                .runtime
+                .is_none_or(|runtime| runtime == RuntimeKind::Container);
         let found = match result {
-            Ok(info) => (is_dockers && info.runtime == RuntimeKind::Container).then_some(Pulled::Container),
-            Err(ImageError::OtherKind(RuntimeKind::Container, _)) if is_dockers => Some(Pulled::OtherArchitecture),
+            Ok(info) => {
+                (is_dockers && info.runtime == RuntimeKind::Container).then_some(Pulled::Container)
+            }
+            Err(ImageError::OtherKind(RuntimeKind::Container, _)) if is_dockers => {
+                Some(Pulled::OtherArchitecture)
+            }
             Err(ImageError::OtherKind(RuntimeKind::Container, _)) => Some(Pulled::Container),
             Err(_) => return,
         };
         if found.is_none() && self.container_images.is_empty() {
             return;
         }
-        let Ok(name) = canonical_image_name(&pull.image) else { return };
+        let Ok(name) = canonical_image_name(&pull.image) else {
+            return;
+        };
         self.container_images.retain(|(known, _)| *known != name);
-        self.container_images.extend(found.map(|found| (name, found)));
+        self.container_images
+            .extend(found.map(|found| (name, found)));
         if self.container_images.len() > CONTAINER_IMAGES_MAX {
             self.container_images.pop_front();
         }
         let all: BTreeMap<_, _> = self.container_images.iter().cloned().collect();
         let value = (!all.is_empty()).then(|| json!(all).to_string());
         self.has_new_metadata |= config.annotations.remove(CONTAINER_IMAGES) != value;
-        config.annotations.extend(value.map(|value| (CONTAINER_IMAGES.to_owned(), value)));
+        config
+            .annotations
+            .extend(value.map(|value| (CONTAINER_IMAGES.to_owned(), value)));
     }
 
     /// Marks the reported status as outdated.
@@ -236,17 +304,25 @@ impl NodeReport {
         self.acknowledged = None;
     }
 
-    /// Ends the wait after an outage, because the API server takes writes again. No pod is ready before its Node is.
+    /// Ends the wait after an outage, because the API server takes writes again. No pod is ready
+    /// before its Node is.
     pub(crate) fn retry_now(&mut self) {
         if self.waits_for_server {
             self.retry = None;
         }
     }
 
-    /// Sends pending changes, one request at a time. `must_wait` says whether a node that was silent waits for its pods.
-    pub(crate) fn advance(&mut self, ready: bool, must_wait: impl FnOnce() -> bool, context: &mut Context<'_>) {
+    /// Sends pending changes, one request at a time. `must_wait` says whether a node that was
+    /// silent waits for its pods.
+    pub(crate) fn advance(
+        &mut self,
+        ready: bool,
+        must_wait: impl FnOnce() -> bool,
+        context: &mut Context<'_>,
+    ) {
         let was_silent = self.is_observed(READY, "Unknown");
-        self.returning.take_if(|returning| !was_silent || returning.wakeup + LATE < context.now.mono);
+        self.returning
+            .take_if(|returning| !was_silent || returning.wakeup + LATE < context.now.mono);
         if self.pressure != context.shared.pressure {
             self.pressure.clone_from(&context.shared.pressure);
             self.acknowledged = None;
@@ -255,25 +331,42 @@ impl NodeReport {
             return;
         }
         self.retry = None;
-        if std::mem::take(&mut self.has_new_metadata) && matches!(self.registration, Registration::Done) {
+        if std::mem::take(&mut self.has_new_metadata)
+            && matches!(self.registration, Registration::Done)
+        {
             self.registration = Registration::Found;
         }
         match self.registration {
             Registration::Missing => self.register(context),
             Registration::Found => self.update_labels(context),
             Registration::Done if was_silent => self.advance_return(ready, must_wait, context),
-            Registration::Done if self.acknowledged != Some(ready) => self.send_status(ready, context),
+            Registration::Done if self.acknowledged != Some(ready) => {
+                self.send_status(ready, context)
+            }
             Registration::Done => {}
         }
     }
 
-    fn advance_return(&mut self, ready: bool, must_wait: impl FnOnce() -> bool, context: &mut Context<'_>) {
+    fn advance_return(
+        &mut self,
+        ready: bool,
+        must_wait: impl FnOnce() -> bool,
+        context: &mut Context<'_>,
+    ) {
         let Some(returning) = &mut self.returning else {
             let condition = json!({"type": READY, "lastHeartbeatTime": context.now.wall.rfc3339()});
-            return self.patch_status(&json!({"conditions": [condition]}), Sent::HeartbeatTime, context);
+            return self.patch_status(
+                &json!({"conditions": [condition]}),
+                Sent::HeartbeatTime,
+                context,
+            );
         };
         let is_done = ready && self.watched >= returning.revision && !must_wait();
-        returning.wakeup = if is_done { context.now.mono } else { returning.deadline };
+        returning.wakeup = if is_done {
+            context.now.mono
+        } else {
+            returning.deadline
+        };
         // The events of pods follow the Node's, so only a tick shows that they have all come.
         if returning.wakeup <= context.now.mono && context.shared.quiet {
             self.returning = None;
@@ -295,7 +388,8 @@ impl NodeReport {
         if !config.taints.is_empty() {
             node["spec"]["taints"] = json!(config.taints);
         }
-        let request = Request::new(Method::Post, "/api/v1/nodes", UserInfo::node(&config.name)).json(node);
+        let request =
+            Request::new(Method::Post, "/api/v1/nodes", UserInfo::node(&config.name)).json(node);
         context.request(Purpose::RegisterNode, request);
         self.in_flight = Some(Sent::Creation);
     }
@@ -307,13 +401,19 @@ impl NodeReport {
         for key in stale_labels(context) {
             metadata["labels"][key] = Value::Null;
         }
-        for key in [IMAGE_IMPORTS, CONTAINER_IMAGES].into_iter().filter(|key| !config.annotations.contains_key(*key)) {
+        for key in [IMAGE_IMPORTS, CONTAINER_IMAGES]
+            .into_iter()
+            .filter(|key| !config.annotations.contains_key(*key))
+        {
             metadata["annotations"][key] = Value::Null;
         }
-        let request =
-            Request::new(Method::Patch, format!("/api/v1/nodes/{}", config.name), UserInfo::node(&config.name))
-                .content_type("application/merge-patch+json")
-                .json(json!({"metadata": metadata}));
+        let request = Request::new(
+            Method::Patch,
+            format!("/api/v1/nodes/{}", config.name),
+            UserInfo::node(&config.name),
+        )
+        .content_type("application/merge-patch+json")
+        .json(json!({"metadata": metadata}));
         context.request(Purpose::RegisterNode, request);
         self.in_flight = Some(Sent::Metadata);
     }
@@ -337,15 +437,28 @@ impl NodeReport {
     /// The type, the status and the words of each pressure condition.
     fn pressures(&self) -> impl Iterator<Item = (&'static str, &'static str, Words)> {
         PRESSURES.into_iter().map(|(kind, [plenty, short])| {
-            if self.pressure.contains(kind) { (kind, "True", short) } else { (kind, "False", plenty) }
+            if self.pressure.contains(kind) {
+                (kind, "True", short)
+            } else {
+                (kind, "False", plenty)
+            }
         })
     }
 
     fn say_transitions(&self, ready: bool, context: &mut Context<'_>) {
         let name = context.shared.config.name.clone();
-        let mut say = |reason: &'static str| event(context, reason, format!("Node {name} status is now: {reason}"));
+        let mut say = |reason: &'static str| {
+            event(
+                context,
+                reason,
+                format!("Node {name} status is now: {reason}"),
+            )
+        };
         let was = |kind: &str| self.observed.get(kind).map(|(status, _)| status.as_str());
-        for (.., [.., reason]) in self.pressures().filter(|(kind, status, _)| was(kind) != Some(status)) {
+        for (.., [.., reason]) in self
+            .pressures()
+            .filter(|(kind, status, _)| was(kind) != Some(status))
+        {
             say(reason);
         }
         match (was(READY) == Some("True"), ready) {
@@ -372,7 +485,10 @@ impl NodeReport {
             self.observed.clear();
             self.advertised.clear();
         } else {
-            context.shared.node_labels.clone_from(&node.metadata().labels);
+            context
+                .shared
+                .node_labels
+                .clone_from(&node.metadata().labels);
             self.has_new_metadata |= stale_labels(context).next().is_some();
             self.observe(&node.value(None));
         }
@@ -380,20 +496,40 @@ impl NodeReport {
 
     fn observe(&mut self, node: &Value) {
         let status = Node(node).status();
-        let observed =
-            |one: Condition<'_>| Some((one.r#type().into(), (one.status().into(), one.last_transition_time()?)));
+        let observed = |one: Condition<'_>| {
+            Some((
+                one.r#type().into(),
+                (one.status().into(), one.last_transition_time()?),
+            ))
+        };
         self.observed = status.conditions().filter_map(observed).collect();
         // After a silence, the node lifecycle controller overwrites the conditions with `Unknown`.
-        let is = |kind: &str, status: &str| self.observed.get(kind).is_some_and(|(known, _)| known == status);
+        let is = |kind: &str, status: &str| {
+            self.observed
+                .get(kind)
+                .is_some_and(|(known, _)| known == status)
+        };
         let ready = self.acknowledged == Some(true);
         let same = is(READY, if ready { "True" } else { "False" });
-        let unhealthy = |unhealthy| is(CONTAINER_RUNTIME_UNHEALTHY, if unhealthy { "True" } else { "False" });
-        let runtimes = self.runtimes.is_empty() || unhealthy(self.runtimes.values().any(Result::is_err));
+        let unhealthy = |unhealthy| {
+            is(
+                CONTAINER_RUNTIME_UNHEALTHY,
+                if unhealthy { "True" } else { "False" },
+            )
+        };
+        let runtimes =
+            self.runtimes.is_empty() || unhealthy(self.runtimes.values().any(Result::is_err));
         let capacity = status.capacity().json();
         let allocatable = status.allocatable().json();
-        let names = [capacity, allocatable].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
-        let differing = names.filter(|name| is_extended(name) && capacity[*name] != allocatable[*name]);
-        self.advertised = differing.map(|name| (name.clone(), capacity[name].clone())).collect();
+        let names = [capacity, allocatable]
+            .into_iter()
+            .filter_map(Value::as_object)
+            .flat_map(serde_json::Map::keys);
+        let differing =
+            names.filter(|name| is_extended(name) && capacity[*name] != allocatable[*name]);
+        self.advertised = differing
+            .map(|name| (name.clone(), capacity[name].clone()))
+            .collect();
         let pressures = self.pressures().all(|(kind, status, _)| is(kind, status));
         if !same || !runtimes || !pressures || !self.advertised.is_empty() {
             self.acknowledged = None;
@@ -402,13 +538,17 @@ impl NodeReport {
 
     /// The API server answered.
     pub(crate) fn answered(&mut self, response: &Response, context: &mut Context<'_>) {
-        let Some(sent) = self.in_flight.take() else { return };
+        let Some(sent) = self.in_flight.take() else {
+            return;
+        };
         let node = response.value();
-        let revision = Revision::parse(Node(&node).metadata().resource_version()).unwrap_or_default();
+        let revision =
+            Revision::parse(Node(&node).metadata().resource_version()).unwrap_or_default();
         // The watch may already have delivered another writer's later write, which then counts.
         let newest = revision >= self.revision;
         self.revision = self.revision.max(revision);
-        // Only an accepted status resets the back-off. The other writes merely lead up to it, and it may be refused again.
+        // Only an accepted status resets the back-off. The other writes merely lead up to it, and
+        // it may be refused again.
         match (sent, response.status) {
             (Sent::Creation, 409) => self.registration = Registration::Found,
             (Sent::Creation | Sent::Metadata, 200..300) => {
@@ -419,7 +559,11 @@ impl NodeReport {
             }
             (Sent::HeartbeatTime, 200..300) => {
                 let deadline = context.now.mono + RETURN_WAIT;
-                self.returning = Some(Returning { revision, deadline, wakeup: deadline });
+                self.returning = Some(Returning {
+                    revision,
+                    deadline,
+                    wakeup: deadline,
+                });
                 if newest {
                     self.observe(&node);
                 }
@@ -433,7 +577,8 @@ impl NodeReport {
                 }
             }
             (_, code) => {
-                // The Node is gone, unless a webhook chose this code for its denial. So this case waits, too.
+                // The Node is gone, unless a webhook chose this code for its denial. So this case
+                // waits, too.
                 if code == 404 {
                     self.registration = Registration::Missing;
                     self.acknowledged = None;
@@ -443,7 +588,8 @@ impl NodeReport {
         }
     }
 
-    /// Backs off if the Node still differs from the status that was just written, as when a mutating policy undoes each write.
+    /// Backs off if the Node still differs from the status that was just written, as when a
+    /// mutating policy undoes each write.
     fn wait_if_undone(&mut self, now: Instant) {
         if self.acknowledged.is_some() {
             self.undone.reset();
@@ -460,11 +606,21 @@ impl NodeReport {
     /// Backs off after a failed write, and reports a denial in an Event.
     fn refused(&mut self, response: &Response, context: &mut Context<'_>) {
         let status = response.status;
-        tracing::warn!(node = context.shared.config.name, status, "the API server refused the node's report");
+        tracing::warn!(
+            node = context.shared.config.name,
+            status,
+            "the API server refused the node's report"
+        );
         self.retry = Some(context.now.mono + self.backoff.next_wait());
         self.waits_for_server = status == 429 || status >= 500;
-        if let Some(failure) = response.failure().filter(|_| !self.waits_for_server && status != 404) {
-            let message = format!("The API server refused the node's report: {}", failure.message);
+        if let Some(failure) = response
+            .failure()
+            .filter(|_| !self.waits_for_server && status != 404)
+        {
+            let message = format!(
+                "The API server refused the node's report: {}",
+                failure.message
+            );
             warn(context, reasons::FAILED_NODE_UPDATE, message);
         }
     }
@@ -492,12 +648,17 @@ fn record(context: &mut Context<'_>, event_type: EventType, reason: &'static str
 }
 
 /// Whether the external runtimes are usable, with a message; `None` if the node has none.
-fn runtime_health(runtimes: &BTreeMap<RuntimeKind, Result<String, String>>) -> Option<(bool, String)> {
+fn runtime_health(
+    runtimes: &BTreeMap<RuntimeKind, Result<String, String>>,
+) -> Option<(bool, String)> {
     let first = runtimes.values().next()?;
     let problem = runtimes.values().find_map(|health| health.as_ref().err());
     Some(match (problem, first) {
         (Some(why), _) => (false, why.clone()),
-        (None, health) => (true, format!("{} can be used", health.as_deref().unwrap_or_default())),
+        (None, health) => (
+            true,
+            format!("{} can be used", health.as_deref().unwrap_or_default()),
+        ),
     })
 }
 
@@ -506,17 +667,25 @@ pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
     labels.insert("kubernetes.io/hostname".into(), config.name.clone());
     labels.insert("kubernetes.io/arch".into(), config.architecture.clone());
-    // Charts select `linux` to avoid Windows containers. A guest sees the same WASI on every system.
+    // Charts select `linux` to avoid Windows containers. A guest sees the same WASI on every
+    // system.
     labels.insert("kubernetes.io/os".into(), "linux".into());
     if config.operating_system != "linux" {
-        labels.insert("coracle.dev/host-os".into(), config.operating_system.clone());
+        labels.insert(
+            "coracle.dev/host-os".into(),
+            config.operating_system.clone(),
+        );
     }
     labels
 }
 
 /// The labels of the Node that name an interface which this node does not offer.
 fn stale_labels<'a>(context: &'a Context<'_>) -> impl Iterator<Item = &'a String> {
-    let named = context.shared.node_labels.keys().filter(|key| key.starts_with(interfaces::LABEL_PREFIX));
+    let named = context
+        .shared
+        .node_labels
+        .keys()
+        .filter(|key| key.starts_with(interfaces::LABEL_PREFIX));
     named.filter(|key| !context.shared.config.labels.contains_key(*key))
 }
 
@@ -543,11 +712,18 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
     for name in config.extended.keys() {
         allocatable[name] = json!(config.allocatable(name).to_string());
     }
-    for (name, amount) in report.advertised.iter().filter(|(name, _)| !config.extended.contains_key(*name)) {
+    for (name, amount) in report
+        .advertised
+        .iter()
+        .filter(|(name, _)| !config.extended.contains_key(*name))
+    {
         allocatable[name] = amount.clone();
     }
     let condition = |kind: &str, status: &str, reason: &str, message: &str| {
-        let same = report.observed.get(kind).filter(|(known, _)| known == status);
+        let same = report
+            .observed
+            .get(kind)
+            .filter(|(known, _)| known == status);
         json!({
             "type": kind,
             "status": status,
@@ -567,14 +743,24 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
         } else {
             ("True", reasons::CONTAINER_RUNTIME_UNHEALTHY)
         };
-        conditions.push(condition(CONTAINER_RUNTIME_UNHEALTHY, status, reason, &message));
+        conditions.push(condition(
+            CONTAINER_RUNTIME_UNHEALTHY,
+            status,
+            reason,
+            &message,
+        ));
     }
     if !ready {
         let message = "[container runtime status check may not have completed yet]";
         conditions.push(condition(READY, "False", "KubeletNotReady", message));
     } else if !report.is_observed(READY, "True") {
         // A repeated `True` could overwrite an `Unknown` that the watch has not delivered yet.
-        conditions.push(condition(READY, "True", "KubeletReady", "kubelet is posting ready status"));
+        conditions.push(condition(
+            READY,
+            "True",
+            "KubeletReady",
+            "kubelet is posting ready status",
+        ));
     }
     let mut status = json!({
         "capacity": capacity,
@@ -601,7 +787,10 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
     });
     // A fake runtime takes every handler, so its node lists none.
     if config.runtimes.values().all(|info| info.handlers.is_some()) {
-        let usable = config.runtimes.iter().filter(|(kind, _)| report.runtimes.get(kind).is_none_or(Result::is_ok));
+        let usable = config
+            .runtimes
+            .iter()
+            .filter(|(kind, _)| report.runtimes.get(kind).is_none_or(Result::is_ok));
         let handlers = usable.flat_map(|(_, info)| info.handlers.iter().flatten());
         status["runtimeHandlers"] = handlers.map(|name| json!({"name": name})).collect();
     }

@@ -9,10 +9,12 @@ use coracle_runtime::{RuntimeCommand, Usage};
 
 use crate::{Checkpoint, RequestId};
 
-/// The sign of life of a node, every ten seconds. It is never stored: Leases are made from it on read.
+/// The sign of life of a node, every ten seconds. It is never stored: Leases are made from it on
+/// read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// The last measured usage of the node's containers, by the text of their [`coracle_runtime::ContainerId`].
+    /// The last measured usage of the node's containers, by the text of their
+    /// [`coracle_runtime::ContainerId`].
     pub usage: BTreeMap<String, Usage>,
 }
 
@@ -27,7 +29,8 @@ pub enum Output {
     /// A checkpoint that replaces the previous one. It holds Secrets, so the driver must seal it.
     /// The agent gives no other checkpoint before [`crate::Input::CheckpointSaved`].
     Checkpoint(Checkpoint),
-    /// An Event to record, with the component `kubelet` and the node as its host. The driver's recorder counts repetitions.
+    /// An Event to record, with the component `kubelet` and the node as its host. The driver's
+    /// recorder counts repetitions.
     Event(EventRecord),
     /// The node is alive.
     Heartbeat(Heartbeat),

@@ -1,7 +1,8 @@
-//! One pod of the node, from its sandbox to its removal: the order among its containers, and its end.
+//! One pod of the node, from its sandbox to its removal: the order among its containers, and its
+//! end.
 //!
-//! The agent gives the worker its inputs and then advances it. Advancing does all possible work, so a lost or repeated wake-up
-//! changes nothing.
+//! The agent gives the worker its inputs and then advances it. Advancing does all possible work, so
+//! a lost or repeated wake-up changes nothing.
 
 mod report;
 mod resize;
@@ -19,8 +20,8 @@ use coracle_api::typed::{Pod, seconds};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::{Instant, Timestamp};
 use coracle_runtime::{
-    ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, ProbeId, ProbeResult, PullId,
-    RuntimeKind, StorageUse,
+    ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, ProbeId,
+    ProbeResult, PullId, RuntimeKind, StorageUse,
 };
 
 use crate::admission::Rejection;
@@ -36,7 +37,8 @@ use restart_all::RestartAll;
 use setup::{Sandbox, VolumeState};
 use tokens::Tokens;
 
-/// The least time that a sidecar has to exit after the other containers have used up the grace period.
+/// The least time that a sidecar has to exit after the other containers have used up the grace
+/// period.
 const LEAST_SIDECAR_GRACE: Duration = Duration::from_secs(2);
 
 /// The grace period of an evicted pod, as kubelets give it.
@@ -67,7 +69,8 @@ pub(crate) struct Verdict {
     pub(crate) message: String,
     /// Whether it was never taken: then there is nothing to say of its containers.
     pub(crate) rejected: bool,
-    /// Whether the node's shortage is the cause, and no limit of the pod's own. The pod then gets the condition `DisruptionTarget`.
+    /// Whether the node's shortage is the cause, and no limit of the pod's own. The pod then gets
+    /// the condition `DisruptionTarget`.
     pub(crate) disrupted: bool,
 }
 
@@ -123,10 +126,15 @@ impl PodWorker {
             None => pod,
         };
         let status = pod.status();
-        let started_at = kept.as_ref().map(|kept| kept.started_at).or(status.start_time());
+        let started_at = kept
+            .as_ref()
+            .map(|kept| kept.started_at)
+            .or(status.start_time());
         let crash_loop_max = context.shared.config.crash_loop_max;
-        let containers =
-            pod.containers().map(|(role, spec)| Container::new(role, spec, &pod, crash_loop_max)).collect();
+        let containers = pod
+            .containers()
+            .map(|(role, spec)| Container::new(role, spec, &pod, crash_loop_max))
+            .collect();
         let mut worker = Self {
             resize,
             restart: RestartAll::new(crash_loop_max),
@@ -165,7 +173,13 @@ impl PodWorker {
 
     /// A guest's call failed at the pod's key-value server.
     pub(crate) fn key_value_failed(&self, message: String, context: &mut Context<'_>) {
-        context.event(&self.pod, None, EventType::Warning, reasons::FAILED_KEY_VALUE_CALL, message);
+        context.event(
+            &self.pod,
+            None,
+            EventType::Warning,
+            reasons::FAILED_KEY_VALUE_CALL,
+            message,
+        );
     }
 
     /// Refuses a pod that the node has no place for: it fails without ever beginning.
@@ -173,7 +187,12 @@ impl PodWorker {
         let Rejection { reason, message } = rejection;
         let told = format!("Pod was rejected: {message}");
         context.event(&self.pod, None, EventType::Warning, reason, message);
-        self.verdict = Some(Verdict { reason, message: told, rejected: true, disrupted: false });
+        self.verdict = Some(Verdict {
+            reason,
+            message: told,
+            rejected: true,
+            disrupted: false,
+        });
         self.step = Step::Ended;
         self.sandbox = Sandbox::Removed;
     }
@@ -201,27 +220,42 @@ impl PodWorker {
         if let Some(kept) = &kept {
             self.tokens = Tokens::restore(kept.tokens.clone(), context.now);
         }
-        let of_existing =
-            existing.values().find(|existing| existing.id.pod == pod.uid).map(|existing| existing.runtime);
+        let of_existing = existing
+            .values()
+            .find(|existing| existing.id.pod == pod.uid)
+            .map(|existing| existing.runtime);
         let of_kept = kept.as_ref().and_then(|kept| kept.runtime);
-        if let Some(runtime) = of_existing.or(of_kept).or_else(|| setup::runtime_of(status, &context.shared.config)) {
+        if let Some(runtime) = of_existing
+            .or(of_kept)
+            .or_else(|| setup::runtime_of(status, &context.shared.config))
+        {
             self.set_runtime(runtime, false);
         }
         let address: Option<IpAddr> = kept.as_ref().and_then(|kept| kept.address).or(told);
         if let Some(address) = address.filter(|address| context.shared.addresses.claim(*address)) {
             self.take_address(address, context);
         }
-        let mut kept: BTreeMap<String, _> =
-            kept.into_iter().flat_map(|kept| kept.containers).map(|kept| (kept.name.clone(), kept)).collect();
+        let mut kept: BTreeMap<String, _> = kept
+            .into_iter()
+            .flat_map(|kept| kept.containers)
+            .map(|kept| (kept.name.clone(), kept))
+            .collect();
         for container in &mut self.containers {
             let found = existing
                 .values()
-                .filter(|existing| existing.id.pod == pod.uid && existing.id.container == container.spec.name)
+                .filter(|existing| {
+                    existing.id.pod == pod.uid && existing.id.container == container.spec.name
+                })
                 .max_by_key(|existing| existing.id.instance);
             // The checkpoint may be slightly older than the API server's or the runtime's state.
-            let known =
-                [kept.remove(&container.spec.name), from_status(status, &container.spec.name, &context.shared.config)];
-            let newest = known.into_iter().flatten().reduce(ContainerCheckpoint::newer);
+            let known = [
+                kept.remove(&container.spec.name),
+                from_status(status, &container.spec.name, &context.shared.config),
+            ];
+            let newest = known
+                .into_iter()
+                .flatten()
+                .reduce(ContainerCheckpoint::newer);
             // The container may have started before any checkpoint or status recorded it.
             let newest = newest.or_else(|| found.map(ContainerCheckpoint::found));
             let Some(mut newest) = newest else { continue };
@@ -236,9 +270,15 @@ impl PodWorker {
         }
         self.restart.has_happened = self.containers.iter().any(Container::was_reset);
         if self.containers.iter().any(Container::is_alive) {
-            self.initialized =
-                self.containers.iter().any(|c| c.role == Role::Main && c.instance.is_some() && !c.was_reset());
-        } else if self.containers.iter().any(|c| c.role == Role::Main && c.step != ContainerStep::Ended) {
+            self.initialized = self
+                .containers
+                .iter()
+                .any(|c| c.role == Role::Main && c.instance.is_some() && !c.was_reset());
+        } else if self
+            .containers
+            .iter()
+            .any(|c| c.role == Role::Main && c.step != ContainerStep::Ended)
+        {
             self.containers.iter_mut().for_each(Container::run_again);
         } else {
             self.initialized = true;
@@ -266,8 +306,10 @@ impl PodWorker {
 
     /// The pod's checkpoint; `None` once the pod is over.
     pub(crate) fn checkpoint(&self, now: coracle_base::Now) -> Option<PodCheckpoint> {
-        // Until the API server has the final phase, only the checkpoint keeps the next agent from running the pod again.
-        let must_stay = || self.containers.iter().any(Container::has_recorded_start) && !self.pod.is_terminal();
+        // Until the API server has the final phase, only the checkpoint keeps the next agent from
+        // running the pod again.
+        let must_stay =
+            || self.containers.iter().any(Container::has_recorded_start) && !self.pod.is_terminal();
         if self.gone || (self.step == Step::Ended && !must_stay()) {
             return None;
         }
@@ -278,7 +320,11 @@ impl PodWorker {
             runtime: self.runtime,
             started_at: self.started_at,
             tokens: self.tokens.checkpoint(),
-            containers: self.containers.iter().map(|container| container.checkpoint(now)).collect(),
+            containers: self
+                .containers
+                .iter()
+                .map(|container| container.checkpoint(now))
+                .collect(),
         })
     }
 
@@ -294,11 +340,14 @@ impl PodWorker {
 
     /// When it wants to be advanced again.
     pub(crate) fn next_wakeup(&self, now: coracle_base::Now) -> Option<Instant> {
-        // The others are not advanced before the init containers are over, but for the one whose image decides the runtime. Containers
-        // that were taken over wait for their sandbox, too.
+        // The others are not advanced before the init containers are over, but for the one whose
+        // image decides the runtime. Containers that were taken over wait for their sandbox, too.
         let all = self.initialized || self.runtime.is_none();
         let any = self.step != Step::Preparing || self.runtime.is_none();
-        let advanced = self.containers.iter().filter(|container| any && (all || container.role.is_init()));
+        let advanced = self
+            .containers
+            .iter()
+            .filter(|container| any && (all || container.role.is_init()));
         let containers = advanced.filter_map(Container::next_wakeup).min();
         let begins = matches!(self.step, Step::Preparing | Step::Running);
         let stopping = match self.step {
@@ -306,28 +355,44 @@ impl PodWorker {
             Step::Stopping { deadline } if deadline > now.mono => Some(deadline),
             _ => None,
         };
-        let active = self.active_deadline().map(|deadline| now.mono + deadline.saturating_since(now.wall));
+        let active = self
+            .active_deadline()
+            .map(|deadline| now.mono + deadline.saturating_since(now.wall));
         let restart = self.restart.until.filter(|until| *until > now.mono);
-        let setup = [active, restart, self.setup_wakeup()].into_iter().flatten().min().filter(|_| begins);
+        let setup = [active, restart, self.setup_wakeup()]
+            .into_iter()
+            .flatten()
+            .min()
+            .filter(|_| begins);
         let report = self.report.next_wakeup().filter(|_| !self.gone);
-        [containers, stopping, setup, report].into_iter().flatten().min()
+        [containers, stopping, setup, report]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
-    /// Whether the pod just runs and has reported so. Then neither the answer to that report nor its echo needs an advance.
+    /// Whether the pod just runs and has reported so. Then neither the answer to that report nor
+    /// its echo needs an advance.
     pub(crate) fn is_steady(&self) -> bool {
         self.step == Step::Running
             && !self.objects_changed
             && self.resize.is_allocated()
             && self.report.is_current()
-            && self.containers.iter().all(|c| c.step == ContainerStep::Running || c.has_succeeded())
+            && self
+                .containers
+                .iter()
+                .all(|c| c.step == ContainerStep::Running || c.has_succeeded())
     }
 
-    /// Takes a change of a steady pod's status without decoding the pod. `false`: the change needs [`Self::update`].
+    /// Takes a change of a steady pod's status without decoding the pod. `false`: the change needs
+    /// [`Self::update`].
     pub(crate) fn take_echo(&mut self, object: &Arc<Object>) -> bool {
         if self.has_readiness_gates || !self.is_steady() {
             return false;
         }
-        let Some((pod, outline)) = self.pod.with_status_of(object) else { return false };
+        let Some((pod, outline)) = self.pod.with_status_of(object) else {
+            return false;
+        };
         self.report.compare(pod.revision, Pod(&outline).status());
         self.pod = Arc::new(pod);
         self.report.is_current()
@@ -338,7 +403,10 @@ impl PodWorker {
         let pod = self.resize.hold_back(pod, self.pod.value());
         let before = std::mem::replace(&mut self.pod, Arc::clone(&pod));
         // A variable from an annotation may complete a `subPathExpr`.
-        let is_held = self.containers.iter().any(|container| container.step == ContainerStep::ConfigError);
+        let is_held = self
+            .containers
+            .iter()
+            .any(|container| container.step == ContainerStep::ConfigError);
         self.objects_changed |= (is_held || volume::shows_pod(&pod)) && !pod.is_told_as(&before);
         self.report.compare(pod.revision, pod.status());
         let crash_loop_max = context.shared.config.crash_loop_max;
@@ -416,7 +484,10 @@ impl PodWorker {
     fn advance_running(&mut self, context: &mut Context<'_>) {
         let Some(address) = self.address else { return };
         let pod = Arc::clone(&self.pod);
-        if self.setup_wakeup().is_some_and(|retry| retry <= context.now.mono) {
+        if self
+            .setup_wakeup()
+            .is_some_and(|retry| retry <= context.now.mono)
+        {
             self.request_tokens(context);
             self.refresh_volumes(context);
         }
@@ -444,15 +515,23 @@ impl PodWorker {
             }
         }
         self.finish_resize(context);
-        let init_failed = !self.initialized && self.containers.iter().any(|c| c.role == Role::Init && c.has_failed());
-        let mains_over = self.mains().all(|container| container.step == ContainerStep::Ended);
+        let init_failed = !self.initialized
+            && self
+                .containers
+                .iter()
+                .any(|c| c.role == Role::Init && c.has_failed());
+        let mains_over = self
+            .mains()
+            .all(|container| container.step == ContainerStep::Ended);
         if init_failed || mains_over {
             self.begin_stop(pod.grace(), context);
         }
     }
 
     fn mains(&self) -> impl Iterator<Item = &Container> {
-        self.containers.iter().filter(|container| container.role == Role::Main)
+        self.containers
+            .iter()
+            .filter(|container| container.role == Role::Main)
     }
 
     /// Begins to stop the containers, or shortens their grace.
@@ -468,17 +547,28 @@ impl PodWorker {
 
     /// Stops the containers, and when they have ended the sidecars, last first.
     fn advance_stopping(&mut self, context: &mut Context<'_>) {
-        let Step::Stopping { deadline } = self.step else { return };
+        let Step::Stopping { deadline } = self.step else {
+            return;
+        };
         let pod = Arc::clone(&self.pod);
         let grace = deadline.saturating_since(context.now.mono);
         let address = self.address.unwrap_or(context.shared.config.address);
         let mut waits = false;
-        for container in self.containers.iter_mut().filter(|container| container.role != Role::Sidecar) {
+        for container in self
+            .containers
+            .iter_mut()
+            .filter(|container| container.role != Role::Sidecar)
+        {
             stop(container, &pod, address, grace, context);
             waits |= container.is_alive();
         }
         let sidecar_grace = grace.max(LEAST_SIDECAR_GRACE);
-        for container in self.containers.iter_mut().rev().filter(|container| container.role == Role::Sidecar) {
+        for container in self
+            .containers
+            .iter_mut()
+            .rev()
+            .filter(|container| container.role == Role::Sidecar)
+        {
             if waits && grace > Duration::ZERO {
                 // It still serves the others; its probes and hooks go on.
                 container.advance_if_running(&pod, address, context);
@@ -508,7 +598,9 @@ impl PodWorker {
     }
 
     fn check_active_deadline(&mut self, context: &mut Context<'_>) {
-        let over = self.active_deadline().is_some_and(|deadline| deadline <= context.now.wall);
+        let over = self
+            .active_deadline()
+            .is_some_and(|deadline| deadline <= context.now.wall);
         if over && matches!(self.step, Step::Preparing | Step::Running) {
             let message = "Pod was active on the node longer than the specified deadline";
             self.verdict = Some(Verdict {
@@ -517,7 +609,13 @@ impl PodWorker {
                 rejected: false,
                 disrupted: false,
             });
-            context.event(&self.pod, None, EventType::Normal, reasons::DEADLINE_EXCEEDED, message.into());
+            context.event(
+                &self.pod,
+                None,
+                EventType::Normal,
+                reasons::DEADLINE_EXCEEDED,
+                message.into(),
+            );
             self.begin_stop(self.pod.grace(), context);
         }
     }
@@ -544,13 +642,23 @@ impl PodWorker {
             && !std::mem::replace(&mut self.has_unmeasured_files, true)
         {
             let message = format!("Some files do not count as the pod's disk usage: {error}");
-            context.event(&self.pod, None, EventType::Warning, reasons::FAILED_MEASUREMENT, message);
+            context.event(
+                &self.pod,
+                None,
+                EventType::Warning,
+                reasons::FAILED_MEASUREMENT,
+                message,
+            );
         }
     }
 
     /// Whether the pod has not ended, and the node has not evicted it yet.
     pub(crate) fn is_evictable(&self) -> bool {
-        self.step != Step::Ended && self.verdict.as_ref().is_none_or(|verdict| verdict.reason != reasons::EVICTED)
+        self.step != Step::Ended
+            && self
+                .verdict
+                .as_ref()
+                .is_none_or(|verdict| verdict.reason != reasons::EVICTED)
     }
 
     /// Whether the runtime has removed the pod's containers and files.
@@ -560,8 +668,19 @@ impl PodWorker {
 
     /// Ends the pod as `Evicted`. [`Verdict`] explains the arguments.
     pub(crate) fn evict(&mut self, message: String, disrupted: bool, context: &mut Context<'_>) {
-        context.event(&self.pod, None, EventType::Warning, reasons::EVICTED, message.clone());
-        self.verdict = Some(Verdict { reason: reasons::EVICTED, message, rejected: false, disrupted });
+        context.event(
+            &self.pod,
+            None,
+            EventType::Warning,
+            reasons::EVICTED,
+            message.clone(),
+        );
+        self.verdict = Some(Verdict {
+            reason: reasons::EVICTED,
+            message,
+            rejected: false,
+            disrupted,
+        });
         self.begin_stop(EVICTION_GRACE, context);
     }
 
@@ -575,7 +694,11 @@ impl PodWorker {
         // Before the sandbox exists, pulls only serve to choose its runtime.
         let address = self.address.filter(|_| self.runtime.is_some());
         let pod = Arc::clone(&self.pod);
-        for container in self.containers.iter_mut().filter(|container| container.awaits_image(pull)) {
+        for container in self
+            .containers
+            .iter_mut()
+            .filter(|container| container.awaits_image(pull))
+        {
             container.image_answered(&pod, address, result, context);
         }
     }
@@ -592,7 +715,11 @@ impl PodWorker {
     /// An image is being fetched.
     pub(crate) fn image_pulling(&mut self, pull: PullId, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
-        for container in self.containers.iter_mut().filter(|container| container.awaits_image(pull)) {
+        for container in self
+            .containers
+            .iter_mut()
+            .filter(|container| container.awaits_image(pull))
+        {
             container.say_pulling(&pod, context);
         }
     }
@@ -600,11 +727,16 @@ impl PodWorker {
     /// The ids of the images that its containers have.
     pub(crate) fn images(&self) -> impl Iterator<Item = &str> {
         let there = self.sandbox != Sandbox::Removed;
-        self.containers.iter().map(|c| c.image_id.as_str()).filter(move |id| there && !id.is_empty())
+        self.containers
+            .iter()
+            .map(|c| c.image_id.as_str())
+            .filter(move |id| there && !id.is_empty())
     }
 
     fn container(&mut self, name: &str) -> Option<&mut Container> {
-        self.containers.iter_mut().find(|container| container.spec.name == name)
+        self.containers
+            .iter_mut()
+            .find(|container| container.spec.name == name)
     }
 
     /// A container was created, or why not.
@@ -634,7 +766,12 @@ impl PodWorker {
     }
 
     /// The runtime compiles a container's image.
-    pub(crate) fn compiling(&mut self, id: &ContainerId, message: String, context: &mut Context<'_>) {
+    pub(crate) fn compiling(
+        &mut self,
+        id: &ContainerId,
+        message: String,
+        context: &mut Context<'_>,
+    ) {
         let pod = Arc::clone(&self.pod);
         if let Some(container) = self.container(&id.container) {
             container.compiling(&pod, id, message, context);
@@ -642,7 +779,13 @@ impl PodWorker {
     }
 
     /// Reports a warning of the runtime about a new container.
-    pub(crate) fn warn(&mut self, id: &ContainerId, reason: &'static str, message: String, context: &mut Context<'_>) {
+    pub(crate) fn warn(
+        &mut self,
+        id: &ContainerId,
+        reason: &'static str,
+        message: String,
+        context: &mut Context<'_>,
+    ) {
         let pod = Arc::clone(&self.pod);
         if let Some(container) = self.container(&id.container) {
             container.warn(&pod, reason, message, context);
@@ -650,8 +793,15 @@ impl PodWorker {
     }
 
     /// A container was started, or why not.
-    pub(crate) fn started(&mut self, id: &ContainerId, result: Result<(), ContainerError>, context: &mut Context<'_>) {
-        let (pod, Some(address)) = (Arc::clone(&self.pod), self.address) else { return };
+    pub(crate) fn started(
+        &mut self,
+        id: &ContainerId,
+        result: Result<(), ContainerError>,
+        context: &mut Context<'_>,
+    ) {
+        let (pod, Some(address)) = (Arc::clone(&self.pod), self.address) else {
+            return;
+        };
         if let Some(container) = self.container(&id.container) {
             container.start_answered(&pod, id, address, result, context);
         }
@@ -681,7 +831,9 @@ impl PodWorker {
 
     /// A probe or a hook was answered.
     pub(crate) fn probed(&mut self, id: ProbeId, result: &ProbeResult, context: &mut Context<'_>) {
-        let (pod, Some(address)) = (Arc::clone(&self.pod), self.address) else { return };
+        let (pod, Some(address)) = (Arc::clone(&self.pod), self.address) else {
+            return;
+        };
         for container in &mut self.containers {
             if container.probed(&pod, address, id, result, context) {
                 return;
@@ -690,7 +842,13 @@ impl PodWorker {
     }
 }
 
-fn stop(container: &mut Container, pod: &PodView, address: IpAddr, grace: Duration, context: &mut Context<'_>) {
+fn stop(
+    container: &mut Container,
+    pod: &PodView,
+    address: IpAddr,
+    grace: Duration,
+    context: &mut Context<'_>,
+) {
     let message = format!("Stopping container {}", container.name());
     container.stop(pod, address, StopReason::PodEnds, grace, message, context);
     container.advance_if_running(pod, address, context);

@@ -1,6 +1,8 @@
 //! Schedules probes and applies their thresholds. The runtime executes them.
 //!
-//! Source of the rules: <https://kubernetes.io/docs/concepts/configuration/liveness-readiness-startup-probes/> and the kubelet's prober.
+//! Source of the rules:
+//! <https://kubernetes.io/docs/concepts/configuration/liveness-readiness-startup-probes/> and the
+//! kubelet's prober.
 
 use std::time::Duration;
 
@@ -58,7 +60,12 @@ pub(crate) struct Prober {
 
 impl Prober {
     pub(crate) fn new(kind: ProbeKind, probe: Probe<'_>, container: Container<'_>) -> Self {
-        let positive = |number: i64, default: u32| u32::try_from(number).ok().filter(|n| *n > 0).unwrap_or(default);
+        let positive = |number: i64, default: u32| {
+            u32::try_from(number)
+                .ok()
+                .filter(|n| *n > 0)
+                .unwrap_or(default)
+        };
         Self {
             kind,
             action: action(probe, container),
@@ -83,7 +90,8 @@ impl Prober {
         self.next = self.earliest;
     }
 
-    /// Skips the rest of the current period. The initial delay still holds, and an ended prober stays ended.
+    /// Skips the rest of the current period. The initial delay still holds, and an ended prober
+    /// stays ended.
     pub(crate) fn skip_period(&mut self) {
         self.next = self.next.and(self.earliest);
     }
@@ -128,7 +136,11 @@ impl Prober {
             ProbeResult::Failure(_) => (Verdict::Failed, self.failure_threshold),
             ProbeResult::Error(_) => return None,
         };
-        let streak = if self.streak.0 == verdict { self.streak.1.saturating_add(1) } else { 1 };
+        let streak = if self.streak.0 == verdict {
+            self.streak.1.saturating_add(1)
+        } else {
+            1
+        };
         self.streak = (verdict, streak);
         (streak >= threshold).then_some(verdict)
     }
@@ -140,22 +152,37 @@ fn port(port: &Value, container: Container<'_>) -> Result<u16, String> {
         None => port.as_i64().unwrap_or(0),
         Some(name) => match container.ports().find(|port| port.name() == name) {
             Some(named) => named.container_port(),
-            None => {
-                name.parse().map_err(|_| format!("couldn't find port: {name} in container {}", container.name()))?
-            }
+            None => name.parse().map_err(|_| {
+                format!(
+                    "couldn't find port: {name} in container {}",
+                    container.name()
+                )
+            })?,
         },
     };
-    u16::try_from(number).ok().filter(|port| *port > 0).ok_or_else(|| format!("invalid port number: {number}"))
+    u16::try_from(number)
+        .ok()
+        .filter(|port| *port > 0)
+        .ok_or_else(|| format!("invalid port number: {number}"))
 }
 
 /// An HTTP request of a probe or a hook.
-pub(crate) fn http(get: HTTPGetAction<'_>, container: Container<'_>) -> Result<ProbeAction, String> {
-    let headers = get.http_headers().map(|header| (header.name().into(), header.value().into()));
+pub(crate) fn http(
+    get: HTTPGetAction<'_>,
+    container: Container<'_>,
+) -> Result<ProbeAction, String> {
+    let headers = get
+        .http_headers()
+        .map(|header| (header.name().into(), header.value().into()));
     let path = get.path();
     Ok(ProbeAction::Http {
         host: non_empty(get.host()).map(str::to_owned),
         port: port(get.port(), container)?,
-        path: if path.starts_with('/') { path.into() } else { format!("/{path}") },
+        path: if path.starts_with('/') {
+            path.into()
+        } else {
+            format!("/{path}")
+        },
         https: get.scheme() == "HTTPS",
         headers: headers.collect(),
     })
@@ -166,13 +193,25 @@ fn action(probe: Probe<'_>, container: Container<'_>) -> Result<ProbeAction, Str
         http(get, container)
     } else if let Some(socket) = probe.tcp_socket().present() {
         let host = non_empty(socket.host()).map(str::to_owned);
-        Ok(ProbeAction::Tcp { host, port: port(socket.port(), container)? })
+        Ok(ProbeAction::Tcp {
+            host,
+            port: port(socket.port(), container)?,
+        })
     } else if let Some(grpc) = probe.grpc().present() {
-        let number = u16::try_from(grpc.port()).map_err(|_| format!("invalid port number: {}", grpc.port()))?;
-        Ok(ProbeAction::Grpc { port: number, service: grpc.service().unwrap_or_default().into() })
+        let number = u16::try_from(grpc.port())
+            .map_err(|_| format!("invalid port number: {}", grpc.port()))?;
+        Ok(ProbeAction::Grpc {
+            port: number,
+            service: grpc.service().unwrap_or_default().into(),
+        })
     } else if let Some(exec) = probe.exec().present() {
-        Ok(ProbeAction::Exec { command: exec.command().map(str::to_owned).collect() })
+        Ok(ProbeAction::Exec {
+            command: exec.command().map(str::to_owned).collect(),
+        })
     } else {
-        Err(format!("missing probe handler for container {}", container.name()))
+        Err(format!(
+            "missing probe handler for container {}",
+            container.name()
+        ))
     }
 }

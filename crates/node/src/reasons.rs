@@ -1,4 +1,5 @@
-//! The reasons that the agent gives, of Events, waiting and terminated containers, and conditions: Kubernetes' own words.
+//! The reasons that the agent gives, of Events, waiting and terminated containers, and conditions:
+//! Kubernetes' own words.
 
 pub(crate) const BACK_OFF: &str = "BackOff";
 /// Coracle's own: Kubernetes compiles no images.

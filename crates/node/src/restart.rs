@@ -1,6 +1,7 @@
 //! Whether and when an ended container starts again.
 //!
-//! Source of the rules: the kubelet's back-off manager and <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#restart-policy>.
+//! Source of the rules: the kubelet's back-off manager and
+//! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#restart-policy>.
 
 use std::time::Duration;
 
@@ -56,10 +57,17 @@ impl CrashLoop {
 
     /// A container that has: `wait` was charged at `charged`.
     pub(crate) fn resumed(max: Duration, wait: Duration, charged: Instant) -> Self {
-        Self { max, entry: Some(Entry { wait: wait.min(max), charged }) }
+        Self {
+            max,
+            entry: Some(Entry {
+                wait: wait.min(max),
+                charged,
+            }),
+        }
     }
 
-    /// Until when a container that ended at `finished` waits, and how long that wait is; `None`: it starts at once.
+    /// Until when a container that ended at `finished` waits, and how long that wait is; `None`: it
+    /// starts at once.
     pub(crate) fn wait(&self, finished: Instant) -> Option<(Instant, Duration)> {
         let entry = self.entry.filter(|entry| !self.expired(entry, finished))?;
         Some((finished + entry.wait, entry.wait))
@@ -71,7 +79,10 @@ impl CrashLoop {
             Some(entry) if !self.expired(&entry, finished) => entry.wait.saturating_mul(2),
             _ => CRASH_LOOP_INITIAL,
         };
-        self.entry = Some(Entry { wait: wait.min(self.max), charged: now });
+        self.entry = Some(Entry {
+            wait: wait.min(self.max),
+            charged: now,
+        });
     }
 
     /// The present wait and when it was charged.
@@ -117,7 +128,8 @@ impl RestartPolicy {
     }
 }
 
-/// When one container starts again: its own policy or its pod's, and rules on exit codes that come before it.
+/// When one container starts again: its own policy or its pod's, and rules on exit codes that come
+/// before it.
 #[derive(Clone, Debug)]
 pub(crate) struct RestartRules {
     policy: RestartPolicy,
@@ -128,7 +140,10 @@ pub(crate) struct RestartRules {
 impl RestartRules {
     /// The rules of a container whose policy is `policy` where it has none of its own.
     pub(crate) fn of(container: Container<'_>, policy: RestartPolicy) -> Self {
-        Self { policy, rules: container.restart_policy_rules().json().into() }
+        Self {
+            policy,
+            rules: container.restart_policy_rules().json().into(),
+        }
     }
 
     /// Whether this exit code restarts all containers of the pod.
@@ -136,7 +151,8 @@ impl RestartRules {
         restart_action(&self.rules, exit_code.into()) == Some(RestartAction::AllContainers)
     }
 
-    /// Whether a container that ended with this code starts again; `unhealthy`: because a probe failed.
+    /// Whether a container that ended with this code starts again; `unhealthy`: because a probe
+    /// failed.
     pub(crate) fn restarts(&self, exit_code: i32, unhealthy: bool) -> bool {
         restart_action(&self.rules, exit_code.into()).is_some()
             || self.policy.restarts(exit_code)
@@ -154,12 +170,19 @@ pub(crate) fn go_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let nanos = duration.subsec_nanos();
     if seconds == 0 && nanos < 1_000_000 {
-        return if nanos == 0 { "0s".into() } else { format!("{}µs", fraction(u64::from(nanos), 1000)) };
+        return if nanos == 0 {
+            "0s".into()
+        } else {
+            format!("{}µs", fraction(u64::from(nanos), 1000))
+        };
     }
     if seconds == 0 {
         return format!("{}ms", fraction(u64::from(nanos), 1_000_000));
     }
-    let rest = fraction((seconds % 60) * 1_000_000_000 + u64::from(nanos), 1_000_000_000);
+    let rest = fraction(
+        (seconds % 60) * 1_000_000_000 + u64::from(nanos),
+        1_000_000_000,
+    );
     match (seconds / 3600, seconds % 3600 / 60) {
         (0, 0) => format!("{rest}s"),
         (0, minutes) => format!("{minutes}m{rest}s"),
@@ -171,7 +194,11 @@ fn fraction(number: u64, unit: u64) -> String {
     let digits = unit.ilog10() as usize;
     let rest = format!("{:0digits$}", number % unit);
     let rest = rest.trim_end_matches('0');
-    if rest.is_empty() { (number / unit).to_string() } else { format!("{}.{rest}", number / unit) }
+    if rest.is_empty() {
+        (number / unit).to_string()
+    } else {
+        format!("{}.{rest}", number / unit)
+    }
 }
 
 #[cfg(test)]
@@ -202,7 +229,9 @@ mod tests {
         let container = serde_json::json!({"restartPolicyRules": [
             {"action": "Restart", "exitCodes": {"operator": "In", "values": [42, 43]}}]});
         let rules = RestartRules::of(Container(&container), RestartPolicy::Never);
-        assert!(rules.restarts(42, false) && !rules.restarts(1, false) && !rules.restarts(137, true));
+        assert!(
+            rules.restarts(42, false) && !rules.restarts(1, false) && !rules.restarts(137, true)
+        );
         let others = serde_json::json!({"restartPolicyRules": [
             {"action": "Restart", "exitCodes": {"operator": "NotIn", "values": [0, 3]}}]});
         let rules = RestartRules::of(Container(&others), RestartPolicy::Never);
@@ -211,7 +240,13 @@ mod tests {
 
     #[test]
     fn durations_are_written_as_go_writes_them() {
-        for (millis, text) in [(0, "0s"), (250, "250ms"), (1500, "1.5s"), (80_000, "1m20s"), (300_000, "5m0s")] {
+        for (millis, text) in [
+            (0, "0s"),
+            (250, "250ms"),
+            (1500, "1.5s"),
+            (80_000, "1m20s"),
+            (300_000, "5m0s"),
+        ] {
             assert_eq!(go_duration(Duration::from_millis(millis)), text);
         }
     }

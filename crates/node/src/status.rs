@@ -30,7 +30,8 @@ pub(crate) struct Condition {
     reason: &'static str,
     message: String,
     since: Timestamp,
-    /// Whether the API server may have a reason and a message of it, which are then to be removed when there are none.
+    /// Whether the API server may have a reason and a message of it, which are then to be removed
+    /// when there are none.
     explained: bool,
 }
 
@@ -61,7 +62,11 @@ pub(crate) struct StatusParts<'a> {
 impl StatusParts<'_> {
     /// `status.phase`.
     pub(crate) fn phase(&self) -> &'static str {
-        let mains = || self.containers.iter().filter(|container| container.role == Role::Main);
+        let mains = || {
+            self.containers
+                .iter()
+                .filter(|container| container.role == Role::Main)
+        };
         if self.ended {
             let good = self.verdict.is_none() && self.initialized && mains().all(succeeded);
             return if good { "Succeeded" } else { "Failed" };
@@ -81,10 +86,15 @@ impl StatusParts<'_> {
                 waits = true;
             }
         }
-        if !waits && (runs || stopped) { "Running" } else { "Pending" }
+        if !waits && (runs || stopped) {
+            "Running"
+        } else {
+            "Pending"
+        }
     }
 
-    /// The status. `conditions` is the one before on entry and this one on return: only a changed condition gets a new time.
+    /// The status. `conditions` is the one before on entry and this one on return: only a changed
+    /// condition gets a new time.
     pub(crate) fn build(&self, conditions: &mut Vec<Condition>, now: Timestamp) -> Value {
         if let Some(verdict) = self.verdict.filter(|verdict| verdict.rejected) {
             return self.rejected(verdict);
@@ -115,12 +125,24 @@ impl StatusParts<'_> {
         let whole = self.pod.spec().resources();
         if whole.exists() {
             let applied = self.containers.iter().find_map(Container::applied);
-            set("resources", applied.map_or(whole.json(), |size| &size.pod).clone());
+            set(
+                "resources",
+                applied.map_or(whole.json(), |size| &size.pod).clone(),
+            );
             set("allocatedResources", whole.requests().json().clone());
         }
-        set("conditions", conditions.iter().map(|condition| condition.value(generation)).collect());
+        set(
+            "conditions",
+            conditions
+                .iter()
+                .map(|condition| condition.value(generation))
+                .collect(),
+        );
         let list = |roles: &[Role]| -> Vec<Value> {
-            let wanted = self.containers.iter().filter(|container| roles.contains(&container.role));
+            let wanted = self
+                .containers
+                .iter()
+                .filter(|container| roles.contains(&container.role));
             wanted.map(|container| self.container(container)).collect()
         };
         set("containerStatuses", Value::Array(list(&[Role::Main])));
@@ -154,25 +176,41 @@ impl StatusParts<'_> {
 
     fn update_conditions(&self, phase: &str, conditions: &mut Vec<Condition>, now: Timestamp) {
         let holds = ("", String::new());
-        let unready = |role: &dyn Fn(Role) -> bool, done: &dyn Fn(&Container) -> bool| -> Vec<&str> {
-            let wanted = self.containers.iter().filter(|container| role(container.role) && !done(container));
-            wanted.map(Container::name).collect()
+        let unready =
+            |role: &dyn Fn(Role) -> bool, done: &dyn Fn(&Container) -> bool| -> Vec<&str> {
+                let wanted = self
+                    .containers
+                    .iter()
+                    .filter(|container| role(container.role) && !done(container));
+                wanted.map(Container::name).collect()
+            };
+        let names = |prefix: &str, names: &[&str]| {
+            format!("containers with {prefix} status: [{}]", names.join(" "))
         };
-        let names = |prefix: &str, names: &[&str]| format!("containers with {prefix} status: [{}]", names.join(" "));
         let incomplete = unready(&Role::is_init, &|c| self.initialized || c.lets_next_begin());
         let initialized = if incomplete.is_empty() || phase == "Succeeded" {
             holds.clone()
         } else {
-            (reasons::CONTAINERS_NOT_INITIALIZED, names("incomplete", &incomplete))
+            (
+                reasons::CONTAINERS_NOT_INITIALIZED,
+                names("incomplete", &incomplete),
+            )
         };
-        let not_ready = unready(&|role| matches!(role, Role::Main | Role::Sidecar), &Container::is_ready);
+        let not_ready = unready(
+            &|role| matches!(role, Role::Main | Role::Sidecar),
+            &Container::is_ready,
+        );
         let containers_ready = match phase {
             "Succeeded" => (reasons::POD_COMPLETED, String::new()),
             "Failed" => (reasons::POD_FAILED, String::new()),
             _ if not_ready.is_empty() && self.initialized => holds.clone(),
             _ => (reasons::CONTAINERS_NOT_READY, names("unready", &not_ready)),
         };
-        let ready = if containers_ready.0.is_empty() { self.readiness_gates() } else { containers_ready.clone() };
+        let ready = if containers_ready.0.is_empty() {
+            self.readiness_gates()
+        } else {
+            containers_ready.clone()
+        };
         let pending = self.resize_pending.filter(|_| !self.ended);
         let in_progress = !self.ended && self.containers.iter().any(Container::is_resizing);
         conditions.retain(|condition| match condition.kind {
@@ -180,47 +218,82 @@ impl StatusParts<'_> {
             RESIZE_IN_PROGRESS => in_progress,
             _ => true,
         });
-        let restarted =
-            self.restarting.is_some() || conditions.iter().any(|condition| condition.kind == ALL_RESTARTING);
-        let mut set = |kind: &'static str, (reason, message): (&'static str, String), holds: bool| {
-            let before = conditions.iter_mut().find(|condition| condition.kind == kind);
-            let is_readiness = holds && matches!(kind, READY | "ContainersReady");
-            let paused = |since| is_readiness && self.restarted_between(since, now);
-            let same = before.as_ref().filter(|before| before.holds == holds && !paused(before.since));
-            let since = same.map_or(now, |before| before.since);
-            let explained = !reason.is_empty() || before.as_ref().is_some_and(|before| before.explained);
-            let condition = Condition { kind, holds, reason, message, since, explained };
-            match before {
-                Some(before) => *before = condition,
-                None => conditions.push(condition),
-            }
-        };
+        let restarted = self.restarting.is_some()
+            || conditions
+                .iter()
+                .any(|condition| condition.kind == ALL_RESTARTING);
+        let mut set =
+            |kind: &'static str, (reason, message): (&'static str, String), holds: bool| {
+                let before = conditions
+                    .iter_mut()
+                    .find(|condition| condition.kind == kind);
+                let is_readiness = holds && matches!(kind, READY | "ContainersReady");
+                let paused = |since| is_readiness && self.restarted_between(since, now);
+                let same = before
+                    .as_ref()
+                    .filter(|before| before.holds == holds && !paused(before.since));
+                let since = same.map_or(now, |before| before.since);
+                let explained =
+                    !reason.is_empty() || before.as_ref().is_some_and(|before| before.explained);
+                let condition = Condition {
+                    kind,
+                    holds,
+                    reason,
+                    message,
+                    since,
+                    explained,
+                };
+                match before {
+                    Some(before) => *before = condition,
+                    None => conditions.push(condition),
+                }
+            };
         set("PodReadyToStartContainers", holds.clone(), self.sandboxed);
         set("Initialized", initialized.clone(), initialized.0.is_empty());
         set(READY, ready.clone(), ready.0.is_empty());
-        set("ContainersReady", containers_ready.clone(), containers_ready.0.is_empty());
+        set(
+            "ContainersReady",
+            containers_ready.clone(),
+            containers_ready.0.is_empty(),
+        );
         set("PodScheduled", holds.clone(), true);
         if let Some(why) = pending {
             set(RESIZE_PENDING, (why.reason, why.message.clone()), true);
         }
         if in_progress {
             let error = self.containers.iter().find_map(Container::resize_error);
-            set(RESIZE_IN_PROGRESS, error.map_or(holds, |why| (reasons::ERROR, why.to_owned())), true);
+            set(
+                RESIZE_IN_PROGRESS,
+                error.map_or(holds, |why| (reasons::ERROR, why.to_owned())),
+                true,
+            );
         }
         if let Some(verdict) = self.verdict.filter(|verdict| verdict.disrupted) {
-            set("DisruptionTarget", (reasons::TERMINATION_BY_KUBELET, verdict.message.clone()), true);
+            set(
+                "DisruptionTarget",
+                (reasons::TERMINATION_BY_KUBELET, verdict.message.clone()),
+                true,
+            );
         }
         if restarted {
             let restarts = self.restarting == Some(true) && !self.ended;
-            let reason = if restarts { reasons::RESTART_ALL_CONTAINERS_STARTED } else { "" };
+            let reason = if restarts {
+                reasons::RESTART_ALL_CONTAINERS_STARTED
+            } else {
+                ""
+            };
             set(ALL_RESTARTING, (reason, String::new()), restarts);
         }
     }
 
-    /// Whether a container began between the time since when the pod is ready and now. Then the pod was not ready for a moment, which a
-    /// container that listens at once leaves no time to report. A time that was read back from the API has whole seconds, so these count.
+    /// Whether a container began between the time since when the pod is ready and now. Then the pod
+    /// was not ready for a moment, which a container that listens at once leaves no time to report.
+    /// A time that was read back from the API has whole seconds, so these count.
     fn restarted_between(&self, ready: Timestamp, now: Timestamp) -> bool {
-        let counted = self.containers.iter().filter(|container| matches!(container.role, Role::Main | Role::Sidecar));
+        let counted = self
+            .containers
+            .iter()
+            .filter(|container| matches!(container.role, Role::Main | Role::Sidecar));
         let mut begun = counted.filter_map(|container| container.running_since);
         // After the clock was set back a container may have begun later than now.
         begun.any(|began| began.truncate_to_secs() > ready.truncate_to_secs() && began <= now)
@@ -232,7 +305,9 @@ impl StatusParts<'_> {
         for gate in self.pod.spec().readiness_gates() {
             let kind = gate.condition_type();
             match self.pod.status().conditions().of_type(kind).present() {
-                None => missing.push(format!("corresponding condition of pod readiness gate {kind:?} does not exist.")),
+                None => missing.push(format!(
+                    "corresponding condition of pod readiness gate {kind:?} does not exist."
+                )),
                 Some(condition) if !condition.is_true() => missing.push(format!(
                     "the status of pod readiness gate {kind:?} is not \"True\", but {}",
                     condition.status()
@@ -240,11 +315,17 @@ impl StatusParts<'_> {
                 Some(_) => {}
             }
         }
-        if missing.is_empty() { ("", String::new()) } else { (reasons::READINESS_GATES_NOT_READY, missing.join(", ")) }
+        if missing.is_empty() {
+            ("", String::new())
+        } else {
+            (reasons::READINESS_GATES_NOT_READY, missing.join(", "))
+        }
     }
 
     fn container(&self, container: &Container) -> Value {
-        let id = container.instance.map(|instance| self.id_text(container, instance, container.runtime_id.as_deref()));
+        let id = container
+            .instance
+            .map(|instance| self.id_text(container, instance, container.runtime_id.as_deref()));
         let mut status = json!({
             "name": container.name(),
             "image": container.image(),
@@ -262,18 +343,31 @@ impl StatusParts<'_> {
         if container.role == Role::Init && container.has_succeeded() {
             status["ready"] = json!(true);
         }
-        // A waiting container's last state is its latest exit. A terminated container shows the exit before that.
-        let last = if shows_terminated(container) { &container.last } else { &container.terminated };
+        // A waiting container's last state is its latest exit. A terminated container shows the
+        // exit before that.
+        let last = if shows_terminated(container) {
+            &container.last
+        } else {
+            &container.terminated
+        };
         if let Some(last) = last.as_ref().or(container.last.as_ref()) {
             status["lastState"] = self.terminated(container, last);
         }
         if let Some(resources) = container.spec.fields().resources().present() {
-            status["resources"] = container.applied().map_or(resources.json(), |size| &size.own).clone();
+            status["resources"] = container
+                .applied()
+                .map_or(resources.json(), |size| &size.own)
+                .clone();
             if !resources.requests().is_empty() {
                 status["allocatedResources"] = resources.requests().json().clone();
             }
         }
-        let mounts: Vec<Value> = container.spec.fields().volume_mounts().map(mount_status).collect();
+        let mounts: Vec<Value> = container
+            .spec
+            .fields()
+            .volume_mounts()
+            .map(mount_status)
+            .collect();
         if !mounts.is_empty() {
             status["volumeMounts"] = Value::Array(mounts);
         }
@@ -282,10 +376,16 @@ impl StatusParts<'_> {
 
     /// `containerID` of an instance: the runtime's own, or which instance it is.
     fn id_text(&self, container: &Container, instance: u32, runtime_id: Option<&str>) -> String {
-        let scheme = self.config.runtime_scheme(container.runtime.or(self.runtime));
+        let scheme = self
+            .config
+            .runtime_scheme(container.runtime.or(self.runtime));
         match runtime_id {
             Some(id) => format!("{scheme}://{id}"),
-            None => format!("{scheme}://{}/{}/{instance}", self.pod.uid, container.name()),
+            None => format!(
+                "{scheme}://{}/{}/{instance}",
+                self.pod.uid,
+                container.name()
+            ),
         }
     }
 
@@ -304,7 +404,11 @@ impl StatusParts<'_> {
         }
         // This covers every container, init containers among them, as the kubelet has it.
         let initializing = !self.pod.spec().init_containers().is_empty();
-        let reason = if initializing { reasons::POD_INITIALIZING } else { reasons::CONTAINER_CREATING };
+        let reason = if initializing {
+            reasons::POD_INITIALIZING
+        } else {
+            reasons::CONTAINER_CREATING
+        };
         json!({"waiting": {"reason": reason}})
     }
 
@@ -358,21 +462,41 @@ impl Condition {
 
     /// The conditions that a pod's status has already, for the times of their transitions.
     pub(crate) fn known(status: PodStatus<'_>) -> Vec<Self> {
-        let kinds = ["PodReadyToStartContainers", "Initialized", READY, "ContainersReady", "PodScheduled"];
+        let kinds = [
+            "PodReadyToStartContainers",
+            "Initialized",
+            READY,
+            "ContainersReady",
+            "PodScheduled",
+        ];
 
-        let known = kinds.into_iter().chain(RESIZE_CONDITIONS).chain([ALL_RESTARTING]).filter_map(|kind| {
-            let condition = status.conditions().of_type(kind);
-            let since = condition.last_transition_time()?;
-            let holds = condition.is_true();
-            let explained = !condition.reason().is_empty() || !condition.message().is_empty();
-            Some(Self { kind, holds, reason: "", message: String::new(), since, explained })
-        });
+        let known = kinds
+            .into_iter()
+            .chain(RESIZE_CONDITIONS)
+            .chain([ALL_RESTARTING])
+            .filter_map(|kind| {
+                let condition = status.conditions().of_type(kind);
+                let since = condition.last_transition_time()?;
+                let holds = condition.is_true();
+                let explained = !condition.reason().is_empty() || !condition.message().is_empty();
+                Some(Self {
+                    kind,
+                    holds,
+                    reason: "",
+                    message: String::new(),
+                    since,
+                    explained,
+                })
+            });
         known.collect()
     }
 }
 
 fn succeeded(container: &Container) -> bool {
-    container.terminated.as_ref().is_some_and(|end| end.exit_code == 0)
+    container
+        .terminated
+        .as_ref()
+        .is_some_and(|end| end.exit_code == 0)
 }
 
 /// Whether how it ended is its present state: it is over, or about to start again without a wait.

@@ -28,8 +28,8 @@ const TOKEN_MODE: i64 = 0o600;
 /// The bytes that a file or folder costs beside its contents: a block of the disk.
 const ENTRY_BYTES: usize = 4_096;
 
-/// The contents of a volume. Without `tokens` it omits token files, and without `host_paths` it refuses paths of the node. The
-/// error is the end of the `FailedMount` Event's sentence.
+/// The contents of a volume. Without `tokens` it omits token files, and without `host_paths` it
+/// refuses paths of the node. The error is the end of the `FailedMount` Event's sentence.
 pub(crate) fn contents(
     volume: Volume<'_>,
     objects: &Objects,
@@ -53,9 +53,14 @@ pub(crate) fn contents(
         budget,
     };
     if let Some(source) = volume.empty_dir().present() {
-        let size_limit =
-            source.size_limit().and_then(|limit| u64::try_from(limit.units()).ok()).filter(|limit| *limit > 0);
-        return Ok(VolumeSource::EmptyDir { size_limit, in_memory: source.medium() == "Memory" });
+        let size_limit = source
+            .size_limit()
+            .and_then(|limit| u64::try_from(limit.units()).ok())
+            .filter(|limit| *limit > 0);
+        return Ok(VolumeSource::EmptyDir {
+            size_limit,
+            in_memory: source.medium() == "Memory",
+        });
     } else if let Some(source) = volume.host_path().present().filter(|_| host_paths) {
         let path = source.path().into();
         let expects = source.r#type().unwrap_or_default().into();
@@ -70,7 +75,11 @@ pub(crate) fn contents(
         let reference = source.reference().to_owned();
         let policy = PullPolicy::of(non_empty(source.pull_policy()), &reference);
         let (logins, _) = credentials::of_pod(downward.pod, &reference, objects);
-        return Ok(VolumeSource::Image { reference, policy, logins });
+        return Ok(VolumeSource::Image {
+            reference,
+            policy,
+            logins,
+        });
     } else if let Some(source) = volume.config_map().present() {
         files.mode = source.default_mode().unwrap_or(DEFAULT_MODE);
         files.config_map(source.name(), source)?;
@@ -86,30 +95,48 @@ pub(crate) fn contents(
             files.projection(projection)?;
         }
     } else {
-        return Err(format!("volumes of type {} are not supported by this node", type_of(volume)));
+        return Err(format!(
+            "volumes of type {} are not supported by this node",
+            type_of(volume)
+        ));
     }
     Ok(VolumeSource::Files(files.contents))
 }
 
-/// The claims, ConfigMaps and Secrets that a pod reads, in volumes and variables, and the Secrets that it pulls images with.
+/// The claims, ConfigMaps and Secrets that a pod reads, in volumes and variables, and the Secrets
+/// that it pulls images with.
 pub(crate) fn references(pod: &PodView) -> BTreeSet<ObjectKey> {
     let key = |resource, name| ObjectKey::new(resource, pod.namespace(), name);
-    let secrets = pod.spec().secret_names().chain(credentials::pull_secrets(pod)).map(|name| key(SECRETS, name));
-    let config_maps = pod.spec().config_map_names().map(|name| key(CONFIG_MAPS, name));
+    let secrets = pod
+        .spec()
+        .secret_names()
+        .chain(credentials::pull_secrets(pod))
+        .map(|name| key(SECRETS, name));
+    let config_maps = pod
+        .spec()
+        .config_map_names()
+        .map(|name| key(CONFIG_MAPS, name));
     claim::keys(pod).chain(config_maps).chain(secrets).collect()
 }
 
 /// Whether a volume shows the pod itself: such files follow its labels and annotations.
 pub(crate) fn shows_pod(pod: &PodView) -> bool {
     pod.spec().volumes().any(|volume| {
-        volume.downward_api().exists() || volume.projected().sources().any(|source| source.downward_api().exists())
+        volume.downward_api().exists()
+            || volume
+                .projected()
+                .sources()
+                .any(|source| source.downward_api().exists())
     })
 }
 
 /// The field of a volume that names its type.
 fn type_of(volume: Volume<'_>) -> &str {
     let fields = volume.json().as_object().into_iter().flatten();
-    fields.map(|(field, _)| field.as_str()).find(|field| *field != "name").unwrap_or("unknown")
+    fields
+        .map(|(field, _)| field.as_str())
+        .find(|field| *field != "name")
+        .unwrap_or("unknown")
 }
 
 /// The files of a volume as they come together.
@@ -134,13 +161,24 @@ impl Files<'_> {
         } else if let Some(source) = projection.downward_api().present() {
             self.downward_api(source.items())
         } else if let Some(source) = projection.service_account_token().present() {
-            let Some(tokens) = self.tokens else { return Ok(()) };
-            let text = tokens.text(&tokens::key_of(source)).unwrap_or_else(|| Err("the token is on its way".into()))?;
-            // With `fsGroup` only that group reads the token, regardless of the volume's mode. Otherwise any user of the containers must
-            // be able to, as with kubelets.
-            let grouped = self.downward.pod.spec().security_context().fs_group().is_some();
+            let Some(tokens) = self.tokens else {
+                return Ok(());
+            };
+            let text = tokens
+                .text(&tokens::key_of(source))
+                .unwrap_or_else(|| Err("the token is on its way".into()))?;
+            // With `fsGroup` only that group reads the token, regardless of the volume's mode.
+            // Otherwise any user of the containers must be able to, as with kubelets.
+            let grouped = self
+                .downward
+                .pod
+                .spec()
+                .security_context()
+                .fs_group()
+                .is_some();
             self.add(source.path(), text, grouped.then_some(TOKEN_MODE))?;
-            self.contents[self.indexes[source.path()]].owner = crate::spec::security::only_user(self.downward.pod);
+            self.contents[self.indexes[source.path()]].owner =
+                crate::spec::security::only_user(self.downward.pod);
             Ok(())
         } else {
             Err("a source of the projected volume is not supported by this node".into())
@@ -166,7 +204,11 @@ impl Files<'_> {
     ) -> Result<(), String> {
         let optional = source.optional() == Some(true);
         let Some(data) = data else {
-            return if optional { Ok(()) } else { Err(format!("{kind} {name:?} not found")) };
+            return if optional {
+                Ok(())
+            } else {
+                Err(format!("{kind} {name:?} not found"))
+            };
         };
         if source.items().is_empty() {
             for (key, contents) in data {
@@ -178,7 +220,12 @@ impl Files<'_> {
             match data.get(item.key()) {
                 Some(contents) => self.add(item.path(), contents.clone(), item.mode())?,
                 None if optional => {}
-                None => return Err(format!("references non-existent {key_kind} key: {}", item.key())),
+                None => {
+                    return Err(format!(
+                        "references non-existent {key_kind} key: {}",
+                        item.key()
+                    ));
+                }
             }
         }
         Ok(())
@@ -198,14 +245,21 @@ impl Files<'_> {
         Ok(())
     }
 
-    /// Adds a file; one of the same path replaces the one before, as later sources of a projected volume do.
+    /// Adds a file; one of the same path replaces the one before, as later sources of a projected
+    /// volume do.
     fn add(&mut self, path: &str, contents: Bytes, mode: Option<i64>) -> Result<(), String> {
         if path.is_empty() || path.starts_with('/') || path.split('/').any(|part| part == "..") {
             return Err(format!("the path {path:?} leads out of the volume"));
         }
         let mode = mode.unwrap_or(self.mode) as u32;
-        self.budget.spend(budget::levels(path)? * ENTRY_BYTES + contents.len())?;
-        let file = VolumeFile { path: path.into(), contents, mode, owner: None };
+        self.budget
+            .spend(budget::levels(path)? * ENTRY_BYTES + contents.len())?;
+        let file = VolumeFile {
+            path: path.into(),
+            contents,
+            mode,
+            owner: None,
+        };
         if let Some(index) = self.indexes.get(path) {
             self.contents[*index] = file;
         } else {

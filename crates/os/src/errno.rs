@@ -1,4 +1,5 @@
-//! Codes for [`std::io::Error::from_raw_os_error`]. On Windows, wasmtime turns each code into the nearest error of WASI.
+//! Codes for [`std::io::Error::from_raw_os_error`]. On Windows, wasmtime turns each code into the
+//! nearest error of WASI.
 
 #[cfg(unix)]
 pub use libc::EBADF;

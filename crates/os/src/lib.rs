@@ -1,6 +1,8 @@
-//! What differs between Linux, macOS and Windows, in one module for each concern. The crate asks the system and decides nothing.
+//! What differs between Linux, macOS and Windows, in one module for each concern. The crate asks
+//! the system and decides nothing.
 //!
-//! Sources for Windows: the Win32 reference of each function. `docs/reference/systems.md` says which parts have run on which system.
+//! Sources for Windows: the Win32 reference of each function. `docs/reference/systems.md` says
+//! which parts have run on which system.
 
 pub mod disk;
 pub mod errno;

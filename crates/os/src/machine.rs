@@ -47,8 +47,14 @@ mod tests {
     fn the_machine_reports_its_name_its_memory_and_its_work() {
         let names = names();
         let memory = memory().unwrap();
-        assert!(!names.host.is_empty() && !names.kernel.is_empty(), "{names:?}");
-        assert!((1..memory.capacity).contains(&memory.available), "{memory:?}");
+        assert!(
+            !names.host.is_empty() && !names.kernel.is_empty(),
+            "{names:?}"
+        );
+        assert!(
+            (1..memory.capacity).contains(&memory.available),
+            "{memory:?}"
+        );
         assert!((1..memory.capacity).contains(&resident().unwrap()));
         assert!(cpu_nanos().unwrap() <= cpu_nanos().unwrap());
     }

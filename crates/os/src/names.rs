@@ -1,4 +1,5 @@
-//! File names from manifests, images and guests. On Windows some of them name a drive, a device or another file.
+//! File names from manifests, images and guests. On Windows some of them name a drive, a device or
+//! another file.
 //!
 //! Source: <https://learn.microsoft.com/en-us/windows/win32/fileio/naming-a-file>.
 
@@ -6,10 +7,15 @@ use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::io;
 
-/// Refuses a name, or names between slashes, that this system would not take literally. The caller deals with `.` and `..`.
+/// Refuses a name, or names between slashes, that this system would not take literally. The caller
+/// deals with `.` and `..`.
 pub fn check(names: impl AsRef<OsStr>) -> io::Result<()> {
     if cfg!(windows)
-        && let Some(name) = names.as_ref().to_string_lossy().split('/').find(|name| is_special_on_windows(name))
+        && let Some(name) = names
+            .as_ref()
+            .to_string_lossy()
+            .split('/')
+            .find(|name| is_special_on_windows(name))
     {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
@@ -20,10 +26,21 @@ pub fn check(names: impl AsRef<OsStr>) -> io::Result<()> {
 }
 
 fn is_special_on_windows(name: &str) -> bool {
-    let stem = name.split('.').next().unwrap_or(name).trim_end_matches(' ').to_ascii_uppercase();
-    let port = stem.strip_prefix("COM").or_else(|| stem.strip_prefix("LPT")).and_then(|rest| rest.parse().ok());
+    let stem = name
+        .split('.')
+        .next()
+        .unwrap_or(name)
+        .trim_end_matches(' ')
+        .to_ascii_uppercase();
+    let port = stem
+        .strip_prefix("COM")
+        .or_else(|| stem.strip_prefix("LPT"))
+        .and_then(|rest| rest.parse().ok());
     matches!(port, Some('0'..='9' | '¹' | '²' | '³'))
-        || matches!(stem.as_str(), "AUX" | "CON" | "CONIN$" | "CONOUT$" | "NUL" | "PRN")
+        || matches!(
+            stem.as_str(),
+            "AUX" | "CON" | "CONIN$" | "CONOUT$" | "NUL" | "PRN"
+        )
         || name.contains(|letter| letter < ' ' || "<>:\"\\|?*".contains(letter))
         || (name.ends_with(['.', ' ']) && !matches!(name, "." | ".."))
 }
@@ -43,11 +60,28 @@ mod tests {
 
     #[test]
     fn drives_streams_devices_and_aliases_are_refused_on_windows_only() {
-        for name in ["D:", "key::$DATA", "..\\up", "nul", "Aux .txt", "com1.log", "LPT²", "key.", ".. ", "a\0"] {
+        for name in [
+            "D:",
+            "key::$DATA",
+            "..\\up",
+            "nul",
+            "Aux .txt",
+            "com1.log",
+            "LPT²",
+            "key.",
+            ".. ",
+            "a\0",
+        ] {
             assert!(is_special_on_windows(name), "{name}");
-            assert_eq!(check(format!("a/{name}/b")).is_err(), cfg!(windows), "{name}");
+            assert_eq!(
+                check(format!("a/{name}/b")).is_err(),
+                cfg!(windows),
+                "{name}"
+            );
         }
-        for name in ["", ".", "..", "..data", "config", "com", "com10", "null.txt", "a b", "größe"] {
+        for name in [
+            "", ".", "..", "..data", "config", "com", "com10", "null.txt", "a b", "größe",
+        ] {
             assert!(!is_special_on_windows(name), "{name}");
         }
     }

@@ -1,6 +1,8 @@
-//! Files and folders that only this user may open: by their mode on Unix, and by an access control list on Windows.
+//! Files and folders that only this user may open: by their mode on Unix, and by an access control
+//! list on Windows.
 //!
-//! A new one is private from its first moment, because another user's handle would outlast a later change.
+//! A new one is private from its first moment, because another user's handle would outlast a later
+//! change.
 
 #[cfg(windows)]
 mod windows;
@@ -18,12 +20,17 @@ use std::path::Path;
 /// Creates a file for writing. It fails if the name exists.
 pub fn create_new(path: &Path) -> io::Result<File> {
     #[cfg(unix)]
-    return OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    return OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path);
     #[cfg(windows)]
     windows::create_new(path)
 }
 
-/// Opens a file, and creates it if it is missing. An existing file keeps its contents and its permissions.
+/// Opens a file, and creates it if it is missing. An existing file keeps its contents and its
+/// permissions.
 pub fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     #[cfg(unix)]
     return options.create(true).truncate(false).mode(0o600).open(path);

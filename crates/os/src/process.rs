@@ -1,6 +1,12 @@
 //! Other processes, and this process's terminal.
 
-#![cfg_attr(windows, expect(unsafe_code, reason = "the standard library knows neither foreign processes nor consoles"))]
+#![cfg_attr(
+    windows,
+    expect(
+        unsafe_code,
+        reason = "the standard library knows neither foreign processes nor consoles"
+    )
+)]
 
 use std::io;
 #[cfg(windows)]
@@ -24,7 +30,9 @@ use crate::win32;
 /// Whether a process of this machine runs, whichever user it has.
 #[cfg(unix)]
 pub fn is_running(pid: u32) -> bool {
-    let pid = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
+    let pid = i32::try_from(pid)
+        .ok()
+        .and_then(rustix::process::Pid::from_raw);
     pid.is_some_and(|pid| rustix::process::test_kill_process(pid) != Err(rustix::io::Errno::SRCH))
 }
 
@@ -43,20 +51,29 @@ pub fn is_running(pid: u32) -> bool {
     }
 }
 
-/// Starts a process that shall outlive this terminal. On Unix that process must then call [`leave_terminal`].
+/// Starts a process that shall outlive this terminal. On Unix that process must then call
+/// [`leave_terminal`].
 pub fn spawn_detached(command: &mut Command) -> io::Result<Child> {
     #[cfg(windows)]
     {
         use std::os::windows::process::CommandExt as _;
 
-        // A child inherits these beside its own streams, so a reader of this process's output would wait for the child's end.
-        for stream in [io::stdin().as_raw_handle(), io::stdout().as_raw_handle(), io::stderr().as_raw_handle()] {
+        // A child inherits these beside its own streams, so a reader of this process's output would
+        // wait for the child's end.
+        for stream in [
+            io::stdin().as_raw_handle(),
+            io::stdout().as_raw_handle(),
+            io::stderr().as_raw_handle(),
+        ] {
             // SAFETY: the call takes no memory, and only fails for a missing stream.
             unsafe { Foundation::SetHandleInformation(stream, Foundation::HANDLE_FLAG_INHERIT, 0) };
         }
         let flags = Threading::DETACHED_PROCESS | Threading::CREATE_NEW_PROCESS_GROUP;
         // An SSH session ends all processes of its job. Other jobs let no process leave.
-        if let Ok(child) = command.creation_flags(flags | Threading::CREATE_BREAKAWAY_FROM_JOB).spawn() {
+        if let Ok(child) = command
+            .creation_flags(flags | Threading::CREATE_BREAKAWAY_FROM_JOB)
+            .spawn()
+        {
             return Ok(child);
         }
         command.creation_flags(flags);
@@ -77,21 +94,25 @@ pub fn leave_terminal() -> io::Result<()> {
     }
 }
 
-/// Lets the terminal interpret escape sequences, and returns whether it does. Windows' old console prints them by default.
+/// Lets the terminal interpret escape sequences, and returns whether it does. Windows' old console
+/// prints them by default.
 pub fn enable_escapes() -> bool {
     #[cfg(unix)]
     return true;
     #[cfg(windows)]
-    // SAFETY: the first call has a place for its answer, and both fail for a handle that is no console.
+    // SAFETY: the first call has a place for its answer, and both fail for a handle that is no
+    // console.
     unsafe {
         let output = io::stdout().as_raw_handle();
         let mut mode = 0;
         Console::GetConsoleMode(output, &raw mut mode) != 0
-            && Console::SetConsoleMode(output, mode | Console::ENABLE_VIRTUAL_TERMINAL_PROCESSING) != 0
+            && Console::SetConsoleMode(output, mode | Console::ENABLE_VIRTUAL_TERMINAL_PROCESSING)
+                != 0
     }
 }
 
-/// Returns the free memory of glibc's allocator to the system, which it otherwise keeps after a peak. Elsewhere it does nothing.
+/// Returns the free memory of glibc's allocator to the system, which it otherwise keeps after a
+/// peak. Elsewhere it does nothing.
 pub fn trim_heap() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[expect(unsafe_code, reason = "the call has no safe wrapper")]
@@ -106,8 +127,12 @@ mod tests {
     #[test]
     fn a_process_does_not_run_after_its_end() {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        let mut child = spawn_detached(command.arg("--list").stdout(std::process::Stdio::null())).unwrap();
+        let mut child =
+            spawn_detached(command.arg("--list").stdout(std::process::Stdio::null())).unwrap();
         child.wait().unwrap();
-        assert_eq!([std::process::id(), child.id(), 0].map(is_running), [true, false, false]);
+        assert_eq!(
+            [std::process::id(), child.id(), 0].map(is_running),
+            [true, false, false]
+        );
     }
 }

@@ -13,10 +13,18 @@ pub const CPU_LAG_NANOS: u64 = if cfg!(windows) { 15_625_000 } else { 0 };
 /// The processor time of this thread, in nanoseconds.
 #[cfg(unix)]
 pub fn cpu_nanos() -> u64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a valid place for the answer, and the clock exists on every Unix that wasmtime runs on.
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: `time` is a valid place for the answer, and the clock exists on every Unix that
+    // wasmtime runs on.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
-    if result == 0 { time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64 } else { 0 }
+    if result == 0 {
+        time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+    } else {
+        0
+    }
 }
 
 /// The processor time of this thread, in nanoseconds.
@@ -45,13 +53,17 @@ pub fn lower_priority(niceness: i32) {
     }
 }
 
-/// Lowers this thread's priority by one class. Only Linux has steps that share a processor in proportion.
+/// Lowers this thread's priority by one class. Only Linux has steps that share a processor in
+/// proportion.
 #[cfg(not(target_os = "linux"))]
 pub fn lower_priority(_niceness: i32) {
     // SAFETY: the calls take no memory.
     unsafe {
         #[cfg(windows)]
-        Threading::SetThreadPriority(Threading::GetCurrentThread(), Threading::THREAD_PRIORITY_BELOW_NORMAL);
+        Threading::SetThreadPriority(
+            Threading::GetCurrentThread(),
+            Threading::THREAD_PRIORITY_BELOW_NORMAL,
+        );
         #[cfg(target_os = "macos")]
         libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_UTILITY, 0);
     }
@@ -64,7 +76,11 @@ mod tests {
     #[test]
     fn a_thread_is_not_charged_while_it_waits_for_another() {
         let before = cpu_nanos();
-        assert!(std::thread::spawn(|| (0..10_000_000).any(|_| cpu_nanos() > 100_000_000)).join().unwrap());
+        assert!(
+            std::thread::spawn(|| (0..10_000_000).any(|_| cpu_nanos() > 100_000_000))
+                .join()
+                .unwrap()
+        );
         assert!(cpu_nanos() - before < 50_000_000);
     }
 }

@@ -8,7 +8,11 @@ use windows_sys::Win32::Foundation::FILETIME;
 
 /// The result of a function that returns zero after a failure.
 pub(crate) fn checked(result: i32) -> io::Result<()> {
-    if result == 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if result == 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
 }
 
 /// A text as UTF-16 with a final zero.
@@ -23,5 +27,7 @@ pub(crate) fn nanos(time: FILETIME) -> u64 {
 
 /// Whether an error has one of these codes.
 pub(crate) fn is_any(error: &io::Error, codes: &[u32]) -> bool {
-    error.raw_os_error().is_some_and(|code| codes.contains(&code.cast_unsigned()))
+    error
+        .raw_os_error()
+        .is_some_and(|code| codes.contains(&code.cast_unsigned()))
 }

@@ -1,4 +1,5 @@
-//! HTTP/1.1 requests to URLs, with redirects. Each redirect is resolved and checked like the first URL.
+//! HTTP/1.1 requests to URLs, with redirects. Each redirect is resolved and checked like the first
+//! URL.
 
 use std::error::Error as _;
 use std::net::SocketAddr;
@@ -26,13 +27,15 @@ use crate::tls::{HandshakeError, TlsClient};
 const REDIRECTS_MAX: usize = 10;
 /// How long a server may send nothing. It is the kubelet's deadline for the progress of a pull.
 const SILENCE_MAX: Duration = Duration::from_mins(1);
-/// The slowest upload, in bytes a second. A request with a body gets that much more time for its response.
+/// The slowest upload, in bytes a second. A request with a body gets that much more time for its
+/// response.
 const UPLOAD_RATE_MIN: u64 = 16 << 10;
 /// How many connections a client keeps for later requests.
 const KEPT_MAX: usize = 4;
 const AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 
-/// Why a request has no response, or a response no whole body. No text has a URL, which may hold a secret, or the server's own words.
+/// Why a request has no response, or a response no whole body. No text has a URL, which may hold a
+/// secret, or the server's own words.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// There is no connection.
@@ -59,7 +62,9 @@ pub enum HttpError {
 }
 
 fn with_cause(error: &hyper::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
+    error
+        .source()
+        .map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
 /// A request whose body is in memory, so that it can be repeated.
@@ -69,7 +74,8 @@ pub struct Request {
     pub method: Method,
     /// An `http://` or `https://` URL.
     pub url: Url,
-    /// The headers, besides `Host`, `User-Agent` and `Content-Length`. `Authorization` goes only to the URL's origin.
+    /// The headers, besides `Host`, `User-Agent` and `Content-Length`. `Authorization` goes only to
+    /// the URL's origin.
     pub headers: HeaderMap,
     /// The body. It goes only to the URL's origin.
     pub body: Bytes,
@@ -78,7 +84,12 @@ pub struct Request {
 impl Request {
     /// A request without headers and without a body.
     pub fn new(method: Method, url: Url) -> Self {
-        Self { method, url, headers: HeaderMap::new(), body: Bytes::new() }
+        Self {
+            method,
+            url,
+            headers: HeaderMap::new(),
+            body: Bytes::new(),
+        }
     }
 
     fn only_reads(&self) -> bool {
@@ -95,7 +106,9 @@ impl Request {
         if !self.only_reads() {
             head = head.header(CONTENT_LENGTH, self.body.len());
         }
-        let mut request = head.body(Full::new(self.body.clone())).map_err(|_| HttpError::Url)?;
+        let mut request = head
+            .body(Full::new(self.body.clone()))
+            .map_err(|_| HttpError::Url)?;
         request.headers_mut().extend(self.headers.clone());
         Ok(request)
     }
@@ -112,7 +125,8 @@ pub struct Response {
     pub url: Url,
     /// The reach of a request to a URL that this response names, such as the realm of a token.
     pub onward: Reach,
-    /// Whether the response may come from a [restricted](is_restricted) address. Then no tenant may see its contents.
+    /// Whether the response may come from a [restricted](is_restricted) address. Then no tenant may
+    /// see its contents.
     pub is_restricted: bool,
     body: Incoming,
 }
@@ -125,7 +139,9 @@ impl Response {
     /// When the header is missing or malformed.
     pub fn location(&self) -> Result<Url, HttpError> {
         let location = self.headers.get(LOCATION).ok_or(HttpError::Url)?;
-        self.url.join(&String::from_utf8_lossy(location.as_bytes())).map_err(|_| HttpError::Url)
+        self.url
+            .join(&String::from_utf8_lossy(location.as_bytes()))
+            .map_err(|_| HttpError::Url)
     }
 
     /// The next bytes of the body, or `None` at its end.
@@ -134,16 +150,22 @@ impl Response {
     ///
     /// When the connection breaks, or nothing comes for a minute.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
-        let frame = timeout(SILENCE_MAX, self.body.frame()).await.map_err(|_| HttpError::Timeout)?;
+        let frame = timeout(SILENCE_MAX, self.body.frame())
+            .await
+            .map_err(|_| HttpError::Timeout)?;
         // The only frame without data has the trailers, which come last.
-        Ok(frame.transpose().map_err(HttpError::Protocol)?.and_then(|frame| frame.into_data().ok()))
+        Ok(frame
+            .transpose()
+            .map_err(HttpError::Protocol)?
+            .and_then(|frame| frame.into_data().ok()))
     }
 
     /// The whole body of a small response.
     ///
     /// # Errors
     ///
-    /// When the connection breaks, or the body has more than `bytes_max` bytes or takes longer than a minute.
+    /// When the connection breaks, or the body has more than `bytes_max` bytes or takes longer than
+    /// a minute.
     pub async fn bytes(mut self, bytes_max: usize) -> Result<Vec<u8>, HttpError> {
         let reading = async {
             let mut bytes = Vec::new();
@@ -155,7 +177,9 @@ impl Response {
             }
             Ok(bytes)
         };
-        timeout(SILENCE_MAX, reading).await.map_err(|_| HttpError::Timeout)?
+        timeout(SILENCE_MAX, reading)
+            .await
+            .map_err(|_| HttpError::Timeout)?
     }
 }
 
@@ -167,7 +191,8 @@ struct Connection {
     sender: SendRequest<Full<Bytes>>,
 }
 
-/// A client for one task, such as a pull. Its connections close when it and its responses are dropped.
+/// A client for one task, such as a pull. Its connections close when it and its responses are
+/// dropped.
 #[derive(Debug)]
 pub struct HttpClient {
     tls: TlsClient,
@@ -177,22 +202,33 @@ pub struct HttpClient {
 impl HttpClient {
     /// A client without connections. It uses these settings for every `https://` URL.
     pub fn new(tls: TlsClient) -> Self {
-        Self { tls, kept: Mutex::default() }
+        Self {
+            tls,
+            kept: Mutex::default(),
+        }
     }
 
-    /// Sends a request and follows redirects. `reach` applies to the request's URL; a redirect never gets more.
+    /// Sends a request and follows redirects. `reach` applies to the request's URL; a redirect
+    /// never gets more.
     ///
-    /// A request that writes follows only 307 and 308, and only within its origin. Any other redirect is its response.
+    /// A request that writes follows only 307 and 308, and only within its origin. Any other
+    /// redirect is its response.
     ///
     /// # Errors
     ///
     /// When no response comes. A response with any status is no error.
-    pub fn send(&self, mut request: Request, mut reach: Reach) -> BoxFuture<'_, Result<Response, HttpError>> {
+    pub fn send(
+        &self,
+        mut request: Request,
+        mut reach: Reach,
+    ) -> BoxFuture<'_, Result<Response, HttpError>> {
         Box::pin(async move {
             for _ in 0..=REDIRECTS_MAX {
-                let wait = SILENCE_MAX + Duration::from_secs(request.body.len() as u64 / UPLOAD_RATE_MIN);
-                let response =
-                    timeout(wait, self.exchange(&request, reach)).await.map_err(|_| HttpError::Timeout)??;
+                let wait =
+                    SILENCE_MAX + Duration::from_secs(request.body.len() as u64 / UPLOAD_RATE_MIN);
+                let response = timeout(wait, self.exchange(&request, reach))
+                    .await
+                    .map_err(|_| HttpError::Timeout)??;
                 let is_followed = match response.status.as_u16() {
                     301..=303 => request.only_reads(),
                     307 | 308 => true,
@@ -216,7 +252,8 @@ impl HttpClient {
     }
 
     async fn exchange(&self, request: &Request, reach: Reach) -> Result<Response, HttpError> {
-        // A server may close an idle connection at any moment, so a failure there says nothing about the server.
+        // A server may close an idle connection at any moment, so a failure there says nothing
+        // about the server.
         if let Some(connection) = self.take(&request.url, reach)
             && let Ok(response) = self.send_over(connection, request, reach).await
         {
@@ -232,7 +269,11 @@ impl HttpClient {
         request: &Request,
         reach: Reach,
     ) -> Result<Response, HttpError> {
-        let response = connection.sender.send_request(request.encode()?).await.map_err(HttpError::Protocol)?;
+        let response = connection
+            .sender
+            .send_request(request.encode()?)
+            .await
+            .map_err(HttpError::Protocol)?;
         let peer = connection.peer;
         self.keep(connection);
         let (head, body) = response.into_parts();
@@ -241,8 +282,11 @@ impl HttpClient {
             headers: head.headers,
             url: request.url.clone(),
             onward: reach.onward(peer),
-            // Without TLS a response through a proxy may be the proxy's own page, or that of any server that it reaches.
-            is_restricted: peer.map_or(request.url.scheme() == "http", |peer| is_restricted(peer.ip())),
+            // Without TLS a response through a proxy may be the proxy's own page, or that of any
+            // server that it reaches.
+            is_restricted: peer.map_or(request.url.scheme() == "http", |peer| {
+                is_restricted(peer.ip())
+            }),
             body,
         })
     }
@@ -253,24 +297,40 @@ impl HttpClient {
             "https" => Scheme::Https,
             _ => return Err(HttpError::Url),
         };
-        let host = url.host_str().ok_or(HttpError::Url)?.trim_matches(['[', ']']);
+        let host = url
+            .host_str()
+            .ok_or(HttpError::Url)?
+            .trim_matches(['[', ']']);
         let port = url.port_or_known_default().ok_or(HttpError::Url)?;
-        let Opened { mut stream, peer } = Route::resolve(host, port, scheme, reach).await?.open().await?;
+        let Opened { mut stream, peer } = Route::resolve(host, port, scheme, reach)
+            .await?
+            .open()
+            .await?;
         if scheme == Scheme::Https {
             let secured = self.tls.connect(host, stream).await;
-            stream = Box::new(secured.map_err(|error| HttpError::Handshake(host.to_owned(), error))?);
+            stream =
+                Box::new(secured.map_err(|error| HttpError::Handshake(host.to_owned(), error))?);
         }
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(HttpError::Protocol)?;
+        let (sender, connection) = http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(HttpError::Protocol)?;
         tokio::spawn(connection);
-        Ok(Connection { origin: url.origin(), peer, sender })
+        Ok(Connection {
+            origin: url.origin(),
+            peer,
+            sender,
+        })
     }
 
-    /// A kept connection whose last response has been read. It may have been opened with a wider reach, so it is checked again.
+    /// A kept connection whose last response has been read. It may have been opened with a wider
+    /// reach, so it is checked again.
     fn take(&self, url: &Url, reach: Reach) -> Option<Connection> {
         let origin = url.origin();
         let mut kept = self.kept();
         let found = kept.iter().position(|kept| {
-            kept.origin == origin && kept.sender.is_ready() && kept.peer.is_none_or(|peer| reach.allows(peer))
+            kept.origin == origin
+                && kept.sender.is_ready()
+                && kept.peer.is_none_or(|peer| reach.allows(peer))
         })?;
         Some(kept.remove(found))
     }

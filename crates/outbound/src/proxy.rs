@@ -1,6 +1,7 @@
 //! The HTTP proxies of `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, and connections through them.
 //!
-//! The process reads the variables once. A name in upper case wins over the same in lower case, as in Go.
+//! The process reads the variables once. A name in upper case wins over the same in lower case, as
+//! in Go.
 
 use std::pin::pin;
 use std::sync::{Arc, LazyLock};
@@ -24,13 +25,16 @@ use crate::tls::{Alpn, HandshakeError, TlsClient, Trust};
 /// The bytes that wait in each direction between a client and its relay.
 const RELAY_BUFFER_BYTES: usize = 16 << 10;
 
-static OF_PROCESS: LazyLock<Proxies> = LazyLock::new(|| Proxies::read(|name| std::env::var(name).ok()));
+static OF_PROCESS: LazyLock<Proxies> =
+    LazyLock::new(|| Proxies::read(|name| std::env::var(name).ok()));
 
 /// Why a proxy gave no connection. No text has the proxy's password, or a page that the proxy sent.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
     /// The variable of this name is malformed, or names a SOCKS proxy.
-    #[error("the member's variable {0} is not the URL of an HTTP proxy, such as http://proxy.example.com:3128")]
+    #[error(
+        "the member's variable {0} is not the URL of an HTTP proxy, such as http://proxy.example.com:3128"
+    )]
     Variable(&'static str),
     /// The proxy itself is not reachable.
     #[error("cannot connect to the member's proxy: {0}")]
@@ -39,7 +43,9 @@ pub enum ProxyError {
     #[error("cannot connect to the member's proxy: {0}")]
     Handshake(#[from] HandshakeError),
     /// The proxy refused `CONNECT`.
-    #[error("the member's proxy refused a tunnel to {server}: {status}; NO_PROXY lists the hosts that need no proxy")]
+    #[error(
+        "the member's proxy refused a tunnel to {server}: {status}; NO_PROXY lists the hosts that need no proxy"
+    )]
     Refused {
         /// The host and the port of the tunnel's end.
         server: String,
@@ -91,11 +97,18 @@ impl Proxies {
         }
         let variable = |name: &'static str| {
             let proxy = Proxy::parse(&value(name)?);
-            // The library ignores a malformed value, which would send requests past the proxy. So it only matches hosts here.
-            let hosts = Matcher::builder().all("placeholder").no(&exceptions).build();
+            // The library ignores a malformed value, which would send requests past the proxy. So
+            // it only matches hosts here.
+            let hosts = Matcher::builder()
+                .all("placeholder")
+                .no(&exceptions)
+                .build();
             Some(Variable { name, proxy, hosts })
         };
-        Self { http: variable("HTTP_PROXY"), https: variable("HTTPS_PROXY") }
+        Self {
+            http: variable("HTTP_PROXY"),
+            https: variable("HTTPS_PROXY"),
+        }
     }
 
     /// The proxy for a server, or `None` for a direct connection.
@@ -109,7 +122,12 @@ impl Proxies {
         if server.is_ok_and(|server| variable.hosts.intercept(&server).is_none()) {
             return None;
         }
-        Some(variable.proxy.clone().ok_or(ProxyError::Variable(variable.name)))
+        Some(
+            variable
+                .proxy
+                .clone()
+                .ok_or(ProxyError::Variable(variable.name)),
+        )
     }
 }
 
@@ -126,7 +144,10 @@ pub(crate) struct Proxy {
 impl Proxy {
     /// Parses `[http[s]://][USER:PASSWORD@]HOST[:PORT]`.
     fn parse(value: &str) -> Option<Self> {
-        let parsed = Matcher::builder().all(value).build().intercept(&Uri::from_static("http://any"))?;
+        let parsed = Matcher::builder()
+            .all(value)
+            .build()
+            .intercept(&Uri::from_static("http://any"))?;
         let is_tls = match parsed.uri().scheme_str()? {
             "http" => false,
             "https" => true,
@@ -134,21 +155,37 @@ impl Proxy {
         };
         Some(Self {
             host: parsed.uri().host()?.trim_matches(['[', ']']).to_owned(),
-            port: parsed.uri().port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
+            port: parsed
+                .uri()
+                .port_u16()
+                .unwrap_or(if is_tls { 443 } else { 80 }),
             is_tls,
             authorization: parsed.basic_auth().cloned(),
         })
     }
 
     /// A stream that behaves like a connection to the server.
-    pub(crate) async fn connect(&self, scheme: Scheme, host: &str, port: u16) -> Result<Stream, ProxyError> {
+    pub(crate) async fn connect(
+        &self,
+        scheme: Scheme,
+        host: &str,
+        port: u16,
+    ) -> Result<Stream, ProxyError> {
         let unreachable = |error| ProxyError::Connect(Box::new(error));
         let route = Route::resolve(&self.host, self.port, Scheme::Tcp, Reach::Administrator).await;
-        let mut stream = route.map_err(unreachable)?.connect().await.map_err(unreachable)?;
+        let mut stream = route
+            .map_err(unreachable)?
+            .connect()
+            .await
+            .map_err(unreachable)?;
         let host = bracketed(host);
         let passing_on = async {
             if self.is_tls {
-                let tls = TlsClient { trust: Trust::machine(), identity: None, alpn: Alpn::Http1 };
+                let tls = TlsClient {
+                    trust: Trust::machine(),
+                    identity: None,
+                    alpn: Alpn::Http1,
+                };
                 stream = Box::new(tls.connect(&self.host, stream).await?);
             }
             match scheme {
@@ -157,31 +194,46 @@ impl Proxy {
                 Scheme::Https | Scheme::Tcp => self.tunnel(stream, format!("{host}:{port}")).await,
             }
         };
-        timeout(CONNECT_TIMEOUT, passing_on).await.map_err(|_| ProxyError::Timeout)?
+        timeout(CONNECT_TIMEOUT, passing_on)
+            .await
+            .map_err(|_| ProxyError::Timeout)?
     }
 
     async fn tunnel(&self, stream: Stream, server: String) -> Result<Stream, ProxyError> {
-        let mut request = Request::connect(&server).header(HOST, &server).body(Empty::<Bytes>::new())?;
+        let mut request = Request::connect(&server)
+            .header(HOST, &server)
+            .body(Empty::<Bytes>::new())?;
         self.authorize(&mut request);
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection.with_upgrades());
         let response = sender.send_request(request).await?;
         if !response.status().is_success() {
-            return Err(ProxyError::Refused { server, status: response.status() });
+            return Err(ProxyError::Refused {
+                server,
+                status: response.status(),
+            });
         }
         Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))
     }
 
-    /// Most proxies open tunnels only to port 443, and want plain requests with a whole URL. A task rewrites the client's requests so.
-    /// It always names the server that was checked, whatever the client sends.
+    /// Most proxies open tunnels only to port 443, and want plain requests with a whole URL. A task
+    /// rewrites the client's requests so. It always names the server that was checked, whatever the
+    /// client sends.
     async fn relay(&self, stream: Stream, server: String) -> Result<Stream, ProxyError> {
         let host = HeaderValue::try_from(&server).map_err(http::Error::from)?;
         let (sender, upstream) = http1::handshake::<_, Incoming>(TokioIo::new(stream)).await?;
         let sender = Arc::new(Mutex::new(sender));
         let proxy = self.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
-            let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-            let url = Uri::builder().scheme("http").authority(server.as_str()).path_and_query(path).build();
+            let path = request
+                .uri()
+                .path_and_query()
+                .map_or("/", |path| path.as_str());
+            let url = Uri::builder()
+                .scheme("http")
+                .authority(server.as_str())
+                .path_and_query(path)
+                .build();
             request.headers_mut().insert(HOST, host.clone());
             proxy.authorize(&mut request);
             let sender = Arc::clone(&sender);
@@ -194,14 +246,17 @@ impl Proxy {
         });
         let (near, far) = tokio::io::duplex(RELAY_BUFFER_BYTES);
         let mut builder = hyper::server::conn::http1::Builder::new();
-        let serving = builder.auto_date_header(false).serve_connection(TokioIo::new(far), service);
+        let serving = builder
+            .auto_date_header(false)
+            .serve_connection(TokioIo::new(far), service);
         tokio::spawn(async move {
             let mut serving = pin!(serving);
             tokio::select! {
                 _ = serving.as_mut() => return,
                 _ = upstream => {}
             }
-            // The proxy has closed its side. The client gets the rest of the response, and then needs a new connection.
+            // The proxy has closed its side. The client gets the rest of the response, and then
+            // needs a new connection.
             serving.as_mut().graceful_shutdown();
             let _ = serving.await;
         });
@@ -210,14 +265,20 @@ impl Proxy {
 
     fn authorize<B>(&self, request: &mut Request<B>) {
         if let Some(authorization) = &self.authorization {
-            request.headers_mut().insert(PROXY_AUTHORIZATION, authorization.clone());
+            request
+                .headers_mut()
+                .insert(PROXY_AUTHORIZATION, authorization.clone());
         }
     }
 }
 
 /// A host as a URL has it: an IPv6 address needs brackets.
 fn bracketed(host: &str) -> String {
-    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+    if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    }
 }
 
 #[cfg(test)]
@@ -228,21 +289,37 @@ mod tests {
     use super::*;
 
     fn environment(variables: &[(&str, &str)]) -> Proxies {
-        Proxies::read(|name| variables.iter().find(|(found, _)| *found == name).map(|(_, value)| (*value).to_owned()))
+        Proxies::read(|name| {
+            variables
+                .iter()
+                .find(|(found, _)| *found == name)
+                .map(|(_, value)| (*value).to_owned())
+        })
     }
 
     #[test]
     fn each_scheme_has_its_variable_and_no_proxy_lists_the_exceptions() {
-        let proxies =
-            environment(&[("http_proxy", "a:1"), ("HTTPS_PROXY", "http://b"), ("no_proxy", "lan, 10.0.0.0/8,fd00::1")]);
-        let proxy = |scheme, host| proxies.select(scheme, host).map(|proxy| proxy.unwrap().host);
+        let proxies = environment(&[
+            ("http_proxy", "a:1"),
+            ("HTTPS_PROXY", "http://b"),
+            ("no_proxy", "lan, 10.0.0.0/8,fd00::1"),
+        ]);
+        let proxy = |scheme, host| {
+            proxies
+                .select(scheme, host)
+                .map(|proxy| proxy.unwrap().host)
+        };
         assert_eq!(proxy(Scheme::Http, "example.com").as_deref(), Some("a"));
         assert_eq!(proxy(Scheme::Https, "fd00::2").as_deref(), Some("b"));
         assert_eq!(proxy(Scheme::Tcp, "example.com"), None);
         for host in ["lan", "nas.lan", "nas.lan.", "10.1.2.3", "fd00::1"] {
             assert_eq!(proxy(Scheme::Https, host), None, "{host}");
         }
-        assert!(environment(&[("HTTPS_PROXY", "b"), ("NO_PROXY", "*")]).select(Scheme::Https, "192.0.2.1").is_none());
+        assert!(
+            environment(&[("HTTPS_PROXY", "b"), ("NO_PROXY", "*")])
+                .select(Scheme::Https, "192.0.2.1")
+                .is_none()
+        );
     }
 
     /// Reads the head of a request or a response, in lower case.
@@ -254,11 +331,17 @@ mod tests {
         String::from_utf8(head).unwrap().to_lowercase()
     }
 
-    /// Begins a connection through a proxy with a password. Returns the client's task and the proxy's end.
+    /// Begins a connection through a proxy with a password. Returns the client's task and the
+    /// proxy's end.
     async fn connect(scheme: Scheme, port: u16) -> (tokio::task::JoinHandle<Stream>, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let proxy = Proxy::parse(&format!("http://user:pass@{}", listener.local_addr().unwrap())).unwrap();
-        let client = tokio::spawn(async move { proxy.connect(scheme, "example.com", port).await.unwrap() });
+        let proxy = Proxy::parse(&format!(
+            "http://user:pass@{}",
+            listener.local_addr().unwrap()
+        ))
+        .unwrap();
+        let client =
+            tokio::spawn(async move { proxy.connect(scheme, "example.com", port).await.unwrap() });
         (client, listener.accept().await.unwrap().0)
     }
 
@@ -268,7 +351,10 @@ mod tests {
     async fn a_tunnel_carries_bytes_both_ways() {
         let (client, mut proxy) = connect(Scheme::Https, 443).await;
         let request = head(&mut proxy).await;
-        assert!(request.starts_with("connect example.com:443 ") && request.contains(PASSWORD), "{request}");
+        assert!(
+            request.starts_with("connect example.com:443 ") && request.contains(PASSWORD),
+            "{request}"
+        );
         proxy.write_all(b"HTTP/1.1 200 OK\r\n\r\na").await.unwrap();
         let mut client = client.await.unwrap();
         assert_eq!(client.read_u8().await.unwrap(), b'a');
@@ -281,11 +367,21 @@ mod tests {
         let (client, mut proxy) = connect(Scheme::Http, 8080).await;
         let mut client = client.await.unwrap();
         for target in ["/a?b", "http://127.0.0.1/a?b"] {
-            client.write_all(format!("GET {target} HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n").as_bytes()).await.unwrap();
+            client
+                .write_all(format!("GET {target} HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n").as_bytes())
+                .await
+                .unwrap();
             let request = head(&mut proxy).await;
-            assert!(request.starts_with("get http://example.com:8080/a?b ") && request.contains(PASSWORD), "{request}");
+            assert!(
+                request.starts_with("get http://example.com:8080/a?b ")
+                    && request.contains(PASSWORD),
+                "{request}"
+            );
             assert!(!request.contains("127.0.0.1"), "{request}");
-            proxy.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            proxy
+                .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+                .await
+                .unwrap();
             assert!(head(&mut client).await.starts_with("http/1.1 204"));
         }
         drop(proxy);

@@ -1,4 +1,5 @@
-//! Where a tenant may make the member connect. The check takes resolved addresses, so no spelling of a name gets around it.
+//! Where a tenant may make the member connect. The check takes resolved addresses, so no spelling
+//! of a name gets around it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -10,10 +11,11 @@ const METADATA: [IpAddr; 3] = [
 ];
 
 /// The explanation for a refused address.
-pub const RESTRICTED: &str = "no pod may connect to the machine's loopback or to a link-local or metadata address";
+pub const RESTRICTED: &str =
+    "no pod may connect to the machine's loopback or to a link-local or metadata address";
 
-/// Whether servers at an address trust a client for being on this machine. That covers the loopback, and the addresses where clouds
-/// serve credentials.
+/// Whether servers at an address trust a client for being on this machine. That covers the
+/// loopback, and the addresses where clouds serve credentials.
 pub fn is_restricted(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_link_local = match address {
@@ -21,7 +23,10 @@ pub fn is_restricted(address: IpAddr) -> bool {
         IpAddr::V6(address) => address.is_unicast_link_local(),
     };
     // A connection to the unspecified address arrives at the loopback.
-    address.is_loopback() || address.is_unspecified() || is_link_local || METADATA.contains(&address)
+    address.is_loopback()
+        || address.is_unspecified()
+        || is_link_local
+        || METADATA.contains(&address)
 }
 
 /// The addresses that a connection may go to. It depends on who chose the server.
@@ -31,9 +36,11 @@ pub enum Reach {
     Administrator,
     /// A tenant or a remote server chose it: any address that is not [restricted](is_restricted).
     Tenant,
-    /// A tenant's addresses and the loopback, for the registry in an image's name. Developers run a registry there.
+    /// A tenant's addresses and the loopback, for the registry in an image's name. Developers run a
+    /// registry there.
     TenantOrLoopback,
-    /// A tenant's addresses and one server at a restricted address, which has referred the client to itself.
+    /// A tenant's addresses and one server at a restricted address, which has referred the client
+    /// to itself.
     TenantOr(SocketAddr),
 }
 
@@ -51,7 +58,8 @@ impl Reach {
 
     /// Where a server may send the client next. `peer` is its address, or `None` behind a proxy.
     ///
-    /// A server on the loopback may be a tenant's pod behind a node port, so it does not get the rest of the loopback.
+    /// A server on the loopback may be a tenant's pod behind a node port, so it does not get the
+    /// rest of the loopback.
     pub(crate) fn onward(self, peer: Option<SocketAddr>) -> Self {
         match (self, peer) {
             (Self::Administrator, _) => self,
@@ -82,7 +90,13 @@ mod tests {
         ] {
             assert!(is_restricted(address.parse().unwrap()), "{address}");
         }
-        for address in ["10.0.0.1", "192.168.1.10", "93.184.216.34", "2001:db8::1", "fd00::1"] {
+        for address in [
+            "10.0.0.1",
+            "192.168.1.10",
+            "93.184.216.34",
+            "2001:db8::1",
+            "fd00::1",
+        ] {
             assert!(!is_restricted(address.parse().unwrap()), "{address}");
         }
     }

@@ -1,4 +1,5 @@
-//! From a host's name to a connection. The addresses that were checked are the ones that are dialed, so a name cannot change in between.
+//! From a host's name to a connection. The addresses that were checked are the ones that are
+//! dialed, so a name cannot change in between.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -17,9 +18,11 @@ use crate::reach::{RESTRICTED, Reach, is_restricted};
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most addresses of one name that are tried, in each of IPv4 and IPv6.
 const ADDRESSES_MAX: usize = 8;
-/// The head start of the preferred IP version (RFC 8305). Many networks have an IPv6 route that leads nowhere.
+/// The head start of the preferred IP version (RFC 8305). Many networks have an IPv6 route that
+/// leads nowhere.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
-/// How long a lookup may take when a proxy can resolve the name instead. Such networks often drop DNS queries.
+/// How long a lookup may take when a proxy can resolve the name instead. Such networks often drop
+/// DNS queries.
 const PROXIED_LOOKUP_WAIT: Duration = Duration::from_secs(3);
 
 /// A stream of bytes in both directions.
@@ -76,13 +79,25 @@ pub struct Route {
 }
 
 impl Route {
-    /// Resolves a name or an IP address without brackets, and keeps the addresses that `reach` allows.
+    /// Resolves a name or an IP address without brackets, and keeps the addresses that `reach`
+    /// allows.
     ///
     /// # Errors
     ///
     /// When no address remains, or the proxy's variable is malformed.
-    pub fn resolve(host: &str, port: u16, scheme: Scheme, reach: Reach) -> BoxFuture<'_, Result<Self, ConnectError>> {
-        Box::pin(Self::resolve_with(Proxies::of_process(), host, port, scheme, reach))
+    pub fn resolve(
+        host: &str,
+        port: u16,
+        scheme: Scheme,
+        reach: Reach,
+    ) -> BoxFuture<'_, Result<Self, ConnectError>> {
+        Box::pin(Self::resolve_with(
+            Proxies::of_process(),
+            host,
+            port,
+            scheme,
+            reach,
+        ))
     }
 
     pub(crate) async fn resolve_with(
@@ -94,21 +109,33 @@ impl Route {
     ) -> Result<Self, ConnectError> {
         let mut proxy = proxies.select(scheme, host);
         let found = match proxy {
-            Some(_) => timeout(PROXIED_LOOKUP_WAIT, lookup(host, port)).await.unwrap_or_default(),
+            Some(_) => timeout(PROXIED_LOOKUP_WAIT, lookup(host, port))
+                .await
+                .unwrap_or_default(),
             None => lookup(host, port).await,
         };
         // To the proxy such an address would mean its own machine.
         if found.iter().any(|address| is_restricted(address.ip())) {
             proxy = None;
         }
-        let addresses: Vec<SocketAddr> = found.iter().copied().filter(|address| reach.allows(*address)).collect();
+        let addresses: Vec<SocketAddr> = found
+            .iter()
+            .copied()
+            .filter(|address| reach.allows(*address))
+            .collect();
         if addresses.is_empty() && proxy.is_none() {
             return Err(match found.first() {
                 Some(address) => ConnectError::Restricted(*address),
                 None => ConnectError::NoSuchHost(host.to_owned()),
             });
         }
-        Ok(Self { host: host.to_owned(), port, scheme, addresses, proxy: proxy.transpose()? })
+        Ok(Self {
+            host: host.to_owned(),
+            port,
+            scheme,
+            addresses,
+            proxy: proxy.transpose()?,
+        })
     }
 
     /// The addresses that remain. There may be none if a proxy resolves the name.
@@ -118,8 +145,9 @@ impl Route {
 
     /// Applies a further rule, such as a NetworkPolicy, and drops the addresses that it refuses.
     ///
-    /// A proxy chooses the address itself, so then the rule must allow all of them. If only the proxy knows the name, the rule is asked
-    /// about `0.0.0.0`, which only a rule for every address allows.
+    /// A proxy chooses the address itself, so then the rule must allow all of them. If only the
+    /// proxy knows the name, the rule is asked about `0.0.0.0`, which only a rule for every address
+    /// allows.
     ///
     /// # Errors
     ///
@@ -129,7 +157,11 @@ impl Route {
             rule(Ipv4Addr::UNSPECIFIED.into())?;
         }
         let mut refusal = None;
-        self.addresses.retain(|address| rule(address.ip()).map_err(|error| refusal = Some(error)).is_ok());
+        self.addresses.retain(|address| {
+            rule(address.ip())
+                .map_err(|error| refusal = Some(error))
+                .is_ok()
+        });
         match refusal {
             Some(refusal) if self.addresses.is_empty() || self.proxy.is_some() => Err(refusal),
             _ => Ok(self),
@@ -147,11 +179,17 @@ impl Route {
 
     pub(crate) async fn open(self) -> Result<Opened, ConnectError> {
         if let Some(proxy) = &self.proxy {
-            return Ok(Opened { stream: proxy.connect(self.scheme, &self.host, self.port).await?, peer: None });
+            return Ok(Opened {
+                stream: proxy.connect(self.scheme, &self.host, self.port).await?,
+                peer: None,
+            });
         }
         let is_ipv6_preferred = self.addresses.first().is_some_and(SocketAddr::is_ipv6);
-        let (preferred, fallback): (Vec<_>, Vec<_>) =
-            self.addresses.iter().copied().partition(|address| address.is_ipv6() == is_ipv6_preferred);
+        let (preferred, fallback): (Vec<_>, Vec<_>) = self
+            .addresses
+            .iter()
+            .copied()
+            .partition(|address| address.is_ipv6() == is_ipv6_preferred);
         if fallback.is_empty() {
             return self.first_to_accept(preferred).await;
         }
@@ -172,7 +210,12 @@ impl Route {
         let mut last = ConnectError::NoSuchHost(self.host.clone());
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
             match tcp(address).await {
-                Ok(stream) => return Ok(Opened { stream: Box::new(stream), peer: Some(address) }),
+                Ok(stream) => {
+                    return Ok(Opened {
+                        stream: Box::new(stream),
+                        peer: Some(address),
+                    });
+                }
                 Err(error) => last = error,
             }
         }
@@ -189,7 +232,11 @@ pub(crate) struct Opened {
 
 /// The addresses of a name, by the machine's resolver and in its order. A failed lookup has none.
 pub async fn lookup(host: &str, port: u16) -> Vec<SocketAddr> {
-    tokio::net::lookup_host((host, port)).await.into_iter().flatten().collect()
+    tokio::net::lookup_host((host, port))
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Connects to an address that the caller has checked.
@@ -199,10 +246,12 @@ pub async fn lookup(host: &str, port: u16) -> Vec<SocketAddr> {
 /// When the address does not accept the connection within ten seconds.
 pub async fn tcp(address: SocketAddr) -> Result<TcpStream, ConnectError> {
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-    let stream = connected.map_err(|_| ConnectError::Timeout(address))?.map_err(|error| match error.kind() {
-        io::ErrorKind::ConnectionRefused => ConnectError::Refused(address),
-        _ => ConnectError::Io(address, error),
-    })?;
+    let stream = connected
+        .map_err(|_| ConnectError::Timeout(address))?
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::ConnectionRefused => ConnectError::Refused(address),
+            _ => ConnectError::Io(address, error),
+        })?;
     // Without the option the connection is only slower.
     let _ = stream.set_nodelay(true);
     Ok(stream)
@@ -225,43 +274,97 @@ mod tests {
     #[tokio::test]
     async fn a_restricted_address_never_goes_to_the_proxy() {
         let proxies = proxies("proxy.example:3128");
-        assert!(resolve(&proxies, "192.0.2.1", Reach::Tenant).await.unwrap().proxy.is_some());
+        assert!(
+            resolve(&proxies, "192.0.2.1", Reach::Tenant)
+                .await
+                .unwrap()
+                .proxy
+                .is_some()
+        );
         for host in ["localhost", "169.254.169.254"] {
-            assert!(matches!(resolve(&proxies, host, Reach::Tenant).await, Err(ConnectError::Restricted(_))));
-            assert!(resolve(&proxies, host, Reach::Administrator).await.unwrap().proxy.is_none());
+            assert!(matches!(
+                resolve(&proxies, host, Reach::Tenant).await,
+                Err(ConnectError::Restricted(_))
+            ));
+            assert!(
+                resolve(&proxies, host, Reach::Administrator)
+                    .await
+                    .unwrap()
+                    .proxy
+                    .is_none()
+            );
         }
     }
 
     #[tokio::test]
     async fn a_proxy_that_cannot_be_used_is_an_error_and_no_direct_connection() {
-        for url in ["socks5://user:secret@proxy.example", "http://user:secret@no proxy"] {
-            let error = resolve(&proxies(url), "192.0.2.1", Reach::Tenant).await.unwrap_err().to_string();
-            assert!(error.contains("HTTPS_PROXY") && !error.contains("secret"), "{error}");
+        for url in [
+            "socks5://user:secret@proxy.example",
+            "http://user:secret@no proxy",
+        ] {
+            let error = resolve(&proxies(url), "192.0.2.1", Reach::Tenant)
+                .await
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains("HTTPS_PROXY") && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 
     #[tokio::test]
     async fn a_policy_must_allow_every_address_that_the_proxy_may_choose() {
         let allowed: IpAddr = "192.0.2.1".parse().unwrap();
-        let rule = |address: IpAddr| if address == allowed { Ok(()) } else { Err(address.to_string()) };
+        let rule = |address: IpAddr| {
+            if address == allowed {
+                Ok(())
+            } else {
+                Err(address.to_string())
+            }
+        };
         let route = async |addresses: &[&str]| {
-            let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-            Route { addresses, ..resolve(&proxies("proxy.example"), "192.0.2.1", Reach::Tenant).await.unwrap() }
+            let addresses = addresses
+                .iter()
+                .map(|address| address.parse().unwrap())
+                .collect();
+            Route {
+                addresses,
+                ..resolve(&proxies("proxy.example"), "192.0.2.1", Reach::Tenant)
+                    .await
+                    .unwrap()
+            }
         };
         let both = ["192.0.2.1:443", "192.0.2.2:443"];
         assert!(route(&both[..1]).await.restrict(rule).is_ok());
         assert_eq!(route(&both).await.restrict(rule).unwrap_err(), "192.0.2.2");
         assert_eq!(route(&[]).await.restrict(rule).unwrap_err(), "0.0.0.0");
-        let direct = Route { proxy: None, ..route(&both).await };
-        assert_eq!(direct.restrict(rule).unwrap().addresses(), [SocketAddr::new(allowed, 443)]);
+        let direct = Route {
+            proxy: None,
+            ..route(&both).await
+        };
+        assert_eq!(
+            direct.restrict(rule).unwrap().addresses(),
+            [SocketAddr::new(allowed, 443)]
+        );
     }
 
     #[tokio::test]
     async fn the_other_ip_version_is_tried_when_the_preferred_one_fails() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let open = listener.local_addr().unwrap();
-        let addresses = vec!["[::1]:1".parse().unwrap(), "127.0.0.1:1".parse().unwrap(), open];
-        let route = Route { host: "both".into(), port: 1, scheme: Scheme::Tcp, addresses, proxy: None };
+        let addresses = vec![
+            "[::1]:1".parse().unwrap(),
+            "127.0.0.1:1".parse().unwrap(),
+            open,
+        ];
+        let route = Route {
+            host: "both".into(),
+            port: 1,
+            scheme: Scheme::Tcp,
+            addresses,
+            proxy: None,
+        };
         assert_eq!(route.open().await.unwrap().peer, Some(open));
     }
 }

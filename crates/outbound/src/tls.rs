@@ -19,15 +19,22 @@ pub use error::HandshakeError;
 pub use identity::{IdentityError, Pem, certified_key};
 use verifier::Verifier;
 
-/// The machine's CAs, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. They are read at their first use.
+/// The machine's CAs, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. They are read at their first
+/// use.
 static MACHINE: LazyLock<Arc<Authorities>> =
     LazyLock::new(|| Authorities::of(rustls_native_certs::load_native_certs().certs));
 
-/// The provider of ciphers. As a client it offers X25519 first, because the library's first choice, secp384r1, is far slower.
-#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
+/// The provider of ciphers. As a client it offers X25519 first, because the library's first choice,
+/// secp384r1, is far slower.
+#[expect(
+    deprecated,
+    reason = "ring stays the provider: see docs/design/dependencies.md"
+)]
 pub fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
-    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
+    provider
+        .kx_groups
+        .sort_by_key(|group| group.name() != NamedGroup::X25519);
     Arc::new(provider)
 }
 
@@ -47,7 +54,10 @@ impl Authorities {
     fn of(certificates: Vec<CertificateDer<'static>>) -> Arc<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
-        Arc::new(Self { certificates, roots })
+        Arc::new(Self {
+            certificates,
+            roots,
+        })
     }
 
     /// The machine's CAs.
@@ -61,15 +71,24 @@ impl Authorities {
     ///
     /// When there is no usable certificate.
     pub fn of_pem(bundle: &[u8]) -> Result<Arc<Self>, BundleError> {
-        let found = Self::of(CertificateDer::pem_slice_iter(bundle).map_while(Result::ok).collect());
-        if found.roots.is_empty() { Err(BundleError) } else { Ok(found) }
+        let found = Self::of(
+            CertificateDer::pem_slice_iter(bundle)
+                .map_while(Result::ok)
+                .collect(),
+        );
+        if found.roots.is_empty() {
+            Err(BundleError)
+        } else {
+            Ok(found)
+        }
     }
 }
 
 /// The servers that a client accepts.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// Those whose certificate is in one of these sets or is signed by one of them, is valid now, and has the server's name.
+    /// Those whose certificate is in one of these sets or is signed by one of them, is valid now,
+    /// and has the server's name.
     Authorities(Vec<Arc<Authorities>>),
     /// Every server that has the key of its certificate.
     Any,
@@ -107,20 +126,29 @@ pub struct TlsClient {
 impl TlsClient {
     /// A client that accepts every certificate, as the kubelet's probes do.
     pub fn unverified() -> Self {
-        Self { trust: Trust::Any, identity: None, alpn: Alpn::None }
+        Self {
+            trust: Trust::Any,
+            identity: None,
+            alpn: Alpn::None,
+        }
     }
 
     /// The settings as rustls takes them.
     pub fn config(&self) -> ClientConfig {
         let provider = provider();
-        let verifier = Verifier { trust: self.trust.clone(), algorithms: provider.signature_verification_algorithms };
+        let verifier = Verifier {
+            trust: self.trust.clone(),
+            algorithms: provider.signature_verification_algorithms,
+        };
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("ring has ciphers for TLS 1.2 and 1.3")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match self.identity.clone() {
-            Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+            Some(identity) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+            }
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = match self.alpn {
@@ -140,7 +168,11 @@ impl TlsClient {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| HandshakeError::Name(host.to_owned()))?;
-        TlsConnector::from(Arc::new(self.config())).connect(name, stream).await.map_err(HandshakeError::from)
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|_| HandshakeError::Name(host.to_owned()))?;
+        TlsConnector::from(Arc::new(self.config()))
+            .connect(name, stream)
+            .await
+            .map_err(HandshakeError::from)
     }
 }

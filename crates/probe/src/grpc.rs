@@ -1,6 +1,7 @@
 //! gRPC probes: one call of `grpc.health.v1.Health/Check`.
 //!
-//! The call is two messages of one field each, so they are written and read here: <https://grpc.io/docs/guides/health-checking/>.
+//! The call is two messages of one field each, so they are written and read here:
+//! <https://grpc.io/docs/guides/health-checking/>.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -38,7 +39,9 @@ pub(crate) async fn probe(
         Ok(Err(error)) => ProbeResult::Failure(error),
         Ok(Ok(1)) => ProbeResult::Success,
         Ok(Ok(status)) => {
-            let name = STATUSES.get(usize::from(status)).map_or_else(|| status.to_string(), |name| (*name).to_owned());
+            let name = STATUSES
+                .get(usize::from(status))
+                .map_or_else(|| status.to_string(), |name| (*name).to_owned());
             ProbeResult::Failure(format!("service unhealthy (responded with {name:?})"))
         }
     }
@@ -46,9 +49,13 @@ pub(crate) async fn probe(
 
 async fn check(connect: &impl Connect, at: &str, port: u16, service: &str) -> Result<u8, String> {
     let failed = |error: &dyn std::fmt::Display| format!("error: health rpc failed: {error}");
-    let stream = open(connect, None, port).await.map_err(|why| format!("error: failed to connect to {at}: {why}"))?;
+    let stream = open(connect, None, port)
+        .await
+        .map_err(|why| format!("error: failed to connect to {at}: {why}"))?;
     let (mut sender, connection) =
-        http2::handshake(TokioExecutor::new(), TokioIo::new(stream.compat())).await.map_err(|error| failed(&error))?;
+        http2::handshake(TokioExecutor::new(), TokioIo::new(stream.compat()))
+            .await
+            .map_err(|error| failed(&error))?;
     let request = Request::post(format!("http://{at}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -56,12 +63,18 @@ async fn check(connect: &impl Connect, at: &str, port: u16, service: &str) -> Re
         .body(Full::new(question(service)))
         .map_err(|error| failed(&error))?;
     let exchange = async {
-        let answer = sender.send_request(request).await.map_err(|error| failed(&error))?;
+        let answer = sender
+            .send_request(request)
+            .await
+            .map_err(|error| failed(&error))?;
         if answer.status() != 200 {
             return Err(failed(&format!("HTTP status {}", answer.status())));
         }
         refused(answer.headers())?;
-        let collected = Limited::new(answer.into_body(), ANSWER_MAX).collect().await.map_err(|error| failed(&error))?;
+        let collected = Limited::new(answer.into_body(), ANSWER_MAX)
+            .collect()
+            .await
+            .map_err(|error| failed(&error))?;
         if let Some(trailers) = collected.trailers() {
             refused(trailers)?;
         }
@@ -77,14 +90,22 @@ async fn check(connect: &impl Connect, at: &str, port: u16, service: &str) -> Re
 
 /// Whether gRPC says that the call failed.
 fn refused(headers: &HeaderMap) -> Result<(), String> {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let text = |name: &str| {
+        headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default()
+    };
     match text("grpc-status") {
         "" | "0" => Ok(()),
         UNIMPLEMENTED => Err(format!(
             "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
             text("grpc-message")
         )),
-        code => Err(format!("error: health rpc failed: rpc error: code = {code} desc = {}", text("grpc-message"))),
+        code => Err(format!(
+            "error: health rpc failed: rpc error: code = {code} desc = {}",
+            text("grpc-message")
+        )),
     }
 }
 
@@ -141,27 +162,51 @@ mod tests {
             let mut trailers = HeaderMap::new();
             trailers.insert("grpc-status", trailer.into());
             let body = Full::new(Bytes::from(vec![0, 0, 0, 0, 2, 8, serving]));
-            http::Response::builder().status(code).body(body.with_trailers(async { Some(Ok(trailers)) }))
+            http::Response::builder()
+                .status(code)
+                .body(body.with_trailers(async { Some(Ok(trailers)) }))
         });
         let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         tokio::spawn(builder.serve_connection(TokioIo::new(server), answer));
-        Box::pin(std::future::ready(Ok(Box::pin(client.compat()) as ByteStream)))
+        Box::pin(std::future::ready(Ok(
+            Box::pin(client.compat()) as ByteStream
+        )))
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_server_that_says_serving_passes_and_each_other_has_its_reason() {
-        let ask = |port| probe(&server, [10, 42, 0, 2].into(), port, "", Duration::from_secs(1));
+        let ask = |port| {
+            probe(
+                &server,
+                [10, 42, 0, 2].into(),
+                port,
+                "",
+                Duration::from_secs(1),
+            )
+        };
         assert_eq!(ask(1).await, ProbeResult::Success);
-        for (port, why) in (2..).zip(["NOT_SERVING", "does not implement", "code = 5", "HTTP status 404", "timeout"]) {
+        for (port, why) in (2..).zip([
+            "NOT_SERVING",
+            "does not implement",
+            "code = 5",
+            "HTTP status 404",
+            "timeout",
+        ]) {
             let result = ask(port).await;
-            assert!(matches!(&result, ProbeResult::Failure(said) if said.contains(why)), "{why}: {result:?}");
+            assert!(
+                matches!(&result, ProbeResult::Failure(said) if said.contains(why)),
+                "{why}: {result:?}"
+            );
         }
     }
 
     #[test]
     fn a_question_names_its_service_in_a_frame() {
         assert_eq!(&question("")[..], [0, 0, 0, 0, 0]);
-        assert_eq!(&question("web")[..], [0, 0, 0, 0, 5, 0x0a, 3, b'w', b'e', b'b']);
+        assert_eq!(
+            &question("web")[..],
+            [0, 0, 0, 0, 5, 0x0a, 3, b'w', b'e', b'b']
+        );
         assert_eq!(question(&"x".repeat(200))[5..8], [0x0a, 0xc8, 1]);
     }
 
@@ -169,7 +214,13 @@ mod tests {
     fn an_answer_has_a_status_or_is_none() {
         assert_eq!(status(&[0, 0, 0, 0, 2, 8, 1]), Some(1));
         assert_eq!(status(&[0, 0, 0, 0, 0]), Some(0));
-        for broken in [&[][..], &[0, 0, 0, 0], &[0, 0, 0, 0, 9, 8, 1], &[1, 0, 0, 0, 2, 8, 1], &[0, 0, 0, 0, 1, 7]] {
+        for broken in [
+            &[][..],
+            &[0, 0, 0, 0],
+            &[0, 0, 0, 0, 9, 8, 1],
+            &[1, 0, 0, 0, 2, 8, 1],
+            &[0, 0, 0, 0, 1, 7],
+        ] {
             assert_eq!(status(broken), None);
         }
     }

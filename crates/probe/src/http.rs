@@ -33,7 +33,11 @@ pub(crate) struct Get<'a> {
 impl Get<'_> {
     fn url(&self, address: IpAddr) -> String {
         let scheme = if self.https { "https" } else { "http" };
-        format!("{scheme}://{}{}", authority(address, self.host, self.port), rooted(self.path))
+        format!(
+            "{scheme}://{}{}",
+            authority(address, self.host, self.port),
+            rooted(self.path)
+        )
     }
 }
 
@@ -44,13 +48,20 @@ enum Failed {
     Transport(String),
 }
 
-pub(crate) async fn probe(connect: &impl Connect, address: IpAddr, get: &Get<'_>, timeout: Duration) -> ProbeResult {
+pub(crate) async fn probe(
+    connect: &impl Connect,
+    address: IpAddr,
+    get: &Get<'_>,
+    timeout: Duration,
+) -> ProbeResult {
     let url = get.url(address);
     match tokio::time::timeout(timeout, follow(connect, address, get)).await {
         Err(_) => ProbeResult::Failure(format!(
             "Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
         )),
-        Ok(Err(Failed::Transport(error))) => ProbeResult::Failure(format!("Get \"{url}\": {error}")),
+        Ok(Err(Failed::Transport(error))) => {
+            ProbeResult::Failure(format!("Get \"{url}\": {error}"))
+        }
         Ok(Err(Failed::Request(error))) => ProbeResult::Error(error),
         Ok(Ok(200..400)) => ProbeResult::Success,
         Ok(Ok(status)) => {
@@ -67,45 +78,77 @@ async fn follow(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Resul
     let mut https = get.https;
     let mut headers = get.headers.to_vec();
     for _ in 0..REQUESTS_MAX {
-        let next = Get { host: get.host, port, path: &path, https, headers: &headers };
+        let next = Get {
+            host: get.host,
+            port,
+            path: &path,
+            https,
+            headers: &headers,
+        };
         let answer = ask(connect, address, &next).await?;
         let status = answer.status.as_u16();
-        let location = answer.headers.get(http::header::LOCATION).filter(|_| matches!(status, 301..=303 | 307 | 308));
-        let Some(location) = location.map(|location| String::from_utf8_lossy(location.as_bytes())) else {
+        let location = answer
+            .headers
+            .get(http::header::LOCATION)
+            .filter(|_| matches!(status, 301..=303 | 307 | 308));
+        let Some(location) = location.map(|location| String::from_utf8_lossy(location.as_bytes()))
+        else {
             return Ok(status);
         };
-        let invalid = |error| Failed::Transport(format!("failed to parse Location header {location:?}: {error}"));
+        let invalid = |error| {
+            Failed::Transport(format!(
+                "failed to parse Location header {location:?}: {error}"
+            ))
+        };
         let from = Url::parse(&next.url(address)).map_err(invalid)?;
         let to = from.join(&location).map_err(invalid)?;
         if to.host() != from.host() || !["http", "https"].contains(&to.scheme()) {
             return Ok(status);
         }
         // Go's client keeps a custom `Host` only for a relative location.
-        headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host") || Url::parse(&location).is_err());
+        headers.retain(|(name, _)| {
+            !name.eq_ignore_ascii_case("host") || Url::parse(&location).is_err()
+        });
         port = to.port_or_known_default().unwrap_or(port);
         https = to.scheme() == "https";
         to[Position::BeforePath..Position::AfterQuery].clone_into(&mut path);
     }
-    Err(Failed::Transport(format!("stopped after {REQUESTS_MAX} redirects")))
+    Err(Failed::Transport(format!(
+        "stopped after {REQUESTS_MAX} redirects"
+    )))
 }
 
 async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Result<Parts, Failed> {
-    let request = request(&authority(address, get.host, get.port), get.path, get.headers)?;
-    let stream = open(connect, get.host, get.port).await.map_err(Failed::Transport)?;
+    let request = request(
+        &authority(address, get.host, get.port),
+        get.path,
+        get.headers,
+    )?;
+    let stream = open(connect, get.host, get.port)
+        .await
+        .map_err(Failed::Transport)?;
     if !get.https {
         return send(stream.compat(), request).await;
     }
     let host = get.host.map_or_else(|| address.to_string(), str::to_owned);
-    let secured = TlsClient::unverified().connect(&host, stream.compat()).await.map_err(|error| match error {
-        HandshakeError::Name(_) => Failed::Request(error.to_string()),
-        _ => Failed::Transport(error.to_string()),
-    })?;
+    let secured = TlsClient::unverified()
+        .connect(&host, stream.compat())
+        .await
+        .map_err(|error| match error {
+            HandshakeError::Name(_) => Failed::Request(error.to_string()),
+            _ => Failed::Transport(error.to_string()),
+        })?;
     send(secured, request).await
 }
 
-async fn send(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Empty<Bytes>>) -> Result<Parts, Failed> {
+async fn send(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<Empty<Bytes>>,
+) -> Result<Parts, Failed> {
     let transport = |error: hyper::Error| Failed::Transport(error.to_string());
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(transport)?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(transport)?;
     let answer = sender.send_request(request);
     tokio::pin!(connection, answer);
     // The connection is driven until the answer's head is there; the probe ignores the body.
@@ -119,18 +162,33 @@ async fn send(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Empt
     }
 }
 
-/// The kubelet's request: its user agent, and the pod's headers, of which `Host` replaces the address.
-fn request(authority: &str, path: &str, headers: &[(String, String)]) -> Result<Request<Empty<Bytes>>, Failed> {
+/// The kubelet's request: its user agent, and the pod's headers, of which `Host` replaces the
+/// address.
+fn request(
+    authority: &str,
+    path: &str,
+    headers: &[(String, String)],
+) -> Result<Request<Empty<Bytes>>, Failed> {
     let invalid = |what: &str| Failed::Request(format!("invalid probe: {what}"));
-    let mut request = Request::get(rooted(path)).body(Empty::new()).map_err(|error| invalid(&error.to_string()))?;
+    let mut request = Request::get(rooted(path))
+        .body(Empty::new())
+        .map_err(|error| invalid(&error.to_string()))?;
     let map = request.headers_mut();
-    map.insert(http::header::HOST, HeaderValue::from_str(authority).map_err(|error| invalid(&error.to_string()))?);
-    map.insert(http::header::USER_AGENT, HeaderValue::from_static("kube-probe/1.36"));
+    map.insert(
+        http::header::HOST,
+        HeaderValue::from_str(authority).map_err(|error| invalid(&error.to_string()))?,
+    );
+    map.insert(
+        http::header::USER_AGENT,
+        HeaderValue::from_static("kube-probe/1.36"),
+    );
     map.insert(http::header::ACCEPT, HeaderValue::from_static("*/*"));
     map.insert(http::header::CONNECTION, HeaderValue::from_static("close"));
     for (name, value) in headers {
-        let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| invalid(&format!("header {name:?}")))?;
-        let value = HeaderValue::from_str(value).map_err(|_| invalid(&format!("the value of header {name}")))?;
+        let name = HeaderName::from_bytes(name.as_bytes())
+            .map_err(|_| invalid(&format!("header {name:?}")))?;
+        let value = HeaderValue::from_str(value)
+            .map_err(|_| invalid(&format!("the value of header {name}")))?;
         map.insert(name, value);
     }
     Ok(request)
@@ -147,7 +205,12 @@ mod tests {
     fn server(_: Option<&str>, port: u16) -> Connecting {
         let (client, mut server) = tokio::io::duplex(1024);
         tokio::spawn(async move {
-            let line = BufReader::new(&mut server).lines().next_line().await.unwrap().unwrap();
+            let line = BufReader::new(&mut server)
+                .lines()
+                .next_line()
+                .await
+                .unwrap()
+                .unwrap();
             let (status, location) = match (port, line.split(' ').nth(1).unwrap()) {
                 (80, "/a/relative") => (302, "../sick?why=1"),
                 (80, "/sick?why=1") => (500, ""),
@@ -157,23 +220,42 @@ mod tests {
                 (80, "/loop") => (307, "/loop"),
                 _ => (404, ""),
             };
-            let answer = format!("HTTP/1.1 {status} X\r\nlocation: {location}\r\ncontent-length: 0\r\n\r\n");
+            let answer =
+                format!("HTTP/1.1 {status} X\r\nlocation: {location}\r\ncontent-length: 0\r\n\r\n");
             server.write_all(answer.as_bytes()).await.unwrap();
         });
-        Box::pin(std::future::ready(Ok(Box::pin(client.compat()) as ByteStream)))
+        Box::pin(std::future::ready(Ok(
+            Box::pin(client.compat()) as ByteStream
+        )))
     }
 
     #[tokio::test]
     async fn a_probe_follows_ten_redirects_on_its_own_host() {
         let failure = |why: &str| ProbeResult::Failure(why.into());
         for (path, result) in [
-            ("/a/relative", failure("HTTP probe failed with statuscode: 500")),
+            (
+                "/a/relative",
+                failure("HTTP probe failed with statuscode: 500"),
+            ),
             ("/port", ProbeResult::Success),
             ("/host", ProbeResult::Success),
-            ("/loop", failure(r#"Get "http://10.42.0.2:80/loop": stopped after 10 redirects"#)),
+            (
+                "/loop",
+                failure(r#"Get "http://10.42.0.2:80/loop": stopped after 10 redirects"#),
+            ),
         ] {
-            let get = Get { host: None, port: 80, path, https: false, headers: &[] };
-            assert_eq!(probe(&server, [10, 42, 0, 2].into(), &get, Duration::from_mins(1)).await, result, "{path}");
+            let get = Get {
+                host: None,
+                port: 80,
+                path,
+                https: false,
+                headers: &[],
+            };
+            assert_eq!(
+                probe(&server, [10, 42, 0, 2].into(), &get, Duration::from_mins(1)).await,
+                result,
+                "{path}"
+            );
         }
     }
 }

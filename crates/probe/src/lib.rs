@@ -1,7 +1,8 @@
-//! Probes over a pod's network: HTTP, HTTPS, TCP and gRPC, the same for every runtime. Texts are the kubelet's.
+//! Probes over a pod's network: HTTP, HTTPS, TCP and gRPC, the same for every runtime. Texts are
+//! the kubelet's.
 //!
-//! The runtime opens the connections, so this crate knows neither sockets nor pods. `coracle-node` schedules the probes and acts on
-//! their results.
+//! The runtime opens the connections, so this crate knows neither sockets nor pods. `coracle-node`
+//! schedules the probes and acts on their results.
 
 mod grpc;
 mod http;
@@ -23,11 +24,29 @@ impl<F: Fn(Option<&str>, u16) -> Connecting + Send + Sync> Connect for F {
     }
 }
 
-/// Makes a probe of the pod with this address. One that runs a command is the runtime's own matter, and an error here.
-pub async fn probe(connect: &impl Connect, address: IpAddr, action: ProbeAction, timeout: Duration) -> ProbeResult {
+/// Makes a probe of the pod with this address. One that runs a command is the runtime's own matter,
+/// and an error here.
+pub async fn probe(
+    connect: &impl Connect,
+    address: IpAddr,
+    action: ProbeAction,
+    timeout: Duration,
+) -> ProbeResult {
     match action {
-        ProbeAction::Http { host, port, path, https, headers } => {
-            let get = http::Get { host: host.as_deref(), port, path: &path, https, headers: &headers };
+        ProbeAction::Http {
+            host,
+            port,
+            path,
+            https,
+            headers,
+        } => {
+            let get = http::Get {
+                host: host.as_deref(),
+                port,
+                path: &path,
+                https,
+                headers: &headers,
+            };
             http::probe(connect, address, &get, timeout).await
         }
         ProbeAction::Tcp { host, port } => {
@@ -40,8 +59,12 @@ pub async fn probe(connect: &impl Connect, address: IpAddr, action: ProbeAction,
                 }
             }
         }
-        ProbeAction::Grpc { port, service } => grpc::probe(connect, address, port, &service, timeout).await,
-        ProbeAction::Exec { .. } => ProbeResult::Error("a command is not run over the network".into()),
+        ProbeAction::Grpc { port, service } => {
+            grpc::probe(connect, address, port, &service, timeout).await
+        }
+        ProbeAction::Exec { .. } => {
+            ProbeResult::Error("a command is not run over the network".into())
+        }
     }
 }
 
@@ -55,7 +78,11 @@ pub fn authority(address: IpAddr, host: Option<&str>, port: u16) -> String {
 
 /// A path as requests have it.
 pub fn rooted(path: &str) -> String {
-    if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
+    if path.starts_with('/') {
+        path.to_owned()
+    } else {
+        format!("/{path}")
+    }
 }
 
 async fn open(connect: &impl Connect, host: Option<&str>, port: u16) -> Result<ByteStream, String> {

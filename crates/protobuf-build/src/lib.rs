@@ -1,7 +1,9 @@
-//! Replaces the crate `protobuf-build` in raft-proto's build script, so that no build needs `protoc`.
+//! Replaces the crate `protobuf-build` in raft-proto's build script, so that no build needs
+//! `protoc`.
 //!
-//! It has only the calls of that script. rust-protobuf's own parser reads the definitions, for the same code generator.
-//! The generated parsers keep an unknown value of an enum, which the original's refuse. Coracle gives them no input from the network.
+//! It has only the calls of that script. rust-protobuf's own parser reads the definitions, for the
+//! same code generator. The generated parsers keep an unknown value of an enum, which the
+//! original's refuse. Coracle gives them no input from the network.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
@@ -25,7 +27,10 @@ impl Builder {
     pub fn search_dir_for_protos(&mut self, folder: &str) -> &mut Self {
         for entry in fs::read_dir(folder).expect("the folder of the definitions is readable") {
             let path = entry.expect("the folder's entries are readable").path();
-            self.declarations.push(format!("pub mod {};\n", path.file_stem().unwrap_or_default().display()));
+            self.declarations.push(format!(
+                "pub mod {};\n",
+                path.file_stem().unwrap_or_default().display()
+            ));
             self.codegen.input(path);
         }
         self
@@ -44,9 +49,14 @@ impl Builder {
 
     /// Writes the modules and their `mod.rs` into `$OUT_DIR/protos`.
     pub fn generate(&mut self) {
-        let folder = PathBuf::from(env::var_os("OUT_DIR").expect("cargo runs the build script")).join("protos");
+        let folder = PathBuf::from(env::var_os("OUT_DIR").expect("cargo runs the build script"))
+            .join("protos");
         fs::create_dir_all(&folder).expect("the build's folder is writable");
-        self.codegen.out_dir(&folder).run().expect("the definitions are valid");
-        fs::write(folder.join("mod.rs"), self.declarations.concat()).expect("the build's folder is writable");
+        self.codegen
+            .out_dir(&folder)
+            .run()
+            .expect("the definitions are valid");
+        fs::write(folder.join("mod.rs"), self.declarations.concat())
+            .expect("the build's folder is writable");
     }
 }

@@ -24,8 +24,19 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    pub(crate) fn new(base: SnapshotMark, snapshot: SnapshotPointer, hard_state: HardState) -> Self {
-        Self { base, entries: VecDeque::new(), bytes: 0, hard_state, snapshot, wanted: Cell::new(false) }
+    pub(crate) fn new(
+        base: SnapshotMark,
+        snapshot: SnapshotPointer,
+        hard_state: HardState,
+    ) -> Self {
+        Self {
+            base,
+            entries: VecDeque::new(),
+            bytes: 0,
+            hard_state,
+            snapshot,
+            wanted: Cell::new(false),
+        }
     }
 
     /// Appends entries, replacing any from the first entry's index on.
@@ -38,7 +49,11 @@ impl Log {
             first.index
         );
         let kept = self.position(first.index);
-        self.bytes -= self.entries.drain(kept..).map(|entry| entry.data.len()).sum::<usize>();
+        self.bytes -= self
+            .entries
+            .drain(kept..)
+            .map(|entry| entry.data.len())
+            .sum::<usize>();
         self.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         self.entries.extend(entries.iter().cloned());
     }
@@ -69,11 +84,16 @@ impl Log {
         &self.snapshot
     }
 
-    /// The index before the longest tail that ends at `end` and has at most so many entries and bytes.
+    /// The index before the longest tail that ends at `end` and has at most so many entries and
+    /// bytes.
     pub(crate) fn before_tail(&self, end: u64, entries_max: u64, bytes_max: usize) -> u64 {
         let lowest = end.saturating_sub(entries_max);
         let mut bytes = 0;
-        let tail = self.entries.iter().rev().skip_while(|entry| entry.index > end);
+        let tail = self
+            .entries
+            .iter()
+            .rev()
+            .skip_while(|entry| entry.index > end);
         let too_large = tail.take_while(|entry| entry.index > lowest).find(|entry| {
             bytes += entry.data.len();
             bytes > bytes_max
@@ -84,9 +104,14 @@ impl Log {
     /// Forgets entries up to `index`, which must be in a snapshot.
     pub(crate) fn compact(&mut self, index: u64) {
         while self.base.index < index {
-            let Some(entry) = self.entries.pop_front() else { break };
+            let Some(entry) = self.entries.pop_front() else {
+                break;
+            };
             self.bytes -= entry.data.len();
-            self.base = SnapshotMark { index: entry.index, term: entry.term };
+            self.base = SnapshotMark {
+                index: entry.index,
+                term: entry.term,
+            };
         }
     }
 
@@ -109,7 +134,10 @@ impl Log {
 
 impl Storage for Log {
     fn initial_state(&self) -> Result<RaftState> {
-        Ok(RaftState::new(self.hard_state.clone(), self.snapshot.membership.to_raft()))
+        Ok(RaftState::new(
+            self.hard_state.clone(),
+            self.snapshot.membership.to_raft(),
+        ))
     }
 
     fn entries(
@@ -122,9 +150,16 @@ impl Storage for Log {
         if low < self.first() {
             return Err(Error::Store(StorageError::Compacted));
         }
-        assert!(high <= self.last() + 1, "entries up to {high} were asked for, the log ends at {}", self.last());
-        let mut entries: Vec<Entry> =
-            self.entries.range(self.position(low)..self.position(low) + (high - low) as usize).cloned().collect();
+        assert!(
+            high <= self.last() + 1,
+            "entries up to {high} were asked for, the log ends at {}",
+            self.last()
+        );
+        let mut entries: Vec<Entry> = self
+            .entries
+            .range(self.position(low)..self.position(low) + (high - low) as usize)
+            .cloned()
+            .collect();
         raft::util::limit_size(&mut entries, max_size.into());
         Ok(entries)
     }
@@ -136,7 +171,10 @@ impl Storage for Log {
         if index < self.first() {
             return Err(Error::Store(StorageError::Compacted));
         }
-        self.entries.get(self.position(index)).map(|entry| entry.term).ok_or(Error::Store(StorageError::Unavailable))
+        self.entries
+            .get(self.position(index))
+            .map(|entry| entry.term)
+            .ok_or(Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> Result<u64> {

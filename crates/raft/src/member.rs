@@ -23,8 +23,8 @@ use crate::membership::Step;
 use crate::message::to_raft;
 use crate::read::Reads;
 use crate::{
-    ChangeRefused, EntryKind, HardState, LogEntry, Membership, MembershipChange, Message, PersistId, Restored,
-    SnapshotMark, SnapshotPointer, Status, WalBatch, status,
+    ChangeRefused, EntryKind, HardState, LogEntry, Membership, MembershipChange, Message,
+    PersistId, Restored, SnapshotMark, SnapshotPointer, Status, WalBatch, status,
 };
 
 pub use io::{Config, Input, MemberId, Output, ProposalId};
@@ -32,8 +32,8 @@ pub use io::{Config, Input, MemberId, Output, ProposalId};
 /// The largest message of entries, and how many are on their way to one member.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 const MESSAGES_IN_FLIGHT_MAX: usize = 64;
-/// Bytes that are proposed and not yet committed: beyond it proposals are dropped, so that a leader without a majority does
-/// not fill its memory.
+/// Bytes that are proposed and not yet committed: beyond it proposals are dropped, so that a leader
+/// without a majority does not fill its memory.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 /// The votes that wait for this member's disk: more than one of each member that a group has.
 const VOTES_MAX: usize = 64;
@@ -62,7 +62,8 @@ pub struct Member {
     persisting: VecDeque<(PersistId, u64)>,
     /// The first of these, and since when it is the first.
     awaited: Option<(PersistId, Instant)>,
-    /// A snapshot that another member sent is being made durable: nothing behind it is applied before.
+    /// A snapshot that another member sent is being made durable: nothing behind it is applied
+    /// before.
     installing: Option<(PersistId, u64)>,
     /// The current hard state, and the last one sent to the disk.
     hard_state: HardState,
@@ -74,7 +75,8 @@ pub struct Member {
     /// This member's proposals, by index and term.
     proposals: BTreeMap<(u64, u64), ProposalId>,
     reads: Reads,
-    /// Votes held back while a batch is in flight. They could make this member the leader, whose log must be durable.
+    /// Votes held back while a batch is in flight. They could make this member the leader, whose
+    /// log must be durable.
     votes: Vec<Message>,
     leading: bool,
     leader: u64,
@@ -98,18 +100,23 @@ impl Member {
     ///
     /// # Panics
     ///
-    /// On an invalid configuration (id zero, an election range shorter than the heartbeat), and on a log with gaps. The driver
-    /// checks the log first.
+    /// On an invalid configuration (id zero, an election range shorter than the heartbeat), and on
+    /// a log with gaps. The driver checks the log first.
     pub fn new(now: Now, config: Config, restored: Option<Restored>, mut rng: Rng) -> Self {
         let founded = founding(&config.voters);
         let restored = restored.unwrap_or_else(|| founded.clone());
-        let mut log = Log::new(restored.base, restored.snapshot.clone(), hard_state(&restored));
+        let mut log = Log::new(
+            restored.base,
+            restored.snapshot.clone(),
+            hard_state(&restored),
+        );
         let entries: Vec<Entry> = restored.entries.iter().map(to_raft).collect();
         log.append(&entries);
         let low = config.election_ticks().0;
         let settings = settings(&config, restored.snapshot.mark.index);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let node = RawNode::new(&settings, log, &logger).expect("the configuration and the log are sound");
+        let node =
+            RawNode::new(&settings, log, &logger).expect("the configuration and the log are sound");
         let next_tick = now.mono + config.tick();
         let reads = Reads::new((config.id.0, rng.next_u64()));
         let SnapshotPointer { mark, membership } = restored.snapshot.clone();
@@ -139,8 +146,16 @@ impl Member {
             out: Vec::new(),
         };
         if !founded.entries.is_empty() && restored == founded {
-            let Restored { entries, hard_state, .. } = restored;
-            let id = member.hand_over(WalBatch { entries, hard_state: Some(hard_state), ..WalBatch::default() });
+            let Restored {
+                entries,
+                hard_state,
+                ..
+            } = restored;
+            let id = member.hand_over(WalBatch {
+                entries,
+                hard_state: Some(hard_state),
+                ..WalBatch::default()
+            });
             member.persisting.push_back((id, 0));
         }
         member.draw_election_timeout();
@@ -166,7 +181,10 @@ impl Member {
 
     /// The group, as of the last applied entry.
     pub fn membership(&self) -> &Membership {
-        self.memberships.back().map(|(_, membership)| membership).expect("the last is never removed")
+        self.memberships
+            .back()
+            .map(|(_, membership)| membership)
+            .expect("the last is never removed")
     }
 
     /// The member's Raft status, with the progress of its peers while it leads.
@@ -184,9 +202,21 @@ impl Member {
         if !self.begun {
             Some(Instant::ZERO)
         } else if self.is_quiescent() {
-            [self.reads.next_expiry(), self.reads.next_wakeup(self.config.heartbeat)].into_iter().flatten().min()
+            [
+                self.reads.next_expiry(),
+                self.reads.next_wakeup(self.config.heartbeat),
+            ]
+            .into_iter()
+            .flatten()
+            .min()
         } else if !self.is_alone() {
-            [Some(self.next_due()), self.reads.next_wakeup(self.config.heartbeat)].into_iter().flatten().min()
+            [
+                Some(self.next_due()),
+                self.reads.next_wakeup(self.config.heartbeat),
+            ]
+            .into_iter()
+            .flatten()
+            .min()
         } else if self.is_due_to_lead() {
             Some(Instant::ZERO)
         } else {
@@ -205,7 +235,11 @@ impl Member {
             Input::Message(from, message) => self.receive(now, from, message),
             Input::Snapshot(from, message) => self.receive_snapshot(from, message),
             Input::SnapshotSent(to, complete) => {
-                let outcome = if complete { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+                let outcome = if complete {
+                    SnapshotStatus::Finish
+                } else {
+                    SnapshotStatus::Failure
+                };
                 self.node.report_snapshot(to.0, outcome);
             }
             Input::Unreachable(member) => self.node.report_unreachable(member.0),
@@ -226,7 +260,9 @@ impl Member {
                     self.out.push(Output::Unreadable(id));
                 }
             }
-            Input::SnapshotSaved { index, term } => self.snapshot_saved(SnapshotMark { index, term }),
+            Input::SnapshotSaved { index, term } => {
+                self.snapshot_saved(SnapshotMark { index, term })
+            }
         }
         self.pin_election_timeout();
         self.collect();
@@ -243,7 +279,8 @@ impl Member {
     }
 
     fn read(&mut self, now: Now) {
-        self.out.extend(self.reads.expired(now.mono).map(Output::Unreadable));
+        self.out
+            .extend(self.reads.expired(now.mono).map(Output::Unreadable));
         if let Some(context) = self.reads.due(now.mono, self.config.heartbeat) {
             self.node.read_index(context);
             self.collect();
@@ -290,7 +327,11 @@ impl Member {
         let index = raft.raft_log.last_index();
         let term = raft.term;
         self.proposals.insert((index, term), proposal);
-        self.out.push(Output::Appended { proposal, term, index });
+        self.out.push(Output::Appended {
+            proposal,
+            term,
+            index,
+        });
     }
 
     fn change_membership(&mut self, id: ProposalId, change: &MembershipChange) {
@@ -298,7 +339,11 @@ impl Member {
             Ok(step) => step,
             Err(refused) => return self.out.push(Output::Refused(id, refused)),
         };
-        if self.node.propose_conf_change(step.encode().to_vec(), step.to_raft()).is_ok() {
+        if self
+            .node
+            .propose_conf_change(step.encode().to_vec(), step.to_raft())
+            .is_ok()
+        {
             self.appended(id);
         } else {
             self.out.push(Output::Dropped(id));
@@ -314,12 +359,24 @@ impl Member {
             return Err(ChangeRefused::UnderWay);
         }
         let step = Step::begin(membership, change).ok_or(ChangeRefused::Nothing)?;
-        let stays = |voter: &&MemberId| change.0.get(voter).is_none_or(|suffrage| *suffrage == crate::Suffrage::Voter);
-        let comes = change.0.values().any(|suffrage| *suffrage == crate::Suffrage::Voter);
+        let stays = |voter: &&MemberId| {
+            change
+                .0
+                .get(voter)
+                .is_none_or(|suffrage| *suffrage == crate::Suffrage::Voter)
+        };
+        let comes = change
+            .0
+            .values()
+            .any(|suffrage| *suffrage == crate::Suffrage::Voter);
         if !comes && membership.voters.iter().find(stays).is_none() {
             return Err(ChangeRefused::NoVoter);
         }
-        if change.0.get(&self.config.id).is_some_and(|suffrage| *suffrage != crate::Suffrage::Voter) {
+        if change
+            .0
+            .get(&self.config.id)
+            .is_some_and(|suffrage| *suffrage != crate::Suffrage::Voter)
+        {
             return Err(ChangeRefused::Leader);
         }
         Ok(step)
@@ -333,7 +390,9 @@ impl Member {
         if self.membership().voters.contains(&self.config.id) {
             let step = Step::leave();
             // It is tried again at the next step.
-            let _ = self.node.propose_conf_change(step.encode().to_vec(), step.to_raft());
+            let _ = self
+                .node
+                .propose_conf_change(step.encode().to_vec(), step.to_raft());
             self.collect();
         } else {
             // A departing leader lets a remaining voter complete the change.
@@ -355,13 +414,20 @@ impl Member {
     fn heir(&self) -> Option<MemberId> {
         let membership = self.membership();
         let peers = self.status().peers;
-        let heirs = peers.iter().filter(|peer| peer.active && membership.voters.contains(&peer.id));
-        heirs.max_by_key(|peer| (peer.matched, std::cmp::Reverse(peer.id))).map(|peer| peer.id)
+        let heirs = peers
+            .iter()
+            .filter(|peer| peer.active && membership.voters.contains(&peer.id));
+        heirs
+            .max_by_key(|peer| (peer.matched, std::cmp::Reverse(peer.id)))
+            .map(|peer| peer.id)
     }
 
     fn give_up_lead(&mut self) {
         let membership = self.membership();
-        let others = membership.voters.iter().any(|voter| *voter != self.config.id);
+        let others = membership
+            .voters
+            .iter()
+            .any(|voter| *voter != self.config.id);
         if self.is_leader() && others {
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, 0);
@@ -372,19 +438,31 @@ impl Member {
         if mark.index <= self.node.store().snapshot().mark.index {
             return; // a later one came from another member meanwhile
         }
-        while self.memberships.get(1).is_some_and(|(from, _)| *from <= mark.index) {
+        while self
+            .memberships
+            .get(1)
+            .is_some_and(|(from, _)| *from <= mark.index)
+        {
             self.memberships.pop_front();
         }
-        let pointer = SnapshotPointer { mark, membership: self.memberships[0].1.clone() };
+        let pointer = SnapshotPointer {
+            mark,
+            membership: self.memberships[0].1.clone(),
+        };
         let log = self.node.mut_store();
         let keep_from = log.before_tail(mark.index, self.config.tail, io::TAIL_BYTES_MAX);
         log.set_snapshot(pointer.clone());
         log.compact(keep_from);
-        self.hand_over(WalBatch { snapshot: Some(pointer), compact_to: Some(keep_from), ..WalBatch::default() });
+        self.hand_over(WalBatch {
+            snapshot: Some(pointer),
+            compact_to: Some(keep_from),
+            ..WalBatch::default()
+        });
     }
 }
 
-/// The initial log of every founding voter. Membership comes only from the log, so an empty member learns it by replication.
+/// The initial log of every founding voter. Membership comes only from the log, so an empty member
+/// learns it by replication.
 fn founding(voters: &[MemberId]) -> Restored {
     let mut voters = voters.to_vec();
     voters.sort();
@@ -399,9 +477,17 @@ fn founding(voters: &[MemberId]) -> Restored {
         .collect();
     let hard_state = match entries.len() as u64 {
         0 => HardState::default(),
-        commit => HardState { term: FOUNDING_TERM, vote: 0, commit },
+        commit => HardState {
+            term: FOUNDING_TERM,
+            vote: 0,
+            commit,
+        },
     };
-    Restored { hard_state, entries, ..Restored::default() }
+    Restored {
+        hard_state,
+        entries,
+        ..Restored::default()
+    }
 }
 
 fn hard_state(restored: &Restored) -> eraftpb::HardState {

@@ -1,4 +1,5 @@
-//! The Raft group and its changes. Joint consensus ensures that no intermediate step has a majority of its own.
+//! The Raft group and its changes. Joint consensus ensures that no intermediate step has a majority
+//! of its own.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +49,10 @@ impl Membership {
     pub fn of_voters(voters: &[MemberId]) -> Self {
         let mut voters = voters.to_vec();
         voters.sort();
-        Self { voters, ..Self::default() }
+        Self {
+            voters,
+            ..Self::default()
+        }
     }
 
     /// A member's suffrage. An outgoing member keeps its old one until the change ends.
@@ -69,8 +73,11 @@ impl Membership {
 
     /// All members of the group, sorted.
     pub fn members(&self) -> Vec<MemberId> {
-        let mut all: Vec<MemberId> =
-            [&self.voters, &self.learners, &self.outgoing].into_iter().flatten().copied().collect();
+        let mut all: Vec<MemberId> = [&self.voters, &self.learners, &self.outgoing]
+            .into_iter()
+            .flatten()
+            .copied()
+            .collect();
         all.sort();
         all.dedup();
         all
@@ -83,8 +90,15 @@ impl Membership {
 
     /// Whether the raft crate can begin with it.
     pub(crate) fn is_sound(&self) -> bool {
-        let distinct = |ids: &[MemberId]| ids.windows(2).all(|pair| pair[0] < pair[1]) && !ids.contains(&MemberId(0));
-        let lists = [&self.voters, &self.learners, &self.outgoing, &self.learners_next];
+        let distinct = |ids: &[MemberId]| {
+            ids.windows(2).all(|pair| pair[0] < pair[1]) && !ids.contains(&MemberId(0))
+        };
+        let lists = [
+            &self.voters,
+            &self.learners,
+            &self.outgoing,
+            &self.learners_next,
+        ];
         let votes = |id: &MemberId| self.voters.contains(id) || self.outgoing.contains(id);
         let waits = |id: &MemberId| self.outgoing.contains(id) && !self.voters.contains(id);
         !self.voters.is_empty()
@@ -96,10 +110,25 @@ impl Membership {
     /// The group after a step, as the raft crate computes it; `None` for an invalid step.
     pub(crate) fn after(&self, step: &Step) -> Option<Self> {
         let mark = SnapshotMark { index: 1, term: 1 };
-        let pointer = SnapshotPointer { mark, membership: self.clone() };
-        let log = Log::new(mark, pointer, eraftpb::HardState { term: 1, commit: 1, ..eraftpb::HardState::default() });
-        let config = raft::Config { applied: 1, ..raft::Config::new(u64::MAX) };
-        let mut node = RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!())).ok()?;
+        let pointer = SnapshotPointer {
+            mark,
+            membership: self.clone(),
+        };
+        let log = Log::new(
+            mark,
+            pointer,
+            eraftpb::HardState {
+                term: 1,
+                commit: 1,
+                ..eraftpb::HardState::default()
+            },
+        );
+        let config = raft::Config {
+            applied: 1,
+            ..raft::Config::new(u64::MAX)
+        };
+        let mut node =
+            RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!())).ok()?;
         let after = Self::from_raft(&node.apply_conf_change(&step.to_raft()).ok()?);
         after.is_sound().then_some(after)
     }
@@ -173,20 +202,37 @@ pub(crate) struct Step {
 impl Step {
     /// The step that begins a change, if it changes anything.
     pub(crate) fn begin(from: &Membership, change: &MembershipChange) -> Option<Self> {
-        let differ = |(member, suffrage): &(&MemberId, &Suffrage)| from.suffrage(**member) != **suffrage;
-        let changes: Vec<_> = change.0.iter().filter(differ).map(|(member, suffrage)| (*member, *suffrage)).collect();
-        let votes = changes.iter().any(|(id, to)| *to == Suffrage::Voter || from.suffrage(*id) == Suffrage::Voter);
-        (!changes.is_empty()).then_some(Self { joint: votes || changes.len() > 1, changes })
+        let differ =
+            |(member, suffrage): &(&MemberId, &Suffrage)| from.suffrage(**member) != **suffrage;
+        let changes: Vec<_> = change
+            .0
+            .iter()
+            .filter(differ)
+            .map(|(member, suffrage)| (*member, *suffrage))
+            .collect();
+        let votes = changes
+            .iter()
+            .any(|(id, to)| *to == Suffrage::Voter || from.suffrage(*id) == Suffrage::Voter);
+        (!changes.is_empty()).then_some(Self {
+            joint: votes || changes.len() > 1,
+            changes,
+        })
     }
 
     /// The step that ends a joint configuration.
     pub(crate) fn leave() -> Self {
-        Self { joint: false, changes: Vec::new() }
+        Self {
+            joint: false,
+            changes: Vec::new(),
+        }
     }
 
     /// The first voters of a new group come one by one: there is no earlier group to be joint with.
     pub(crate) fn found(voter: MemberId) -> Self {
-        Self { joint: false, changes: vec![(voter, Suffrage::Voter)] }
+        Self {
+            joint: false,
+            changes: vec![(voter, Suffrage::Voter)],
+        }
     }
 
     pub(crate) fn is_leave(&self) -> bool {
@@ -203,10 +249,18 @@ impl Step {
 
     pub(crate) fn to_raft(&self) -> ConfChangeV2 {
         let mut change = ConfChangeV2::default();
-        // The raft crate's own way out of a joint configuration forgets it when the leader changes at the wrong moment.
-        change.set_transition(if self.joint { ConfChangeTransition::Explicit } else { ConfChangeTransition::Auto });
+        // The raft crate's own way out of a joint configuration forgets it when the leader changes
+        // at the wrong moment.
+        change.set_transition(if self.joint {
+            ConfChangeTransition::Explicit
+        } else {
+            ConfChangeTransition::Auto
+        });
         let singles = self.changes.iter().map(|(member, suffrage)| {
-            let mut single = ConfChangeSingle { node_id: member.0, ..ConfChangeSingle::default() };
+            let mut single = ConfChangeSingle {
+                node_id: member.0,
+                ..ConfChangeSingle::default()
+            };
             single.set_change_type(match suffrage {
                 Suffrage::Voter => ConfChangeType::AddNode,
                 Suffrage::Learner => ConfChangeType::AddLearnerNode,
@@ -229,16 +283,27 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_again_and_damage_is_an_error() {
-        let change =
-            MembershipChange(BTreeMap::from([(MemberId(1), Suffrage::Voter), (MemberId(2), Suffrage::Outside)]));
+        let change = MembershipChange(BTreeMap::from([
+            (MemberId(1), Suffrage::Voter),
+            (MemberId(2), Suffrage::Outside),
+        ]));
         let step = Step::begin(&Membership::of_voters(&ids(&[2])), &change).unwrap();
         let encoded = step.encode();
-        assert_eq!(*encoded, [FORMAT, 1, 2, 1, 0, 2, 2], "other bytes need a new format version");
+        assert_eq!(
+            *encoded,
+            [FORMAT, 1, 2, 1, 0, 2, 2],
+            "other bytes need a new format version"
+        );
         assert_eq!(Step::decode(&encoded), Ok(step));
         for length in 0..encoded.len() {
             assert!(Step::decode(&encoded[..length]).is_err(), "{length} bytes");
         }
-        assert!(Step::decode(&[2]).unwrap_err().to_string().contains("format version is 2"));
+        assert!(
+            Step::decode(&[2])
+                .unwrap_err()
+                .to_string()
+                .contains("format version is 2")
+        );
     }
 
     #[test]
@@ -249,22 +314,40 @@ mod tests {
             kind: crate::EntryKind::Membership,
             data: step.encode(),
         };
-        let leaves = Step { joint: false, changes: vec![(MemberId(1), Suffrage::Outside)] };
+        let leaves = Step {
+            joint: false,
+            changes: vec![(MemberId(1), Suffrage::Outside)],
+        };
         let log = |entries: Vec<crate::LogEntry>| crate::Restored {
-            hard_state: crate::HardState { term: 1, vote: 0, commit: 1 },
+            hard_state: crate::HardState {
+                term: 1,
+                vote: 0,
+                commit: 1,
+            },
             entries,
             ..crate::Restored::default()
         };
         let founded = entry(1, Step::found(MemberId(1)));
         assert_eq!(log(vec![founded.clone()]).check(), Ok(()));
-        assert_eq!(log(vec![founded.clone(), entry(2, leaves)]).check(), Err(crate::Unsound::Change(2)));
-        assert_eq!(log(vec![founded, entry(2, Step::leave())]).check(), Err(crate::Unsound::Change(2)));
+        assert_eq!(
+            log(vec![founded.clone(), entry(2, leaves)]).check(),
+            Err(crate::Unsound::Change(2))
+        );
+        assert_eq!(
+            log(vec![founded, entry(2, Step::leave())]).check(),
+            Err(crate::Unsound::Change(2))
+        );
     }
 
     #[test]
     fn a_change_that_touches_no_vote_needs_no_second_majority() {
-        let from = Membership { learners: ids(&[2]), ..Membership::of_voters(&ids(&[1])) };
-        let step = |member, suffrage| Step::begin(&from, &MembershipChange::one(MemberId(member), suffrage));
+        let from = Membership {
+            learners: ids(&[2]),
+            ..Membership::of_voters(&ids(&[1]))
+        };
+        let step = |member, suffrage| {
+            Step::begin(&from, &MembershipChange::one(MemberId(member), suffrage))
+        };
         assert!(!step(3, Suffrage::Learner).unwrap().joint);
         assert!(!step(2, Suffrage::Outside).unwrap().joint);
         assert!(step(2, Suffrage::Voter).unwrap().joint);

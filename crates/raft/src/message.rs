@@ -1,4 +1,5 @@
-//! Messages between members, and their encoding: our own, so that the `raft` crate and its protobuf types stay inside.
+//! Messages between members, and their encoding: our own, so that the `raft` crate and its protobuf
+//! types stay inside.
 
 use std::fmt;
 
@@ -17,7 +18,8 @@ const FORMAT: u8 = 2;
 /// No index and no term comes near this by counting: behind it sums would overflow.
 const NUMBER_MAX: u64 = u64::MAX / 2;
 
-/// Every type by its number. The table omits local messages, forwarded proposals and transfer requests, because no peer sends them.
+/// Every type by its number. The table omits local messages, forwarded proposals and transfer
+/// requests, because no peer sends them.
 const TYPES: [(u8, MessageType); 12] = [
     (3, MessageType::MsgAppend),
     (4, MessageType::MsgAppendResponse),
@@ -41,7 +43,14 @@ pub struct Message(pub(crate) eraftpb::Message);
 impl fmt::Debug for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(message) = self;
-        write!(f, "{:?}({} -> {}, term {})", message.get_msg_type(), message.from, message.to, message.term)
+        write!(
+            f,
+            "{:?}({} -> {}, term {})",
+            message.get_msg_type(),
+            message.from,
+            message.to,
+            message.term
+        )
     }
 }
 
@@ -67,9 +76,12 @@ impl Message {
         match m.get_msg_type() {
             MessageType::MsgAppend => {
                 let rises = |pair: &[Entry]| {
-                    pair[0].index.checked_add(1) == Some(pair[1].index) && pair[0].term <= pair[1].term
+                    pair[0].index.checked_add(1) == Some(pair[1].index)
+                        && pair[0].term <= pair[1].term
                 };
-                let follows = |first: &Entry| m.index.checked_add(1) == Some(first.index) && m.log_term <= first.term;
+                let follows = |first: &Entry| {
+                    m.index.checked_add(1) == Some(first.index) && m.log_term <= first.term
+                };
                 m.log_term <= m.term
                     && m.entries.first().is_none_or(follows)
                     && m.entries.windows(2).all(rises)
@@ -79,7 +91,10 @@ impl Message {
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => m.commit <= last,
             // No member asks for a snapshot by a number.
             MessageType::MsgAppendResponse => {
-                [m.index, m.reject_hint, m.commit].into_iter().all(|index| index <= last) && m.request_snapshot == 0
+                [m.index, m.reject_hint, m.commit]
+                    .into_iter()
+                    .all(|index| index <= last)
+                    && m.request_snapshot == 0
             }
             // All stand with the same right.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
@@ -98,10 +113,14 @@ impl Message {
         }
     }
 
-    /// The position of the snapshot that this message describes, if any. The state travels separately.
+    /// The position of the snapshot that this message describes, if any. The state travels
+    /// separately.
     pub fn snapshot_mark(&self) -> Option<SnapshotMark> {
         let metadata = self.0.get_snapshot().get_metadata();
-        self.is_snapshot().then_some(SnapshotMark { index: metadata.index, term: metadata.term })
+        self.is_snapshot().then_some(SnapshotMark {
+            index: metadata.index,
+            term: metadata.term,
+        })
     }
 
     pub(crate) fn is_snapshot(&self) -> bool {
@@ -115,16 +134,26 @@ impl Message {
 
     /// Whether it answers a request for a vote.
     pub(crate) fn is_vote(&self) -> bool {
-        matches!(self.0.get_msg_type(), MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse)
+        matches!(
+            self.0.get_msg_type(),
+            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
+        )
     }
 
     /// A heartbeat that commits nothing.
     pub(crate) fn heartbeat(from: MemberId, to: MemberId, term: u64) -> Self {
         let msg_type = MessageType::MsgHeartbeat;
-        Self(eraftpb::Message { msg_type, from: from.0, to: to.0, term, ..eraftpb::Message::default() })
+        Self(eraftpb::Message {
+            msg_type,
+            from: from.0,
+            to: to.0,
+            term,
+            ..eraftpb::Message::default()
+        })
     }
 
-    /// Marks a heartbeat as the last one before quiescence. The raft crate does not read `reject` in a heartbeat.
+    /// Marks a heartbeat as the last one before quiescence. The raft crate does not read `reject`
+    /// in a heartbeat.
     pub(crate) fn mark_as_last_heartbeat(&mut self) {
         self.0.reject = true;
     }
@@ -205,7 +234,9 @@ impl TryFrom<Encoded> for Message {
     fn try_from(e: Encoded) -> Result<Self, Damage> {
         let known = TYPES.iter().find(|(known, _)| *known == e.kind);
         Ok(Self(eraftpb::Message {
-            msg_type: known.ok_or_else(|| format!("{} is no message between members", e.kind))?.1,
+            msg_type: known
+                .ok_or_else(|| format!("{} is no message between members", e.kind))?
+                .1,
             to: e.to,
             from: e.from,
             term: e.term,
@@ -231,37 +262,73 @@ impl EncodedSnapshot {
         let metadata = snapshot.get_metadata();
         let state = metadata.get_conf_state();
         Self {
-            mark: SnapshotMark { index: metadata.index, term: metadata.term },
-            members: [&state.voters, &state.learners, &state.voters_outgoing, &state.learners_next].map(Vec::clone),
+            mark: SnapshotMark {
+                index: metadata.index,
+                term: metadata.term,
+            },
+            members: [
+                &state.voters,
+                &state.learners,
+                &state.voters_outgoing,
+                &state.learners_next,
+            ]
+            .map(Vec::clone),
             auto_leave: state.auto_leave,
             data: snapshot.data.clone(),
         }
     }
 
     fn into_raft(self) -> Snapshot {
-        let Self { mark, members: [voters, learners, voters_outgoing, learners_next], auto_leave, data } = self;
-        let mut snapshot = Snapshot { data, ..Snapshot::default() };
+        let Self {
+            mark,
+            members: [voters, learners, voters_outgoing, learners_next],
+            auto_leave,
+            data,
+        } = self;
+        let mut snapshot = Snapshot {
+            data,
+            ..Snapshot::default()
+        };
         let metadata = snapshot.mut_metadata();
         metadata.index = mark.index;
         metadata.term = mark.term;
-        let state = ConfState { voters, learners, voters_outgoing, learners_next, auto_leave, ..ConfState::default() };
+        let state = ConfState {
+            voters,
+            learners,
+            voters_outgoing,
+            learners_next,
+            auto_leave,
+            ..ConfState::default()
+        };
         metadata.set_conf_state(state);
         snapshot
     }
 }
 
-/// An entry as the log and peers have it. The raft crate needs its own encoding of a proposed membership change. Ours is in
-/// the context, and only ours leaves the member. So that crate's parser never reads peer input.
+/// An entry as the log and peers have it. The raft crate needs its own encoding of a proposed
+/// membership change. Ours is in the context, and only ours leaves the member. So that crate's
+/// parser never reads peer input.
 pub(crate) fn from_raft(entry: &Entry) -> LogEntry {
     let (kind, data) = match entry.get_entry_type() {
         EntryType::EntryNormal => (EntryKind::Normal, &entry.data),
-        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => (EntryKind::Membership, &entry.context),
+        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
+            (EntryKind::Membership, &entry.context)
+        }
     };
-    LogEntry { index: entry.index, term: entry.term, kind, data: data.clone() }
+    LogEntry {
+        index: entry.index,
+        term: entry.term,
+        kind,
+        data: data.clone(),
+    }
 }
 
 pub(crate) fn to_raft(entry: &LogEntry) -> Entry {
-    let mut raft = Entry { index: entry.index, term: entry.term, ..Entry::default() };
+    let mut raft = Entry {
+        index: entry.index,
+        term: entry.term,
+        ..Entry::default()
+    };
     match entry.kind {
         EntryKind::Normal => raft.data = entry.data.clone(),
         EntryKind::Membership => {
@@ -281,12 +348,30 @@ mod tests {
     /// A message with something in every field.
     fn message(kind: MessageType) -> Message {
         let data = Bytes::from_static(b"data");
-        let entry = |index, kind| to_raft(&LogEntry { index, term: 7, kind, data: data.clone() });
-        let entries = vec![entry(300, EntryKind::Membership), entry(301, EntryKind::Normal)];
-        let mut snapshot = Snapshot { data: Bytes::from_static(b"descriptor"), ..Snapshot::default() };
+        let entry = |index, kind| {
+            to_raft(&LogEntry {
+                index,
+                term: 7,
+                kind,
+                data: data.clone(),
+            })
+        };
+        let entries = vec![
+            entry(300, EntryKind::Membership),
+            entry(301, EntryKind::Normal),
+        ];
+        let mut snapshot = Snapshot {
+            data: Bytes::from_static(b"descriptor"),
+            ..Snapshot::default()
+        };
         snapshot.mut_metadata().index = 200;
         snapshot.mut_metadata().term = 6;
-        let mut members = ConfState { voters: vec![1, 2], learners: vec![3], auto_leave: true, ..ConfState::default() };
+        let mut members = ConfState {
+            voters: vec![1, 2],
+            learners: vec![3],
+            auto_leave: true,
+            ..ConfState::default()
+        };
         members.voters_outgoing = vec![4];
         members.learners_next = vec![4];
         snapshot.mut_metadata().set_conf_state(members);
@@ -354,7 +439,10 @@ mod tests {
         for local in [0, 1, 2, 10, 11, 12, 13, 19] {
             bytes[1] = local;
             let error = Message::decode(&bytes).unwrap_err();
-            assert_eq!(error.to_string(), format!("{local} is no message between members"));
+            assert_eq!(
+                error.to_string(),
+                format!("{local} is no message between members")
+            );
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Linearizable reads by read index. One round of heartbeats serves all waiting reads. The member repeats a lost round. The
-//! `raft` crate silently drops one without a leader, or before the term's first commit.
+//! Linearizable reads by read index. One round of heartbeats serves all waiting reads. The member
+//! repeats a lost round. The `raft` crate silently drops one without a leader, or before the term's
+//! first commit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,13 +22,15 @@ type Asked = (Instant, ReadId);
 /// The reads that wait.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    /// Identifies this start of the member: an answer to an earlier start's round must not serve this one's.
+    /// Identifies this start of the member: an answer to an earlier start's round must not serve
+    /// this one's.
     start: Vec<u8>,
     /// The number of the last round.
     rounds: u64,
     /// When the last round began, unless it was given up.
     asked: Option<Instant>,
-    /// The oldest first, each with the first round that can serve it: a round serves only the reads that arrived before it.
+    /// The oldest first, each with the first round that can serve it: a round serves only the reads
+    /// that arrived before it.
     waiting: VecDeque<(u64, Asked)>,
     /// The oldest first, each possible once its index is applied.
     answered: VecDeque<(u64, Asked)>,
@@ -36,7 +39,13 @@ pub(crate) struct Reads {
 impl Reads {
     pub(crate) fn new(start: (u64, u64)) -> Self {
         let start = [start.0.to_be_bytes(), start.1.to_be_bytes()].concat();
-        Self { start, rounds: 0, asked: None, waiting: VecDeque::new(), answered: VecDeque::new() }
+        Self {
+            start,
+            rounds: 0,
+            asked: None,
+            waiting: VecDeque::new(),
+            answered: VecDeque::new(),
+        }
     }
 
     /// Takes a read in; false when too many wait.
@@ -48,7 +57,8 @@ impl Reads {
         room
     }
 
-    /// The context of a round that is due: the first, or again when the last one has had no answer for `patience`.
+    /// The context of a round that is due: the first, or again when the last one has had no answer
+    /// for `patience`.
     pub(crate) fn due(&mut self, now: Instant, patience: Duration) -> Option<Vec<u8>> {
         if now < self.next_wakeup(patience)? {
             return None;
@@ -58,10 +68,15 @@ impl Reads {
         Some([self.start.as_slice(), self.rounds.to_be_bytes().as_slice()].concat())
     }
 
-    /// When [`Self::due`] or [`Self::expired`] has something to say without anything else happening.
+    /// When [`Self::due`] or [`Self::expired`] has something to say without anything else
+    /// happening.
     pub(crate) fn next_wakeup(&self, patience: Duration) -> Option<Instant> {
         let (first, _) = self.waiting.front()?;
-        Some(self.asked.filter(|_| *first <= self.rounds).map_or(Instant::ZERO, |asked| asked + patience))
+        Some(
+            self.asked
+                .filter(|_| *first <= self.rounds)
+                .map_or(Instant::ZERO, |asked| asked + patience),
+        )
     }
 
     /// When the oldest read has waited too long.
@@ -75,27 +90,43 @@ impl Reads {
         self.asked = None;
     }
 
-    /// A round was answered: its reads are possible once `index` is applied. The answer counts even after the round was repeated,
-    /// because a busy group answers every round late.
+    /// A round was answered: its reads are possible once `index` is applied. The answer counts even
+    /// after the round was repeated, because a busy group answers every round late.
     pub(crate) fn answer(&mut self, context: &[u8], index: u64) {
-        let number = context.strip_prefix(self.start.as_slice()).and_then(|rest| <[u8; 8]>::try_from(rest).ok());
-        let Some(round) = number.map(u64::from_be_bytes).filter(|round| *round <= self.rounds) else { return };
+        let number = context
+            .strip_prefix(self.start.as_slice())
+            .and_then(|rest| <[u8; 8]>::try_from(rest).ok());
+        let Some(round) = number
+            .map(u64::from_be_bytes)
+            .filter(|round| *round <= self.rounds)
+        else {
+            return;
+        };
         let served = self.waiting.partition_point(|(first, _)| *first <= round);
-        self.answered.extend(self.waiting.drain(..served).map(|(_, read)| (index, read)));
+        self.answered
+            .extend(self.waiting.drain(..served).map(|(_, read)| (index, read)));
     }
 
     /// The reads that are possible now.
     pub(crate) fn possible(&mut self, applied: u64) -> impl Iterator<Item = ReadId> {
-        let possible = self.answered.iter().take_while(|(index, _)| *index <= applied).count();
+        let possible = self
+            .answered
+            .iter()
+            .take_while(|(index, _)| *index <= applied)
+            .count();
         self.answered.drain(..possible).map(|(_, (_, read))| read)
     }
 
-    /// The reads that have waited too long, those among them that only wait for entries to be applied: where the disk hangs, none is.
+    /// The reads that have waited too long, those among them that only wait for entries to be
+    /// applied: where the disk hangs, none is.
     pub(crate) fn expired(&mut self, now: Instant) -> impl Iterator<Item = ReadId> {
         let late = |(_, (asked, _)): &(u64, Asked)| now.saturating_since(*asked) > READ_WAIT;
         let answered = self.answered.partition_point(late);
         let waiting = self.waiting.partition_point(late);
-        self.answered.drain(..answered).chain(self.waiting.drain(..waiting)).map(|(_, (_, read))| read)
+        self.answered
+            .drain(..answered)
+            .chain(self.waiting.drain(..waiting))
+            .map(|(_, (_, read))| read)
     }
 }
 
@@ -126,7 +157,9 @@ mod tests {
         reads.answer(&context, 7);
         assert_eq!(reads.possible(6).count(), 0);
         assert_eq!(reads.expired(asked + READ_WAIT).count(), 0);
-        let expired: Vec<ReadId> = reads.expired(asked + READ_WAIT + Duration::from_millis(1)).collect();
+        let expired: Vec<ReadId> = reads
+            .expired(asked + READ_WAIT + Duration::from_millis(1))
+            .collect();
         assert_eq!(expired, [ReadId(1)]);
         assert_eq!(reads.possible(7).count(), 0);
     }

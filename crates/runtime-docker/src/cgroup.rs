@@ -1,6 +1,8 @@
-//! The cgroup of a pod whose containers share limits. Docker Engine puts containers below a parent, but sets no limits on that parent.
+//! The cgroup of a pod whose containers share limits. Docker Engine puts containers below a parent,
+//! but sets no limits on that parent.
 //!
-//! So this takes root and the Engine on the same machine. Pods without shared limits get no cgroup. Every function may block.
+//! So this takes root and the Engine on the same machine. Pods without shared limits get no cgroup.
+//! Every function may block.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,26 +25,47 @@ pub(crate) struct PodCgroup {
 }
 
 impl PodCgroup {
-    /// Finds the Engine's driver by the place of the pod's sandbox. That also proves that this process sees the Engine's cgroups.
+    /// Finds the Engine's driver by the place of the pod's sandbox. That also proves that this
+    /// process sees the Engine's cgroups.
     pub(crate) fn beside(pod: &Uid, sandbox_id: &str) -> Result<Self, String> {
-        let cgroup = Self { root: ROOT.into(), name: name(pod), by_systemd: false };
+        let cgroup = Self {
+            root: ROOT.into(),
+            name: name(pod),
+            by_systemd: false,
+        };
         let top = cgroup.hierarchy("memory");
-        let by_systemd = top.join(format!("system.slice/docker-{sandbox_id}.scope")).is_dir();
-        if crate::machine::gives_away() && (by_systemd || top.join("docker").join(sandbox_id).is_dir()) {
-            return Ok(Self { by_systemd, ..cgroup });
+        let by_systemd = top
+            .join(format!("system.slice/docker-{sandbox_id}.scope"))
+            .is_dir();
+        if crate::machine::gives_away()
+            && (by_systemd || top.join("docker").join(sandbox_id).is_dir())
+        {
+            return Ok(Self {
+                by_systemd,
+                ..cgroup
+            });
         }
         Err("spec.resources.limits over several containers takes a node that runs as root beside Docker Engine".into())
     }
 
     /// The `CgroupParent` of the pod's containers.
     pub(crate) fn parent(&self) -> String {
-        if self.by_systemd { self.name.clone() } else { format!("/{}", self.name) }
+        if self.by_systemd {
+            self.name.clone()
+        } else {
+            format!("/{}", self.name)
+        }
     }
 
-    /// Makes the cgroup if it is missing, and sets its limits. A memory limit below the use is refused.
+    /// Makes the cgroup if it is missing, and sets its limits. A memory limit below the use is
+    /// refused.
     pub(crate) fn limit(&self, limits: SharedLimits) -> Result<(), String> {
         self.check(limits)?;
-        let set = if self.by_systemd { self.tell_systemd(limits) } else { self.write(limits) };
+        let set = if self.by_systemd {
+            self.tell_systemd(limits)
+        } else {
+            self.write(limits)
+        };
         set.map_err(|error| format!("cannot limit the cgroup {}: {error}", self.name))
     }
 
@@ -56,7 +79,11 @@ impl PodCgroup {
     }
 
     fn hierarchy(&self, controller: &str) -> PathBuf {
-        if self.is_version_2() { self.root.clone() } else { self.root.join(controller) }
+        if self.is_version_2() {
+            self.root.clone()
+        } else {
+            self.root.join(controller)
+        }
     }
 
     fn folder(&self, controller: &str) -> PathBuf {
@@ -72,7 +99,9 @@ impl PodCgroup {
         };
         let folder = self.folder("memory");
         let parts = fs::read_to_string(folder.join("memory.stat")).ok()?;
-        let idle = parts.lines().find_map(|line| line.strip_prefix(idle)?.parse().ok())?;
+        let idle = parts
+            .lines()
+            .find_map(|line| line.strip_prefix(idle)?.parse().ok())?;
         Some(number(&folder.join(used))?.saturating_sub(idle))
     }
 
@@ -82,20 +111,36 @@ impl PodCgroup {
         fs::create_dir_all(&memory)?;
         fs::create_dir_all(&cpu)?;
         let quota = limits.cpu_millis.map(cpu_quota);
-        let text = |limit: Option<u64>, none: &str| limit.map_or_else(|| none.to_owned(), |limit| limit.to_string());
+        let text = |limit: Option<u64>, none: &str| {
+            limit.map_or_else(|| none.to_owned(), |limit| limit.to_string())
+        };
         if self.is_version_2() {
             fs::write(memory.join("memory.max"), text(limits.memory, "max"))?;
             return fs::write(cpu.join("cpu.max"), text(quota, "max"));
         }
-        fs::write(memory.join("memory.limit_in_bytes"), text(limits.memory, "-1"))?;
-        // Version 1 refuses a quota below that of a child. The resize of the last such container lowers it.
-        let children = fs::read_dir(&cpu)?.flatten().filter_map(|child| number(&child.path().join("cpu.cfs_quota_us")));
-        fs::write(cpu.join("cpu.cfs_quota_us"), text(quota.map(|quota| children.fold(quota, u64::max)), "-1"))
+        fs::write(
+            memory.join("memory.limit_in_bytes"),
+            text(limits.memory, "-1"),
+        )?;
+        // Version 1 refuses a quota below that of a child. The resize of the last such container
+        // lowers it.
+        let children = fs::read_dir(&cpu)?
+            .flatten()
+            .filter_map(|child| number(&child.path().join("cpu.cfs_quota_us")));
+        fs::write(
+            cpu.join("cpu.cfs_quota_us"),
+            text(quota.map(|quota| children.fold(quota, u64::max)), "-1"),
+        )
     }
 
     fn tell_systemd(&self, limits: SharedLimits) -> io::Result<()> {
-        let memory = limits.memory.map_or_else(|| "infinity".to_owned(), |bytes| bytes.to_string());
-        let cpu = limits.cpu_millis.map(|millis| format!("{}%", millis.div_ceil(10))).unwrap_or_default();
+        let memory = limits
+            .memory
+            .map_or_else(|| "infinity".to_owned(), |bytes| bytes.to_string());
+        let cpu = limits
+            .cpu_millis
+            .map(|millis| format!("{}%", millis.div_ceil(10)))
+            .unwrap_or_default();
         systemctl(&[
             "set-property",
             "--runtime",
@@ -113,11 +158,16 @@ pub(crate) async fn remove(pods: impl IntoIterator<Item = Uid>) {
         for name in names {
             let settings = PathBuf::from(format!("/run/systemd/system.control/{name}.d"));
             if settings.is_dir()
-                && let Err(error) = systemctl(&["stop", &name]).and_then(|()| fs::remove_dir_all(settings))
+                && let Err(error) =
+                    systemctl(&["stop", &name]).and_then(|()| fs::remove_dir_all(settings))
             {
                 tracing::warn!(name, %error, "the slice of a pod stays");
             }
-            let hierarchies = fs::read_dir(ROOT).into_iter().flatten().flatten().map(|entry| entry.path());
+            let hierarchies = fs::read_dir(ROOT)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|entry| entry.path());
             for hierarchy in hierarchies.chain([ROOT.into()]) {
                 let _ = fs::remove_dir(hierarchy.join(&name));
             }
@@ -128,7 +178,11 @@ pub(crate) async fn remove(pods: impl IntoIterator<Item = Uid>) {
 
 /// A dash in the name of a slice would mean one more level.
 fn name(pod: &Uid) -> String {
-    format!("coracle_pod_{}.slice", pod.as_str().replace(|c: char| !c.is_ascii_alphanumeric(), "_"))
+    format!(
+        "coracle_pod_{}.slice",
+        pod.as_str()
+            .replace(|c: char| !c.is_ascii_alphanumeric(), "_")
+    )
 }
 
 fn number(file: &Path) -> Option<u64> {
@@ -137,7 +191,13 @@ fn number(file: &Path) -> Option<u64> {
 
 fn systemctl(arguments: &[&str]) -> io::Result<()> {
     let output = Command::new("systemctl").args(arguments).output()?;
-    if output.status.success() { Ok(()) } else { Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim())) }
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).trim(),
+        ))
+    }
 }
 
 #[cfg(test)]
@@ -148,15 +208,36 @@ mod tests {
     fn version_2_takes_limits_down_to_the_working_set() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("cgroup.controllers"), "cpu memory").unwrap();
-        let cgroup = PodCgroup { root: root.path().into(), name: name(&"a-b".into()), by_systemd: false };
+        let cgroup = PodCgroup {
+            root: root.path().into(),
+            name: name(&"a-b".into()),
+            by_systemd: false,
+        };
         let file = |name: &str| root.path().join("coracle_pod_a_b.slice").join(name);
         let read = || ["memory.max", "cpu.max"].map(|name| fs::read_to_string(file(name)).unwrap());
-        cgroup.limit(SharedLimits { memory: None, cpu_millis: Some(250) }).unwrap();
+        cgroup
+            .limit(SharedLimits {
+                memory: None,
+                cpu_millis: Some(250),
+            })
+            .unwrap();
         assert_eq!(read(), ["max", "25000"]);
         fs::write(file("memory.current"), "900\n").unwrap();
         fs::write(file("memory.stat"), "anon 500\ninactive_file 400\n").unwrap();
-        assert!(cgroup.limit(SharedLimits { memory: Some(499), cpu_millis: None }).is_err());
-        cgroup.limit(SharedLimits { memory: Some(500), cpu_millis: None }).unwrap();
+        assert!(
+            cgroup
+                .limit(SharedLimits {
+                    memory: Some(499),
+                    cpu_millis: None
+                })
+                .is_err()
+        );
+        cgroup
+            .limit(SharedLimits {
+                memory: Some(500),
+                cpu_millis: None,
+            })
+            .unwrap();
         assert_eq!(read(), ["500", "max"]);
     }
 }

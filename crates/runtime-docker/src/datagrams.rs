@@ -1,4 +1,5 @@
-//! UDP to a pod. The runtime port carries datagrams in a byte stream, each with a two-byte length prefix.
+//! UDP to a pod. The runtime port carries datagrams in a byte stream, each with a two-byte length
+//! prefix.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -71,7 +72,10 @@ mod tests {
     async fn datagrams_keep_their_bounds_both_ways() {
         let pod = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let mut stream = open(pod.local_addr().unwrap()).await.unwrap().compat();
-        stream.write_all(&[0, 3, b'o', b'n', b'e', 0, 0, 0, 1, b'2']).await.unwrap();
+        stream
+            .write_all(&[0, 3, b'o', b'n', b'e', 0, 0, 0, 1, b'2'])
+            .await
+            .unwrap();
         let mut buffer = [0; 16];
         for expected in ["one", "", "2"] {
             let (length, from) = pod.recv_from(&mut buffer).await.unwrap();

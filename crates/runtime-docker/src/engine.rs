@@ -9,7 +9,8 @@ use bollard::errors::Error;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use tokio::sync::watch;
 
-/// How long a request may take that is no pull and follows nothing, in seconds. Docker takes minutes to create a container on a slow disk.
+/// How long a request may take that is no pull and follows nothing, in seconds. Docker takes
+/// minutes to create a container on a slow disk.
 const REQUEST_SECONDS: u64 = 300;
 /// How long to wait before the Engine is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -35,7 +36,12 @@ impl Engine {
     /// An Engine that was not looked for yet.
     pub(crate) fn new(socket: PathBuf) -> Self {
         let why = format!("Docker Engine at {} was not asked yet", socket.display());
-        Self { socket, state: watch::channel(Err(why)).0, was_there: AtomicBool::new(false), root: OnceLock::new() }
+        Self {
+            socket,
+            state: watch::channel(Err(why)).0,
+            was_there: AtomicBool::new(false),
+            root: OnceLock::new(),
+        }
     }
 
     /// The client, or the sentence that says why there is none.
@@ -43,7 +49,8 @@ impl Engine {
         self.state.borrow().clone()
     }
 
-    /// The client. Waits a while for a lost Engine, so that a short restart does not put its pods into a longer back-off.
+    /// The client. Waits a while for a lost Engine, so that a short restart does not put its pods
+    /// into a longer back-off.
     pub(crate) async fn awaited(&self) -> State {
         if self.client().is_err() && self.was_there.load(Ordering::Relaxed) {
             let _ = tokio::time::timeout(RETURN_WAIT, self.connected()).await;
@@ -67,40 +74,66 @@ impl Engine {
     pub(crate) async fn connect(&self) -> Result<(Docker, String), String> {
         let found = self.try_connect().await;
         self.was_there.fetch_or(found.is_ok(), Ordering::Relaxed);
-        let _ = self.state.send_replace(found.as_ref().map(|(client, _)| client.clone()).map_err(Clone::clone));
+        let _ = self.state.send_replace(
+            found
+                .as_ref()
+                .map(|(client, _)| client.clone())
+                .map_err(Clone::clone),
+        );
         found
     }
 
     async fn try_connect(&self) -> Result<(Docker, String), String> {
         let at = self.socket.display();
-        // The client's own error does not tell a socket that is missing from one that may not be opened.
-        tokio::net::UnixStream::connect(&self.socket).await.map_err(|error| {
-            let why = match error.kind() {
-                std::io::ErrorKind::NotFound => "there is no such socket: is Docker installed and running?".into(),
-                std::io::ErrorKind::PermissionDenied => {
-                    "permission denied: run as root, or as a user of the group docker".into()
-                }
-                std::io::ErrorKind::ConnectionRefused => "connection refused: is Docker running?".into(),
-                _ => error.to_string(),
-            };
-            format!("Docker Engine cannot be reached at {at}: {why}")
-        })?;
-        let failed = |error: Error| format!("Docker Engine at {at} does not answer: {}", sentence(&error));
+        // The client's own error does not tell a socket that is missing from one that may not be
+        // opened.
+        tokio::net::UnixStream::connect(&self.socket)
+            .await
+            .map_err(|error| {
+                let why = match error.kind() {
+                    std::io::ErrorKind::NotFound => {
+                        "there is no such socket: is Docker installed and running?".into()
+                    }
+                    std::io::ErrorKind::PermissionDenied => {
+                        "permission denied: run as root, or as a user of the group docker".into()
+                    }
+                    std::io::ErrorKind::ConnectionRefused => {
+                        "connection refused: is Docker running?".into()
+                    }
+                    _ => error.to_string(),
+                };
+                format!("Docker Engine cannot be reached at {at}: {why}")
+            })?;
+        let failed = |error: Error| {
+            format!(
+                "Docker Engine at {at} does not answer: {}",
+                sentence(&error)
+            )
+        };
         let path = self.socket.to_string_lossy();
-        let client = Docker::connect_with_unix(&path, REQUEST_SECONDS, API_DEFAULT_VERSION).map_err(failed)?;
+        let client = Docker::connect_with_unix(&path, REQUEST_SECONDS, API_DEFAULT_VERSION)
+            .map_err(failed)?;
         let client = client.negotiate_version().await.map_err(failed)?;
-        // bollard 0.21.1 drops the negotiated version from each path, so a newer Engine would answer in its own.
+        // bollard 0.21.1 drops the negotiated version from each path, so a newer Engine would
+        // answer in its own.
         let prefix = format!("/v{}", client.client_version());
         let client = client.with_request_modifier(move |mut request| {
             let mut parts = request.uri().clone().into_parts();
-            let path = parts.path_and_query.filter(|path| !path.path().starts_with(&prefix));
+            let path = parts
+                .path_and_query
+                .filter(|path| !path.path().starts_with(&prefix));
             parts.path_and_query = path.and_then(|path| format!("{prefix}{path}").parse().ok());
             if let Ok(uri) = parts.try_into() {
                 *request.uri_mut() = uri;
             }
             request
         });
-        let version = client.version().await.map_err(failed)?.version.unwrap_or_default();
+        let version = client
+            .version()
+            .await
+            .map_err(failed)?
+            .version
+            .unwrap_or_default();
         Ok((client, format!("docker://{version}")))
     }
 
@@ -123,7 +156,9 @@ pub(crate) async fn pause() {
 /// Docker's own sentence, where it answered with one.
 pub(crate) fn sentence(error: &Error) -> String {
     match error {
-        Error::DockerResponseServerError { message, .. } => format!("Error response from daemon: {}", message.trim()),
+        Error::DockerResponseServerError { message, .. } => {
+            format!("Error response from daemon: {}", message.trim())
+        }
         Error::DockerStreamError { error } => error.clone(),
         Error::RequestTimeoutError => "Docker Engine did not answer in time".into(),
         other => {

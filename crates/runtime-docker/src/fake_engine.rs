@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use bollard::Docker;
 use coracle_api::Uid;
 use coracle_runtime::{
-    Connecting, ContainerId, Destination, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,
+    Connecting, ContainerId, Destination, LogStream, OpenError, Resolving, RuntimeEvent,
+    RuntimeHost,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
@@ -25,7 +26,8 @@ pub(crate) struct FakeEngine {
 }
 
 impl FakeEngine {
-    /// An Engine that answers requests by their method, path and query, as in `GET /images/web/json`.
+    /// An Engine that answers requests by their method, path and query, as in
+    /// `GET /images/web/json`.
     pub(crate) fn new(answers: impl Fn(&str) -> Answer + Send + Sync + 'static) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("docker.sock");
@@ -38,7 +40,11 @@ impl FakeEngine {
                 tokio::spawn(serve(client, Arc::clone(&heard), Arc::clone(&answers)));
             }
         });
-        Self { socket, asked, _folder: folder }
+        Self {
+            socket,
+            asked,
+            _folder: folder,
+        }
     }
 
     pub(crate) async fn client(&self) -> Docker {
@@ -47,7 +53,12 @@ impl FakeEngine {
 
     /// The requests so far that begin like this.
     pub(crate) fn asked(&self, beginning: &str) -> usize {
-        self.asked.lock().unwrap().iter().filter(|request| request.starts_with(beginning)).count()
+        self.asked
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|request| request.starts_with(beginning))
+            .count()
     }
 }
 
@@ -60,14 +71,28 @@ async fn serve(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, answers: 
         }
     }
     let head = String::from_utf8(head).unwrap();
-    let (method, path) = head.lines().next().unwrap().trim_end_matches(" HTTP/1.1").split_once(' ').unwrap();
+    let (method, path) = head
+        .lines()
+        .next()
+        .unwrap()
+        .trim_end_matches(" HTTP/1.1")
+        .split_once(' ')
+        .unwrap();
     // `/v1.41/images` is `/images`.
     // The negotiation has no version yet, and a terminal's log is the same in all.
-    assert!(path.starts_with("/v1.") || path == "/version" || path.contains("/logs?"), "{path} names no version");
-    let path = path.strip_prefix("/v1.").map_or(path, |rest| &rest[rest.find('/').unwrap()..]);
+    assert!(
+        path.starts_with("/v1.") || path == "/version" || path.contains("/logs?"),
+        "{path} names no version"
+    );
+    let path = path
+        .strip_prefix("/v1.")
+        .map_or(path, |rest| &rest[rest.find('/').unwrap()..]);
     let request = format!("{method} {path}");
     let (status, body) = match answers(&request) {
-        (404, _) if path == "/version" => (200, br#"{"ApiVersion":"1.41","Version":"20.10.24"}"#.to_vec()),
+        (404, _) if path == "/version" => (
+            200,
+            br#"{"ApiVersion":"1.41","Version":"20.10.24"}"#.to_vec(),
+        ),
         answer => answer,
     };
     asked.lock().unwrap().push(request);
@@ -93,10 +118,15 @@ impl RuntimeHost for FakeHost {
     }
 
     fn connect(&self, _from: &Uid, to: Destination) -> Connecting {
-        Box::pin(std::future::ready(Err(OpenError(format!("no way to {}", to.host)))))
+        Box::pin(std::future::ready(Err(OpenError(format!(
+            "no way to {}",
+            to.host
+        )))))
     }
 
     fn resolve(&self, _from: &Uid, name: &str) -> Resolving {
-        Box::pin(std::future::ready(Err(OpenError(format!("lookup {name}: no such host")))))
+        Box::pin(std::future::ready(Err(OpenError(format!(
+            "lookup {name}: no such host"
+        )))))
     }
 }

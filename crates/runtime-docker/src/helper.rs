@@ -1,5 +1,6 @@
-//! A helper is this program in a container, as root in the machine's network. It makes the changes that this process may not. It may
-//! change the network and nothing else. Its input ends with this process, and it with its input.
+//! A helper is this program in a container, as root in the machine's network. It makes the changes
+//! that this process may not. It may change the network and nothing else. Its input ends with this
+//! process, and it with its input.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -38,8 +39,8 @@ pub struct HelperOptions {
     pub arguments: Vec<String>,
 }
 
-/// Starts a helper, and gives its input and output. It ends when the input is closed or this process ends; the output's end says that
-/// nothing of it is left.
+/// Starts a helper, and gives its input and output. It ends when the input is closed or this
+/// process ends; the output's end says that nothing of it is left.
 ///
 /// # Errors
 ///
@@ -48,23 +49,32 @@ pub fn start_helper(options: HelperOptions) -> BoxFuture<'static, Result<ByteStr
     Box::pin(async move {
         // In a task, which does not stop half-way when the caller is cancelled.
         let starting = tokio::spawn(async move { start(&options).await });
-        starting.await.unwrap_or_else(|error| Err(format!("the start of a helper failed: {error}")))
+        starting
+            .await
+            .unwrap_or_else(|error| Err(format!("the start of a helper failed: {error}")))
     })
 }
 
 async fn start(options: &HelperOptions) -> Result<ByteStream, String> {
     let (docker, _) = Engine::new(options.socket.clone()).connect().await?;
-    let program = std::env::current_exe().map_err(|error| format!("this program's file is not known: {error}"))?;
+    let program = std::env::current_exe()
+        .map_err(|error| format!("this program's file is not known: {error}"))?;
     let program = current(program);
     let errand = Errand {
         cluster: &options.cluster,
-        command: std::iter::once(PROGRAM.to_owned()).chain(options.arguments.iter().cloned()).collect(),
+        command: std::iter::once(PROGRAM.to_owned())
+            .chain(options.arguments.iter().cloned())
+            .collect(),
         capabilities: &CAPABILITIES,
         network: "host",
         mounts: vec![(program, PROGRAM, true)],
         listens: true,
     };
-    let name = format!("coracle_HOST_NETWORK_{}_{}", options.cluster, std::process::id());
+    let name = format!(
+        "coracle_HOST_NETWORK_{}_{}",
+        options.cluster,
+        std::process::id()
+    );
     let id = errand.make(&docker, &name).await?;
     match machine::begin(&docker, &id, true).await {
         Ok(attached) => {
@@ -79,15 +89,22 @@ async fn start(options: &HelperOptions) -> Result<ByteStream, String> {
     }
 }
 
-/// Where the program's file is now. After an upgrade Linux calls the running one deleted, and its successor has the name.
+/// Where the program's file is now. After an upgrade Linux calls the running one deleted, and its
+/// successor has the name.
 fn current(program: PathBuf) -> PathBuf {
-    let successor = program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
+    let successor = program
+        .to_str()
+        .and_then(|path| path.strip_suffix(" (deleted)"))
+        .map(PathBuf::from);
     successor.filter(|path| path.exists()).unwrap_or(program)
 }
 
 /// Carries the helper's input and output until it has ended, and removes it.
 async fn carry(docker: Docker, id: String, attached: AttachContainerResults, stream: DuplexStream) {
-    let AttachContainerResults { mut output, mut input } = attached;
+    let AttachContainerResults {
+        mut output,
+        mut input,
+    } = attached;
     let (mut heard, mut said) = tokio::io::split(stream);
     let hearing = async {
         let _ = tokio::io::copy(&mut heard, &mut input).await;
@@ -98,7 +115,10 @@ async fn carry(docker: Docker, id: String, attached: AttachContainerResults, str
         while let Some(Ok(piece)) = output.next().await {
             match piece {
                 LogOutput::StdErr { message } => {
-                    tracing::warn!("the host network's helper: {}", String::from_utf8_lossy(&message).trim_end());
+                    tracing::warn!(
+                        "the host network's helper: {}",
+                        String::from_utf8_lossy(&message).trim_end()
+                    );
                 }
                 // A process that does not listen any more has closed its input, too.
                 LogOutput::StdOut { message } => _ = said.write_all(&message).await,

@@ -8,7 +8,9 @@ use bollard::errors::Error;
 use bollard::models::ImageInspect;
 use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImagesOptions};
 use bytes::Bytes;
-use coracle_runtime::{FindingLogins, ImageError, ImageInfo, Login, PullPolicy, RuntimeKind, repository_of};
+use coracle_runtime::{
+    FindingLogins, ImageError, ImageInfo, Login, PullPolicy, RuntimeKind, repository_of,
+};
 use futures_util::StreamExt as _;
 
 use self::origin::Origin;
@@ -45,7 +47,8 @@ pub(crate) async fn present(docker: &Docker, name: &str, policy: PullPolicy) -> 
     suffices(docker, name, &found, policy).then(|| info(name, &found, None))
 }
 
-/// Docker's image with this name. It gets its tag, because Docker takes a word like `cafe` for the beginning of an id, too.
+/// Docker's image with this name. It gets its tag, because Docker takes a word like `cafe` for the
+/// beginning of an id, too.
 async fn look(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error> {
     match docker.inspect_image(&tagged(name)).await {
         Ok(found) => Ok(Some(found)),
@@ -54,14 +57,15 @@ async fn look(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error
     }
 }
 
-/// Whether an image is used as it is: always, unless a registry may have a newer one. One that was built here is never asked for, so that
-/// no foreign image of the same name takes its place.
+/// Whether an image is used as it is: always, unless a registry may have a newer one. One that was
+/// built here is never asked for, so that no foreign image of the same name takes its place.
 fn suffices(docker: &Docker, name: &str, found: &ImageInspect, policy: PullPolicy) -> bool {
-    policy != PullPolicy::Always || origin::of(name, found, &docker.client_version()) == Origin::Machine
+    policy != PullPolicy::Always
+        || origin::of(name, found, &docker.client_version()) == Origin::Machine
 }
 
-/// Looks an image up, and pulls it if the policy requires. It tries these logins and then pulls anonymously. `fetching` runs first and
-/// returns further logins.
+/// Looks an image up, and pulls it if the policy requires. It tries these logins and then pulls
+/// anonymously. `fetching` runs first and returns further logins.
 pub(crate) async fn pull(
     docker: &Docker,
     known: &Fetched,
@@ -72,7 +76,9 @@ pub(crate) async fn pull(
 ) -> Result<ImageInfo, ImageError> {
     let failed = |error: &Error| ImageError::Pull(sentence(error));
     let there = match look(docker, image).await {
-        Ok(Some(found)) if suffices(docker, image, &found, policy) => return Ok(info(image, &found, None)),
+        Ok(Some(found)) if suffices(docker, image, &found, policy) => {
+            return Ok(info(image, &found, None));
+        }
         Ok(None) if policy == PullPolicy::Never => return Err(ImageError::NeverPull),
         Ok(there) => there,
         Err(error) => return Err(failed(&error)),
@@ -96,13 +102,18 @@ pub(crate) async fn pull(
         });
         return match built {
             Some(found) => Ok(info(image, &found, None)),
-            None if error.contains("no matching manifest") || error.contains("no match for platform") => {
+            None if error.contains("no matching manifest")
+                || error.contains("no match for platform") =>
+            {
                 Err(ImageError::OtherKind(RuntimeKind::Container, error))
             }
             None => Err(ImageError::Pull(with_way_out(image, &denied(image, error)))),
         };
     }
-    let found = docker.inspect_image(&tagged(image)).await.map_err(|error| failed(&error))?;
+    let found = docker
+        .inspect_image(&tagged(image))
+        .await
+        .map_err(|error| failed(&error))?;
     if origin::of(image, &found, &docker.client_version()) == Origin::Unknown
         && let Some(id) = &found.id
     {
@@ -113,9 +124,15 @@ pub(crate) async fn pull(
 }
 
 async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<(), String> {
-    let options = CreateImageOptions { from_image: Some(tagged(image)), ..CreateImageOptions::default() };
+    let options = CreateImageOptions {
+        from_image: Some(tagged(image)),
+        ..CreateImageOptions::default()
+    };
     let credentials = login.map(|login| match login.identity_token() {
-        Some(token) => DockerCredentials { identitytoken: Some(token.to_owned()), ..DockerCredentials::default() },
+        Some(token) => DockerCredentials {
+            identitytoken: Some(token.to_owned()),
+            ..DockerCredentials::default()
+        },
         None => DockerCredentials {
             username: Some(login.username.clone()),
             password: Some(login.password.clone()),
@@ -139,24 +156,37 @@ async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<()
 
 /// Whether a registry refused access, as Docker words it.
 fn is_refusal(error: &str) -> bool {
-    ["unauthorized", "denied", "no basic auth credentials", "authentication required"]
-        .iter()
-        .any(|word| error.contains(word))
+    [
+        "unauthorized",
+        "denied",
+        "no basic auth credentials",
+        "authentication required",
+    ]
+    .iter()
+    .any(|word| error.contains(word))
 }
 
 /// Whether a registry does not know an image, as far as it tells a client that it refused.
 fn is_unknown(error: &str) -> bool {
-    is_refusal(error) || ["not found", "manifest unknown", "name unknown"].iter().any(|words| error.contains(words))
+    is_refusal(error)
+        || ["not found", "manifest unknown", "name unknown"]
+            .iter()
+            .any(|words| error.contains(words))
 }
 
 /// Adds advice to the error for an image that no registry has.
 fn with_way_out(image: &str, error: &str) -> String {
-    let names_registry = image.split_once('/').is_some_and(|(host, _)| host.contains(['.', ':']));
+    let names_registry = image
+        .split_once('/')
+        .is_some_and(|(host, _)| host.contains(['.', ':']));
     if image.contains('@') || (names_registry && is_refusal(error)) {
-        // A user cannot build an image with a given digest, and a private registry's image needs a login.
+        // A user cannot build an image with a given digest, and a private registry's image needs a
+        // login.
         return error.to_owned();
     }
-    format!("{error}; an image that is built on this node needs no registry: `docker build -t {image} .`")
+    format!(
+        "{error}; an image that is built on this node needs no registry: `docker build -t {image} .`"
+    )
 }
 
 /// Why an image was not pulled. Docker says of some refusals only which word of HTTP was missing.
@@ -172,50 +202,98 @@ fn denied(image: &str, error: String) -> String {
 /// Docker pulls every tag of a name without one.
 fn tagged(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
-    if last.contains([':', '@']) { image.to_owned() } else { format!("{image}:latest") }
+    if last.contains([':', '@']) {
+        image.to_owned()
+    } else {
+        format!("{image}:latest")
+    }
 }
 
 fn info(image: &str, found: &ImageInspect, took: Option<u64>) -> ImageInfo {
     let repository = repository_of(image);
     let digests = found.repo_digests.iter().flatten();
-    let of_name = digests.clone().find(|digest| digest.split('@').next() == Some(repository));
-    let id = of_name.or_else(|| digests.clone().next()).or(found.id.as_ref()).cloned().unwrap_or_default();
+    let of_name = digests
+        .clone()
+        .find(|digest| digest.split('@').next() == Some(repository));
+    let id = of_name
+        .or_else(|| digests.clone().next())
+        .or(found.id.as_ref())
+        .cloned()
+        .unwrap_or_default();
     ImageInfo {
         id,
-        size: found.size.and_then(|size| u64::try_from(size).ok()).unwrap_or_default(),
+        size: found
+            .size
+            .and_then(|size| u64::try_from(size).ok())
+            .unwrap_or_default(),
         present: took.is_none(),
         pull_millis: took.unwrap_or_default(),
         waited_millis: took.unwrap_or_default(),
         runtime: RuntimeKind::Container,
-        user: found.config.as_ref().and_then(|config| config.user.clone()).unwrap_or_default(),
+        user: found
+            .config
+            .as_ref()
+            .and_then(|config| config.user.clone())
+            .unwrap_or_default(),
     }
 }
 
 /// An image's default user; empty: root.
 pub(crate) async fn user(docker: &Docker, image: &str) -> Result<String, String> {
-    let found = docker.inspect_image(&tagged(image)).await.map_err(|error| sentence(&error))?;
-    Ok(found.config.and_then(|config| config.user).unwrap_or_default())
+    let found = docker
+        .inspect_image(&tagged(image))
+        .await
+        .map_err(|error| sentence(&error))?;
+    Ok(found
+        .config
+        .and_then(|config| config.user)
+        .unwrap_or_default())
 }
 
 /// The images that have a name, but for that of sandboxes.
 pub(crate) async fn list(docker: &Docker) -> Result<Vec<DockerImage>, String> {
-    let found = docker.list_images(None::<ListImagesOptions>).await.map_err(|error| sentence(&error))?;
+    let found = docker
+        .list_images(None::<ListImagesOptions>)
+        .await
+        .map_err(|error| sentence(&error))?;
     let images = found.into_iter().flat_map(|image| {
         let id = image.id;
         let size = u64::try_from(image.size).unwrap_or_default();
         let created = image.created;
-        let names = image.repo_tags.into_iter().filter(|name| name != "<none>:<none>" && name != sandbox_image::NAME);
-        names.map(move |name| DockerImage { name, id: id.clone(), size, created }).collect::<Vec<_>>()
+        let names = image
+            .repo_tags
+            .into_iter()
+            .filter(|name| name != "<none>:<none>" && name != sandbox_image::NAME);
+        names
+            .map(move |name| DockerImage {
+                name,
+                id: id.clone(),
+                size,
+                created,
+            })
+            .collect::<Vec<_>>()
     });
     Ok(images.collect())
 }
 
 /// Gives Docker the image of sandboxes.
 pub(crate) async fn load_sandbox(docker: &Docker) -> Result<(), String> {
-    let architecture = docker.version().await.map_err(|error| sentence(&error))?.arch.unwrap_or_default();
+    let architecture = docker
+        .version()
+        .await
+        .map_err(|error| sentence(&error))?
+        .arch
+        .unwrap_or_default();
     let archive = sandbox_image::archive(&architecture).map_err(|error| error.to_string())?;
-    let options = ImportImageOptions { quiet: true, ..ImportImageOptions::default() };
-    let mut loading = std::pin::pin!(docker.import_image(options, bollard::body_full(Bytes::from(archive)), None));
+    let options = ImportImageOptions {
+        quiet: true,
+        ..ImportImageOptions::default()
+    };
+    let mut loading = std::pin::pin!(docker.import_image(
+        options,
+        bollard::body_full(Bytes::from(archive)),
+        None
+    ));
     while let Some(step) = loading.next().await {
         step.map_err(|error| format!("the sandbox image cannot be loaded: {}", sentence(&error)))?;
     }

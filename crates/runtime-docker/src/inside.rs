@@ -1,7 +1,8 @@
-//! Gives other parts of this process access to a pod: sockets in its network namespace, and the folders of its volumes.
+//! Gives other parts of this process access to a pod: sockets in its network namespace, and the
+//! folders of its volumes.
 //!
-//! WebAssembly containers join the pod through these. A socket stays in the namespace of its creation, so only creating it needs a thread
-//! there.
+//! WebAssembly containers join the pod through these. A socket stays in the namespace of its
+//! creation, so only creating it needs a thread there.
 
 use std::fs::File;
 use std::io;
@@ -45,31 +46,50 @@ pub struct PodVolume {
 impl PodNetwork {
     /// The one of a sandbox.
     async fn of(docker: &Docker, sandbox: &str) -> Result<Self, String> {
-        let found = docker.inspect_container(sandbox, None::<InspectContainerOptions>).await;
-        let key = found.map_err(|error| sentence(&error))?.network_settings.and_then(|settings| settings.sandbox_key);
-        let path = key.filter(|key| !key.is_empty()).ok_or("the pod's sandbox has no network")?;
+        let found = docker
+            .inspect_container(sandbox, None::<InspectContainerOptions>)
+            .await;
+        let key = found
+            .map_err(|error| sentence(&error))?
+            .network_settings
+            .and_then(|settings| settings.sandbox_key);
+        let path = key
+            .filter(|key| !key.is_empty())
+            .ok_or("the pod's sandbox has no network")?;
         let file = tokio::task::spawn_blocking(move || {
-            let network = Self(Arc::new(File::open(&path).map_err(|error| format!("open {path}: {error}"))?));
-            network.enter(|| Ok(())).map_err(|error| format!("enter {path}: {error}"))?;
+            let network = Self(Arc::new(
+                File::open(&path).map_err(|error| format!("open {path}: {error}"))?,
+            ));
+            network
+                .enter(|| Ok(()))
+                .map_err(|error| format!("enter {path}: {error}"))?;
             Ok::<_, String>(network)
         });
-        let opened = file.await.unwrap_or_else(|error| Err(format!("the runtime failed: {error}")));
-        opened.map_err(|why| format!("{why}: it takes a node that runs as root beside its Docker Engine"))
+        let opened = file
+            .await
+            .unwrap_or_else(|error| Err(format!("the runtime failed: {error}")));
+        opened.map_err(|why| {
+            format!("{why}: it takes a node that runs as root beside its Docker Engine")
+        })
     }
 
     /// Runs `work` in the pod's network, on a dedicated thread.
     fn enter<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().name("coracle-inside".into()).spawn_scoped(scope, || {
-                join(&self.0)?;
-                work()
-            })?;
-            thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread failed")))
+            let thread = std::thread::Builder::new()
+                .name("coracle-inside".into())
+                .spawn_scoped(scope, || {
+                    join(&self.0)?;
+                    work()
+                })?;
+            thread
+                .join()
+                .unwrap_or_else(|_| Err(io::Error::other("a thread failed")))
         })
     }
 
-    /// Listens at an address of the pod; port 0 is any that is free. Another one that was opened so and is about to be closed is not in
-    /// its way.
+    /// Listens at an address of the pod; port 0 is any that is free. Another one that was opened so
+    /// and is about to be closed is not in its way.
     ///
     /// # Errors
     ///
@@ -102,7 +122,8 @@ impl PodNetwork {
     /// A socket that sends datagrams to a port at the pod's loopback.
     pub(crate) async fn sender(&self, port: u16) -> io::Result<tokio::net::UdpSocket> {
         let network = self.clone();
-        let made = tokio::task::spawn_blocking(move || network.bind((Ipv4Addr::LOCALHOST, 0).into()));
+        let made =
+            tokio::task::spawn_blocking(move || network.bind((Ipv4Addr::LOCALHOST, 0).into()));
         let socket = tokio::net::UdpSocket::from_std(made.await.map_err(io::Error::other)??)?;
         socket.connect(loopback(port)).await?;
         Ok(socket)
@@ -139,16 +160,28 @@ pub(crate) async fn network(shared: &Shared, pod: &Uid) -> Result<PodNetwork, St
 }
 
 impl DockerRuntime {
-    /// The network of a pod, for guests that join its containers. The sandbox is started again where it has ended.
+    /// The network of a pod, for guests that join its containers. The sandbox is started again
+    /// where it has ended.
     ///
     /// # Errors
     ///
-    /// The pod has no network, or this process cannot enter it: it takes root, and the Engine's own machine.
-    pub fn network_of<'a>(&'a self, sandbox: &'a Sandbox) -> BoxFuture<'a, Result<PodNetwork, String>> {
+    /// The pod has no network, or this process cannot enter it: it takes root, and the Engine's own
+    /// machine.
+    pub fn network_of<'a>(
+        &'a self,
+        sandbox: &'a Sandbox,
+    ) -> BoxFuture<'a, Result<PodNetwork, String>> {
         Box::pin(async move {
             let docker = self.shared().engine.awaited().await?;
-            let _permit = self.shared().changes.acquire().await.map_err(|_| "the node is stopping")?;
-            PodWorker::new(Arc::clone(self.shared()), sandbox.pod.clone()).running_sandbox(&docker, sandbox).await?;
+            let _permit = self
+                .shared()
+                .changes
+                .acquire()
+                .await
+                .map_err(|_| "the node is stopping")?;
+            PodWorker::new(Arc::clone(self.shared()), sandbox.pod.clone())
+                .running_sandbox(&docker, sandbox)
+                .await?;
             network(self.shared(), &sandbox.pod).await
         })
     }
@@ -158,16 +191,35 @@ impl DockerRuntime {
     /// # Errors
     ///
     /// Why it is nowhere on this machine.
-    pub fn volume_of<'a>(&'a self, sandbox: &'a Sandbox, volume: &'a str) -> BoxFuture<'a, Result<PodVolume, String>> {
+    pub fn volume_of<'a>(
+        &'a self,
+        sandbox: &'a Sandbox,
+        volume: &'a str,
+    ) -> BoxFuture<'a, Result<PodVolume, String>> {
         Box::pin(async move {
-            let places = crate::memory::keep(self.shared(), &self.shared().engine.client()?, sandbox).await?;
-            let place = places.get(volume).ok_or_else(|| format!("volume {volume:?} is not there"))?;
+            let places =
+                crate::memory::keep(self.shared(), &self.shared().engine.client()?, sandbox)
+                    .await?;
+            let place = places
+                .get(volume)
+                .ok_or_else(|| format!("volume {volume:?} is not there"))?;
             let (path, read_only) = match place {
                 Backing::Host(host) => {
-                    let HostPath { path, expects, protected } = host.clone();
-                    return Ok(PodVolume { path, read_only: false, expects, protected });
+                    let HostPath {
+                        path,
+                        expects,
+                        protected,
+                    } = host.clone();
+                    return Ok(PodVolume {
+                        path,
+                        read_only: false,
+                        expects,
+                        protected,
+                    });
                 }
-                Backing::Folder(path) | Backing::Shared { folder: path, .. } => (path.clone(), false),
+                Backing::Folder(path) | Backing::Shared { folder: path, .. } => {
+                    (path.clone(), false)
+                }
                 Backing::Given(path) => (path.clone(), true),
                 Backing::Memory(memory) => {
                     let why = || {
@@ -178,7 +230,12 @@ impl DockerRuntime {
                     (memory.folder.clone().ok_or_else(why)?, false)
                 }
             };
-            Ok(PodVolume { path, read_only, expects: "Directory".into(), protected: Vec::new() })
+            Ok(PodVolume {
+                path,
+                read_only,
+                expects: "Directory".into(),
+                protected: Vec::new(),
+            })
         })
     }
 }

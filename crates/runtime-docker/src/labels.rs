@@ -1,4 +1,5 @@
-//! The labels and names that distinguish our objects on the Engine. Nothing without our labels is ever touched.
+//! The labels and names that distinguish our objects on the Engine. Nothing without our labels is
+//! ever touched.
 
 use std::collections::HashMap;
 
@@ -27,20 +28,30 @@ pub(crate) const SANDBOX: &str = "coracle.dev/sandbox";
 pub(crate) type Labels = HashMap<String, String>;
 
 fn of_node(options: &DockerOptions) -> Labels {
-    Labels::from([(CLUSTER.into(), options.cluster.clone()), (NODE.into(), options.node.clone())])
+    Labels::from([
+        (CLUSTER.into(), options.cluster.clone()),
+        (NODE.into(), options.node.clone()),
+    ])
 }
 
 /// The labels of the node's network.
 pub(crate) fn of_network(options: &DockerOptions) -> Labels {
     let mut labels = of_node(options);
-    labels.extend(options.owner().map(|owner| (OWNER.into(), owner.to_string())));
+    labels.extend(
+        options
+            .owner()
+            .map(|owner| (OWNER.into(), owner.to_string())),
+    );
     labels
 }
 
-/// The labels of a container that runs an errand for this process (`machine.rs`). It belongs to no node: it may outlast the node's end
-/// for a moment.
+/// The labels of a container that runs an errand for this process (`machine.rs`). It belongs to no
+/// node: it may outlast the node's end for a moment.
 pub(crate) fn of_errand(cluster: &str) -> Labels {
-    let mut labels = Labels::from([(CLUSTER.into(), cluster.into()), (NODE.into(), String::new())]);
+    let mut labels = Labels::from([
+        (CLUSTER.into(), cluster.into()),
+        (NODE.into(), String::new()),
+    ]);
     labels.extend(Owner::of_this_process().map(|owner| (OWNER.into(), owner.to_string())));
     labels
 }
@@ -53,7 +64,11 @@ pub(crate) fn of_pod(options: &DockerOptions, pod: &Uid) -> Labels {
 }
 
 /// The labels of a pod's sandbox with this fingerprint.
-pub(crate) fn of_sandbox(options: &DockerOptions, sandbox: &Sandbox, fingerprint: String) -> Labels {
+pub(crate) fn of_sandbox(
+    options: &DockerOptions,
+    sandbox: &Sandbox,
+    fingerprint: String,
+) -> Labels {
     let mut labels = of_pod(options, &sandbox.pod);
     labels.insert(NAMESPACE.into(), sandbox.namespace.clone());
     labels.insert(POD.into(), sandbox.name.clone());
@@ -75,7 +90,10 @@ pub(crate) fn of_container(options: &DockerOptions, sandbox: &Sandbox, id: &Cont
 pub(crate) fn filter(options: &DockerOptions, pod: Option<&Uid>) -> HashMap<String, Vec<String>> {
     let mut labels = of_node(options);
     labels.extend(pod.map(|pod| (POD_UID.to_owned(), pod.to_string())));
-    let wanted = labels.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let wanted = labels
+        .into_iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     HashMap::from([("label".to_owned(), wanted)])
 }
 
@@ -100,17 +118,26 @@ pub(crate) fn pod(labels: &Labels) -> Option<Uid> {
 
 /// The name of a pod's sandbox; `docker ps` shows it.
 pub(crate) fn sandbox_name(sandbox: &Sandbox) -> String {
-    format!("coracle_POD_{}_{}_{}", sandbox.name, sandbox.namespace, sandbox.pod)
+    format!(
+        "coracle_POD_{}_{}_{}",
+        sandbox.name, sandbox.namespace, sandbox.pod
+    )
 }
 
 /// The name of a container.
 pub(crate) fn container_name(sandbox: &Sandbox, id: &ContainerId) -> String {
-    format!("coracle_{}_{}_{}_{}_{}", id.container, sandbox.name, sandbox.namespace, id.pod, id.instance)
+    format!(
+        "coracle_{}_{}_{}_{}_{}",
+        id.container, sandbox.name, sandbox.namespace, id.pod, id.instance
+    )
 }
 
 /// The name of the container that keeps a pod's volumes in memory; it is a sandbox in all else.
 pub(crate) fn keeper_name(sandbox: &Sandbox) -> String {
-    format!("coracle_MEMORY_{}_{}_{}", sandbox.name, sandbox.namespace, sandbox.pod)
+    format!(
+        "coracle_MEMORY_{}_{}_{}",
+        sandbox.name, sandbox.namespace, sandbox.pod
+    )
 }
 
 /// The name of a volume in memory.
@@ -128,12 +155,19 @@ mod tests {
     fn a_containers_labels_say_which_it_is_and_a_sandboxs_that_it_is_none() {
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
         let sandbox = Sandbox::new(RuntimeKind::Container, "uid".into(), [10, 42, 0, 2].into());
-        let id = ContainerId { pod: "uid".into(), container: "web".into(), instance: 3 };
+        let id = ContainerId {
+            pod: "uid".into(),
+            container: "web".into(),
+            instance: 3,
+        };
         let labels = of_container(&options, &sandbox, &id);
         assert_eq!(container(&labels), Some(id));
         assert!(are_ours(&options, &labels));
         let labels = of_sandbox(&options, &sandbox, "f".into());
-        assert_eq!((container(&labels), pod(&labels)), (None, Some("uid".into())));
+        assert_eq!(
+            (container(&labels), pod(&labels)),
+            (None, Some("uid".into()))
+        );
         let other = DockerOptions::new("c2", "n1", ([10, 42, 0, 0].into(), 24));
         assert!(!are_ours(&other, &labels));
     }
@@ -145,6 +179,10 @@ mod tests {
         assert_eq!(of_network(&options).remove(OWNER), owner);
         assert_eq!(of_pod(&options, &"uid".into()).remove(OWNER), owner);
         options.state_dir = Some("/kept".into());
-        assert_eq!(of_pod(&options, &"uid".into()).remove(OWNER), None, "the next process takes it over");
+        assert_eq!(
+            of_pod(&options, &"uid".into()).remove(OWNER),
+            None,
+            "the next process takes it over"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Containers with the machine's own programs, as root, for work that this process may not do itself. Nothing is pulled for them. Their
-//! image is the one of sandboxes, and they see the machine's programs and libraries, which they cannot write to.
+//! Containers with the machine's own programs, as root, for work that this process may not do
+//! itself. Nothing is pulled for them. Their image is the one of sandboxes, and they see the
+//! machine's programs and libraries, which they cannot write to.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,15 +10,26 @@ use bollard::Docker;
 use bollard::container::AttachContainerResults;
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType};
-use bollard::query_parameters::{AttachContainerOptionsBuilder, StartContainerOptions, WaitContainerOptions};
+use bollard::query_parameters::{
+    AttachContainerOptionsBuilder, StartContainerOptions, WaitContainerOptions,
+};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 
 use crate::engine::{Engine, is_conflict, is_missing, sentence};
 use crate::{images, labels, pod, sandbox_image, watch};
 
-/// The paths of Linux's programs, libraries and loader cache. The runtime skips a path that the machine lacks.
-const SYSTEM: [&str; 7] = ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/etc/ld.so.cache"];
+/// The paths of Linux's programs, libraries and loader cache. The runtime skips a path that the
+/// machine lacks.
+const SYSTEM: [&str; 7] = [
+    "/usr",
+    "/bin",
+    "/sbin",
+    "/lib",
+    "/lib32",
+    "/lib64",
+    "/etc/ld.so.cache",
+];
 /// The cluster name of an errand that removes a stopped cluster's files.
 pub(crate) const ABANDONED: &str = "abandoned";
 /// Where a program sees the folder whose files it changes.
@@ -48,7 +60,10 @@ pub(crate) struct Errand<'a> {
 impl Errand<'_> {
     /// Makes the container, and removes one of this name from before; gives Docker's id of it.
     pub(crate) async fn make(&self, docker: &Docker, name: &str) -> Result<String, String> {
-        let system: Vec<&str> = SYSTEM.into_iter().filter(|path| Path::new(path).exists()).collect();
+        let system: Vec<&str> = SYSTEM
+            .into_iter()
+            .filter(|path| Path::new(path).exists())
+            .collect();
         let body = self.body(&system);
         let made = match pod::make(docker, name, body.clone()).await {
             Err(error) if is_missing(&error) => {
@@ -73,8 +88,15 @@ impl Errand<'_> {
             read_only: Some(read_only),
             ..Mount::default()
         };
-        let own = self.mounts.iter().map(|(source, target, reads)| mount(&source.to_string_lossy(), target, *reads));
-        let mounts = system.iter().map(|path| mount(path, path, true)).chain(own).collect();
+        let own = self
+            .mounts
+            .iter()
+            .map(|(source, target, reads)| mount(&source.to_string_lossy(), target, *reads));
+        let mounts = system
+            .iter()
+            .map(|path| mount(path, path, true))
+            .chain(own)
+            .collect();
         let texts = |texts: &[&str]| Some(texts.iter().map(|text| (*text).to_owned()).collect());
         ContainerCreateBody {
             image: Some(sandbox_image::NAME.into()),
@@ -97,7 +119,10 @@ impl Errand<'_> {
                 // The machine's files have labels of their own where it has SELinux.
                 security_opt: texts(&["no-new-privileges", "label=disable"]),
                 pids_limit: Some(PROCESSES_MAX),
-                log_config: Some(HostConfigLogConfig { typ: Some("none".into()), config: None }),
+                log_config: Some(HostConfigLogConfig {
+                    typ: Some("none".into()),
+                    config: None,
+                }),
                 mounts: Some(mounts),
                 ..HostConfig::default()
             }),
@@ -107,15 +132,31 @@ impl Errand<'_> {
 }
 
 /// Attaches to a container before it starts, so that nothing is missed that it says.
-pub(crate) async fn begin(docker: &Docker, id: &str, listens: bool) -> Result<AttachContainerResults, Error> {
-    let options = AttachContainerOptionsBuilder::default().stream(true).stdin(listens).stdout(true).stderr(true);
+pub(crate) async fn begin(
+    docker: &Docker,
+    id: &str,
+    listens: bool,
+) -> Result<AttachContainerResults, Error> {
+    let options = AttachContainerOptionsBuilder::default()
+        .stream(true)
+        .stdin(listens)
+        .stdout(true)
+        .stderr(true);
     let attached = docker.attach_container(id, Some(options.build())).await?;
-    docker.start_container(id, None::<StartContainerOptions>).await?;
+    docker
+        .start_container(id, None::<StartContainerOptions>)
+        .await?;
     Ok(attached)
 }
 
-/// Runs a program of the machine's to its end; it sees this folder at [`FILES`], and may change anything there.
-async fn change(docker: &Docker, cluster: &str, folder: &Path, command: Vec<String>) -> Result<(), String> {
+/// Runs a program of the machine's to its end; it sees this folder at [`FILES`], and may change
+/// anything there.
+async fn change(
+    docker: &Docker,
+    cluster: &str,
+    folder: &Path,
+    command: Vec<String>,
+) -> Result<(), String> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
 
     let errand = Errand {
@@ -126,13 +167,22 @@ async fn change(docker: &Docker, cluster: &str, folder: &Path, command: Vec<Stri
         mounts: vec![(folder.to_owned(), FILES, false)],
         listens: false,
     };
-    let name = format!("coracle_FILES_{cluster}_{}_{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+    let name = format!(
+        "coracle_FILES_{cluster}_{}_{}",
+        std::process::id(),
+        COUNT.fetch_add(1, Ordering::Relaxed)
+    );
     let id = errand.make(docker, &name).await?;
     let ended = async {
         let mut attached = begin(docker, &id, false).await?;
         let mut complaint = Vec::new();
         while let Some(Ok(piece)) = attached.output.next().await {
-            complaint.extend(piece.into_bytes().into_iter().take(COMPLAINT_MAX.saturating_sub(complaint.len())));
+            complaint.extend(
+                piece
+                    .into_bytes()
+                    .into_iter()
+                    .take(COMPLAINT_MAX.saturating_sub(complaint.len())),
+            );
         }
         let mut end = std::pin::pin!(docker.wait_container(&id, None::<WaitContainerOptions>));
         match end.next().await {
@@ -143,28 +193,42 @@ async fn change(docker: &Docker, cluster: &str, folder: &Path, command: Vec<Stri
     };
     let ended = ended.await;
     watch::remove(docker, &id).await;
-    let complained = |complaint: Vec<u8>| String::from_utf8_lossy(&complaint).trim().replace('\n', "; ");
+    let complained = |complaint: Vec<u8>| {
+        String::from_utf8_lossy(&complaint)
+            .trim()
+            .replace('\n', "; ")
+    };
     ended.map_err(|error| sentence(&error))?.map_err(complained)
 }
 
-/// Removes a folder with everything in it. Containers write as any user, and this process may not remove other users' files.
+/// Removes a folder with everything in it. Containers write as any user, and this process may not
+/// remove other users' files.
 pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> Result<(), String> {
     let removing = folder.clone();
-    let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(removing)).await.map_err(io::Error::other);
+    let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(removing))
+        .await
+        .map_err(io::Error::other);
     match removed.flatten() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
                 return Err(error.to_string());
             };
             let name = format!("{FILES}/{}", name.to_string_lossy());
-            change(docker, cluster, parent, vec!["/bin/rm".into(), "-rf".into(), "--".into(), name]).await
+            change(
+                docker,
+                cluster,
+                parent,
+                vec!["/bin/rm".into(), "-rf".into(), "--".into(), name],
+            )
+            .await
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.to_string()),
         _ => Ok(()),
     }
 }
 
-/// Removes a folder of a cluster that does not run, with the files that containers wrote there as other users.
+/// Removes a folder of a cluster that does not run, with the files that containers wrote there as
+/// other users.
 ///
 /// # Errors
 ///
@@ -181,15 +245,28 @@ pub(crate) fn gives_away() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
-/// Gives a group all files of a folder, with a kubelet's modes except setuid. The container confines the links that another pod puts there meanwhile.
-pub(crate) async fn give_to_group(docker: &Docker, cluster: &str, folder: &Path, group: u32) -> Result<(), String> {
+/// Gives a group all files of a folder, with a kubelet's modes except setuid. The container
+/// confines the links that another pod puts there meanwhile.
+pub(crate) async fn give_to_group(
+    docker: &Docker,
+    cluster: &str,
+    folder: &Path,
+    group: u32,
+) -> Result<(), String> {
     let script = format!(
         "chgrp -hR {group} {FILES}; chmod -R ug+rw {FILES}; find {FILES} -depth -type d -exec chmod ug+x,g+s {{}} +"
     );
-    change(docker, cluster, folder, vec!["/bin/sh".into(), "-c".into(), script]).await
+    change(
+        docker,
+        cluster,
+        folder,
+        vec!["/bin/sh".into(), "-c".into(), script],
+    )
+    .await
 }
 
-/// Makes a folder that is this user's and a group's, with this mode. New files in it inherit the group.
+/// Makes a folder that is this user's and a group's, with this mode. New files in it inherit the
+/// group.
 pub(crate) async fn make_for_group(
     docker: &Docker,
     cluster: &str,
@@ -204,7 +281,18 @@ pub(crate) async fn make_for_group(
     let name = format!("{FILES}/{}", name.to_string_lossy());
     let user = user.to_string();
     let group = group.to_string();
-    let command = ["/usr/bin/install", "-d", "-o", &user, "-g", &group, "-m", mode, "--", &name];
+    let command = [
+        "/usr/bin/install",
+        "-d",
+        "-o",
+        &user,
+        "-g",
+        &group,
+        "-m",
+        mode,
+        "--",
+        &name,
+    ];
     change(docker, cluster, parent, command.map(str::to_owned).into()).await
 }
 
@@ -224,18 +312,33 @@ mod tests {
         };
         let body = errand.body(&["/usr"]);
         let host = body.host_config.unwrap();
-        assert_eq!((host.cap_drop, host.cap_add), (Some(vec!["ALL".into()]), Some(vec!["CHOWN".into()])));
+        assert_eq!(
+            (host.cap_drop, host.cap_add),
+            (Some(vec!["ALL".into()]), Some(vec!["CHOWN".into()]))
+        );
         assert_eq!((host.privileged, host.readonly_rootfs), (None, Some(true)));
         let mounts = host.mounts.unwrap();
-        let places: Vec<_> = mounts.iter().map(|mount| (mount.target.as_deref(), mount.read_only)).collect();
-        assert_eq!(places, [(Some("/usr"), Some(true)), (Some("/files"), Some(false))]);
+        let places: Vec<_> = mounts
+            .iter()
+            .map(|mount| (mount.target.as_deref(), mount.read_only))
+            .collect();
+        assert_eq!(
+            places,
+            [(Some("/usr"), Some(true)), (Some("/files"), Some(false))]
+        );
     }
 
     #[test]
     fn an_errand_is_of_its_process_and_of_no_node() {
         let labels = labels::of_errand("c1");
-        assert!(crate::sweep::owner_of(Some(&labels)).is_some(), "whoever comes next finds what is left");
+        assert!(
+            crate::sweep::owner_of(Some(&labels)).is_some(),
+            "whoever comes next finds what is left"
+        );
         let node = crate::DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
-        assert!(!labels::are_ours(&node, &labels), "the end of a node leaves it alone");
+        assert!(
+            !labels::are_ours(&node, &labels),
+            "the end of a node leaves it alone"
+        );
     }
 }

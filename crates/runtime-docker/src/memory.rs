@@ -1,7 +1,8 @@
-//! Docker volumes of two kinds. The kernel discards an in-memory volume when no container mounts it. The other kind stands for a folder
-//! with a mounted `subPath`.
+//! Docker volumes of two kinds. The kernel discards an in-memory volume when no container mounts
+//! it. The other kind stands for a folder with a mounted `subPath`.
 //!
-//! A pod's must outlive each of its containers, so one more container, which only waits, has them all as long as the pod is there.
+//! A pod's must outlive each of its containers, so one more container, which only waits, has them
+//! all as long as the pod is there.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,12 +32,24 @@ pub(crate) async fn make(
 ) -> Result<Backing, String> {
     let name = labels::volume_name(&sandbox.pod, volume);
     let group = sandbox.fs_group;
-    let mut options = vec![if group.is_some() { "mode=2777".to_owned() } else { "mode=777".to_owned() }];
+    let mut options = vec![if group.is_some() {
+        "mode=2777".to_owned()
+    } else {
+        "mode=777".to_owned()
+    }];
     options.extend(size_limit.map(|size| format!("size={size}")));
     options.extend(group.map(|group| format!("gid={group}")));
-    let driver = [("type", "tmpfs".to_owned()), ("device", "tmpfs".to_owned()), ("o", options.join(","))];
+    let driver = [
+        ("type", "tmpfs".to_owned()),
+        ("device", "tmpfs".to_owned()),
+        ("o", options.join(",")),
+    ];
     create_volume(shared, docker, sandbox, &name, driver).await?;
-    Ok(Backing::Memory(Memory { name, folder: None, has_parts: false }))
+    Ok(Backing::Memory(Memory {
+        name,
+        folder: None,
+        has_parts: false,
+    }))
 }
 
 /// Makes a volume of the driver `local` with these options.
@@ -54,17 +67,26 @@ async fn create_volume(
         labels: Some(labels::of_pod(&shared.options, &sandbox.pod)),
         ..VolumeCreateRequest::default()
     };
-    docker.create_volume(request).await.map(drop).map_err(|error| sentence(&error))
+    docker
+        .create_volume(request)
+        .await
+        .map(drop)
+        .map_err(|error| sentence(&error))
 }
 
-/// The volumes of a pod as containers can have them: those in memory are mounted, and it is known where.
+/// The volumes of a pod as containers can have them: those in memory are mounted, and it is known
+/// where.
 pub(crate) async fn keep(
     shared: &Shared,
     docker: &Docker,
     sandbox: &Sandbox,
 ) -> Result<BTreeMap<String, Backing>, String> {
     let mut kept = shared.volumes(&sandbox.pod);
-    let names: Vec<String> = kept.values().filter_map(Backing::memory).map(|memory| memory.name.clone()).collect();
+    let names: Vec<String> = kept
+        .values()
+        .filter_map(Backing::memory)
+        .map(|memory| memory.name.clone())
+        .collect();
     if names.is_empty() {
         return Ok(kept);
     }
@@ -72,9 +94,13 @@ pub(crate) async fn keep(
     let has_parts = mounts_parts(docker);
     for place in kept.values_mut() {
         if let Backing::Memory(memory) = place {
-            let found = docker.inspect_volume(&memory.name).await.map_err(|error| sentence(&error))?;
+            let found = docker
+                .inspect_volume(&memory.name)
+                .await
+                .map_err(|error| sentence(&error))?;
             let folder = PathBuf::from(found.mountpoint);
-            let looked = tokio::task::spawn_blocking(move || is_mounted(&folder).then_some(folder)).await;
+            let looked =
+                tokio::task::spawn_blocking(move || is_mounted(&folder).then_some(folder)).await;
             memory.folder = looked.unwrap_or_default();
             memory.has_parts = has_parts;
         }
@@ -87,7 +113,8 @@ fn mounts_parts(docker: &Docker) -> bool {
     (version.major_version, version.minor_version) >= SUBPATH_API
 }
 
-/// Gives the Engine the folders of which a container mounts parts: as volumes, whose parts it finds without leaving them.
+/// Gives the Engine the folders of which a container mounts parts: as volumes, whose parts it finds
+/// without leaving them.
 pub(crate) async fn share(
     shared: &Shared,
     docker: &Docker,
@@ -95,15 +122,24 @@ pub(crate) async fn share(
     spec: &ContainerSpec,
     volumes: &mut BTreeMap<String, Backing>,
 ) -> Result<(), String> {
-    for mount in spec.mounts.iter().filter(|mount| mount.sub_path.is_some() && mounts_parts(docker)) {
-        let Some(Backing::Folder(folder) | Backing::Host(HostPath { path: folder, .. })) = volumes.get(&mount.volume)
+    for mount in spec
+        .mounts
+        .iter()
+        .filter(|mount| mount.sub_path.is_some() && mounts_parts(docker))
+    {
+        let Some(Backing::Folder(folder) | Backing::Host(HostPath { path: folder, .. })) =
+            volumes.get(&mount.volume)
         else {
             continue;
         };
         let folder = folder.clone();
         let name = labels::volume_name(&sandbox.pod, &mount.volume);
         let device = folder.to_string_lossy().into_owned();
-        let driver = [("type", "none".to_owned()), ("device", device), ("o", "bind".to_owned())];
+        let driver = [
+            ("type", "none".to_owned()),
+            ("device", device),
+            ("o", "bind".to_owned()),
+        ];
         create_volume(shared, docker, sandbox, &name, driver).await?;
         volumes.insert(mount.volume.clone(), Backing::Shared { folder, name });
     }
@@ -115,18 +151,37 @@ fn is_mounted(folder: &Path) -> bool {
     use std::os::unix::fs::MetadataExt as _;
 
     let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev()).ok();
-    folder.parent().and_then(device).is_some_and(|above| device(folder).is_some_and(|own| own != above))
+    folder
+        .parent()
+        .and_then(device)
+        .is_some_and(|above| device(folder).is_some_and(|own| own != above))
 }
 
-async fn ensure_keeper(shared: &Shared, docker: &Docker, sandbox: &Sandbox, volumes: &[String]) -> Result<(), String> {
+async fn ensure_keeper(
+    shared: &Shared,
+    docker: &Docker,
+    sandbox: &Sandbox,
+    volumes: &[String],
+) -> Result<(), String> {
     let name = labels::keeper_name(sandbox);
-    match docker.inspect_container(&name, None::<InspectContainerOptions>).await {
+    match docker
+        .inspect_container(&name, None::<InspectContainerOptions>)
+        .await
+    {
         Ok(found) => {
             let id = found.id.unwrap_or_default();
-            let made_from = found.config.and_then(|config| config.labels?.remove(labels::SANDBOX));
+            let made_from = found
+                .config
+                .and_then(|config| config.labels?.remove(labels::SANDBOX));
             let is_right = made_from.is_some_and(|made_from| made_from == volumes.join(" "));
             let running = found.state.and_then(|state| state.running) == Some(true);
-            if is_right && (running || docker.start_container(&id, None::<StartContainerOptions>).await.is_ok()) {
+            if is_right
+                && (running
+                    || docker
+                        .start_container(&id, None::<StartContainerOptions>)
+                        .await
+                        .is_ok())
+            {
                 return Ok(());
             }
             watch::remove(docker, &id).await;
@@ -137,5 +192,8 @@ async fn ensure_keeper(shared: &Shared, docker: &Docker, sandbox: &Sandbox, volu
     let protected = shared.protects.load(Ordering::Relaxed);
     let body = create::keeper(&shared.options, sandbox, volumes, protected);
     let id = pod::make_from_sandbox_image(docker, &name, body).await?;
-    docker.start_container(&id, None::<StartContainerOptions>).await.map_err(|error| sentence(&error))
+    docker
+        .start_container(&id, None::<StartContainerOptions>)
+        .await
+        .map_err(|error| sentence(&error))
 }

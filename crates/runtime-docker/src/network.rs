@@ -27,14 +27,22 @@ const RANGES_MAX: usize = 32;
 /// Docker's sentence, as when another network has the range.
 pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(), String> {
     let name = options.network();
-    match docker.inspect_network(&name, None::<InspectNetworkOptions>).await {
+    match docker
+        .inspect_network(&name, None::<InspectNetworkOptions>)
+        .await
+    {
         Ok(found) => {
-            let subnet = found.ipam.and_then(|ipam| ipam.config?.into_iter().next()?.subnet);
+            let subnet = found
+                .ipam
+                .and_then(|ipam| ipam.config?.into_iter().next()?.subnet);
             if subnet.as_deref() == Some(options.subnet().0.as_str()) {
                 return Ok(());
             }
             // The node was given another range since.
-            docker.remove_network(&name).await.map_err(|error| sentence(&error))?;
+            docker
+                .remove_network(&name)
+                .await
+                .map_err(|error| sentence(&error))?;
         }
         Err(error) if is_missing(&error) => {}
         Err(error) => return Err(sentence(&error)),
@@ -53,7 +61,11 @@ pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(
                     None => format!("the range {range} of the node's pods is in use: {message}"),
                 });
             }
-            docker.create_network(request(options)).await.map(drop).map_err(|error| sentence(&error))
+            docker
+                .create_network(request(options))
+                .await
+                .map(drop)
+                .map_err(|error| sentence(&error))
         }
         Err(error) => Err(sentence(&error)),
     }
@@ -71,18 +83,28 @@ async fn holder(docker: &Docker, range: &str) -> Option<String> {
     ))
 }
 
-/// Creates the node's network with the first of these ranges that is free on the Engine, so that clusters do not collide. `None` if the
-/// Engine is absent or no range is free. The network is the node's from then on.
-pub fn reserve(mut options: DockerOptions, ranges: Vec<(Ipv4Addr, u8)>) -> BoxFuture<'static, Option<(Ipv4Addr, u8)>> {
+/// Creates the node's network with the first of these ranges that is free on the Engine, so that
+/// clusters do not collide. `None` if the Engine is absent or no range is free. The network is the
+/// node's from then on.
+pub fn reserve(
+    mut options: DockerOptions,
+    ranges: Vec<(Ipv4Addr, u8)>,
+) -> BoxFuture<'static, Option<(Ipv4Addr, u8)>> {
     Box::pin(async move {
         let engine = Engine::new(options.socket.clone());
-        let (docker, _) = tokio::time::timeout(RESERVE_WAIT, engine.connect()).await.ok()?.ok()?;
+        let (docker, _) = tokio::time::timeout(RESERVE_WAIT, engine.connect())
+            .await
+            .ok()?
+            .ok()?;
         for range in ranges.into_iter().take(RANGES_MAX) {
             options.pod_range = range;
-            let made = tokio::time::timeout(RESERVE_WAIT, docker.create_network(request(&options))).await.ok()?;
+            let made = tokio::time::timeout(RESERVE_WAIT, docker.create_network(request(&options)))
+                .await
+                .ok()?;
             match made {
                 Ok(_) => return Some(range),
-                Err(Error::DockerResponseServerError { message, .. }) if message.contains("overlap") => {}
+                Err(Error::DockerResponseServerError { message, .. })
+                    if message.contains("overlap") => {}
                 Err(error) => {
                     tracing::debug!(error = sentence(&error), "no range is reserved");
                     return None;
@@ -95,27 +117,38 @@ pub fn reserve(mut options: DockerOptions, ranges: Vec<(Ipv4Addr, u8)>) -> BoxFu
 
 fn request(options: &DockerOptions) -> NetworkCreateRequest {
     let (subnet, gateway) = options.subnet();
-    let ipam = IpamConfig { subnet: Some(subnet), gateway: Some(gateway.to_string()), ..IpamConfig::default() };
+    let ipam = IpamConfig {
+        subnet: Some(subnet),
+        gateway: Some(gateway.to_string()),
+        ..IpamConfig::default()
+    };
     // Linux allows interfaces names of 15 bytes.
     let range = u32::from(options.pod_range.0);
     let bridge = format!("coracle{range:08x}");
     NetworkCreateRequest {
         name: options.network(),
         driver: Some("bridge".into()),
-        ipam: Some(Ipam { config: Some(vec![ipam]), ..Ipam::default() }),
-        options: Some(HashMap::from([("com.docker.network.bridge.name".to_owned(), bridge)])),
+        ipam: Some(Ipam {
+            config: Some(vec![ipam]),
+            ..Ipam::default()
+        }),
+        options: Some(HashMap::from([(
+            "com.docker.network.bridge.name".to_owned(),
+            bridge,
+        )])),
         labels: Some(labels::of_network(options)),
         ..NetworkCreateRequest::default()
     }
 }
 
-/// Removes a network that a cluster of before has left with the node's range, if no container is on it. Its cluster, if it is there,
-/// makes it again when it needs it.
+/// Removes a network that a cluster of before has left with the node's range, if no container is on
+/// it. Its cluster, if it is there, makes it again when it needs it.
 async fn give_way(docker: &Docker, options: &DockerOptions) -> bool {
     let (range, _) = options.subnet();
     let mut gave = false;
     for network in of_clusters(docker).await {
-        let lives = sweep::owner_of(network.labels.as_ref()).is_some_and(|owner| owner.life() == Life::Living);
+        let lives = sweep::owner_of(network.labels.as_ref())
+            .is_some_and(|owner| owner.life() == Life::Living);
         if subnet(&network).as_deref() == Some(range.as_str())
             && !lives
             && let Some(name) = network.name
@@ -130,11 +163,23 @@ async fn give_way(docker: &Docker, options: &DockerOptions) -> bool {
 /// The networks of all clusters.
 async fn of_clusters(docker: &Docker) -> Vec<Network> {
     let filters = HashMap::from([("label".to_owned(), vec![labels::CLUSTER.to_owned()])]);
-    docker.list_networks(Some(ListNetworksOptions { filters: Some(filters) })).await.unwrap_or_default()
+    docker
+        .list_networks(Some(ListNetworksOptions {
+            filters: Some(filters),
+        }))
+        .await
+        .unwrap_or_default()
 }
 
 fn subnet(network: &Network) -> Option<String> {
-    network.ipam.as_ref()?.config.as_ref()?.first()?.subnet.clone()
+    network
+        .ipam
+        .as_ref()?
+        .config
+        .as_ref()?
+        .first()?
+        .subnet
+        .clone()
 }
 
 /// Removes the node's network, which nothing is on any more.
@@ -142,6 +187,10 @@ pub(crate) async fn remove(docker: &Docker, options: &DockerOptions) {
     match docker.remove_network(&options.network()).await {
         Ok(()) => {}
         Err(error) if is_missing(&error) => {}
-        Err(error) => tracing::warn!(network = options.network(), error = sentence(&error), "the bridge stays"),
+        Err(error) => tracing::warn!(
+            network = options.network(),
+            error = sentence(&error),
+            "the bridge stays"
+        ),
     }
 }

@@ -1,8 +1,9 @@
 //! The process that owns objects which no other process can adopt, and whether it still runs.
 //!
-//! Only their creating process can use the containers of an in-memory cluster. An owner identifies that process by machine, boot, PID
-//! namespace, PID and start time. So another process can prove that it is gone. An owner that cannot be checked counts as alive. This module
-//! does not touch the Engine.
+//! Only their creating process can use the containers of an in-memory cluster. An owner identifies
+//! that process by machine, boot, PID namespace, PID and start time. So another process can prove
+//! that it is gone. An owner that cannot be checked counts as alive. This module does not touch the
+//! Engine.
 
 use std::path::Path;
 use std::{fmt, fs};
@@ -17,7 +18,8 @@ pub(crate) struct Owner {
     /// The process namespace that the number is of.
     namespace: String,
     process: u32,
-    /// When it began, in the kernel's ticks since the boot: numbers are used again, beginnings are not.
+    /// When it began, in the kernel's ticks since the boot: numbers are used again, beginnings are
+    /// not.
     began: u64,
 }
 
@@ -34,7 +36,13 @@ pub(crate) enum Life {
 
 impl fmt::Display for Owner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { machine, boot, namespace, process, began } = self;
+        let Self {
+            machine,
+            boot,
+            namespace,
+            process,
+            began,
+        } = self;
         write!(f, "{machine}/{boot}/{namespace}/{process}/{began}")
     }
 }
@@ -50,8 +58,18 @@ impl Owner {
         let machine = read("/etc/machine-id").unwrap_or_default();
         let boot = read("/proc/sys/kernel/random/boot_id").filter(|boot| !boot.is_empty())?;
         let namespace = fs::read_link("/proc/self/ns/pid").ok()?;
-        let namespace: String = namespace.to_string_lossy().chars().filter(char::is_ascii_digit).collect();
-        Some(Self { machine, boot, namespace, process, began: began(process)? })
+        let namespace: String = namespace
+            .to_string_lossy()
+            .chars()
+            .filter(char::is_ascii_digit)
+            .collect();
+        Some(Self {
+            machine,
+            boot,
+            namespace,
+            process,
+            began: began(process)?,
+        })
     }
 
     /// Parses an owner's label.
@@ -64,22 +82,42 @@ impl Owner {
         let process = next()?.parse().ok()?;
         let began = next()?.parse().ok()?;
         let is_whole = next().is_none() && !boot.is_empty() && !namespace.is_empty();
-        is_whole.then_some(Self { machine, boot, namespace, process, began })
+        is_whole.then_some(Self {
+            machine,
+            boot,
+            namespace,
+            process,
+            began,
+        })
     }
 
     /// Whether the process is still there.
     pub(crate) fn life(&self) -> Life {
-        let Some(own) = Self::of_this_process() else { return Life::Living };
+        let Some(own) = Self::of_this_process() else {
+            return Life::Living;
+        };
         self.life_seen_by(&own, sees_processes(), began)
     }
 
     /// The same, as `own` sees it: `began` says when a process began that is there.
-    fn life_seen_by(&self, own: &Self, sees_processes: bool, began: impl Fn(u32) -> Option<u64>) -> Life {
+    fn life_seen_by(
+        &self,
+        own: &Self,
+        sees_processes: bool,
+        began: impl Fn(u32) -> Option<u64>,
+    ) -> Life {
         if self.boot != own.boot {
             let is_of_this_machine = !self.machine.is_empty() && self.machine == own.machine;
-            return if is_of_this_machine { Life::BeforeBoot } else { Life::Living };
+            return if is_of_this_machine {
+                Life::BeforeBoot
+            } else {
+                Life::Living
+            };
         }
-        if self.namespace != own.namespace || !sees_processes || began(self.process) == Some(self.began) {
+        if self.namespace != own.namespace
+            || !sees_processes
+            || began(self.process) == Some(self.began)
+        {
             Life::Living
         } else {
             Life::Ended
@@ -88,10 +126,13 @@ impl Owner {
 }
 
 fn read(path: &str) -> Option<String> {
-    fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
+    fs::read_to_string(path)
+        .ok()
+        .map(|text| text.trim().to_owned())
 }
 
-/// Whether this process sees those of others: where they are hidden from it (`hidepid`), so is the first one.
+/// Whether this process sees those of others: where they are hidden from it (`hidepid`), so is the
+/// first one.
 fn sees_processes() -> bool {
     Path::new("/proc/1/stat").exists()
 }
@@ -129,17 +170,38 @@ mod tests {
         let life = |text: &str| owner(text).life_seen_by(&own, true, there);
         assert_eq!(life("machine/boot/7/200/6000"), Life::Living);
         assert_eq!(life("machine/boot/7/201/6000"), Life::Ended);
-        assert_eq!(life("machine/boot/7/200/5999"), Life::Ended, "its number is another's now");
-        assert_eq!(life("machine/boot/8/201/6000"), Life::Living, "another namespace's processes are not seen");
+        assert_eq!(
+            life("machine/boot/7/200/5999"),
+            Life::Ended,
+            "its number is another's now"
+        );
+        assert_eq!(
+            life("machine/boot/8/201/6000"),
+            Life::Living,
+            "another namespace's processes are not seen"
+        );
         assert_eq!(life("machine/earlier/7/201/6000"), Life::BeforeBoot);
-        assert_eq!(life("other/earlier/7/201/6000"), Life::Living, "another machine that uses the same Engine");
-        assert_eq!(owner("/earlier/7/201/6000").life_seen_by(&owner("/boot/7/100/5000"), true, there), Life::Living);
-        assert_eq!(owner("machine/boot/7/201/6000").life_seen_by(&own, false, there), Life::Living);
+        assert_eq!(
+            life("other/earlier/7/201/6000"),
+            Life::Living,
+            "another machine that uses the same Engine"
+        );
+        assert_eq!(
+            owner("/earlier/7/201/6000").life_seen_by(&owner("/boot/7/100/5000"), true, there),
+            Life::Living
+        );
+        assert_eq!(
+            owner("machine/boot/7/201/6000").life_seen_by(&own, false, there),
+            Life::Living
+        );
     }
 
     #[test]
     fn a_process_that_has_ended_is_gone_for_good() {
-        let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
+        let mut child = std::process::Command::new("sleep")
+            .arg("1000")
+            .spawn()
+            .unwrap();
         let owner = Owner::of(child.id()).unwrap();
         assert_eq!(owner.life(), Life::Living);
         child.kill().unwrap();

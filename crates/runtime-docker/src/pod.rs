@@ -8,13 +8,13 @@ use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::{
-    CreateContainerOptions, InspectContainerOptions, KillContainerOptions, ListContainersOptions, ListVolumesOptions,
-    RemoveVolumeOptions, StartContainerOptions,
+    CreateContainerOptions, InspectContainerOptions, KillContainerOptions, ListContainersOptions,
+    ListVolumesOptions, RemoveVolumeOptions, StartContainerOptions,
 };
 use coracle_api::Uid;
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, FsGroupChangePolicy, RuntimeCommand, RuntimeEvent, Sandbox,
-    VolumeSource,
+    ContainerError, ContainerId, ContainerSpec, FsGroupChangePolicy, RuntimeCommand, RuntimeEvent,
+    Sandbox, VolumeSource,
 };
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
@@ -41,7 +41,11 @@ pub(crate) struct PodWorker {
 
 impl PodWorker {
     pub(crate) fn new(shared: Arc<Shared>, uid: Uid) -> Self {
-        Self { shared, uid, sandbox: None }
+        Self {
+            shared,
+            uid,
+            sandbox: None,
+        }
     }
 
     /// Whether nothing of the pod is left.
@@ -55,17 +59,23 @@ impl PodWorker {
             RuntimeCommand::RemoveSandbox(_) => self.remove_sandbox().await,
             RuntimeCommand::WriteVolume { volume, source, .. } => {
                 let result = self.write_volume(&volume, source).await;
-                self.shared.tell(RuntimeEvent::VolumeWritten { pod: self.uid.clone(), volume, result });
+                self.shared.tell(RuntimeEvent::VolumeWritten {
+                    pod: self.uid.clone(),
+                    volume,
+                    result,
+                });
             }
             RuntimeCommand::CreateContainer(spec) => {
                 let id = spec.id.clone();
                 let result = Box::pin(self.create_container(*spec)).await;
-                self.shared.tell(RuntimeEvent::ContainerCreated { id, result });
+                self.shared
+                    .tell(RuntimeEvent::ContainerCreated { id, result });
             }
             RuntimeCommand::StartContainer(id) => self.start_container(id).await,
             RuntimeCommand::ResizeContainer(id, limits) => {
                 let result = Box::pin(resize::container(&self.shared, &id, &limits)).await;
-                self.shared.tell(RuntimeEvent::ContainerResized { id, result });
+                self.shared
+                    .tell(RuntimeEvent::ContainerResized { id, result });
             }
             RuntimeCommand::StopContainer(id) => self.signal(id, None).await,
             RuntimeCommand::KillContainer(id) => self.signal(id, Some("SIGKILL")).await,
@@ -75,7 +85,8 @@ impl PodWorker {
         }
     }
 
-    /// Has the sandbox made, and writes the volumes that are asked for meanwhile; gives back the first command of another kind.
+    /// Has the sandbox made, and writes the volumes that are asked for meanwhile; gives back the
+    /// first command of another kind.
     pub(crate) async fn create_sandbox(
         &mut self,
         sandbox: Sandbox,
@@ -105,7 +116,10 @@ impl PodWorker {
             self.sandbox = None;
             self.shared.forget_volumes(&self.uid);
         }
-        self.shared.tell(RuntimeEvent::SandboxCreated { pod: self.uid.clone(), result });
+        self.shared.tell(RuntimeEvent::SandboxCreated {
+            pod: self.uid.clone(),
+            result,
+        });
         next
     }
 
@@ -117,7 +131,8 @@ impl PodWorker {
             self.ensure_sandbox(&docker, sandbox).await?
         } else {
             // Each look costs the Engine more, the more containers it has.
-            self.make_sandbox(&docker, sandbox, &labels::sandbox_name(sandbox)).await?
+            self.make_sandbox(&docker, sandbox, &labels::sandbox_name(sandbox))
+                .await?
         };
         self.shared.set_sandbox(&self.uid, id, sandbox.address);
         Ok(())
@@ -125,7 +140,12 @@ impl PodWorker {
 
     /// Removes the pod's leftover containers, which the agent does not know.
     async fn remove_strangers(&self, docker: &Docker) -> Result<(), String> {
-        let known: Vec<String> = self.shared.of_pod(&self.uid).into_iter().map(|(_, tracked)| tracked.docker).collect();
+        let known: Vec<String> = self
+            .shared
+            .of_pod(&self.uid)
+            .into_iter()
+            .map(|(_, tracked)| tracked.docker)
+            .collect();
         for (id, container_labels) in self.found(docker).await? {
             if labels::container(&container_labels).is_some() && !known.contains(&id) {
                 watch::remove(docker, &id).await;
@@ -135,15 +155,32 @@ impl PodWorker {
     }
 
     /// Everything that Docker has of the pod.
-    async fn found(&self, docker: &Docker) -> Result<Vec<(String, HashMap<String, String>)>, String> {
+    async fn found(
+        &self,
+        docker: &Docker,
+    ) -> Result<Vec<(String, HashMap<String, String>)>, String> {
         let filters = Some(labels::filter(&self.shared.options, Some(&self.uid)));
-        let options = ListContainersOptions { all: true, filters, ..ListContainersOptions::default() };
-        let found = docker.list_containers(Some(options)).await.map_err(|error| sentence(&error))?;
-        Ok(found.into_iter().filter_map(|found| Some((found.id?, found.labels.unwrap_or_default()))).collect())
+        let options = ListContainersOptions {
+            all: true,
+            filters,
+            ..ListContainersOptions::default()
+        };
+        let found = docker
+            .list_containers(Some(options))
+            .await
+            .map_err(|error| sentence(&error))?;
+        Ok(found
+            .into_iter()
+            .filter_map(|found| Some((found.id?, found.labels.unwrap_or_default())))
+            .collect())
     }
 
     /// Docker's id of the pod's sandbox, which runs.
-    pub(crate) async fn running_sandbox(&self, docker: &Docker, sandbox: &Sandbox) -> Result<String, String> {
+    pub(crate) async fn running_sandbox(
+        &self,
+        docker: &Docker,
+        sandbox: &Sandbox,
+    ) -> Result<String, String> {
         if let Some(id) = self.shared.running_sandbox(&self.uid) {
             return Ok(id);
         }
@@ -155,17 +192,23 @@ impl PodWorker {
         }
         // It may have ended, with the Engine or by a user's hand.
         let id = self.ensure_sandbox(docker, sandbox).await?;
-        self.shared.set_sandbox(&self.uid, id.clone(), sandbox.address);
+        self.shared
+            .set_sandbox(&self.uid, id.clone(), sandbox.address);
         Ok(id)
     }
 
     /// The pod's sandbox, running: as it is, started again, or made anew.
     async fn ensure_sandbox(&self, docker: &Docker, sandbox: &Sandbox) -> Result<String, String> {
         let name = labels::sandbox_name(sandbox);
-        match docker.inspect_container(&name, None::<InspectContainerOptions>).await {
+        match docker
+            .inspect_container(&name, None::<InspectContainerOptions>)
+            .await
+        {
             Ok(found) => {
                 let id = found.id.unwrap_or_default();
-                let made_from = found.config.and_then(|config| config.labels?.remove(labels::SANDBOX));
+                let made_from = found
+                    .config
+                    .and_then(|config| config.labels?.remove(labels::SANDBOX));
                 let running = found.state.and_then(|state| state.running) == Some(true);
                 if found.host_config.and_then(|config| config.oom_score_adj) == Some(0) {
                     self.shared.protects.store(false, Ordering::Relaxed);
@@ -176,7 +219,11 @@ impl PodWorker {
                     }
                     watch::kill_containers(&self.shared, docker, &self.uid);
                     self.ensure_network(docker).await?;
-                    if docker.start_container(&id, None::<StartContainerOptions>).await.is_ok() {
+                    if docker
+                        .start_container(&id, None::<StartContainerOptions>)
+                        .await
+                        .is_ok()
+                    {
                         return Ok(id);
                     }
                 }
@@ -189,12 +236,17 @@ impl PodWorker {
         self.make_sandbox(docker, sandbox, &name).await
     }
 
-    async fn make_sandbox(&self, docker: &Docker, sandbox: &Sandbox, name: &str) -> Result<String, String> {
+    async fn make_sandbox(
+        &self,
+        docker: &Docker,
+        sandbox: &Sandbox,
+        name: &str,
+    ) -> Result<String, String> {
         if !sandbox.namespaces.host_network {
             self.ensure_network(docker).await?;
         }
-        // The first sandbox shows whether the Engine can protect its containers from the OOM killer; the others would all
-        // find out for themselves.
+        // The first sandbox shows whether the Engine can protect its containers from the OOM
+        // killer; the others would all find out for themselves.
         let known = self.shared.protection_known.lock().await;
         let learning = (!*known).then_some(known);
         let made = self.protected_sandbox(docker, sandbox, name).await;
@@ -205,7 +257,12 @@ impl PodWorker {
     }
 
     /// A sandbox that the kernel ends last, where the Engine can have that.
-    async fn protected_sandbox(&self, docker: &Docker, sandbox: &Sandbox, name: &str) -> Result<String, String> {
+    async fn protected_sandbox(
+        &self,
+        docker: &Docker,
+        sandbox: &Sandbox,
+        name: &str,
+    ) -> Result<String, String> {
         let protected = self.shared.protects.load(Ordering::Relaxed);
         let made = self.try_sandbox(docker, sandbox, name, protected).await;
         let Err(why) = made else { return made };
@@ -214,8 +271,12 @@ impl PodWorker {
         if !protected {
             return Err(why);
         }
-        // An Engine without rights of its own, in a container or without root, cannot protect its containers.
-        let made = self.try_sandbox(docker, sandbox, name, false).await.map_err(|_| why)?;
+        // An Engine without rights of its own, in a container or without root, cannot protect its
+        // containers.
+        let made = self
+            .try_sandbox(docker, sandbox, name, false)
+            .await
+            .map_err(|_| why)?;
         self.shared.protects.store(false, Ordering::Relaxed);
         Ok(made)
     }
@@ -229,7 +290,10 @@ impl PodWorker {
     ) -> Result<String, String> {
         let body = create::sandbox(&self.shared.options, sandbox, protected);
         let id = Box::pin(make_from_sandbox_image(docker, name, body)).await?;
-        if let Err(error) = docker.start_container(&id, None::<StartContainerOptions>).await {
+        if let Err(error) = docker
+            .start_container(&id, None::<StartContainerOptions>)
+            .await
+        {
             watch::remove(docker, &id).await;
             return Err(sentence(&error));
         }
@@ -246,12 +310,16 @@ impl PodWorker {
     }
 
     async fn remove_sandbox(&mut self) {
-        self.shared.removed.send_if_modified(|pods| pods.remove(&self.uid));
+        self.shared
+            .removed
+            .send_if_modified(|pods| pods.remove(&self.uid));
         let docker = loop {
             let docker = self.shared.engine.connected().await;
             match self.remove_all(&docker).await {
                 Ok(()) => break docker,
-                Err(error) => tracing::warn!(pod = %self.uid, error, "a pod's containers are not removed yet"),
+                Err(error) => {
+                    tracing::warn!(pod = %self.uid, error, "a pod's containers are not removed yet")
+                }
             }
             pause().await;
         };
@@ -263,7 +331,9 @@ impl PodWorker {
             tracing::warn!(pod = %self.uid, error, "a pod's folder stays");
         }
         self.sandbox = None;
-        self.shared.tell(RuntimeEvent::SandboxRemoved { pod: self.uid.clone() });
+        self.shared.tell(RuntimeEvent::SandboxRemoved {
+            pod: self.uid.clone(),
+        });
     }
 
     /// Removes the containers, then the sandbox that they are in, then the volumes.
@@ -271,16 +341,28 @@ impl PodWorker {
         let found = self.found(docker).await?;
         let is_sandbox = |labels: &HashMap<String, String>| labels::container(labels).is_none();
         for sandboxes in [false, true] {
-            let these = found.iter().filter(|(_, labels)| is_sandbox(labels) == sandboxes);
-            if !join_all(these.map(|(id, _)| watch::remove(docker, id))).await.into_iter().all(|removed| removed) {
+            let these = found
+                .iter()
+                .filter(|(_, labels)| is_sandbox(labels) == sandboxes);
+            if !join_all(these.map(|(id, _)| watch::remove(docker, id)))
+                .await
+                .into_iter()
+                .all(|removed| removed)
+            {
                 return Err("Docker refused".into());
             }
         }
         let filters = Some(labels::filter(&self.shared.options, Some(&self.uid)));
-        let volumes = docker.list_volumes(Some(ListVolumesOptions { filters })).await.map_err(|e| sentence(&e))?;
+        let volumes = docker
+            .list_volumes(Some(ListVolumesOptions { filters }))
+            .await
+            .map_err(|e| sentence(&e))?;
         for volume in volumes.volumes.into_iter().flatten() {
             let options = RemoveVolumeOptions { force: true };
-            docker.remove_volume(&volume.name, Some(options)).await.map_err(|error| sentence(&error))?;
+            docker
+                .remove_volume(&volume.name, Some(options))
+                .await
+                .map_err(|error| sentence(&error))?;
         }
         Ok(())
     }
@@ -288,12 +370,27 @@ impl PodWorker {
     async fn write_volume(&mut self, volume: &str, source: VolumeSource) -> Result<(), String> {
         let sandbox = self.sandbox.as_ref().ok_or("the pod has no sandbox")?;
         let place = match source {
-            VolumeSource::EmptyDir { size_limit, in_memory: true } => {
+            VolumeSource::EmptyDir {
+                size_limit,
+                in_memory: true,
+            } => {
                 let docker = self.shared.engine.client()?;
                 memory::make(&self.shared, &docker, sandbox, volume, size_limit).await?
             }
-            VolumeSource::Image { reference, policy, logins } => {
-                Box::pin(image::make(&self.shared, &self.uid, volume, &reference, policy, logins)).await?
+            VolumeSource::Image {
+                reference,
+                policy,
+                logins,
+            } => {
+                Box::pin(image::make(
+                    &self.shared,
+                    &self.uid,
+                    volume,
+                    &reference,
+                    policy,
+                    logins,
+                ))
+                .await?
             }
             source => {
                 let dir = self.shared.pod_dir(&self.uid)?;
@@ -302,7 +399,11 @@ impl PodWorker {
                 if let Some(group) = group.filter(|_| !machine::gives_away()) {
                     self.make_for_group(&dir, volume, &source, group).await?;
                 }
-                let policy = if let VolumeSource::HostPath { fs_group, .. } = source { fs_group } else { None };
+                let policy = if let VolumeSource::HostPath { fs_group, .. } = source {
+                    fs_group
+                } else {
+                    None
+                };
                 let place = blocking(move || dir.write_volume(&name, &source, group)).await?;
                 // After a restart of the node, a running container keeps the modes that it has set.
                 if let (Backing::Host(host), Some(group), Some(policy)) = (&place, group, policy)
@@ -317,18 +418,28 @@ impl PodWorker {
         Ok(())
     }
 
-    async fn give_to_group(&self, host: HostPath, group: u32, policy: FsGroupChangePolicy) -> Result<(), String> {
-        let Some(folder) = blocking(move || host.for_group(group, policy)).await? else { return Ok(()) };
+    async fn give_to_group(
+        &self,
+        host: HostPath,
+        group: u32,
+        policy: FsGroupChangePolicy,
+    ) -> Result<(), String> {
+        let Some(folder) = blocking(move || host.for_group(group, policy)).await? else {
+            return Ok(());
+        };
         let docker = self.shared.engine.awaited().await?;
         let _permit = self.shared.start_permit(&self.uid).await?;
         // A kubelet goes on too, because some file systems have no owners.
-        if let Err(error) = machine::give_to_group(&docker, &self.shared.options.cluster, &folder, group).await {
+        if let Err(error) =
+            machine::give_to_group(&docker, &self.shared.options.cluster, &folder, group).await
+        {
             tracing::warn!(folder = %folder.display(), error, "some files of a volume lack the pod's fsGroup");
         }
         Ok(())
     }
 
-    /// Has the folder of a volume made for a group, where it is not there yet and this process may not give files away.
+    /// Has the folder of a volume made for a group, where it is not there yet and this process may
+    /// not give files away.
     async fn make_for_group(
         &self,
         dir: &PodDir,
@@ -336,50 +447,89 @@ impl PodWorker {
         source: &VolumeSource,
         group: u32,
     ) -> Result<(), String> {
-        let Some((folder, mode)) = dir.folder_for_group(volume, source)? else { return Ok(()) };
+        let Some((folder, mode)) = dir.folder_for_group(volume, source)? else {
+            return Ok(());
+        };
         let made = folder.clone();
         let is_there = move || match made.parent() {
             Some(parent) if !made.exists() => std::fs::create_dir_all(parent).map(|()| false),
             _ => Ok(true),
         };
-        if blocking(move || is_there().map_err(|error| format!("cannot make a volume: {error}"))).await? {
+        if blocking(move || is_there().map_err(|error| format!("cannot make a volume: {error}")))
+            .await?
+        {
             return Ok(());
         }
         let docker = self.shared.engine.awaited().await?;
         machine::make_for_group(&docker, &self.shared.options.cluster, &folder, group, mode).await
     }
 
-    async fn create_container(&mut self, spec: ContainerSpec) -> Result<Option<String>, ContainerError> {
-        let sandbox = self.sandbox.clone().ok_or_else(|| no_create("the pod has no sandbox"))?;
+    async fn create_container(
+        &mut self,
+        spec: ContainerSpec,
+    ) -> Result<Option<String>, ContainerError> {
+        let sandbox = self
+            .sandbox
+            .clone()
+            .ok_or_else(|| no_create("the pod has no sandbox"))?;
         let docker = self.shared.engine.awaited().await.map_err(no_create)?;
-        let _permit = self.shared.start_permit(&self.uid).await.map_err(no_create)?;
-        let sandbox_id = self.running_sandbox(&docker, &sandbox).await.map_err(no_create)?;
-        let parent =
-            resize::parent(self.uid.clone(), sandbox_id.clone(), spec.limits.shared).await.map_err(no_create)?;
-        let mut volumes = memory::keep(&self.shared, &docker, &sandbox).await.map_err(no_create)?;
+        let _permit = self
+            .shared
+            .start_permit(&self.uid)
+            .await
+            .map_err(no_create)?;
+        let sandbox_id = self
+            .running_sandbox(&docker, &sandbox)
+            .await
+            .map_err(no_create)?;
+        let parent = resize::parent(self.uid.clone(), sandbox_id.clone(), spec.limits.shared)
+            .await
+            .map_err(no_create)?;
+        let mut volumes = memory::keep(&self.shared, &docker, &sandbox)
+            .await
+            .map_err(no_create)?;
         let wanted = spec.clone();
         let host_pid = sandbox.namespaces.host_pid;
-        let checked = blocking(move || Ok((crate::volume::protected::masks(&wanted, &mut volumes, host_pid), volumes)));
+        let checked = blocking(move || {
+            Ok((
+                crate::volume::protected::masks(&wanted, &mut volumes, host_pid),
+                volumes,
+            ))
+        });
         let (masks, mut volumes) = checked.await.map_err(no_create)?;
         let masks = masks?;
         let pins = Pins::of(&spec.id);
         match &pins {
             Some(pins) => pins.release(),
-            None => memory::share(&self.shared, &docker, &sandbox, &spec, &mut volumes).await.map_err(no_create)?,
+            None => memory::share(&self.shared, &docker, &sandbox, &spec, &mut volumes)
+                .await
+                .map_err(no_create)?,
         }
         let dir = self.shared.pod_dir(&self.uid).map_err(no_create)?;
         let wanted = spec.clone();
-        let mut mounts = blocking(move || Ok(dir.prepare(&wanted, |name| volumes.get(name).cloned(), pins.as_ref())))
-            .await
-            .map_err(no_create)??;
+        let mut mounts = blocking(move || {
+            Ok(dir.prepare(&wanted, |name| volumes.get(name).cloned(), pins.as_ref()))
+        })
+        .await
+        .map_err(no_create)??;
         mounts.extend(masks);
         let image_user = match spec.security.group {
-            Some(_) => images::user(&docker, &spec.image).await.map_err(no_create)?,
+            Some(_) => images::user(&docker, &spec.image)
+                .await
+                .map_err(no_create)?,
             None => String::new(),
         };
         let options = &self.shared.options;
         let protected = self.shared.protects.load(Ordering::Relaxed);
-        let body = create::container(options, &sandbox, &sandbox_id, &spec, &image_user, protected, mounts);
+        let body = create::container(
+            options,
+            &sandbox,
+            &sandbox_id,
+            &spec,
+            &image_user,
+            protected,
+            mounts,
+        );
         let mut body = body.map_err(no_create)?;
         body.host_config.get_or_insert_default().cgroup_parent = parent;
         let name = labels::container_name(&sandbox, &spec.id);
@@ -397,22 +547,42 @@ impl PodWorker {
         })?;
         let stop_signal = spec.stop_signal.clone().unwrap_or_default();
         let tracked = Tracked::new(docker_id.clone(), State::Created, stop_signal);
-        self.shared.track(spec.id, Tracked { tty: spec.terminal.tty, ..tracked });
+        self.shared.track(
+            spec.id,
+            Tracked {
+                tty: spec.terminal.tty,
+                ..tracked
+            },
+        );
         Ok(Some(docker_id))
     }
 
     async fn start_container(&self, id: ContainerId) {
-        let started = |result| self.shared.tell(RuntimeEvent::ContainerStarted { id: id.clone(), result });
+        let started = |result| {
+            self.shared.tell(RuntimeEvent::ContainerStarted {
+                id: id.clone(),
+                result,
+            })
+        };
         let failed = |why: String| started(Err(ContainerError::Run(why)));
-        let Some(tracked) = self.shared.container(&id).filter(|tracked| tracked.state == State::Created) else {
+        let Some(tracked) = self
+            .shared
+            .container(&id)
+            .filter(|tracked| tracked.state == State::Created)
+        else {
             return failed(format!("container {id} is not there to be started"));
         };
-        let (_permit, docker) = match (self.shared.start_permit(&self.uid).await, self.shared.engine.client()) {
+        let (_permit, docker) = match (
+            self.shared.start_permit(&self.uid).await,
+            self.shared.engine.client(),
+        ) {
             (Ok(permit), Ok(docker)) => (permit, docker),
             (Err(why), _) | (_, Err(why)) => return failed(why),
         };
         self.shared.set_state(&id, State::Starting);
-        let begun = docker.start_container(&tracked.docker, None::<StartContainerOptions>).await;
+        let begun = docker
+            .start_container(&tracked.docker, None::<StartContainerOptions>)
+            .await;
         // It has its own mounts now, or never will.
         release(&id).await;
         if let Err(error) = begun {
@@ -453,7 +623,9 @@ impl PodWorker {
                 }
                 watch::ended(&self.shared, &docker, id, None);
             }
-            Err(error) => tracing::warn!(container = %id, error = sentence(&error), "a signal was not sent"),
+            Err(error) => {
+                tracing::warn!(container = %id, error = sentence(&error), "a signal was not sent")
+            }
         }
     }
 
@@ -472,7 +644,8 @@ impl PodWorker {
         if let Ok(dir) = self.shared.pod_dir(&id.pod) {
             let container = id.container.clone();
             let instance = id.instance;
-            let _ = tokio::task::spawn_blocking(move || dir.remove_container(&container, instance)).await;
+            let _ = tokio::task::spawn_blocking(move || dir.remove_container(&container, instance))
+                .await;
         }
         self.shared.tell(RuntimeEvent::ContainerRemoved { id });
     }
@@ -487,9 +660,14 @@ async fn release(id: &ContainerId) {
 
 /// The signal that a container's image wants to be asked to end with.
 async fn image_signal(docker: &Docker, id: &str) -> String {
-    let found = docker.inspect_container(id, None::<InspectContainerOptions>).await.ok();
+    let found = docker
+        .inspect_container(id, None::<InspectContainerOptions>)
+        .await
+        .ok();
     let signal = found.and_then(|found| found.config?.stop_signal);
-    signal.filter(|signal| !signal.is_empty()).unwrap_or_else(|| SIGTERM.into())
+    signal
+        .filter(|signal| !signal.is_empty())
+        .unwrap_or_else(|| SIGTERM.into())
 }
 
 /// Makes a container of the sandboxes' image, and loads that image if the Engine lacks it.
@@ -507,8 +685,15 @@ pub(crate) async fn make_from_sandbox_image(
 }
 
 /// Makes a container; gives Docker's id of it.
-pub(crate) async fn make(docker: &Docker, name: &str, body: ContainerCreateBody) -> Result<String, Error> {
-    let options = CreateContainerOptions { name: Some(name.to_owned()), platform: String::new() };
+pub(crate) async fn make(
+    docker: &Docker,
+    name: &str,
+    body: ContainerCreateBody,
+) -> Result<String, Error> {
+    let options = CreateContainerOptions {
+        name: Some(name.to_owned()),
+        platform: String::new(),
+    };
     Ok(docker.create_container(Some(options), body).await?.id)
 }
 
@@ -516,19 +701,29 @@ pub(crate) async fn make(docker: &Docker, name: &str, body: ContainerCreateBody)
 pub(crate) fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
     let missing = || "the pod has no sandbox".to_owned();
     Some(match command {
-        RuntimeCommand::WriteVolume { pod, volume, .. } => {
-            RuntimeEvent::VolumeWritten { pod, volume, result: Err(missing()) }
-        }
-        RuntimeCommand::CreateContainer(spec) => {
-            RuntimeEvent::ContainerCreated { id: spec.id, result: Err(no_create(missing())) }
-        }
-        RuntimeCommand::StartContainer(id) => {
-            RuntimeEvent::ContainerStarted { id, result: Err(ContainerError::Run(missing())) }
-        }
+        RuntimeCommand::WriteVolume { pod, volume, .. } => RuntimeEvent::VolumeWritten {
+            pod,
+            volume,
+            result: Err(missing()),
+        },
+        RuntimeCommand::CreateContainer(spec) => RuntimeEvent::ContainerCreated {
+            id: spec.id,
+            result: Err(no_create(missing())),
+        },
+        RuntimeCommand::StartContainer(id) => RuntimeEvent::ContainerStarted {
+            id,
+            result: Err(ContainerError::Run(missing())),
+        },
         RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id) => {
-            RuntimeEvent::ContainerExited { id, exit: lost(UNKNOWN) }
+            RuntimeEvent::ContainerExited {
+                id,
+                exit: lost(UNKNOWN),
+            }
         }
-        RuntimeCommand::ResizeContainer(id, _) => RuntimeEvent::ContainerResized { id, result: Err(missing()) },
+        RuntimeCommand::ResizeContainer(id, _) => RuntimeEvent::ContainerResized {
+            id,
+            result: Err(missing()),
+        },
         RuntimeCommand::RemoveContainer(id) => RuntimeEvent::ContainerRemoved { id },
         _ => return None,
     })
@@ -538,5 +733,7 @@ pub(crate) fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
 }

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_runtime::{
-    ClaimsUse, Connecting, ContainerId, Destination, DiskUse, ExistingContainer, ImageError, OpenError, Opening,
-    ProbeAction, ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind,
-    SessionSpec, StorageUse, StreamSpec,
+    ClaimsUse, Connecting, ContainerId, Destination, DiskUse, ExistingContainer, ImageError,
+    OpenError, Opening, ProbeAction, ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand,
+    RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec, StorageUse, StreamSpec,
 };
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::BoxStream;
@@ -52,8 +52,8 @@ const CHANGES_WAIT: Duration = Duration::from_secs(20);
 
 /// Containers on Docker Engine.
 ///
-/// It starts threads of its own and needs no async runtime around it. Dropping it leaves the containers running: [`Runtime::shutdown`]
-/// removes them.
+/// It starts threads of its own and needs no async runtime around it. Dropping it leaves the
+/// containers running: [`Runtime::shutdown`] removes them.
 pub struct DockerRuntime {
     shared: Arc<Shared>,
     pods: Pods,
@@ -63,12 +63,15 @@ pub struct DockerRuntime {
     threads: Option<tokio::runtime::Runtime>,
 }
 
-/// The queues of the pods' workers. They are bounded by the agent, which waits for answers before it asks again.
+/// The queues of the pods' workers. They are bounded by the agent, which waits for answers before
+/// it asks again.
 type Pods = Arc<Mutex<BTreeMap<Uid, mpsc::UnboundedSender<RuntimeCommand>>>>;
 
 impl fmt::Debug for DockerRuntime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DockerRuntime").field("options", &self.shared.options).finish_non_exhaustive()
+        f.debug_struct("DockerRuntime")
+            .field("options", &self.shared.options)
+            .finish_non_exhaustive()
     }
 }
 
@@ -83,7 +86,10 @@ impl DockerRuntime {
             Some(_) => None,
             None => Some(temporary_folder(&options)?),
         };
-        let state_dir = temporary.as_ref().map(tempfile::TempDir::path).or(options.state_dir.as_deref());
+        let state_dir = temporary
+            .as_ref()
+            .map(tempfile::TempDir::path)
+            .or(options.state_dir.as_deref());
         let state_dir = std::path::absolute(state_dir.unwrap_or(Path::new(".")))?;
         volume::private_dir(&state_dir)?;
         let threads = tokio::runtime::Builder::new_multi_thread()
@@ -95,7 +101,13 @@ impl DockerRuntime {
         let shared = Arc::new(Shared::new(options, state_dir, host));
         let (sender, looked) = watch::channel(false);
         threads.spawn(watcher::keep(Arc::clone(&shared), sender));
-        Ok(Arc::new(Self { shared, pods: Pods::default(), looked, _temporary: temporary, threads: Some(threads) }))
+        Ok(Arc::new(Self {
+            shared,
+            pods: Pods::default(),
+            looked,
+            _temporary: temporary,
+            threads: Some(threads),
+        }))
     }
 
     /// The folder of the pods' files, which is a temporary one unless the options name it.
@@ -103,17 +115,32 @@ impl DockerRuntime {
         &self.shared.state_dir
     }
 
-    /// The folder of the Engine's images and containers, once the Engine has named it. It may be on another machine.
+    /// The folder of the Engine's images and containers, once the Engine has named it. It may be on
+    /// another machine.
     pub fn root(&self) -> Option<std::path::PathBuf> {
         self.shared.engine.root.get().cloned()
     }
 
-    /// Answers a pull from the Engine's store. Returns whether the store has an image that needs no registry.
-    pub fn give_present<'a>(&'a self, pull: PullId, name: &'a str, policy: PullPolicy) -> BoxFuture<'a, bool> {
+    /// Answers a pull from the Engine's store. Returns whether the store has an image that needs no
+    /// registry.
+    pub fn give_present<'a>(
+        &'a self,
+        pull: PullId,
+        name: &'a str,
+        policy: PullPolicy,
+    ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            let Ok(docker) = self.shared.engine.client() else { return false };
-            let Some(found) = images::present(&docker, name, policy).await else { return false };
-            self.shared.tell(RuntimeEvent::ImageReady { pull, image: name.to_owned(), result: Ok(found) });
+            let Ok(docker) = self.shared.engine.client() else {
+                return false;
+            };
+            let Some(found) = images::present(&docker, name, policy).await else {
+                return false;
+            };
+            self.shared.tell(RuntimeEvent::ImageReady {
+                pull,
+                image: name.to_owned(),
+                result: Ok(found),
+            });
             true
         })
     }
@@ -149,34 +176,58 @@ impl DockerRuntime {
         Box::pin(async move { images::load(&self.shared.engine.client()?, name, archive).await })
     }
 
-    /// Ends and removes every container of the node, its volumes and its bridge: nothing of it is left. Containers are asked to end, and
-    /// have three seconds to.
+    /// Ends and removes every container of the node, its volumes and its bridge: nothing of it is
+    /// left. Containers are asked to end, and have three seconds to.
     async fn remove_everything(&self) {
         self.shared.starts.close();
-        let Ok(docker) = self.shared.engine.client() else { return self.shared.changes.close() };
-        // The Engine completes a request that its client drops, and the list below would miss that container.
-        let _idle = tokio::time::timeout(CHANGES_WAIT, self.shared.changes.acquire_many(CHANGE_PERMITS)).await;
+        let Ok(docker) = self.shared.engine.client() else {
+            return self.shared.changes.close();
+        };
+        // The Engine completes a request that its client drops, and the list below would miss that
+        // container.
+        let _idle = tokio::time::timeout(
+            CHANGES_WAIT,
+            self.shared.changes.acquire_many(CHANGE_PERMITS),
+        )
+        .await;
         self.shared.changes.close();
         let found = match watcher::list(&self.shared, &docker).await {
             Ok(found) => found,
-            Err(error) => return tracing::warn!(error, "containers are left: they cannot be listed"),
+            Err(error) => {
+                return tracing::warn!(error, "containers are left: they cannot be listed");
+            }
         };
         let containers = found.iter().filter(|(_, found)| {
-            let is_container = found.labels.as_ref().is_some_and(|labels| labels::container(labels).is_some());
+            let is_container = found
+                .labels
+                .as_ref()
+                .is_some_and(|labels| labels::container(labels).is_some());
             is_container && found.state.is_some_and(watcher::is_alive)
         });
         let ends = join_all(containers.map(|(id, _)| end(&docker, id)));
         let _ = tokio::time::timeout(SHUTDOWN_GRACE, ends).await;
-        let (containers, sandboxes): (Vec<_>, Vec<_>) = found
-            .iter()
-            .partition(|(_, found)| found.labels.as_ref().is_some_and(|labels| labels::container(labels).is_some()));
+        let (containers, sandboxes): (Vec<_>, Vec<_>) = found.iter().partition(|(_, found)| {
+            found
+                .labels
+                .as_ref()
+                .is_some_and(|labels| labels::container(labels).is_some())
+        });
         for these in [containers, sandboxes] {
             join_all(these.iter().map(|(id, _)| watcher::remove(&docker, id))).await;
         }
         crate::cgroup::remove(watcher::pods_of(&found)).await;
         let filters = Some(labels::filter(&self.shared.options, None));
-        let volumes = docker.list_volumes(Some(bollard::query_parameters::ListVolumesOptions { filters })).await;
-        for volume in volumes.ok().and_then(|found| found.volumes).into_iter().flatten() {
+        let volumes = docker
+            .list_volumes(Some(bollard::query_parameters::ListVolumesOptions {
+                filters,
+            }))
+            .await;
+        for volume in volumes
+            .ok()
+            .and_then(|found| found.volumes)
+            .into_iter()
+            .flatten()
+        {
             let options = bollard::query_parameters::RemoveVolumeOptions { force: true };
             let _ = docker.remove_volume(&volume.name, Some(options)).await;
         }
@@ -197,11 +248,17 @@ impl DockerRuntime {
         }
     }
 
-    /// Hands a command to its pod's worker, which is started with the sandbox and ends when the pod is gone.
+    /// Hands a command to its pod's worker, which is started with the sandbox and ends when the pod
+    /// is gone.
     fn dispatch(&self, pod: Uid, command: RuntimeCommand) {
-        let starts = matches!(command, RuntimeCommand::CreateSandbox(_) | RuntimeCommand::RemoveSandbox(_));
+        let starts = matches!(
+            command,
+            RuntimeCommand::CreateSandbox(_) | RuntimeCommand::RemoveSandbox(_)
+        );
         if matches!(command, RuntimeCommand::RemoveSandbox(_)) {
-            self.shared.removed.send_if_modified(|pods| pods.insert(pod.clone()));
+            self.shared
+                .removed
+                .send_if_modified(|pods| pods.insert(pod.clone()));
         }
         let adopted = || !self.shared.of_pod(&pod).is_empty();
         let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
@@ -213,7 +270,12 @@ impl DockerRuntime {
                 let (sender, receiver) = mpsc::unbounded_channel();
                 let _ = sender.send(command);
                 vacant.insert(sender);
-                self.spawn(work(Arc::clone(&self.pods), Arc::clone(&self.shared), uid, receiver));
+                self.spawn(work(
+                    Arc::clone(&self.pods),
+                    Arc::clone(&self.shared),
+                    uid,
+                    receiver,
+                ));
             }
             Entry::Vacant(_) => {
                 drop(pods);
@@ -234,7 +296,12 @@ fn temporary_folder(options: &DockerOptions) -> std::io::Result<tempfile::TempDi
     Ok(folder)
 }
 
-async fn work(pods: Pods, shared: Arc<Shared>, uid: Uid, mut queue: mpsc::UnboundedReceiver<RuntimeCommand>) {
+async fn work(
+    pods: Pods,
+    shared: Arc<Shared>,
+    uid: Uid,
+    mut queue: mpsc::UnboundedReceiver<RuntimeCommand>,
+) {
     let mut worker = PodWorker::new(Arc::clone(&shared), uid.clone());
     let mut next = None;
     loop {
@@ -245,9 +312,13 @@ async fn work(pods: Pods, shared: Arc<Shared>, uid: Uid, mut queue: mpsc::Unboun
                 None => return,
             },
         };
-        let Ok(_permit) = shared.changes.acquire().await else { return };
+        let Ok(_permit) = shared.changes.acquire().await else {
+            return;
+        };
         next = match command {
-            RuntimeCommand::CreateSandbox(sandbox) => worker.create_sandbox(sandbox, &mut queue).await,
+            RuntimeCommand::CreateSandbox(sandbox) => {
+                worker.create_sandbox(sandbox, &mut queue).await
+            }
             command => {
                 Box::pin(worker.carry_out(command)).await;
                 None
@@ -265,28 +336,51 @@ async fn work(pods: Pods, shared: Arc<Shared>, uid: Uid, mut queue: mpsc::Unboun
 async fn end(docker: &bollard::Docker, id: &str) {
     use futures_util::StreamExt as _;
 
-    let found = docker.inspect_container(id, None::<InspectContainerOptions>).await.ok();
-    let signal = found.and_then(|found| found.config?.stop_signal).filter(|signal| !signal.is_empty());
-    let options = KillContainerOptions { signal: signal.unwrap_or_else(|| "SIGTERM".into()) };
+    let found = docker
+        .inspect_container(id, None::<InspectContainerOptions>)
+        .await
+        .ok();
+    let signal = found
+        .and_then(|found| found.config?.stop_signal)
+        .filter(|signal| !signal.is_empty());
+    let options = KillContainerOptions {
+        signal: signal.unwrap_or_else(|| "SIGTERM".into()),
+    };
     let _ = docker.kill_container(id, Some(options)).await;
-    let mut wait = std::pin::pin!(docker.wait_container(id, None::<bollard::query_parameters::WaitContainerOptions>));
+    let mut wait = std::pin::pin!(
+        docker.wait_container(id, None::<bollard::query_parameters::WaitContainerOptions>)
+    );
     let _ = wait.next().await;
 }
 
 /// Adopts the running and exited containers from before this start, and follows their output.
 async fn existing(shared: &Arc<Shared>) -> Vec<ExistingContainer> {
-    let Ok(docker) = shared.engine.client() else { return Vec::new() };
-    // An Engine that hangs must not keep the whole node waiting: the runtime lists its containers when it answers again.
+    let Ok(docker) = shared.engine.client() else {
+        return Vec::new();
+    };
+    // An Engine that hangs must not keep the whole node waiting: the runtime lists its containers
+    // when it answers again.
     let listing = tokio::time::timeout(EXISTING_WAIT, watcher::list(shared, &docker));
-    let Ok(Ok(found)) = listing.await else { return Vec::new() };
+    let Ok(Ok(found)) = listing.await else {
+        return Vec::new();
+    };
     shared.found(watcher::pods_of(&found));
     shared.saw_existing.store(true, Ordering::Release);
     let labels_of = |found: &ContainerSummary| found.labels.clone().unwrap_or_default();
-    let pods: BTreeSet<Uid> =
-        found.values().filter_map(|found| labels::container(&labels_of(found))).map(|id| id.pod).collect();
+    let pods: BTreeSet<Uid> = found
+        .values()
+        .filter_map(|found| labels::container(&labels_of(found)))
+        .map(|id| id.pod)
+        .collect();
     // A sandbox of which nothing ran is made again if its pod is still there.
-    let is_empty = |found: &ContainerSummary| labels::pod(&labels_of(found)).is_some_and(|pod| !pods.contains(&pod));
-    for id in found.iter().filter(|(_, found)| is_empty(found)).map(|(id, _)| id.clone()) {
+    let is_empty = |found: &ContainerSummary| {
+        labels::pod(&labels_of(found)).is_some_and(|pod| !pods.contains(&pod))
+    };
+    for id in found
+        .iter()
+        .filter(|(_, found)| is_empty(found))
+        .map(|(id, _)| id.clone())
+    {
         let docker = docker.clone();
         tokio::spawn(async move { watcher::remove(&docker, &id).await });
     }
@@ -309,8 +403,14 @@ async fn adopt(
     }
     let inspecting = docker.inspect_container(&docker_id, None::<InspectContainerOptions>);
     // Older Engines do not tell of a container while a command that was begun in it hangs.
-    let found = tokio::time::timeout(EXISTING_WAIT, inspecting).await.ok().and_then(Result::ok).unwrap_or_default();
-    let began = found.state.and_then(|state| Timestamp::parse(state.started_at.as_deref()?).ok());
+    let found = tokio::time::timeout(EXISTING_WAIT, inspecting)
+        .await
+        .ok()
+        .and_then(Result::ok)
+        .unwrap_or_default();
+    let began = found
+        .state
+        .and_then(|state| Timestamp::parse(state.started_at.as_deref()?).ok());
     let config = found.config.unwrap_or_default();
     let exit = if watcher::is_alive(state) {
         None
@@ -320,8 +420,18 @@ async fn adopt(
         Some(exit)
     };
     let known = exit.clone().map_or(State::Running, State::Ended);
-    let tracked = Tracked::new(docker_id.clone(), known, config.stop_signal.unwrap_or_default());
-    shared.track(id.clone(), Tracked { tty: config.tty == Some(true), ..tracked });
+    let tracked = Tracked::new(
+        docker_id.clone(),
+        known,
+        config.stop_signal.unwrap_or_default(),
+    );
+    shared.track(
+        id.clone(),
+        Tracked {
+            tty: config.tty == Some(true),
+            ..tracked
+        },
+    );
     logs::follow(shared, id.clone());
     Some(ExistingContainer {
         id,
@@ -347,7 +457,13 @@ async fn probe(
     }
     let connect = |host: Option<&str>, port: u16| -> Connecting {
         match host {
-            Some(host) => shared.host.connect(&container.pod, Destination { host: host.to_owned(), port }),
+            Some(host) => shared.host.connect(
+                &container.pod,
+                Destination {
+                    host: host.to_owned(),
+                    port,
+                },
+            ),
             None => Box::pin(connect(SocketAddr::new(address, port))),
         }
     };
@@ -365,18 +481,23 @@ async fn connect_for(
     client: Option<SocketAddr>,
     address: SocketAddr,
 ) -> Result<coracle_runtime::ByteStream, OpenError> {
-    // A pod drops packets with its own address, and a pod with the host's network is not on the bridge.
-    if let (Some(connector), Some(SocketAddr::V4(client)), SocketAddr::V4(to)) = (&options.connector, client, address)
+    // A pod drops packets with its own address, and a pod with the host's network is not on the
+    // bridge.
+    if let (Some(connector), Some(SocketAddr::V4(client)), SocketAddr::V4(to)) =
+        (&options.connector, client, address)
         && !client.ip().is_loopback()
         && client.ip() != to.ip()
-        && (to.ip().to_bits() ^ options.pod_range.0.to_bits()).leading_zeros() >= options.pod_range.1.into()
+        && (to.ip().to_bits() ^ options.pod_range.0.to_bits()).leading_zeros()
+            >= options.pod_range.1.into()
     {
         match connector.connect(*client.ip(), to).await {
             Ok(stream) => return Ok(stream),
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
                 return dialed(address, std::future::ready(Err(error))).await;
             }
-            Err(error) => tracing::debug!(%client, %to, %error, "a container does not see its client's address"),
+            Err(error) => {
+                tracing::debug!(%client, %to, %error, "a container does not see its client's address")
+            }
         }
     }
     connect(address).await
@@ -411,56 +532,97 @@ impl Runtime for DockerRuntime {
                 let mut looked = self.looked.clone();
                 self.spawn(async move {
                     // An Engine that does not answer must not keep other pods waiting.
-                    let _ = tokio::time::timeout(EXISTING_WAIT, looked.wait_for(|looked| *looked)).await;
+                    let _ = tokio::time::timeout(EXISTING_WAIT, looked.wait_for(|looked| *looked))
+                        .await;
                     let existing = existing(&shared).await;
                     shared.told_existing.store(true, Ordering::Release);
                     shared.tell(RuntimeEvent::Existing(existing));
                 });
             }
-            RuntimeCommand::PullImage { pull, image, policy, logins, .. } => self.spawn(async move {
+            RuntimeCommand::PullImage {
+                pull,
+                image,
+                policy,
+                logins,
+                ..
+            } => self.spawn(async move {
                 let fetching = || {
                     shared.tell(RuntimeEvent::ImagePulling { pull });
                     shared.host.logins(&image)
                 };
                 let result = match shared.engine.awaited().await {
-                    Ok(docker) => images::pull(&docker, &shared.fetched, &image, policy, logins, fetching).await,
+                    Ok(docker) => {
+                        images::pull(&docker, &shared.fetched, &image, policy, logins, fetching)
+                            .await
+                    }
                     Err(why) => Err(ImageError::Pull(why)),
                 };
-                shared.tell(RuntimeEvent::ImageReady { pull, image, result });
+                shared.tell(RuntimeEvent::ImageReady {
+                    pull,
+                    image,
+                    result,
+                });
             }),
             // Docker's store is also its other users': nothing in it is this node's to remove.
             RuntimeCommand::ListImages => {
-                shared.tell(RuntimeEvent::Images { disk: DiskUse::default(), images: Vec::new() });
+                shared.tell(RuntimeEvent::Images {
+                    disk: DiskUse::default(),
+                    images: Vec::new(),
+                });
             }
             RuntimeCommand::RemoveImage(id) => {
-                let result = Err(format!("image {id:?} is in Docker's store, which is not the node's own"));
+                let result = Err(format!(
+                    "image {id:?} is in Docker's store, which is not the node's own"
+                ));
                 shared.tell(RuntimeEvent::ImageRemoved { id, result });
             }
-            // The WebAssembly runtime measures the claims of all pods, and a node with Docker always has it.
+            // The WebAssembly runtime measures the claims of all pods, and a node with Docker
+            // always has it.
             RuntimeCommand::MeasureClaims { pod, .. } => {
-                shared.tell(RuntimeEvent::ClaimsMeasured { pod, used: ClaimsUse::default() });
+                shared.tell(RuntimeEvent::ClaimsMeasured {
+                    pod,
+                    used: ClaimsUse::default(),
+                });
             }
             RuntimeCommand::MeasureStorage(pod) => self.spawn(async move {
                 let dir = shared.pod_dir(&pod);
-                let measured = tokio::task::spawn_blocking(move || dir.map(|dir| dir.used()).unwrap_or_default()).await;
+                let measured = tokio::task::spawn_blocking(move || {
+                    dir.map(|dir| dir.used()).unwrap_or_default()
+                })
+                .await;
                 let containers = stats::written(&shared, &pod).await;
-                let used = StorageUse { containers, has_uncounted_inodes: true, ..measured.unwrap_or_default() };
+                let used = StorageUse {
+                    containers,
+                    has_uncounted_inodes: true,
+                    ..measured.unwrap_or_default()
+                };
                 shared.tell(RuntimeEvent::StorageMeasured { pod, used });
             }),
             RuntimeCommand::Stats => self.spawn(async move {
                 let usage = stats::usage(&shared).await;
                 shared.tell(RuntimeEvent::Stats(usage));
             }),
-            RuntimeCommand::Probe { id, container, address, action, timeout_millis } => self.spawn(async move {
+            RuntimeCommand::Probe {
+                id,
+                container,
+                address,
+                action,
+                timeout_millis,
+            } => self.spawn(async move {
                 let timeout = Duration::from_millis(timeout_millis);
                 let result = probe(&shared, &container, address, action, timeout).await;
                 shared.tell(RuntimeEvent::Probed { id, result });
             }),
-            RuntimeCommand::CreateSandbox(ref sandbox) => self.dispatch(sandbox.pod.clone(), command),
-            RuntimeCommand::RemoveSandbox(ref pod) | RuntimeCommand::WriteVolume { ref pod, .. } => {
+            RuntimeCommand::CreateSandbox(ref sandbox) => {
+                self.dispatch(sandbox.pod.clone(), command)
+            }
+            RuntimeCommand::RemoveSandbox(ref pod)
+            | RuntimeCommand::WriteVolume { ref pod, .. } => {
                 self.dispatch(pod.clone(), command);
             }
-            RuntimeCommand::CreateContainer(ref spec) => self.dispatch(spec.id.pod.clone(), command),
+            RuntimeCommand::CreateContainer(ref spec) => {
+                self.dispatch(spec.id.pod.clone(), command)
+            }
             RuntimeCommand::StartContainer(ref id)
             | RuntimeCommand::ResizeContainer(ref id, _)
             | RuntimeCommand::StopContainer(ref id)
@@ -472,19 +634,24 @@ impl Runtime for DockerRuntime {
     fn open(&self, spec: StreamSpec) -> Connecting {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move {
-            let (StreamSpec::Port { pod, port, from } | StreamSpec::Datagrams { pod, port, from }) = &spec;
+            let (StreamSpec::Port { pod, port, from } | StreamSpec::Datagrams { pod, port, from }) =
+                &spec;
             let address = shared.address(pod);
-            let address = address.ok_or_else(|| OpenError("connection refused: the pod has no sandbox".into()))?;
+            let address = address
+                .ok_or_else(|| OpenError("connection refused: the pod has no sandbox".into()))?;
             let address = SocketAddr::new(address, *port);
             let is_stream = matches!(spec, StreamSpec::Port { .. });
-            // A client from inside the pod reaches its loopback, if this process can enter the pod's network.
+            // A client from inside the pod reaches its loopback, if this process can enter the
+            // pod's network.
             let network = match from {
                 Some(from) if from.ip().is_loopback() => inside::network(&shared, pod).await.ok(),
                 _ => None,
             };
             match (is_stream, network) {
                 (true, None) => connect_for(&shared.options, *from, address).await,
-                (true, Some(network)) => dialed(inside::loopback(*port), network.connect(*port)).await,
+                (true, Some(network)) => {
+                    dialed(inside::loopback(*port), network.connect(*port)).await
+                }
                 (false, network) => {
                     let opened = match network {
                         Some(network) => network.sender(*port).await.map(datagrams::through),
@@ -508,7 +675,8 @@ impl Runtime for DockerRuntime {
 
 impl Drop for DockerRuntime {
     fn drop(&mut self) {
-        // Not a plain drop: that waits for the threads, and panics where the owner is itself asynchronous.
+        // Not a plain drop: that waits for the threads, and panics where the owner is itself
+        // asynchronous.
         if let Some(threads) = self.threads.take() {
             threads.shutdown_background();
         }
@@ -528,7 +696,11 @@ mod tests {
     #[tokio::test]
     async fn the_ninth_start_waits_and_ends_when_its_pod_is_removed() {
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
-        let shared = Arc::new(Shared::new(options, "unused".into(), Arc::new(FakeHost::default())));
+        let shared = Arc::new(Shared::new(
+            options,
+            "unused".into(),
+            Arc::new(FakeHost::default()),
+        ));
         let pod = Uid::from("uid");
         let mut others = Vec::new();
         while let Some(permit) = shared.start_permit(&"other".into()).now_or_never() {
@@ -538,7 +710,13 @@ mod tests {
         assert!(others.len() == 8 && waiting.as_mut().now_or_never().is_none());
         let shared = Arc::clone(&shared);
         let looked = watch::channel(true).1;
-        let runtime = DockerRuntime { shared, pods: Pods::default(), looked, _temporary: None, threads: None };
+        let runtime = DockerRuntime {
+            shared,
+            pods: Pods::default(),
+            looked,
+            _temporary: None,
+            threads: None,
+        };
         runtime.command(RuntimeCommand::RemoveSandbox(pod.clone()));
         assert_eq!(waiting.await.unwrap_err(), "the pod is deleted");
     }
@@ -553,24 +731,54 @@ mod tests {
             }
             "POST /networks/create" => (201, br#"{"Id":"bridge","Warning":""}"#.to_vec()),
             "POST /containers/late/start" | "DELETE /containers/late" => (204, Vec::new()),
-            "GET /containers/json" if created.load(Ordering::Relaxed) => (200, br#"[{"Id":"late"}]"#.to_vec()),
+            "GET /containers/json" if created.load(Ordering::Relaxed) => {
+                (200, br#"[{"Id":"late"}]"#.to_vec())
+            }
             "GET /containers/json" => (200, b"[]".to_vec()),
             _ => (404, br#"{"message":"not found"}"#.to_vec()),
         });
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
-        let options = DockerOptions { socket: engine.socket.clone(), ..options };
+        let options = DockerOptions {
+            socket: engine.socket.clone(),
+            ..options
+        };
         let folder = tempfile::tempdir().unwrap();
-        let shared = Arc::new(Shared::new(options, folder.path().into(), Arc::new(FakeHost::default())));
+        let shared = Arc::new(Shared::new(
+            options,
+            folder.path().into(),
+            Arc::new(FakeHost::default()),
+        ));
         shared.engine.connect().await.unwrap();
         let (commands, queue) = mpsc::unbounded_channel();
         let sandbox = Sandbox::new(RuntimeKind::Container, "uid".into(), [10, 42, 0, 2].into());
-        commands.send(RuntimeCommand::CreateSandbox(sandbox)).unwrap();
-        tokio::spawn(work(Pods::default(), Arc::clone(&shared), "uid".into(), queue));
+        commands
+            .send(RuntimeCommand::CreateSandbox(sandbox))
+            .unwrap();
+        tokio::spawn(work(
+            Pods::default(),
+            Arc::clone(&shared),
+            "uid".into(),
+            queue,
+        ));
         while engine.asked("GET /containers") == 0 {
             tokio::task::yield_now().await;
         }
         let looked = watch::channel(true).1;
-        DockerRuntime { shared, pods: Pods::default(), looked, _temporary: None, threads: None }.shutdown().await;
-        assert_eq!((engine.asked("POST /containers/late/start"), engine.asked("DELETE /containers/late")), (1, 1));
+        DockerRuntime {
+            shared,
+            pods: Pods::default(),
+            looked,
+            _temporary: None,
+            threads: None,
+        }
+        .shutdown()
+        .await;
+        assert_eq!(
+            (
+                engine.asked("POST /containers/late/start"),
+                engine.asked("DELETE /containers/late")
+            ),
+            (1, 1)
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! The image of sandboxes, made here byte by byte: nothing can be pulled for it, and a repository holds no binaries.
+//! The image of sandboxes, made here byte by byte: nothing can be pulled for it, and a repository
+//! holds no binaries.
 //!
-//! A sandbox's only process holds the pod's namespaces. It waits until it is asked to end. As process 1 of a shared PID namespace,
-//! it also reaps orphans.
+//! A sandbox's only process holds the pod's namespaces. It waits until it is asked to end. As
+//! process 1 of a shared PID namespace, it also reaps orphans.
 
 use std::io;
 
@@ -12,7 +13,8 @@ pub(crate) const NAME: &str = "coracle.dev/sandbox:1";
 /// Where the program lies in the image.
 const PROGRAM: &str = "sandbox";
 
-/// The program for x86-64. System calls go by number in `rax`, arguments are in `rdi`, `rsi`, `rdx`, `r10`.
+/// The program for x86-64. System calls go by number in `rax`, arguments are in `rdi`, `rsi`,
+/// `rdx`, `r10`.
 #[rustfmt::skip]
 const X86_64: &[u8] = &[
     // rt_sigprocmask(SIG_BLOCK, &signals, NULL, 8): only blocked signals can be waited for
@@ -92,7 +94,8 @@ const BASE: u64 = 0x40_0000;
 const HEADER: u16 = 64;
 const PROGRAM_HEADER: u16 = 56;
 
-/// Docker's word for an architecture, ELF's number of it, and the program; `None` for one that there is no program for.
+/// Docker's word for an architecture, ELF's number of it, and the program; `None` for one that
+/// there is no program for.
 fn program(architecture: &str) -> Option<(&'static str, u16, &'static [u8])> {
     match architecture {
         "x86_64" | "amd64" => Some(("amd64", 62, X86_64)),
@@ -134,7 +137,11 @@ fn elf(machine: u16, code: &[u8]) -> Vec<u8> {
 ///
 /// When there is no program for it.
 pub(crate) fn archive(architecture: &str) -> io::Result<Vec<u8>> {
-    let unknown = || io::Error::other(format!("there is no sandbox for the architecture {architecture:?}"));
+    let unknown = || {
+        io::Error::other(format!(
+            "there is no sandbox for the architecture {architecture:?}"
+        ))
+    };
     let (architecture, machine, code) = program(architecture).ok_or_else(unknown)?;
     let layer = tar(&[(PROGRAM, &elf(machine, code), 0o755)])?;
     let config = serde_json::json!({
@@ -146,7 +153,8 @@ pub(crate) fn archive(architecture: &str) -> io::Result<Vec<u8>> {
         "history": [{"created": "1970-01-01T00:00:00Z", "created_by": "coracle"}],
     })
     .to_string();
-    let manifest = serde_json::json!([{"Config": "config.json", "RepoTags": [NAME], "Layers": ["layer.tar"]}]);
+    let manifest =
+        serde_json::json!([{"Config": "config.json", "RepoTags": [NAME], "Layers": ["layer.tar"]}]);
     tar(&[
         ("config.json", config.as_bytes(), 0o644),
         ("layer.tar", &layer, 0o644),
@@ -181,7 +189,13 @@ mod tests {
             assert_eq!(code[code.len() - 8..], 0x14000_u64.to_le_bytes());
         }
         let target = X86_64.len() - 8;
-        assert_eq!((0x14 + usize::from(X86_64[0x10]), 0x2a + usize::from(X86_64[0x26])), (target, target));
+        assert_eq!(
+            (
+                0x14 + usize::from(X86_64[0x10]),
+                0x2a + usize::from(X86_64[0x26])
+            ),
+            (target, target)
+        );
     }
 
     #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
@@ -199,14 +213,28 @@ mod tests {
         assert!(child.try_wait().unwrap().is_none());
         let pid = child.id().to_string();
         // The signal may come before the program has begun: then it ends by the signal itself.
-        assert!(std::process::Command::new("kill").arg(&pid).status().unwrap().success());
+        assert!(
+            std::process::Command::new("kill")
+                .arg(&pid)
+                .status()
+                .unwrap()
+                .success()
+        );
         let status = child.wait().unwrap();
-        assert!(status.code() == Some(0) || status.signal() == Some(15), "{status:?}");
+        assert!(
+            status.code() == Some(0) || status.signal() == Some(15),
+            "{status:?}"
+        );
     }
 
     #[test]
     fn an_image_for_an_unknown_architecture_is_refused() {
-        assert!(archive("riscv64").unwrap_err().to_string().contains("riscv64"));
+        assert!(
+            archive("riscv64")
+                .unwrap_err()
+                .to_string()
+                .contains("riscv64")
+        );
         assert!(!archive("aarch64").unwrap().is_empty());
     }
 }

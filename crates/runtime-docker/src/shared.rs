@@ -51,7 +51,14 @@ impl Tracked {
     pub(crate) fn new(docker: String, state: State, stop_signal: String) -> Self {
         // Before a reader starts, the output counts as drained.
         let (reading, drained) = watch::channel(true);
-        Self { docker, state, stop_signal, tty: false, drained, reading: Arc::new(reading) }
+        Self {
+            docker,
+            state,
+            stop_signal,
+            tty: false,
+            drained,
+            reading: Arc::new(reading),
+        }
     }
 }
 
@@ -72,7 +79,8 @@ struct KnownSandbox {
 
 /// More than a node has pods, so that only the shutdown waits for permits.
 pub(crate) const CHANGE_PERMITS: u32 = 1 << 24;
-/// How many containers the Engine creates or starts at once. With a hundred, it answers nothing for minutes.
+/// How many containers the Engine creates or starts at once. With a hundred, it answers nothing for
+/// minutes.
 const STARTS_MAX: usize = 8;
 
 #[derive(Debug)]
@@ -92,7 +100,8 @@ pub(crate) struct Shared {
     touched: Mutex<Option<BTreeSet<Uid>>>,
     /// Commands of probes that run on after their time, by Docker's id of each.
     lingering: Mutex<BTreeMap<ContainerId, Vec<String>>>,
-    /// Whether the agent got the list of existing containers, and whether the Engine was available for it.
+    /// Whether the agent got the list of existing containers, and whether the Engine was available
+    /// for it.
     pub(crate) told_existing: AtomicBool,
     pub(crate) saw_existing: AtomicBool,
     /// The Engine can lower a process's OOM score.
@@ -101,7 +110,8 @@ pub(crate) struct Shared {
     pub(crate) protection_known: tokio::sync::Mutex<bool>,
     /// The network was found or made since the Engine was connected.
     pub(crate) network_ready: tokio::sync::Mutex<bool>,
-    /// A task holds one of its [`CHANGE_PERMITS`] while it changes a pod on the Engine. The shutdown closes it.
+    /// A task holds one of its [`CHANGE_PERMITS`] while it changes a pod on the Engine. The
+    /// shutdown closes it.
     pub(crate) changes: tokio::sync::Semaphore,
     pub(crate) starts: tokio::sync::Semaphore,
     /// The pods whose removal waits behind their other commands.
@@ -109,7 +119,11 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(options: DockerOptions, state_dir: PathBuf, host: Arc<dyn RuntimeHost>) -> Self {
+    pub(crate) fn new(
+        options: DockerOptions,
+        state_dir: PathBuf,
+        host: Arc<dyn RuntimeHost>,
+    ) -> Self {
         Self {
             engine: Engine::new(options.socket.clone()),
             fetched: Fetched::read(&state_dir),
@@ -133,7 +147,10 @@ impl Shared {
     }
 
     /// Waits until the Engine may create or start one more container.
-    pub(crate) async fn start_permit(&self, pod: &Uid) -> Result<tokio::sync::SemaphorePermit<'_>, String> {
+    pub(crate) async fn start_permit(
+        &self,
+        pod: &Uid,
+    ) -> Result<tokio::sync::SemaphorePermit<'_>, String> {
         let mut removed = self.removed.subscribe();
         tokio::select! {
             biased;
@@ -148,20 +165,30 @@ impl Shared {
 
     /// The folder of a pod.
     pub(crate) fn pod_dir(&self, pod: &Uid) -> Result<PodDir, String> {
-        Ok(PodDir(self.state_dir.join("pods").join(one_component(pod.as_str())?)))
+        Ok(PodDir(
+            self.state_dir
+                .join("pods")
+                .join(one_component(pod.as_str())?),
+        ))
     }
 
     fn containers(&self) -> MutexGuard<'_, BTreeMap<ContainerId, Tracked>> {
-        self.containers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.containers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn sandboxes(&self) -> MutexGuard<'_, BTreeMap<Uid, KnownSandbox>> {
-        self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sandboxes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The commands of probes that run on after their time.
     pub(crate) fn lingering(&self) -> MutexGuard<'_, BTreeMap<ContainerId, Vec<String>>> {
-        self.lingering.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lingering
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A container that the agent knows of.
@@ -171,12 +198,18 @@ impl Shared {
 
     /// All of them, by which has which Docker id.
     pub(crate) fn all(&self) -> Vec<(ContainerId, Tracked)> {
-        self.containers().iter().map(|(id, tracked)| (id.clone(), tracked.clone())).collect()
+        self.containers()
+            .iter()
+            .map(|(id, tracked)| (id.clone(), tracked.clone()))
+            .collect()
     }
 
     /// The containers of a pod.
     pub(crate) fn of_pod(&self, pod: &Uid) -> Vec<(ContainerId, Tracked)> {
-        self.all().into_iter().filter(|(id, _)| id.pod == *pod).collect()
+        self.all()
+            .into_iter()
+            .filter(|(id, _)| id.pod == *pod)
+            .collect()
     }
 
     pub(crate) fn track(&self, id: ContainerId, tracked: Tracked) {
@@ -210,19 +243,26 @@ impl Shared {
 
     /// Whether the Engine may have something of a pod from before. From now on it may.
     pub(crate) fn touch(&self, pod: &Uid) -> bool {
-        self.touched().as_mut().is_none_or(|touched| !touched.insert(pod.clone()))
+        self.touched()
+            .as_mut()
+            .is_none_or(|touched| !touched.insert(pod.clone()))
     }
 
     /// Sets a container's state and returns the previous one.
     pub(crate) fn set_state(&self, id: &ContainerId, state: State) -> Option<State> {
-        self.containers().get_mut(id).map(|tracked| std::mem::replace(&mut tracked.state, state))
+        self.containers()
+            .get_mut(id)
+            .map(|tracked| std::mem::replace(&mut tracked.state, state))
     }
 
     /// Tells that a container ended, once.
     pub(crate) fn ended(&self, id: &ContainerId, exit: Exit) {
         let before = self.set_state(id, State::Ended(exit.clone()));
         if !matches!(before, None | Some(State::Ended(_))) {
-            self.tell(RuntimeEvent::ContainerExited { id: id.clone(), exit });
+            self.tell(RuntimeEvent::ContainerExited {
+                id: id.clone(),
+                exit,
+            });
         }
     }
 
@@ -230,24 +270,49 @@ impl Shared {
     pub(crate) fn set_sandbox(&self, pod: &Uid, docker: String, address: IpAddr) {
         let mut sandboxes = self.sandboxes();
         let before = sandboxes.remove(pod);
-        let gate = before.as_ref().map(|known| Arc::clone(&known.gate)).unwrap_or_default();
-        let network = before.filter(|known| known.runs && known.docker == docker).and_then(|known| known.network);
-        sandboxes.insert(pod.clone(), KnownSandbox { docker, address, runs: true, network, gate });
+        let gate = before
+            .as_ref()
+            .map(|known| Arc::clone(&known.gate))
+            .unwrap_or_default();
+        let network = before
+            .filter(|known| known.runs && known.docker == docker)
+            .and_then(|known| known.network);
+        sandboxes.insert(
+            pod.clone(),
+            KnownSandbox {
+                docker,
+                address,
+                runs: true,
+                network,
+                gate,
+            },
+        );
     }
 
     /// The lock for recreating a pod's sandbox.
     pub(crate) fn gate(&self, pod: &Uid) -> Arc<tokio::sync::Mutex<()>> {
-        self.sandboxes().get(pod).map(|known| Arc::clone(&known.gate)).unwrap_or_default()
+        self.sandboxes()
+            .get(pod)
+            .map(|known| Arc::clone(&known.gate))
+            .unwrap_or_default()
     }
 
     /// The network of a pod's sandbox, where it is known.
     pub(crate) fn network(&self, pod: &Uid) -> Option<PodNetwork> {
-        self.sandboxes().get(pod).filter(|known| known.runs)?.network.clone()
+        self.sandboxes()
+            .get(pod)
+            .filter(|known| known.runs)?
+            .network
+            .clone()
     }
 
     /// The network of this sandbox of a pod was found.
     pub(crate) fn set_network(&self, pod: &Uid, docker: &str, network: PodNetwork) {
-        if let Some(known) = self.sandboxes().get_mut(pod).filter(|known| known.docker == docker) {
+        if let Some(known) = self
+            .sandboxes()
+            .get_mut(pod)
+            .filter(|known| known.docker == docker)
+        {
             known.network = Some(network);
         }
     }
@@ -263,7 +328,10 @@ impl Shared {
 
     /// A volume of a pod was made, or replaced.
     pub(crate) fn set_volume(&self, pod: &Uid, name: &str, place: Backing) {
-        self.all_volumes().entry(pod.clone()).or_default().insert(name.to_owned(), place);
+        self.all_volumes()
+            .entry(pod.clone())
+            .or_default()
+            .insert(name.to_owned(), place);
     }
 
     pub(crate) fn forget_volumes(&self, pod: &Uid) {
@@ -272,14 +340,21 @@ impl Shared {
 
     /// Marks the sandbox of one pod, or of all, as possibly stopped after a failure.
     pub(crate) fn doubt(&self, pod: Option<&Uid>) {
-        for (_, sandbox) in self.sandboxes().iter_mut().filter(|(uid, _)| pod.is_none_or(|pod| pod == *uid)) {
+        for (_, sandbox) in self
+            .sandboxes()
+            .iter_mut()
+            .filter(|(uid, _)| pod.is_none_or(|pod| pod == *uid))
+        {
             sandbox.runs = false;
         }
     }
 
     /// The Docker id of a pod's sandbox that certainly ran a moment ago.
     pub(crate) fn running_sandbox(&self, pod: &Uid) -> Option<String> {
-        self.sandboxes().get(pod).filter(|sandbox| sandbox.runs).map(|sandbox| sandbox.docker.clone())
+        self.sandboxes()
+            .get(pod)
+            .filter(|sandbox| sandbox.runs)
+            .map(|sandbox| sandbox.docker.clone())
     }
 
     /// The address of a pod that has a sandbox.
@@ -289,7 +364,9 @@ impl Shared {
 
     /// The Docker id of a pod's sandbox.
     pub(crate) fn sandbox(&self, pod: &Uid) -> Option<String> {
-        self.sandboxes().get(pod).map(|sandbox| sandbox.docker.clone())
+        self.sandboxes()
+            .get(pod)
+            .map(|sandbox| sandbox.docker.clone())
     }
 
     /// The pods that have a sandbox.

@@ -1,13 +1,16 @@
 //! Finds the leftovers of killed in-memory clusters by their owner label, and removes them.
 //!
-//! The sweep removes only objects whose labelled owner is certainly gone ([`Owner::life`]). Clusters that keep their state have no such
-//! label: their containers run on until they are taken over.
+//! The sweep removes only objects whose labelled owner is certainly gone ([`Owner::life`]).
+//! Clusters that keep their state have no such label: their containers run on until they are taken
+//! over.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 use bollard::Docker;
-use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions, ListVolumesOptions, RemoveVolumeOptions};
+use bollard::query_parameters::{
+    ListContainersOptions, ListNetworksOptions, ListVolumesOptions, RemoveVolumeOptions,
+};
 use coracle_api::Uid;
 use futures_util::stream::{
     StreamExt as _, {self},
@@ -41,7 +44,9 @@ struct Estate {
 pub(crate) async fn abandoned(docker: &Docker) {
     let estates = match estates(docker).await {
         Ok(estates) => estates,
-        Err(error) => return tracing::debug!(error, "it is not known what killed clusters have left"),
+        Err(error) => {
+            return tracing::debug!(error, "it is not known what killed clusters have left");
+        }
     };
     for (owner, estate) in estates {
         if is_free(&owner, &estate, Owner::life) {
@@ -53,7 +58,10 @@ pub(crate) async fn abandoned(docker: &Docker) {
             remove(docker, &estate).await;
         }
     }
-    for folder in tokio::task::spawn_blocking(|| folders(&std::env::temp_dir())).await.unwrap_or_default() {
+    for folder in tokio::task::spawn_blocking(|| folders(&std::env::temp_dir()))
+        .await
+        .unwrap_or_default()
+    {
         if let Err(error) = machine::remove(docker, machine::ABANDONED, folder.clone()).await {
             tracing::debug!(path = %folder.display(), error, "a folder that nobody needs is not removed");
         }
@@ -71,25 +79,46 @@ fn is_free(owner: &Owner, estate: &Estate, life: impl Fn(&Owner) -> Life) -> boo
 }
 
 async fn estates(docker: &Docker) -> Result<BTreeMap<Owner, Estate>, String> {
-    let filters = || Some(HashMap::from([("label".to_owned(), vec![labels::OWNER.to_owned()])]));
+    let filters = || {
+        Some(HashMap::from([(
+            "label".to_owned(),
+            vec![labels::OWNER.to_owned()],
+        )]))
+    };
     let failed = |error: bollard::errors::Error| sentence(&error);
     let mut estates: BTreeMap<Owner, Estate> = BTreeMap::new();
-    let containers = ListContainersOptions { all: true, filters: filters(), ..ListContainersOptions::default() };
-    for found in docker.list_containers(Some(containers)).await.map_err(failed)? {
+    let containers = ListContainersOptions {
+        all: true,
+        filters: filters(),
+        ..ListContainersOptions::default()
+    };
+    for found in docker
+        .list_containers(Some(containers))
+        .await
+        .map_err(failed)?
+    {
         if let (Some(owner), Some(id)) = (owner_of(found.labels.as_ref()), found.id) {
             let runs = found.state.is_some_and(watch::is_alive);
             let estate = estates.entry(owner).or_default();
             estate.containers.push((id, runs));
-            estate.pods.extend(found.labels.as_ref().and_then(labels::pod));
+            estate
+                .pods
+                .extend(found.labels.as_ref().and_then(labels::pod));
         }
     }
-    let volumes = docker.list_volumes(Some(ListVolumesOptions { filters: filters() })).await.map_err(failed)?;
+    let volumes = docker
+        .list_volumes(Some(ListVolumesOptions { filters: filters() }))
+        .await
+        .map_err(failed)?;
     for found in volumes.volumes.into_iter().flatten() {
         if let Some(owner) = owner_of(Some(&found.labels)) {
             estates.entry(owner).or_default().volumes.push(found.name);
         }
     }
-    let networks = docker.list_networks(Some(ListNetworksOptions { filters: filters() })).await.map_err(failed)?;
+    let networks = docker
+        .list_networks(Some(ListNetworksOptions { filters: filters() }))
+        .await
+        .map_err(failed)?;
     for found in networks {
         if let (Some(owner), Some(id)) = (owner_of(found.labels.as_ref()), found.id) {
             estates.entry(owner).or_default().networks.push(id);
@@ -100,23 +129,39 @@ async fn estates(docker: &Docker) -> Result<BTreeMap<Owner, Estate>, String> {
 
 /// The owner that labels name, where they are Coracle's in all else.
 pub(crate) fn owner_of(labels: Option<&Labels>) -> Option<Owner> {
-    let labels = labels.filter(|labels| labels.contains_key(labels::CLUSTER) && labels.contains_key(labels::NODE))?;
+    let labels = labels.filter(|labels| {
+        labels.contains_key(labels::CLUSTER) && labels.contains_key(labels::NODE)
+    })?;
     Owner::parse(labels.get(labels::OWNER)?)
 }
 
 async fn remove(docker: &Docker, estate: &Estate) {
     let ids: Vec<String> = estate.containers.iter().map(|(id, _)| id.clone()).collect();
     let containers = stream::iter(ids).map(|id| async move { watch::remove(docker, &id).await });
-    containers.buffer_unordered(REMOVED_AT_ONCE).for_each(|_| async {}).await;
+    containers
+        .buffer_unordered(REMOVED_AT_ONCE)
+        .for_each(|_| async {})
+        .await;
     cgroup::remove(estate.pods.clone()).await;
     for volume in &estate.volumes {
-        if let Err(error) = docker.remove_volume(volume, Some(RemoveVolumeOptions { force: true })).await {
-            tracing::debug!(volume, error = sentence(&error), "a volume that nobody needs is not removed yet");
+        if let Err(error) = docker
+            .remove_volume(volume, Some(RemoveVolumeOptions { force: true }))
+            .await
+        {
+            tracing::debug!(
+                volume,
+                error = sentence(&error),
+                "a volume that nobody needs is not removed yet"
+            );
         }
     }
     for network in &estate.networks {
         if let Err(error) = docker.remove_network(network).await {
-            tracing::debug!(network, error = sentence(&error), "a network that nobody needs is not removed yet");
+            tracing::debug!(
+                network,
+                error = sentence(&error),
+                "a network that nobody needs is not removed yet"
+            );
         }
     }
 }
@@ -129,11 +174,14 @@ fn folders(parent: &Path) -> Vec<PathBuf> {
     let mut abandoned = Vec::new();
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let path = entry.path();
-        let is_ours = std::fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir() && Some(found.uid()) == user);
+        let is_ours = std::fs::symlink_metadata(&path)
+            .is_ok_and(|found| found.is_dir() && Some(found.uid()) == user);
         if !is_ours || !entry.file_name().to_string_lossy().starts_with(FOLDER) {
             continue;
         }
-        let owner = std::fs::read_to_string(path.join(OWNER_FILE)).ok().and_then(|text| Owner::parse(text.trim()));
+        let owner = std::fs::read_to_string(path.join(OWNER_FILE))
+            .ok()
+            .and_then(|text| Owner::parse(text.trim()));
         if owner.is_some_and(|owner| owner.life() != Life::Living) {
             abandoned.push(path);
         }
@@ -146,7 +194,10 @@ mod tests {
     use super::*;
 
     fn labels(pairs: &[(&str, &str)]) -> Labels {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
@@ -154,17 +205,28 @@ mod tests {
         let cluster = (labels::CLUSTER, "c");
         let node = (labels::NODE, "n");
         let owner = (labels::OWNER, "m/b/1/2/3");
-        assert_eq!(owner_of(Some(&labels(&[cluster, node, owner]))).unwrap().to_string(), "m/b/1/2/3");
+        assert_eq!(
+            owner_of(Some(&labels(&[cluster, node, owner])))
+                .unwrap()
+                .to_string(),
+            "m/b/1/2/3"
+        );
         assert_eq!(owner_of(Some(&labels(&[cluster, owner]))), None);
         assert_eq!(owner_of(Some(&labels(&[cluster, node]))), None);
-        assert_eq!(owner_of(Some(&labels(&[cluster, node, (labels::OWNER, "2")]))), None);
+        assert_eq!(
+            owner_of(Some(&labels(&[cluster, node, (labels::OWNER, "2")]))),
+            None
+        );
         assert_eq!(owner_of(None), None);
     }
 
     #[test]
     fn what_runs_is_not_from_before_the_boot() {
         let owner = Owner::parse("m/b/1/2/3").unwrap();
-        let estate = |runs| Estate { containers: vec![("a".into(), false), ("b".into(), runs)], ..Estate::default() };
+        let estate = |runs| Estate {
+            containers: vec![("a".into(), false), ("b".into(), runs)],
+            ..Estate::default()
+        };
         let is_free = |runs, life| is_free(&owner, &estate(runs), |_| life);
         assert!(is_free(true, Life::Ended) && is_free(false, Life::Ended));
         assert!(is_free(false, Life::BeforeBoot) && !is_free(true, Life::BeforeBoot));
@@ -175,7 +237,10 @@ mod tests {
     fn folders_of_processes_that_are_gone_are_found_and_no_others() {
         let parent = tempfile::tempdir().unwrap();
         let own = Owner::of_this_process().unwrap().to_string();
-        let gone = own.rsplit_once('/').map(|(process, _)| format!("{process}/1")).unwrap();
+        let gone = own
+            .rsplit_once('/')
+            .map(|(process, _)| format!("{process}/1"))
+            .unwrap();
         let made = |name: &str, owner: Option<&str>| {
             let folder = parent.path().join(name);
             std::fs::create_dir_all(folder.join("pods/uid")).unwrap();

@@ -1,10 +1,12 @@
-//! The files of a pod: folders that containers mount, and those of the containers themselves (termination message, hosts, resolver).
+//! The files of a pod: folders that containers mount, and those of the containers themselves
+//! (termination message, hosts, resolver).
 //!
-//! Projected files change as under a kubelet. A container sees links through `..data`, and one rename points `..data` at a new folder.
-//! So a reader sees all old contents or all new ones.
+//! Projected files change as under a kubelet. A container sees links through `..data`, and one
+//! rename points `..data` at a new folder. So a reader sees all old contents or all new ones.
 //!
-//! A container may put links into a volume that it writes to, at any moment. So the path of a `subPath` in such a volume is never looked up
-//! here and mounted later. The part is pinned ([`pins`]), or Docker Engine gets the volume and finds the part without leaving it.
+//! A container may put links into a volume that it writes to, at any moment. So the path of a
+//! `subPath` in such a volume is never looked up here and mounted later. The part is pinned
+//! ([`pins`]), or Docker Engine gets the volume and finds the part without leaving it.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -12,7 +14,9 @@ use std::fs;
 use std::io::{
     Read as _, Write as _, {self},
 };
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink,
+};
 use std::path::{Component, Path, PathBuf};
 
 pub(crate) mod image;
@@ -20,8 +24,8 @@ pub(crate) mod pins;
 pub(crate) mod protected;
 
 use coracle_runtime::{
-    ContainerError, ContainerSpec, FsGroupChangePolicy, Mount, Propagation, Sandbox, StorageUse, VolumeFile,
-    VolumeSource,
+    ContainerError, ContainerSpec, FsGroupChangePolicy, Mount, Propagation, Sandbox, StorageUse,
+    VolumeFile, VolumeSource,
 };
 use coracle_sandbox::usage::measure_volumes;
 use pins::Pins;
@@ -36,9 +40,19 @@ const DATA_NEXT: &str = "..data_next";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Mounted {
     /// A path of the node.
-    Path { host: PathBuf, path: String, read_only: bool, propagation: Propagation },
+    Path {
+        host: PathBuf,
+        path: String,
+        read_only: bool,
+        propagation: Propagation,
+    },
     /// A volume of Docker's, or the part of it that this path in it leads to.
-    Volume { name: String, part: Option<String>, path: String, read_only: bool },
+    Volume {
+        name: String,
+        part: Option<String>,
+        path: String,
+        read_only: bool,
+    },
     /// An empty, read-only folder that hides the files below it.
     Empty { path: String },
 }
@@ -53,10 +67,22 @@ pub(crate) struct HostPath {
 
 impl HostPath {
     /// The folder whose files get a pod's `fsGroup`. `None`: the policy leaves them alone.
-    pub(crate) fn for_group(&self, group: u32, policy: FsGroupChangePolicy) -> Result<Option<PathBuf>, String> {
+    pub(crate) fn for_group(
+        &self,
+        group: u32,
+        policy: FsGroupChangePolicy,
+    ) -> Result<Option<PathBuf>, String> {
         let folder = fs::canonicalize(&self.path).map_err(at("read", &self.path))?;
-        if self.protected.iter().flat_map(fs::canonicalize).any(|path| path.starts_with(&folder)) {
-            return Err(format!("fsGroup would change the node's own files in {}", folder.display()));
+        if self
+            .protected
+            .iter()
+            .flat_map(fs::canonicalize)
+            .any(|path| path.starts_with(&folder))
+        {
+            return Err(format!(
+                "fsGroup would change the node's own files in {}",
+                folder.display()
+            ));
         }
         let found = fs::metadata(&folder).map_err(at("read", &folder))?;
         let matches = found.gid() == group && found.mode() & 0o2770 == 0o2770;
@@ -75,14 +101,19 @@ pub(crate) enum Backing {
     Host(HostPath),
     /// In memory: a volume of Docker's.
     Memory(Memory),
-    /// A folder that containers write to, which Docker has as a volume of this name as well: its parts are mounted through that.
+    /// A folder that containers write to, which Docker has as a volume of this name as well: its
+    /// parts are mounted through that.
     Shared { folder: PathBuf, name: String },
 }
 
 impl Backing {
     /// The volume of Docker's that it is.
     pub(crate) fn memory(&self) -> Option<&Memory> {
-        if let Self::Memory(memory) = self { Some(memory) } else { None }
+        if let Self::Memory(memory) = self {
+            Some(memory)
+        } else {
+            None
+        }
     }
 }
 
@@ -104,12 +135,16 @@ impl PodDir {
     /// Makes the folder, the hosts file and the resolver's.
     pub(crate) fn create(&self, sandbox: &Sandbox) -> Result<(), String> {
         private_dir(&self.0).map_err(at("make", &self.0))?;
-        let files = [("hosts", hosts(sandbox)), ("resolv.conf", resolver(sandbox))];
+        let files = [
+            ("hosts", hosts(sandbox)),
+            ("resolv.conf", resolver(sandbox)),
+        ];
         for (name, text) in files {
             let path = self.0.join(name);
             // In place: containers have the file itself mounted.
             fs::write(&path, text).map_err(at("write", &path))?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).map_err(at("write", &path))?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o644))
+                .map_err(at("write", &path))?;
         }
         Ok(())
     }
@@ -154,7 +189,12 @@ impl PodDir {
                 replace_files(&folder, files, group)?;
                 Ok(Backing::Given(folder))
             }
-            VolumeSource::HostPath { path, expects, protected, .. } => {
+            VolumeSource::HostPath {
+                path,
+                expects,
+                protected,
+                ..
+            } => {
                 protected::check(Path::new(path), protected)?;
                 host_path(Path::new(path), expects)?;
                 Ok(Backing::Host(HostPath {
@@ -173,7 +213,9 @@ impl PodDir {
         place_of: impl Fn(&str) -> Option<Backing>,
         pins: Option<&Pins>,
     ) -> Result<Vec<Mounted>, ContainerError> {
-        let message = self.create_termination_message(spec).map_err(ContainerError::Create)?;
+        let message = self
+            .create_termination_message(spec)
+            .map_err(ContainerError::Create)?;
         let is_mounted = |path: &str| spec.mounts.iter().any(|mount| same_path(&mount.path, path));
         let own = |host: PathBuf, path: &str, read_only| Mounted::Path {
             host,
@@ -188,7 +230,8 @@ impl PodDir {
             }
         }
         for mount in &spec.mounts {
-            let place = place_of(&mount.volume).ok_or_else(|| format!("volume {:?} is not there", mount.volume));
+            let place = place_of(&mount.volume)
+                .ok_or_else(|| format!("volume {:?} is not there", mount.volume));
             let resolved = place.and_then(|place| resolve(mount, place, pins));
             mounted.push(resolved.map_err(|why| ContainerError::of_mount(mount, why))?);
         }
@@ -200,7 +243,10 @@ impl PodDir {
 
     fn container(&self, spec_container: &str, instance: u32) -> Result<PathBuf, String> {
         let name = one_component(spec_container)?;
-        Ok(self.0.join("containers").join(format!("{}-{instance}", name.display())))
+        Ok(self
+            .0
+            .join("containers")
+            .join(format!("{}-{instance}", name.display())))
     }
 
     /// Makes the empty file for an instance's termination message, and returns its path.
@@ -210,15 +256,23 @@ impl PodDir {
         let message = directory.join("termination-message");
         fs::write(&message, b"").map_err(at("write", &message))?;
         // Any user of the container may write it.
-        fs::set_permissions(&message, fs::Permissions::from_mode(0o666)).map_err(at("write", &message))?;
+        fs::set_permissions(&message, fs::Permissions::from_mode(0o666))
+            .map_err(at("write", &message))?;
         Ok(message)
     }
 
     /// An instance's termination message.
     pub(crate) fn termination_message(&self, container: &str, instance: u32) -> Option<String> {
-        let path = self.container(container, instance).ok()?.join("termination-message");
+        let path = self
+            .container(container, instance)
+            .ok()?
+            .join("termination-message");
         let mut bytes = Vec::new();
-        fs::File::open(path).ok()?.take(TERMINATION_MESSAGE_MAX).read_to_end(&mut bytes).ok()?;
+        fs::File::open(path)
+            .ok()?
+            .take(TERMINATION_MESSAGE_MAX)
+            .read_to_end(&mut bytes)
+            .ok()?;
         (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned())
     }
 
@@ -239,18 +293,30 @@ fn resolve(mount: &Mount, place: Backing, pins: Option<&Pins>) -> Result<Mounted
         (Backing::Memory(memory), _) => return resolve_memory(mount, memory, pins),
         (Backing::Given(path), None) => (path, true),
         (Backing::Given(path), Some(sub_path)) => (given_file(&path, sub_path)?, true),
-        (Backing::Folder(path) | Backing::Host(HostPath { path, .. }) | Backing::Shared { folder: path, .. }, None) => {
-            (path, false)
+        (
+            Backing::Folder(path)
+            | Backing::Host(HostPath { path, .. })
+            | Backing::Shared { folder: path, .. },
+            None,
+        ) => (path, false),
+        (Backing::Shared { folder, name }, Some(sub_path)) => {
+            return part_of(mount, name, Some(&folder), sub_path);
         }
-        (Backing::Shared { folder, name }, Some(sub_path)) => return part_of(mount, name, Some(&folder), sub_path),
-        (Backing::Folder(path) | Backing::Host(HostPath { path, .. }), Some(sub_path)) => match pins {
-            Some(pins) => (pinned(pins, &path, sub_path)?, false),
-            None => return Err(without_parts(mount)),
-        },
+        (Backing::Folder(path) | Backing::Host(HostPath { path, .. }), Some(sub_path)) => {
+            match pins {
+                Some(pins) => (pinned(pins, &path, sub_path)?, false),
+                None => return Err(without_parts(mount)),
+            }
+        }
     };
     let path = mount.path.clone();
     let propagation = mount.propagation;
-    Ok(Mounted::Path { host, path, read_only: mount.read_only || given, propagation })
+    Ok(Mounted::Path {
+        host,
+        path,
+        read_only: mount.read_only || given,
+        propagation,
+    })
 }
 
 /// The same for a volume in memory.
@@ -258,19 +324,28 @@ fn resolve_memory(mount: &Mount, memory: Memory, pins: Option<&Pins>) -> Result<
     let path = mount.path.clone();
     let read_only = mount.read_only;
     let Some(sub_path) = &mount.sub_path else {
-        return Ok(Mounted::Volume { name: memory.name, part: None, path, read_only });
+        return Ok(Mounted::Volume {
+            name: memory.name,
+            part: None,
+            path,
+            read_only,
+        });
     };
     match (pins, &memory.folder) {
-        (Some(pins), Some(folder)) => {
-            Ok(Mounted::Path { host: pinned(pins, folder, sub_path)?, path, read_only, propagation: mount.propagation })
-        }
+        (Some(pins), Some(folder)) => Ok(Mounted::Path {
+            host: pinned(pins, folder, sub_path)?,
+            path,
+            read_only,
+            propagation: mount.propagation,
+        }),
         _ if memory.has_parts => part_of(mount, memory.name, memory.folder.as_deref(), sub_path),
         _ => Err(without_parts(mount)),
     }
 }
 
 fn pinned(pins: &Pins, volume: &Path, sub_path: &str) -> Result<PathBuf, String> {
-    pins.pin(volume, relative(sub_path)?).map_err(|error| outside(sub_path, &error))
+    pins.pin(volume, relative(sub_path)?)
+        .map_err(|error| outside(sub_path, &error))
 }
 
 fn outside(sub_path: &str, error: &io::Error) -> String {
@@ -287,19 +362,35 @@ fn without_parts(mount: &Mount) -> String {
     )
 }
 
-/// A part of one of Docker's volumes; made as a folder where it is missing and this process sees the volume.
-fn part_of(mount: &Mount, name: String, folder: Option<&Path>, sub_path: &str) -> Result<Mounted, String> {
+/// A part of one of Docker's volumes; made as a folder where it is missing and this process sees
+/// the volume.
+fn part_of(
+    mount: &Mount,
+    name: String,
+    folder: Option<&Path>,
+    sub_path: &str,
+) -> Result<Mounted, String> {
     if mount.propagation != Propagation::None {
-        return Err(format!("mountPropagation of a subPath is not supported (volume {:?})", mount.volume));
+        return Err(format!(
+            "mountPropagation of a subPath is not supported (volume {:?})",
+            mount.volume
+        ));
     }
     let part = relative(sub_path)?;
     if let Some(folder) = folder {
         let volume = cap_std::fs::Dir::open_ambient_dir(folder, cap_std::ambient_authority());
-        volume.and_then(|volume| pins::make(&volume, part)).map_err(|error| outside(sub_path, &error))?;
+        volume
+            .and_then(|volume| pins::make(&volume, part))
+            .map_err(|error| outside(sub_path, &error))?;
     }
     let part = Some(part.to_string_lossy().into_owned());
     let path = mount.path.clone();
-    Ok(Mounted::Volume { name, part, path, read_only: mount.read_only })
+    Ok(Mounted::Volume {
+        name,
+        part,
+        path,
+        read_only: mount.read_only,
+    })
 }
 
 /// A file or folder of a volume that containers only read.
@@ -320,17 +411,34 @@ fn host_path(path: &Path, expects: &str) -> Result<(), String> {
     let shown = path.display();
     let kind = || fs::metadata(path).map(|found| found.file_type()).ok();
     let check = |is: bool, what: &str| {
-        if is { Ok(()) } else { Err(format!("hostPath type check failed: {shown} is not a {what}")) }
+        if is {
+            Ok(())
+        } else {
+            Err(format!(
+                "hostPath type check failed: {shown} is not a {what}"
+            ))
+        }
     };
     match expects {
-        "DirectoryOrCreate" if kind().is_none() => fs::create_dir_all(path).map_err(at("make", path)),
+        "DirectoryOrCreate" if kind().is_none() => {
+            fs::create_dir_all(path).map_err(at("make", path))
+        }
         "FileOrCreate" if kind().is_none() => fs::write(path, b"").map_err(at("make", path)),
-        "Directory" | "DirectoryOrCreate" => check(kind().is_some_and(|kind| kind.is_dir()), "directory"),
+        "Directory" | "DirectoryOrCreate" => {
+            check(kind().is_some_and(|kind| kind.is_dir()), "directory")
+        }
         "File" | "FileOrCreate" => check(kind().is_some_and(|kind| kind.is_file()), "file"),
         "Socket" => check(kind().is_some_and(|kind| kind.is_socket()), "socket file"),
-        "CharDevice" => check(kind().is_some_and(|kind| kind.is_char_device()), "character device"),
-        "BlockDevice" => check(kind().is_some_and(|kind| kind.is_block_device()), "block device"),
-        // Docker mounts only existing paths; engines without Kubernetes make a folder, and so do kubelets.
+        "CharDevice" => check(
+            kind().is_some_and(|kind| kind.is_char_device()),
+            "character device",
+        ),
+        "BlockDevice" => check(
+            kind().is_some_and(|kind| kind.is_block_device()),
+            "block device",
+        ),
+        // Docker mounts only existing paths; engines without Kubernetes make a folder, and so do
+        // kubelets.
         _ if kind().is_none() => fs::create_dir_all(path).map_err(at("make", path)),
         _ => Ok(()),
     }
@@ -341,18 +449,32 @@ fn replace_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
     fs::create_dir_all(folder).map_err(at("make", folder))?;
     own(folder, group, 0o755)?;
     let current = fs::read_link(folder.join(DATA)).ok();
-    if current.as_ref().is_some_and(|current| is_same(&folder.join(current), files)) {
+    if current
+        .as_ref()
+        .is_some_and(|current| is_same(&folder.join(current), files))
+    {
         return Ok(());
     }
     let next = next_name(current.as_deref());
     let fresh = folder.join(&next);
     fs::remove_dir_all(&fresh)
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+        .or_else(|error| {
+            if error.kind() == io::ErrorKind::NotFound {
+                Ok(())
+            } else {
+                Err(error)
+            }
+        })
         .map_err(at("clear", &fresh))?;
-    fs::DirBuilder::new().mode(0o755).create(&fresh).map_err(at("make", &fresh))?;
-    // The group comes with the volume's folder. To set the mode would take it from a process that is not of the group.
+    fs::DirBuilder::new()
+        .mode(0o755)
+        .create(&fresh)
+        .map_err(at("make", &fresh))?;
+    // The group comes with the volume's folder. To set the mode would take it from a process that
+    // is not of the group.
     if mode_of(&fresh)? & 0o777 != 0o755 {
-        fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755)).map_err(at("make", &fresh))?;
+        fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755))
+            .map_err(at("make", &fresh))?;
     }
     for file in files {
         write_file(&fresh, file, group)?;
@@ -362,7 +484,10 @@ fn replace_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
     let _ = fs::remove_file(&link);
     symlink(&next, &link).map_err(at("make", &link))?;
     fs::rename(&link, &data).map_err(at("replace", &data))?;
-    let names: BTreeSet<&str> = files.iter().filter_map(|file| file.path.split('/').next()).collect();
+    let names: BTreeSet<&str> = files
+        .iter()
+        .filter_map(|file| file.path.split('/').next())
+        .collect();
     show(folder, &names)?;
     if let Some(old) = current {
         let old = folder.join(old);
@@ -373,7 +498,11 @@ fn replace_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
 
 /// The other of two names, so that the visible folder is never written to.
 fn next_name(current: Option<&Path>) -> String {
-    if current == Some(Path::new("..0")) { "..1".into() } else { "..0".into() }
+    if current == Some(Path::new("..0")) {
+        "..1".into()
+    } else {
+        "..0".into()
+    }
 }
 
 fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(), String> {
@@ -382,8 +511,15 @@ fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(),
         fs::create_dir_all(parent).map_err(at("make", parent))?;
     }
     let mut options = fs::OpenOptions::new();
-    let mut opened = options.write(true).create_new(true).mode(0o600).open(&path).map_err(at("write", &path))?;
-    opened.write_all(&file.contents).map_err(at("write", &path))?;
+    let mut opened = options
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)
+        .map_err(at("write", &path))?;
+    opened
+        .write_all(&file.contents)
+        .map_err(at("write", &path))?;
     let owner = file.owner.filter(|_| crate::machine::gives_away());
     let mode = if owner.is_some() { 0o600 } else { file.mode };
     // The pod's group may read it, regardless of the volume's mode.
@@ -414,13 +550,23 @@ fn show(folder: &Path, names: &BTreeSet<&str>) -> Result<(), String> {
 
 /// Whether a folder has exactly these files.
 fn is_same(folder: &Path, files: &[VolumeFile]) -> bool {
-    let same = |file: &VolumeFile| fs::read(folder.join(&file.path)).is_ok_and(|found| found == file.contents);
+    let same = |file: &VolumeFile| {
+        fs::read(folder.join(&file.path)).is_ok_and(|found| found == file.contents)
+    };
     files.iter().all(same) && count(folder) == files.len()
 }
 
 fn count(folder: &Path) -> usize {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.map(|entry| if entry.path().is_dir() { count(&entry.path()) } else { 1 }).sum()
+    entries
+        .map(|entry| {
+            if entry.path().is_dir() {
+                count(&entry.path())
+            } else {
+                1
+            }
+        })
+        .sum()
 }
 
 /// Sets the group and mode of a volume's folder. New files inherit the group.
@@ -437,20 +583,30 @@ fn own(folder: &Path, group: Option<u32>, mode: u32) -> Result<(), String> {
 }
 
 fn mode_of(path: &Path) -> Result<u32, String> {
-    fs::metadata(path).map(|found| found.mode()).map_err(at("read", path))
+    fs::metadata(path)
+        .map(|found| found.mode())
+        .map_err(at("read", path))
 }
 
 /// `/etc/hosts` of a pod.
 fn hosts(sandbox: &Sandbox) -> String {
     if sandbox.namespaces.host_network {
         let own = fs::read_to_string("/etc/hosts").unwrap_or_default();
-        return format!("# Kubernetes-managed hosts file (host network).\n{own}{}", aliases(sandbox));
+        return format!(
+            "# Kubernetes-managed hosts file (host network).\n{own}{}",
+            aliases(sandbox)
+        );
     }
     let mut text =
         "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
                     fe00::0\tip6-localnet\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n"
             .to_owned();
-    let _ = writeln!(text, "{}\t{}", sandbox.address, sandbox.host_names.join("\t"));
+    let _ = writeln!(
+        text,
+        "{}\t{}",
+        sandbox.address,
+        sandbox.host_names.join("\t")
+    );
     text + &aliases(sandbox)
 }
 
@@ -458,8 +614,14 @@ fn aliases(sandbox: &Sandbox) -> String {
     if sandbox.hosts.is_empty() {
         return String::new();
     }
-    let lines = sandbox.hosts.iter().map(|alias| format!("{}\t{}\n", alias.address, alias.names.join("\t")));
-    format!("\n# Entries added by HostAliases.\n{}", lines.collect::<String>())
+    let lines = sandbox
+        .hosts
+        .iter()
+        .map(|alias| format!("{}\t{}\n", alias.address, alias.names.join("\t")));
+    format!(
+        "\n# Entries added by HostAliases.\n{}",
+        lines.collect::<String>()
+    )
 }
 
 /// `/etc/resolv.conf` of a pod.
@@ -469,7 +631,10 @@ fn resolver(sandbox: &Sandbox) -> String {
     if !resolver.searches.is_empty() {
         let _ = writeln!(text, "search {}", resolver.searches.join(" "));
     }
-    resolver.nameservers.iter().for_each(|server| _ = writeln!(text, "nameserver {server}"));
+    resolver
+        .nameservers
+        .iter()
+        .for_each(|server| _ = writeln!(text, "nameserver {server}"));
     if !resolver.options.is_empty() {
         let _ = writeln!(text, "options {}", resolver.options.join(" "));
     }
@@ -478,7 +643,10 @@ fn resolver(sandbox: &Sandbox) -> String {
 
 /// Makes a folder that only its owner reads, and those above it.
 pub(crate) fn private_dir(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
 }
 
 fn at(what: &str, path: &Path) -> impl FnOnce(io::Error) -> String + use<> {
@@ -493,12 +661,18 @@ fn same_path(one: &str, other: &str) -> bool {
 /// A name that is one part of a path.
 pub(crate) fn one_component(name: &str) -> Result<&Path, String> {
     let path = relative(name)?;
-    if path.components().count() == 1 { Ok(path) } else { Err(format!("{name:?} is not a valid name")) }
+    if path.components().count() == 1 {
+        Ok(path)
+    } else {
+        Err(format!("{name:?} is not a valid name"))
+    }
 }
 
 /// A path without a root and without `..`.
 fn relative(path: &str) -> Result<&Path, String> {
-    let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
+    let inside = Path::new(path)
+        .components()
+        .all(|part| matches!(part, Component::Normal(_)));
     if inside && !path.is_empty() {
         Ok(Path::new(path))
     } else {

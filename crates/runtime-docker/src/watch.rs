@@ -1,4 +1,5 @@
-//! Watches containers through Docker's events, and lists all of ours again after each disconnection.
+//! Watches containers through Docker's events, and lists all of ours again after each
+//! disconnection.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bollard::Docker;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, EventMessage};
 use bollard::query_parameters::{
-    EventsOptions, InspectContainerOptions, KillContainerOptions, ListContainersOptions, RemoveContainerOptions,
+    EventsOptions, InspectContainerOptions, KillContainerOptions, ListContainersOptions,
+    RemoveContainerOptions,
 };
 use coracle_api::Uid;
 use coracle_runtime::{ContainerId, Exit, RuntimeEvent, RuntimeKind};
@@ -19,18 +21,24 @@ use crate::engine::{is_missing, pause, sentence};
 use crate::shared::{Shared, State, Tracked, lost};
 use crate::{labels, sweep};
 
-/// How long the end of a container waits for the rest of its output to be read: a following client hears nothing after the end.
+/// How long the end of a container waits for the rest of its output to be read: a following client
+/// hears nothing after the end.
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
 /// How long the end of a killed container with a memory limit waits for a late OOM event.
 const OOM_EVENT_WAIT: Duration = Duration::from_millis(500);
 /// The message for a container that another client of the Engine removed.
 const REMOVED: &str = "the container was removed from Docker by somebody else";
 
-/// Keeps the connection, and reports events, until the runtime goes. `looked` is told once the Engine was looked for.
+/// Keeps the connection, and reports events, until the runtime goes. `looked` is told once the
+/// Engine was looked for.
 ///
-/// After a defect the watch starts again: without the watch the node would hear of no container's end.
+/// After a defect the watch starts again: without the watch the node would hear of no container's
+/// end.
 pub(crate) async fn keep(shared: Arc<Shared>, looked: watch::Sender<bool>) {
-    while tokio::spawn(stay_connected(Arc::clone(&shared), looked.clone())).await.is_err_and(|end| end.is_panic()) {
+    while tokio::spawn(stay_connected(Arc::clone(&shared), looked.clone()))
+        .await
+        .is_err_and(|end| end.is_panic())
+    {
         tracing::error!("a defect ended the watch over Docker Engine, which starts again");
         shared.doubt(None);
         pause().await;
@@ -42,10 +50,16 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
     let mut swept = false;
     loop {
         let connected = shared.engine.connect().await;
-        let health = connected.as_ref().map(|(_, version)| version.clone()).map_err(Clone::clone);
+        let health = connected
+            .as_ref()
+            .map(|(_, version)| version.clone())
+            .map_err(Clone::clone);
         if told.as_ref() != Some(&health) {
             told = Some(health.clone());
-            shared.tell(RuntimeEvent::Health { runtime: RuntimeKind::Container, result: health });
+            shared.tell(RuntimeEvent::Health {
+                runtime: RuntimeKind::Container,
+                result: health,
+            });
         }
         if let Ok((docker, _)) = connected {
             *shared.network_ready.lock().await = false;
@@ -54,7 +68,12 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
                 let docker = docker.clone();
                 let shared = Arc::clone(&shared);
                 tokio::spawn(async move {
-                    if let Some(root) = docker.info().await.ok().and_then(|info| info.docker_root_dir) {
+                    if let Some(root) = docker
+                        .info()
+                        .await
+                        .ok()
+                        .and_then(|info| info.docker_root_dir)
+                    {
                         shared.engine.root.get_or_init(|| root.into());
                     }
                     drop(shared);
@@ -63,7 +82,10 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
             }
             follow(&shared, &docker).await;
             shared.doubt(None);
-            shared.engine.lost(format!("Docker Engine at {} has gone away", shared.engine.socket()));
+            shared.engine.lost(format!(
+                "Docker Engine at {} has gone away",
+                shared.engine.socket()
+            ));
         }
         looked.send_replace(true);
         pause().await;
@@ -76,8 +98,16 @@ async fn follow(shared: &Arc<Shared>, docker: &Docker) {
     filters.insert("type".into(), vec!["container".into()]);
     filters.insert("event".into(), vec!["die".into(), "destroy".into()]);
     // Events start before the listing, so none falls between the two. Duplicates are ignored.
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().to_string();
-    let options = EventsOptions { since: Some(since), until: None, filters: Some(filters) };
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+        .to_string();
+    let options = EventsOptions {
+        since: Some(since),
+        until: None,
+        filters: Some(filters),
+    };
     let mut events = std::pin::pin!(docker.events(Some(options)));
     let looking = {
         let shared = Arc::clone(shared);
@@ -97,16 +127,32 @@ async fn follow(shared: &Arc<Shared>, docker: &Docker) {
 }
 
 /// Everything that is ours, by Docker's id.
-pub(crate) async fn list(shared: &Shared, docker: &Docker) -> Result<HashMap<String, ContainerSummary>, String> {
+pub(crate) async fn list(
+    shared: &Shared,
+    docker: &Docker,
+) -> Result<HashMap<String, ContainerSummary>, String> {
     let filters = Some(labels::filter(&shared.options, None));
-    let options = ListContainersOptions { all: true, filters, ..ListContainersOptions::default() };
-    let found = docker.list_containers(Some(options)).await.map_err(|error| sentence(&error))?;
-    Ok(found.into_iter().filter_map(|found| Some((found.id.clone()?, found))).collect())
+    let options = ListContainersOptions {
+        all: true,
+        filters,
+        ..ListContainersOptions::default()
+    };
+    let found = docker
+        .list_containers(Some(options))
+        .await
+        .map_err(|error| sentence(&error))?;
+    Ok(found
+        .into_iter()
+        .filter_map(|found| Some((found.id.clone()?, found)))
+        .collect())
 }
 
 /// The pods that containers are of.
 pub(crate) fn pods_of(found: &HashMap<String, ContainerSummary>) -> BTreeSet<Uid> {
-    found.values().filter_map(|found| labels::pod(found.labels.as_ref()?)).collect()
+    found
+        .values()
+        .filter_map(|found| labels::pod(found.labels.as_ref()?))
+        .collect()
 }
 
 /// Compares the Engine's containers with the expected ones.
@@ -125,7 +171,8 @@ async fn look(shared: &Arc<Shared>, docker: &Docker) {
             Some(_) => ended(shared, docker, id, None),
         }
     }
-    // Removes pods that were deleted while the Engine was away. The agent decides about pods from before its first listing.
+    // Removes pods that were deleted while the Engine was away. The agent decides about pods from
+    // before its first listing.
     if !shared.told_existing.load(Ordering::Acquire) {
         return;
     }
@@ -151,7 +198,11 @@ pub(crate) fn is_alive(state: ContainerSummaryStateEnum) -> bool {
 
 /// Removes a container by force. A missing container counts as removed.
 pub(crate) async fn remove(docker: &Docker, id: &str) -> bool {
-    let options = RemoveContainerOptions { force: true, v: true, link: false };
+    let options = RemoveContainerOptions {
+        force: true,
+        v: true,
+        link: false,
+    };
     match docker.remove_container(id, Some(options)).await {
         Ok(()) => true,
         Err(error) if is_missing(&error) => true,
@@ -166,23 +217,35 @@ pub(crate) async fn remove(docker: &Docker, id: &str) -> bool {
 
 fn happened(shared: &Arc<Shared>, docker: &Docker, event: EventMessage) {
     let Some(actor) = event.actor else { return };
-    let (Some(docker_id), Some(attributes)) = (actor.id, actor.attributes) else { return };
+    let (Some(docker_id), Some(attributes)) = (actor.id, actor.attributes) else {
+        return;
+    };
     if !labels::are_ours(&shared.options, &attributes) {
         return;
     }
     let Some(id) = labels::container(&attributes) else {
         return sandbox_ended(shared, docker, &docker_id, &attributes);
     };
-    let code = attributes.get("exitCode").and_then(|code| code.parse().ok());
+    let code = attributes
+        .get("exitCode")
+        .and_then(|code| code.parse().ok());
     match shared.container(&id) {
         Some(tracked) if tracked.docker == docker_id => ended(shared, docker, id, code),
         _ => {}
     }
 }
 
-/// Without its sandbox a pod has no network: its containers end with it, and are started again as their pod says.
-fn sandbox_ended(shared: &Arc<Shared>, docker: &Docker, docker_id: &str, attributes: &HashMap<String, String>) {
-    let Some(pod) = labels::pod(attributes) else { return };
+/// Without its sandbox a pod has no network: its containers end with it, and are started again as
+/// their pod says.
+fn sandbox_ended(
+    shared: &Arc<Shared>,
+    docker: &Docker,
+    docker_id: &str,
+    attributes: &HashMap<String, String>,
+) {
+    let Some(pod) = labels::pod(attributes) else {
+        return;
+    };
     if shared.sandbox(&pod).as_deref() == Some(docker_id) {
         shared.doubt(Some(&pod));
         kill_containers(shared, docker, &pod);
@@ -192,10 +255,16 @@ fn sandbox_ended(shared: &Arc<Shared>, docker: &Docker, docker_id: &str, attribu
 /// Ends the containers of a pod that have lost their network.
 pub(crate) fn kill_containers(shared: &Shared, docker: &Docker, pod: &Uid) {
     shared.host.network_lost(pod);
-    for (_, tracked) in shared.of_pod(pod).into_iter().filter(|(_, tracked)| tracked.state == State::Running) {
+    for (_, tracked) in shared
+        .of_pod(pod)
+        .into_iter()
+        .filter(|(_, tracked)| tracked.state == State::Running)
+    {
         let docker = docker.clone();
         tokio::spawn(async move {
-            let options = KillContainerOptions { signal: "KILL".into() };
+            let options = KillContainerOptions {
+                signal: "KILL".into(),
+            };
             // Ignore the error for a container that does not run.
             let _ = docker.kill_container(&tracked.docker, Some(options)).await;
         });
@@ -216,7 +285,9 @@ pub(crate) fn ended(shared: &Arc<Shared>, docker: &Docker, id: ContainerId, code
 }
 
 async fn tell_end(shared: &Shared, docker: &Docker, id: &ContainerId, code: Option<i32>) {
-    let Some(tracked) = shared.container(id) else { return };
+    let Some(tracked) = shared.container(id) else {
+        return;
+    };
     let mut exit = exit_of(docker, &tracked.docker, code).await;
     drained(tracked).await;
     exit.message = exit.message.or_else(|| last_words(shared, id));
@@ -230,16 +301,30 @@ pub(crate) async fn drained(mut container: Tracked) {
 
 /// A container's termination message.
 pub(crate) fn last_words(shared: &Shared, id: &ContainerId) -> Option<String> {
-    shared.pod_dir(&id.pod).ok()?.termination_message(&id.container, id.instance)
+    shared
+        .pod_dir(&id.pod)
+        .ok()?
+        .termination_message(&id.container, id.instance)
 }
 
-/// On a busy machine Docker 20.10 may hear of an OOM kill after the exit. It then sends the event, but never sets the container's flag.
+/// On a busy machine Docker 20.10 may hear of an OOM kill after the exit. It then sends the event,
+/// but never sets the container's flag.
 async fn has_oom_event(docker: &Docker, id: &str) -> bool {
-    let filters = HashMap::from([("container".into(), vec![id.into()]), ("event".into(), vec!["oom".into()])]);
+    let filters = HashMap::from([
+        ("container".into(), vec![id.into()]),
+        ("event".into(), vec!["oom".into()]),
+    ]);
     // The Engine first repeats the past events that it still has.
-    let options = EventsOptions { since: Some("1".into()), until: None, filters: Some(filters) };
+    let options = EventsOptions {
+        since: Some("1".into()),
+        until: None,
+        filters: Some(filters),
+    };
     let mut events = std::pin::pin!(docker.events(Some(options)));
-    matches!(tokio::time::timeout(OOM_EVENT_WAIT, events.next()).await, Ok(Some(Ok(_))))
+    matches!(
+        tokio::time::timeout(OOM_EVENT_WAIT, events.next()).await,
+        Ok(Some(Ok(_)))
+    )
 }
 
 /// How a container ended, as Docker has it; `code` where it is gone already.
@@ -251,11 +336,19 @@ pub(crate) async fn exit_of(docker: &Docker, id: &str, code: Option<i32>) -> Exi
         message: None,
         log_tail: None,
     };
-    match docker.inspect_container(id, None::<InspectContainerOptions>).await {
+    match docker
+        .inspect_container(id, None::<InspectContainerOptions>)
+        .await
+    {
         Ok(found) => {
             let state = found.state.unwrap_or_default();
-            let code = state.exit_code.map_or_else(|| code.unwrap_or(137), |code| code as i32);
-            let is_limited = found.host_config.and_then(|config| config.memory).is_some_and(|bytes| bytes > 0);
+            let code = state
+                .exit_code
+                .map_or_else(|| code.unwrap_or(137), |code| code as i32);
+            let is_limited = found
+                .host_config
+                .and_then(|config| config.memory)
+                .is_some_and(|bytes| bytes > 0);
             let is_oom_killed = (state.oom_killed == Some(true) && code != 0)
                 || (code == 137 && is_limited && has_oom_event(docker, id).await);
             exit(code, is_oom_killed.then_some("OOMKilled"))

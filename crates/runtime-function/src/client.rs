@@ -25,10 +25,12 @@ type Dial = dyn Fn(Destination) -> BoxFuture<'static, io::Result<Connection>> + 
 
 /// An HTTP client for Services and pods. It is cheap to clone, and is also a `tower::Service`.
 ///
-/// A URL has the form `http://HOST[:PORT]/PATH`, and the port is 80 by default. Each request has its own connection, so a Service
-/// spreads the requests over its ready pods. A request with `Version::HTTP_2` uses HTTP/2 without TLS.
+/// A URL has the form `http://HOST[:PORT]/PATH`, and the port is 80 by default. Each request has
+/// its own connection, so a Service spreads the requests over its ready pods. A request with
+/// `Version::HTTP_2` uses HTTP/2 without TLS.
 ///
-/// The client has no TLS and no timeout, follows no redirect, and never repeats a request. Any status is a response, not an error.
+/// The client has no TLS and no timeout, follows no redirect, and never repeats a request. Any
+/// status is a response, not an error.
 #[derive(Clone)]
 pub struct HttpClient {
     dial: Arc<Dial>,
@@ -38,7 +40,9 @@ pub struct HttpClient {
 pub fn http_client(
     dial: impl Fn(Destination) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync + 'static,
 ) -> HttpClient {
-    HttpClient { dial: Arc::new(dial) }
+    HttpClient {
+        dial: Arc::new(dial),
+    }
 }
 
 impl fmt::Debug for HttpClient {
@@ -54,11 +58,14 @@ impl HttpClient {
     ///
     /// As [`Self::fetch`].
     pub async fn get(&self, url: &str) -> io::Result<Response<Bytes>> {
-        let request = Request::get(url).body(Body::empty()).map_err(|error| invalid(format!("{url:?}: {error}")))?;
+        let request = Request::get(url)
+            .body(Body::empty())
+            .map_err(|error| invalid(format!("{url:?}: {error}")))?;
         self.fetch(request).await
     }
 
-    /// Sends a request, and returns the response with its whole body. A `String` is the simplest body of a request.
+    /// Sends a request, and returns the response with its whole body. A `String` is the simplest
+    /// body of a request.
     ///
     /// # Errors
     ///
@@ -69,16 +76,19 @@ impl HttpClient {
     {
         let (head, body) = self.send(request).await?.into_parts();
         let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| io::Error::other(format!("the body of the response: {error}")))?;
+        let body =
+            body.map_err(|error| io::Error::other(format!("the body of the response: {error}")))?;
         Ok(Response::from_parts(head, body.to_bytes()))
     }
 
-    /// Sends a request, and returns the response as soon as its head has come. `hyper::upgrade::on` takes a response of 101.
+    /// Sends a request, and returns the response as soon as its head has come. `hyper::upgrade::on`
+    /// takes a response of 101.
     ///
     /// # Errors
     ///
-    /// `InvalidInput` for a URL without `http://` and a host. `ConnectionRefused` when nothing listens or no pod is ready.
-    /// `ConnectionAborted` when the connection broke: the server may have acted on the request.
+    /// `InvalidInput` for a URL without `http://` and a host. `ConnectionRefused` when nothing
+    /// listens or no pod is ready. `ConnectionAborted` when the connection broke: the server may
+    /// have acted on the request.
     pub fn send<B>(&self, request: Request<B>) -> BoxFuture<'static, io::Result<Response<Incoming>>>
     where
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -104,31 +114,56 @@ where
     }
 }
 
-fn exchange(dial: Arc<Dial>, request: Request<Body>) -> BoxFuture<'static, io::Result<Response<Incoming>>> {
+fn exchange(
+    dial: Arc<Dial>,
+    request: Request<Body>,
+) -> BoxFuture<'static, io::Result<Response<Incoming>>> {
     Box::pin(async move {
         let uri = request.uri().clone();
         let mut request = request.map(Ending::new);
         let (Some("http"), Some(host)) = (uri.scheme_str(), uri.host()) else {
-            return Err(invalid(format!("\"{uri}\" is not of the form http://HOST[:PORT]/PATH")));
+            return Err(invalid(format!(
+                "\"{uri}\" is not of the form http://HOST[:PORT]/PATH"
+            )));
         };
         // `Uri` takes a port that is out of range, and then reports none.
         let authority = uri.authority().map_or("", |authority| authority.as_str());
-        if authority != uri.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{}", port.as_str())) {
-            return Err(invalid(format!("the URL of {host} has a user name or an invalid port")));
+        if authority
+            != uri.port().map_or_else(
+                || host.to_owned(),
+                |port| format!("{host}:{}", port.as_str()),
+            )
+        {
+            return Err(invalid(format!(
+                "the URL of {host} has a user name or an invalid port"
+            )));
         }
-        let stream =
-            TokioIo::new(dial(Destination { host: host.to_owned(), port: uri.port_u16().unwrap_or(80) }).await?);
+        let stream = TokioIo::new(
+            dial(Destination {
+                host: host.to_owned(),
+                port: uri.port_u16().unwrap_or(80),
+            })
+            .await?,
+        );
         let broken = |error: hyper::Error| {
-            io::Error::new(io::ErrorKind::ConnectionAborted, format!("no response from {authority}: {error}"))
+            io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                format!("no response from {authority}: {error}"),
+            )
         };
         if request.version() == Version::HTTP_2 {
-            let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(broken)?;
+            let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream)
+                .await
+                .map_err(broken)?;
             tokio::spawn(connection);
             return sender.send_request(request).await.map_err(broken);
         }
         let name = HeaderValue::from_str(authority).map_err(|error| invalid(error.to_string()))?;
         request.headers_mut().entry(HOST).or_insert(name);
-        let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
+        let target = uri.query().map_or_else(
+            || uri.path().to_owned(),
+            |query| format!("{}?{query}", uri.path()),
+        );
         *request.uri_mut() = Uri::try_from(target).map_err(|error| invalid(error.to_string()))?;
         let (mut sender, connection) = http1::handshake(stream).await.map_err(broken)?;
         tokio::spawn(connection.with_upgrades());

@@ -9,12 +9,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// A TCP connection in the cluster's network, with tokio's `AsyncRead` and `AsyncWrite`. Within one process it uses no socket.
+/// A TCP connection in the cluster's network, with tokio's `AsyncRead` and `AsyncWrite`. Within one
+/// process it uses no socket.
 ///
-/// `shutdown` closes the writing half. The connections of a function fail when its container ends, whichever task holds them.
+/// `shutdown` closes the writing half. The connections of a function fail when its container ends,
+/// whichever task holds them.
 pub struct Connection {
     stream: Compat<ByteStream>,
-    /// The end of the owner, once for each direction: two tasks may wait, and a future keeps one waker.
+    /// The end of the owner, once for each direction: two tasks may wait, and a future keeps one
+    /// waker.
     ended: [Pin<Box<WaitForCancellationFutureOwned>>; 2],
 }
 
@@ -22,23 +25,43 @@ const READING: usize = 0;
 const WRITING: usize = 1;
 
 /// The result of a dial as a connection that fails once `ended` is cancelled.
-pub fn connection(dialed: Result<ByteStream, OpenError>, ended: &CancellationToken) -> io::Result<Connection> {
-    dialed.map(|stream| Connection::new(stream, ended)).map_err(|OpenError(why)| {
-        let is_refused = why.contains("connection refused");
-        io::Error::new(if is_refused { io::ErrorKind::ConnectionRefused } else { io::ErrorKind::Other }, why)
-    })
+pub fn connection(
+    dialed: Result<ByteStream, OpenError>,
+    ended: &CancellationToken,
+) -> io::Result<Connection> {
+    dialed
+        .map(|stream| Connection::new(stream, ended))
+        .map_err(|OpenError(why)| {
+            let is_refused = why.contains("connection refused");
+            io::Error::new(
+                if is_refused {
+                    io::ErrorKind::ConnectionRefused
+                } else {
+                    io::ErrorKind::Other
+                },
+                why,
+            )
+        })
 }
 
 impl Connection {
     pub(crate) fn new(stream: ByteStream, ended: &CancellationToken) -> Self {
-        Self { stream: stream.compat(), ended: [(); 2].map(|()| Box::pin(ended.clone().cancelled_owned())) }
+        Self {
+            stream: stream.compat(),
+            ended: [(); 2].map(|()| Box::pin(ended.clone().cancelled_owned())),
+        }
     }
 
-    fn live(&mut self, direction: usize, cx: &mut Context<'_>) -> io::Result<Pin<&mut Compat<ByteStream>>> {
+    fn live(
+        &mut self,
+        direction: usize,
+        cx: &mut Context<'_>,
+    ) -> io::Result<Pin<&mut Compat<ByteStream>>> {
         match self.ended[direction].as_mut().poll(cx) {
-            Poll::Ready(()) => {
-                Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection's owner has stopped"))
-            }
+            Poll::Ready(()) => Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the connection's owner has stopped",
+            )),
             Poll::Pending => Ok(Pin::new(&mut self.stream)),
         }
     }
@@ -51,13 +74,21 @@ impl fmt::Debug for Connection {
 }
 
 impl AsyncRead for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         self.live(READING, cx)?.poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.live(WRITING, cx)?.poll_write(cx, bytes)
     }
 

@@ -1,4 +1,5 @@
-//! Commands in a container: `kubectl exec`, and probes and hooks of the kind `exec`. The function's own handler answers them.
+//! Commands in a container: `kubectl exec`, and probes and hooks of the kind `exec`. The function's
+//! own handler answers them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -36,8 +37,13 @@ pub(crate) async fn probe(command: Result<Running, OpenError>, timeout: Duration
     };
     match tokio::time::timeout(timeout, command).await {
         Ok(Ok(_)) => ProbeResult::Success,
-        Ok(Err(output)) => ProbeResult::Failure(output[..output.floor_char_boundary(PROBE_OUTPUT_MAX)].to_owned()),
-        Err(_) => ProbeResult::Failure(format!("command timed out after {}s", timeout.as_secs_f64())),
+        Ok(Err(output)) => {
+            ProbeResult::Failure(output[..output.floor_char_boundary(PROBE_OUTPUT_MAX)].to_owned())
+        }
+        Err(_) => ProbeResult::Failure(format!(
+            "command timed out after {}s",
+            timeout.as_secs_f64()
+        )),
     }
 }
 
@@ -51,7 +57,8 @@ pub(crate) fn session(command: Running, spec: &SessionSpec) -> Session {
             Err(text) if is_stderr == has_stderr => format!("{}\n", text.trim_end()),
             _ => String::new(),
         });
-        let bytes = stream::once(text.map(|text| Ok::<_, std::io::Error>(bytes::Bytes::from(text))));
+        let bytes =
+            stream::once(text.map(|text| Ok::<_, std::io::Error>(bytes::Bytes::from(text))));
         Box::pin(StreamReader::new(bytes).compat()) as ByteReader
     };
     Session {

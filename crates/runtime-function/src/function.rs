@@ -9,7 +9,8 @@ use crate::Context;
 
 /// The result of a function, as the end of its container.
 ///
-/// `()` is 0, and an `i32` is itself. An `Err` is 1, and its text goes to the log and into the termination message.
+/// `()` is 0, and an `i32` is itself. An `Err` is 1, and its text goes to the log and into the
+/// termination message.
 pub trait IntoExitCode {
     /// The exit code, or the text of a failure.
     fn into_exit_code(self) -> Result<i32, String>;
@@ -51,9 +52,15 @@ impl Function {
         F: Future<Output: IntoExitCode> + Send + 'static,
     {
         let run = move |context| -> BoxFuture<'static, _> {
-            Box::pin(futures_util::FutureExt::map(function(context), IntoExitCode::into_exit_code))
+            Box::pin(futures_util::FutureExt::map(
+                function(context),
+                IntoExitCode::into_exit_code,
+            ))
         };
-        Self { run: Arc::new(run), size: size_of::<F>() as u64 }
+        Self {
+            run: Arc::new(run),
+            size: size_of::<F>() as u64,
+        }
     }
 }
 

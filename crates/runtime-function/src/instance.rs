@@ -91,13 +91,21 @@ impl Instance {
         }
     }
 
-    /// Runs the function, whose future has `size` bytes, and reports the start and the end. `false`: it was started before.
-    pub(crate) fn start(self: &Arc<Self>, main: BoxFuture<'static, Result<i32, String>>, size: u64) -> bool {
+    /// Runs the function, whose future has `size` bytes, and reports the start and the end.
+    /// `false`: it was started before.
+    pub(crate) fn start(
+        self: &Arc<Self>,
+        main: BoxFuture<'static, Result<i32, String>>,
+        size: u64,
+    ) -> bool {
         if self.is_started.swap(true, Ordering::Relaxed) {
             return false;
         }
         self.memory_bytes.store(size, Ordering::Relaxed);
-        self.around.host.event(RuntimeEvent::ContainerStarted { id: self.spec.id.clone(), result: Ok(()) });
+        self.around.host.event(RuntimeEvent::ContainerStarted {
+            id: self.spec.id.clone(),
+            result: Ok(()),
+        });
         let limits = self.spec.limits;
         if limits.memory.is_some() || limits.cpu_millis.is_some() || limits.shared.are_set() {
             self.say("coracle: the node does not hold a function to its limits of CPU and memory");
@@ -117,19 +125,33 @@ impl Instance {
         self.ended.cancelled().await;
         self.tasks.close();
         // The next instance must not run beside the destructors of this one.
-        if tokio::time::timeout(BLOCKED_WAIT, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(BLOCKED_WAIT, self.tasks.wait())
+            .await
+            .is_err()
+        {
             self.say("coracle: the function blocks its thread, and continues until its next await");
         }
         let file = self.files.termination_message.clone();
-        let left = tokio::task::spawn_blocking(move || volume::termination_message(&file)).await.ok().flatten();
+        let left = tokio::task::spawn_blocking(move || volume::termination_message(&file))
+            .await
+            .ok()
+            .flatten();
         self.report(left);
         self.reported.cancel();
     }
 
     fn report(&self, message: Option<String>) {
-        let Some(exit) = self.exit.get().cloned() else { return };
-        let exit = Exit { message: message.or(exit.message), ..exit };
-        self.around.host.event(RuntimeEvent::ContainerExited { id: self.spec.id.clone(), exit });
+        let Some(exit) = self.exit.get().cloned() else {
+            return;
+        };
+        let exit = Exit {
+            message: message.or(exit.message),
+            ..exit
+        };
+        self.around.host.event(RuntimeEvent::ContainerExited {
+            id: self.spec.id.clone(),
+            exit,
+        });
     }
 
     /// Runs a task until the container ends. Its panic ends the container.
@@ -139,7 +161,10 @@ impl Instance {
             let measured = poll_fn(|cx| {
                 let began = this.around.measures_cpu.then(Instant::now);
                 let polled = task.as_mut().poll(cx);
-                this.cpu_nanos.fetch_add(began.map_or(0, |began| began.elapsed().as_nanos() as u64), Ordering::Relaxed);
+                this.cpu_nanos.fetch_add(
+                    began.map_or(0, |began| began.elapsed().as_nanos() as u64),
+                    Ordering::Relaxed,
+                );
                 polled
             });
             let panicked = tokio::select! {
@@ -157,7 +182,10 @@ impl Instance {
     fn fail(&self, code: i32, mut message: String) {
         self.say(&message);
         message.truncate(message.floor_char_boundary(TERMINATION_MESSAGE_MAX as usize));
-        self.end(Exit { message: Some(message), ..Exit::of(code) });
+        self.end(Exit {
+            message: Some(message),
+            ..Exit::of(code)
+        });
     }
 
     /// Ends it now. The first exit counts.
@@ -204,11 +232,17 @@ impl Instance {
     }
 
     pub(crate) fn usage(&self) -> Usage {
-        let [cpu_nanos, memory_bytes] = [&self.cpu_nanos, &self.memory_bytes].map(|used| used.load(Ordering::Relaxed));
-        Usage { cpu_nanos, memory_bytes, ..Usage::default() }
+        let [cpu_nanos, memory_bytes] =
+            [&self.cpu_nanos, &self.memory_bytes].map(|used| used.load(Ordering::Relaxed));
+        Usage {
+            cpu_nanos,
+            memory_bytes,
+            ..Usage::default()
+        }
     }
 
-    /// Writes to the log, until the end is reported. A task outside the container may keep a context for longer.
+    /// Writes to the log, until the end is reported. A task outside the container may keep a
+    /// context for longer.
     pub(crate) fn log(&self, stream: LogStream, bytes: &[u8]) {
         if !self.reported.is_cancelled() {
             self.around.host.log(&self.spec.id, stream, bytes);
@@ -217,16 +251,21 @@ impl Instance {
 
     /// Writes a line of the runtime's own.
     pub(crate) fn say(&self, line: &str) {
-        self.log(LogStream::Stderr, format!("{}\n", line.trim_end()).as_bytes());
+        self.log(
+            LogStream::Stderr,
+            format!("{}\n", line.trim_end()).as_bytes(),
+        );
     }
 }
 
 /// Runs a future; `Err` has the text of the panic that ended it.
 pub(crate) async fn caught<T>(future: impl Future<Output = T>) -> Result<T, String> {
     let mut future = pin!(future);
-    poll_fn(|cx| match coracle_base::caught(|| future.as_mut().poll(cx)) {
-        Ok(polled) => polled.map(Ok),
-        Err(text) => Poll::Ready(Err(text)),
-    })
+    poll_fn(
+        |cx| match coracle_base::caught(|| future.as_mut().poll(cx)) {
+            Ok(polled) => polled.map(Ok),
+            Err(text) => Poll::Ready(Err(text)),
+        },
+    )
     .await
 }

@@ -1,4 +1,5 @@
-//! The TCP ports of a pod of functions. Its containers share them, and each is open at the pod's address and its loopback.
+//! The TCP ports of a pod of functions. Its containers share them, and each is open at the pod's
+//! address and its loopback.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,11 +35,19 @@ pub(crate) struct Ports {
 
 impl Ports {
     pub(crate) fn new(address: IpAddr) -> Self {
-        Self { addresses: PodAddresses::new(address), open: Mutex::default() }
+        Self {
+            addresses: PodAddresses::new(address),
+            open: Mutex::default(),
+        }
     }
 
     /// Opens a port for a container; 0 is any free one.
-    pub(crate) fn listen(&self, owner: &ContainerId, ended: &CancellationToken, port: u16) -> io::Result<Listener> {
+    pub(crate) fn listen(
+        &self,
+        owner: &ContainerId,
+        ended: &CancellationToken,
+        port: u16,
+    ) -> io::Result<Listener> {
         let mut open = lock(&self.open);
         // Under the lock, so that no port opens after the container's ports were closed.
         if ended.is_cancelled() {
@@ -50,12 +59,20 @@ impl Ports {
             0 => EPHEMERAL.map(|_| self.addresses.ephemeral()).find(is_free),
             port => Some(port).filter(is_free),
         };
-        let in_use =
-            || io::Error::new(io::ErrorKind::AddrInUse, format!("listen tcp :{port}: bind: address already in use"));
+        let in_use = || {
+            io::Error::new(
+                io::ErrorKind::AddrInUse,
+                format!("listen tcp :{port}: bind: address already in use"),
+            )
+        };
         let port = found.ok_or_else(in_use)?;
         let (sender, backlog) = mpsc::channel(BACKLOG_MAX);
         open.insert(port, (owner.clone(), sender));
-        Ok(Listener { at: (self.addresses.address, port).into(), backlog, ended: ended.clone() })
+        Ok(Listener {
+            at: (self.addresses.address, port).into(),
+            backlog,
+            ended: ended.clone(),
+        })
     }
 
     /// Closes the ports of a container that has ended.
@@ -65,14 +82,19 @@ impl Ports {
 
     /// Connects a client to a port.
     pub(crate) fn connect(&self, port: u16, from: Option<SocketAddr>) -> Connecting {
-        let backlog = lock(&self.open).get(&port).map(|(_, backlog)| backlog.clone());
+        let backlog = lock(&self.open)
+            .get(&port)
+            .map(|(_, backlog)| backlog.clone());
         let at = SocketAddr::new(self.addresses.address, port);
         let from = self.addresses.named(from);
         Box::pin(async move {
             let refused = || OpenError(format!("dial tcp {at}: connect: connection refused"));
             let (client, server) = tokio::io::duplex(BUFFER);
             let backlog = backlog.ok_or_else(refused)?;
-            backlog.send_timeout((Box::pin(server.compat()), from), BACKLOG_WAIT).await.map_err(|_| refused())?;
+            backlog
+                .send_timeout((Box::pin(server.compat()), from), BACKLOG_WAIT)
+                .await
+                .map_err(|_| refused())?;
             Ok(Box::pin(client.compat()) as ByteStream)
         })
     }
@@ -82,7 +104,8 @@ pub(crate) fn has_ended() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the container has ended")
 }
 
-/// A TCP port of a pod. It closes when it is dropped, or when its container ends. `axum::serve` takes it like a `TcpListener`.
+/// A TCP port of a pod. It closes when it is dropped, or when its container ends. `axum::serve`
+/// takes it like a `TcpListener`.
 #[derive(Debug)]
 pub struct Listener {
     at: SocketAddr,
@@ -91,7 +114,8 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Waits for the next connection, and returns it with the client's address. A cancelled call loses no connection.
+    /// Waits for the next connection, and returns it with the client's address. A cancelled call
+    /// loses no connection.
     ///
     /// # Errors
     ///

@@ -1,4 +1,5 @@
-//! The runtime: it carries out the commands about pods of functions, and passes all others to the node's other runtime.
+//! The runtime: it carries out the commands about pods of functions, and passes all others to the
+//! node's other runtime.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -9,10 +10,10 @@ use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_runtime::{
-    ByteStream, Connecting, ContainerError, ContainerId, ContainerSpec, Destination, DiskUse, Exit, ImageError,
-    ImageInfo, OpenError, Opening, ProbeAction, ProbeResult, Responder, Runtime, RuntimeCommand, RuntimeEvent,
-    RuntimeHost, RuntimeKind, Sandbox, Serving, SessionKind, SessionSpec, StreamSpec, Usage, VolumeSource,
-    canonical_image_name, check_memory_limit,
+    ByteStream, Connecting, ContainerError, ContainerId, ContainerSpec, Destination, DiskUse, Exit,
+    ImageError, ImageInfo, OpenError, Opening, ProbeAction, ProbeResult, Responder, Runtime,
+    RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox, Serving, SessionKind,
+    SessionSpec, StreamSpec, Usage, VolumeSource, canonical_image_name, check_memory_limit,
 };
 use coracle_sandbox::absent::{absent, absent_exit};
 use coracle_sandbox::invocation::working_dir;
@@ -29,7 +30,8 @@ use crate::ports::Ports;
 use crate::{Context, Function, exec, lock};
 
 /// Why a pod cannot have this container.
-const MIXED: &str = "a pod cannot mix the host's functions with WebAssembly or containers: use two pods";
+const MIXED: &str =
+    "a pod cannot mix the host's functions with WebAssembly or containers: use two pods";
 
 /// The settings of a [`FunctionRuntime`].
 #[derive(Debug)]
@@ -38,9 +40,11 @@ pub struct FunctionOptions {
     pub functions: BTreeMap<String, Function>,
     /// The folder of the pods' folders. `None`: a temporary one, which goes with the runtime.
     pub pods_dir: Option<PathBuf>,
-    /// Whether usage has the processor time of functions. Under virtual time it must not depend on the machine.
+    /// Whether usage has the processor time of functions. Under virtual time it must not depend on
+    /// the machine.
     pub measures_cpu: bool,
-    /// The runtime of all other pods. It also answers `Stats`, to which the host adds [`FunctionRuntime::usage`].
+    /// The runtime of all other pods. It also answers `Stats`, to which the host adds
+    /// [`FunctionRuntime::usage`].
     pub other: Option<Arc<dyn Runtime>>,
 }
 
@@ -51,7 +55,8 @@ pub struct FunctionRuntime {
     other: Option<Arc<dyn Runtime>>,
     around: Surroundings,
     pods: Mutex<BTreeMap<Uid, Arc<Pod>>>,
-    /// The commands that are carried out in order. The agent bounds the queue, because it waits for answers before it asks again.
+    /// The commands that are carried out in order. The agent bounds the queue, because it waits for
+    /// answers before it asks again.
     queue: mpsc::UnboundedSender<RuntimeCommand>,
     pods_dir: PathBuf,
     _temporary: Option<tempfile::TempDir>,
@@ -78,7 +83,12 @@ impl FunctionRuntime {
     ///
     /// When no temporary folder can be made.
     pub fn new(options: FunctionOptions, host: Arc<dyn RuntimeHost>) -> io::Result<Arc<Self>> {
-        let FunctionOptions { functions, pods_dir, measures_cpu, other } = options;
+        let FunctionOptions {
+            functions,
+            pods_dir,
+            measures_cpu,
+            other,
+        } = options;
         let (pods_dir, temporary) = if let Some(pods_dir) = pods_dir {
             (pods_dir, None)
         } else {
@@ -86,9 +96,21 @@ impl FunctionRuntime {
             (made.path().to_owned(), Some(made))
         };
         let (queue, commands) = mpsc::unbounded_channel();
-        let around = Surroundings { host, threads: Handle::current(), measures_cpu };
+        let around = Surroundings {
+            host,
+            threads: Handle::current(),
+            measures_cpu,
+        };
         let pods = Mutex::default();
-        let runtime = Arc::new(Self { functions, other, around, pods, queue, pods_dir, _temporary: temporary });
+        let runtime = Arc::new(Self {
+            functions,
+            other,
+            around,
+            pods,
+            queue,
+            pods_dir,
+            _temporary: temporary,
+        });
         tokio::spawn(work(Arc::downgrade(&runtime), commands));
         Ok(runtime)
     }
@@ -100,12 +122,18 @@ impl FunctionRuntime {
 
     /// The usage of the running functions, as [`RuntimeEvent::Stats`] has it.
     pub fn usage(&self) -> impl Iterator<Item = (String, Usage)> + use<> {
-        let running = self.instances().into_iter().filter(|instance| instance.is_running());
+        let running = self
+            .instances()
+            .into_iter()
+            .filter(|instance| instance.is_running());
         running.map(|instance| (instance.spec.id.to_string(), instance.usage()))
     }
 
     fn instances(&self) -> Vec<Arc<Instance>> {
-        lock(&self.pods).values().flat_map(|pod| pod.instances()).collect()
+        lock(&self.pods)
+            .values()
+            .flat_map(|pod| pod.instances())
+            .collect()
     }
 
     fn pod(&self, pod: &Uid) -> Option<Arc<Pod>> {
@@ -117,28 +145,37 @@ impl FunctionRuntime {
     }
 
     fn function(&self, image: &str) -> Option<(&String, &Function)> {
-        self.functions.get_key_value(&canonical_image_name(image).ok()?)
+        self.functions
+            .get_key_value(&canonical_image_name(image).ok()?)
     }
 
     /// The other runtime, unless the pod is one of functions.
     fn other_of(&self, pod: &Uid) -> Option<&Arc<dyn Runtime>> {
-        self.other.as_ref().filter(|_| !lock(&self.pods).contains_key(pod))
+        self.other
+            .as_ref()
+            .filter(|_| !lock(&self.pods).contains_key(pod))
     }
 
     /// The other runtime, if the command is for it.
     fn other_for(&self, command: &RuntimeCommand) -> Option<&Arc<dyn Runtime>> {
         let other = self.other.as_ref();
         match command {
-            RuntimeCommand::PullImage { image, runtime, .. } => {
-                other.filter(|_| *runtime != Some(RuntimeKind::Function) && self.function(image).is_none())
+            RuntimeCommand::PullImage { image, runtime, .. } => other.filter(|_| {
+                *runtime != Some(RuntimeKind::Function) && self.function(image).is_none()
+            }),
+            RuntimeCommand::CreateContainer(spec)
+                if spec.runtime == Some(RuntimeKind::Function) =>
+            {
+                None
             }
-            RuntimeCommand::CreateContainer(spec) if spec.runtime == Some(RuntimeKind::Function) => None,
             command => pod_of(command).map_or(other, |pod| self.other_of(pod)),
         }
     }
 
     fn dir(&self, pod: &Uid) -> Result<PodDir, String> {
-        Ok(PodDir(self.pods_dir.join(volume::one_component(pod.as_str())?)))
+        Ok(PodDir(
+            self.pods_dir.join(volume::one_component(pod.as_str())?),
+        ))
     }
 
     fn tell(&self, event: RuntimeEvent) {
@@ -148,76 +185,140 @@ impl FunctionRuntime {
     /// Answers from another thread, because the work reads whole folders.
     fn measure(&self, work: impl FnOnce() -> RuntimeEvent + Send + 'static) {
         let host = Arc::clone(&self.around.host);
-        self.around.threads.spawn_blocking(move || host.event(work()));
+        self.around
+            .threads
+            .spawn_blocking(move || host.event(work()));
     }
 
     async fn carry_out(&self, command: RuntimeCommand) {
         let pod = pod_of(&command).and_then(|pod| self.pod(pod));
         let event = match (command, pod) {
             (RuntimeCommand::ListExisting, _) => RuntimeEvent::Existing(Vec::new()),
-            (RuntimeCommand::ListImages, _) => RuntimeEvent::Images { disk: DiskUse::default(), images: Vec::new() },
-            (RuntimeCommand::RemoveImage(id), _) => {
-                RuntimeEvent::ImageRemoved { id, result: Err("a function is a part of the host".into()) }
-            }
+            (RuntimeCommand::ListImages, _) => RuntimeEvent::Images {
+                disk: DiskUse::default(),
+                images: Vec::new(),
+            },
+            (RuntimeCommand::RemoveImage(id), _) => RuntimeEvent::ImageRemoved {
+                id,
+                result: Err("a function is a part of the host".into()),
+            },
             (RuntimeCommand::Stats, _) => RuntimeEvent::Stats(self.usage().collect()),
-            (RuntimeCommand::PullImage { pull, image, runtime, .. }, _) => {
-                RuntimeEvent::ImageReady { pull, result: self.image(&image, runtime), image }
-            }
+            (
+                RuntimeCommand::PullImage {
+                    pull,
+                    image,
+                    runtime,
+                    ..
+                },
+                _,
+            ) => RuntimeEvent::ImageReady {
+                pull,
+                result: self.image(&image, runtime),
+                image,
+            },
             (RuntimeCommand::MeasureStorage(pod), _) => {
                 let dir = self.dir(&pod);
                 let used = move || dir.map(|dir| dir.used()).unwrap_or_default();
                 return self.measure(move || RuntimeEvent::StorageMeasured { pod, used: used() });
             }
             (RuntimeCommand::MeasureClaims { pod, folders }, _) => {
-                return self.measure(move || RuntimeEvent::ClaimsMeasured { pod, used: measure_claims(&folders) });
+                return self.measure(move || RuntimeEvent::ClaimsMeasured {
+                    pod,
+                    used: measure_claims(&folders),
+                });
             }
-            (RuntimeCommand::Probe { id, container, action, timeout_millis, .. }, _) => {
+            (
+                RuntimeCommand::Probe {
+                    id,
+                    container,
+                    action,
+                    timeout_millis,
+                    ..
+                },
+                _,
+            ) => {
                 let probing = self.probe(&container, action, Duration::from_millis(timeout_millis));
                 let host = Arc::clone(&self.around.host);
-                return drop(tokio::spawn(
-                    async move { host.event(RuntimeEvent::Probed { id, result: probing.await }) },
-                ));
+                return drop(tokio::spawn(async move {
+                    host.event(RuntimeEvent::Probed {
+                        id,
+                        result: probing.await,
+                    })
+                }));
             }
             (RuntimeCommand::CreateSandbox(Sandbox { pod, .. }), _) => {
                 let dir = self.dir(&pod);
-                let made = blocking(|| dir?.create().map_err(|error| format!("make the pod's folder: {error}")));
-                RuntimeEvent::SandboxCreated { pod, result: made.await }
+                let made = blocking(|| {
+                    dir?.create()
+                        .map_err(|error| format!("make the pod's folder: {error}"))
+                });
+                RuntimeEvent::SandboxCreated {
+                    pod,
+                    result: made.await,
+                }
             }
             (RuntimeCommand::RemoveSandbox(uid), pod) => {
                 let instances = pod.map(|pod| pod.instances()).unwrap_or_default();
                 let dir = self.dir(&uid);
                 join_all(instances.iter().map(|instance| instance.remove())).await;
-                if let Err(error) = blocking(|| dir?.remove().map_err(|error| error.to_string())).await {
+                if let Err(error) =
+                    blocking(|| dir?.remove().map_err(|error| error.to_string())).await
+                {
                     tracing::warn!(pod = %uid, error, "cannot remove a pod's folder");
                 }
                 lock(&self.pods).remove(&uid);
                 RuntimeEvent::SandboxRemoved { pod: uid }
             }
-            (RuntimeCommand::WriteVolume { pod: uid, volume, source }, Some(pod)) => {
+            (
+                RuntimeCommand::WriteVolume {
+                    pod: uid,
+                    volume,
+                    source,
+                },
+                Some(pod),
+            ) => {
                 lock(&pod.node_files).note(&volume, &source);
                 let dir = self.dir(&uid);
                 let name = volume.clone();
                 let written = blocking(move || match source {
-                    VolumeSource::Image { .. } => Err("a pod of functions cannot mount an image".to_owned()),
+                    VolumeSource::Image { .. } => {
+                        Err("a pod of functions cannot mount an image".to_owned())
+                    }
                     source => dir?.write_volume(&name, &source),
                 });
-                RuntimeEvent::VolumeWritten { pod: uid, volume, result: written.await }
+                RuntimeEvent::VolumeWritten {
+                    pod: uid,
+                    volume,
+                    result: written.await,
+                }
             }
             (RuntimeCommand::CreateContainer(spec), pod) => {
                 let id = spec.id.clone();
                 let created = self.create(pod, *spec).await;
-                RuntimeEvent::ContainerCreated { id, result: created.map(|()| None) }
+                RuntimeEvent::ContainerCreated {
+                    id,
+                    result: created.map(|()| None),
+                }
             }
             (RuntimeCommand::StartContainer(id), Some(_)) => match self.start(&id) {
                 Ok(()) => return,
-                Err(why) => RuntimeEvent::ContainerStarted { id, result: Err(ContainerError::Run(why)) },
+                Err(why) => RuntimeEvent::ContainerStarted {
+                    id,
+                    result: Err(ContainerError::Run(why)),
+                },
             },
             (RuntimeCommand::ResizeContainer(id, limits), Some(_)) => {
-                let used = self.instance(&id).map(|found| found.usage().memory_bytes).ok_or_else(|| not_there(&id));
-                let result = used.and_then(|used| check_memory_limit("container", limits.memory, used));
+                let used = self
+                    .instance(&id)
+                    .map(|found| found.usage().memory_bytes)
+                    .ok_or_else(|| not_there(&id));
+                let result =
+                    used.and_then(|used| check_memory_limit("container", limits.memory, used));
                 RuntimeEvent::ContainerResized { id, result }
             }
-            (RuntimeCommand::StopContainer(id), Some(_)) => return self.signal(id, Exit::TERMINATED),
+            (RuntimeCommand::StopContainer(id), Some(_)) => {
+                return self.signal(id, Exit::TERMINATED);
+            }
             (RuntimeCommand::KillContainer(id), Some(_)) => return self.signal(id, Exit::KILLED),
             (RuntimeCommand::RemoveContainer(id), Some(pod)) => {
                 let instance = lock(&pod.containers).remove(&id);
@@ -226,7 +327,11 @@ impl FunctionRuntime {
                 }
                 RuntimeEvent::ContainerRemoved { id }
             }
-            (command, None) => return absent(command).into_iter().for_each(|event| self.tell(event)),
+            (command, None) => {
+                return absent(command)
+                    .into_iter()
+                    .for_each(|event| self.tell(event));
+            }
         };
         self.tell(event);
     }
@@ -235,18 +340,31 @@ impl FunctionRuntime {
     fn image(&self, image: &str, runtime: Option<RuntimeKind>) -> Result<ImageInfo, ImageError> {
         canonical_image_name(image).map_err(|why| ImageError::InvalidName(why.to_owned()))?;
         match (self.function(image), runtime) {
-            (Some((name, _)), None | Some(RuntimeKind::Function)) => {
-                Ok(ImageInfo { runtime: RuntimeKind::Function, ..ImageInfo::present(name, 0) })
-            }
-            (Some(_), Some(_)) => Err(ImageError::Pull(format!("image {image:?} is a function, and {MIXED}"))),
+            (Some((name, _)), None | Some(RuntimeKind::Function)) => Ok(ImageInfo {
+                runtime: RuntimeKind::Function,
+                ..ImageInfo::present(name, 0)
+            }),
+            (Some(_), Some(_)) => Err(ImageError::Pull(format!(
+                "image {image:?} is a function, and {MIXED}"
+            ))),
             (None, _) => {
-                let why = if self.other.is_some() { MIXED } else { "its build runs nothing else" };
-                Err(ImageError::Pull(format!("the node's host has no function {image:?}, and {why}")))
+                let why = if self.other.is_some() {
+                    MIXED
+                } else {
+                    "its build runs nothing else"
+                };
+                Err(ImageError::Pull(format!(
+                    "the node's host has no function {image:?}, and {why}"
+                )))
             }
         }
     }
 
-    async fn create(&self, pod: Option<Arc<Pod>>, mut spec: ContainerSpec) -> Result<(), ContainerError> {
+    async fn create(
+        &self,
+        pod: Option<Arc<Pod>>,
+        mut spec: ContainerSpec,
+    ) -> Result<(), ContainerError> {
         let pod = pod.filter(|_| self.function(&spec.image).is_some());
         let pod = pod.ok_or_else(|| ContainerError::Create(MIXED.into()))?;
         if spec.limits.fuel.is_some() || spec.limits.fuel_per_second.is_some() {
@@ -256,10 +374,16 @@ impl FunctionRuntime {
         spec.working_dir = working_dir(&spec, "");
         let dir = self.dir(&spec.id.pod).map_err(ContainerError::Create)?;
         let node_files = lock(&pod.node_files).clone();
-        let preparing = blocking(move || Ok(dir.prepare(&spec, &node_files).map(|files| (files, spec))));
+        let preparing =
+            blocking(move || Ok(dir.prepare(&spec, &node_files).map(|files| (files, spec))));
         let (files, spec) = preparing.await.map_err(ContainerError::Create)??;
-        let instance =
-            Instance::new(self.around.clone(), Arc::clone(&pod.sandbox), Arc::clone(&pod.ports), spec, files);
+        let instance = Instance::new(
+            self.around.clone(),
+            Arc::clone(&pod.sandbox),
+            Arc::clone(&pod.ports),
+            spec,
+            files,
+        );
         lock(&pod.containers).insert(instance.spec.id.clone(), Arc::new(instance));
         Ok(())
     }
@@ -271,7 +395,11 @@ impl FunctionRuntime {
         let context = Context(Arc::clone(&instance));
         // The call itself may panic, so it happens in the container's task.
         let is_first = instance.start(Box::pin(async move { run(context).await }), function.size);
-        if is_first { Ok(()) } else { Err(format!("container {id} was started already")) }
+        if is_first {
+            Ok(())
+        } else {
+            Err(format!("container {id} was started already"))
+        }
     }
 
     fn signal(&self, id: ContainerId, code: i32) {
@@ -281,16 +409,27 @@ impl FunctionRuntime {
         }
     }
 
-    fn probe(&self, id: &ContainerId, action: ProbeAction, timeout: Duration) -> BoxFuture<'static, ProbeResult> {
-        let Some(instance) = self.instance(id) else { return Box::pin(ready(ProbeResult::Error(not_there(id)))) };
+    fn probe(
+        &self,
+        id: &ContainerId,
+        action: ProbeAction,
+        timeout: Duration,
+    ) -> BoxFuture<'static, ProbeResult> {
+        let Some(instance) = self.instance(id) else {
+            return Box::pin(ready(ProbeResult::Error(not_there(id))));
+        };
         if let ProbeAction::Exec { command } = action {
             return Box::pin(exec::probe(run_command(&instance, command), timeout));
         }
         Box::pin(async move {
             let connect = |host: Option<&str>, port| match host {
-                Some(host) => {
-                    instance.around.host.connect(&instance.spec.id.pod, Destination { host: host.to_owned(), port })
-                }
+                Some(host) => instance.around.host.connect(
+                    &instance.spec.id.pod,
+                    Destination {
+                        host: host.to_owned(),
+                        port,
+                    },
+                ),
                 None => instance.ports.connect(port, None),
             };
             coracle_probe::probe(&connect, instance.sandbox.address, action, timeout).await
@@ -298,22 +437,37 @@ impl FunctionRuntime {
     }
 
     fn open_session(&self, spec: &SessionSpec) -> Result<coracle_runtime::Session, OpenError> {
-        let mut instances = self.pod(&spec.pod).into_iter().flat_map(|pod| pod.instances());
-        let instance = instances.find(|instance| instance.spec.id.container == spec.container && instance.is_running());
-        let instance = instance.ok_or_else(|| OpenError(format!("container not found ({:?})", spec.container)))?;
+        let mut instances = self
+            .pod(&spec.pod)
+            .into_iter()
+            .flat_map(|pod| pod.instances());
+        let instance = instances
+            .find(|instance| instance.spec.id.container == spec.container && instance.is_running());
+        let instance = instance
+            .ok_or_else(|| OpenError(format!("container not found ({:?})", spec.container)))?;
         match &spec.kind {
-            SessionKind::Attach => Err(OpenError("nothing can attach to a function: use `kubectl logs -f`".into())),
-            SessionKind::Exec(_) if spec.stdin || spec.tty => {
-                Err(OpenError("a function's commands have no input and no terminal: leave out -i and -t".into()))
-            }
-            SessionKind::Exec(command) => Ok(exec::session(run_command(&instance, command.clone())?, spec)),
+            SessionKind::Attach => Err(OpenError(
+                "nothing can attach to a function: use `kubectl logs -f`".into(),
+            )),
+            SessionKind::Exec(_) if spec.stdin || spec.tty => Err(OpenError(
+                "a function's commands have no input and no terminal: leave out -i and -t".into(),
+            )),
+            SessionKind::Exec(command) => Ok(exec::session(
+                run_command(&instance, command.clone())?,
+                spec,
+            )),
         }
     }
 }
 
-/// Gives a command to the function's handler, in a task of the container. Dropping the result drops the command.
+/// Gives a command to the function's handler, in a task of the container. Dropping the result drops
+/// the command.
 fn run_command(instance: &Arc<Instance>, command: Vec<String>) -> Result<exec::Running, OpenError> {
-    let missing = || OpenError("the container is a function of the host, and has set no handler with `on_exec`".into());
+    let missing = || {
+        OpenError(
+            "the container is a function of the host, and has set no handler with `on_exec`".into(),
+        )
+    };
     let handler = lock(&instance.exec).clone().ok_or_else(missing)?;
     let (mut sender, answer) = oneshot::channel();
     instance.spawn(Box::pin(async move {
@@ -325,11 +479,18 @@ fn run_command(instance: &Arc<Instance>, command: Vec<String>) -> Result<exec::R
             }
         }
     }));
-    Ok(Box::pin(async move { answer.await.unwrap_or_else(|_| Err("the container has ended".into())) }))
+    Ok(Box::pin(async move {
+        answer
+            .await
+            .unwrap_or_else(|_| Err("the container has ended".into()))
+    }))
 }
 
 /// Carries out the commands until the runtime is dropped.
-async fn work(runtime: Weak<FunctionRuntime>, mut commands: mpsc::UnboundedReceiver<RuntimeCommand>) {
+async fn work(
+    runtime: Weak<FunctionRuntime>,
+    mut commands: mpsc::UnboundedReceiver<RuntimeCommand>,
+) {
     while let Some((command, runtime)) = commands.recv().await.zip(runtime.upgrade()) {
         runtime.carry_out(command).await;
     }
@@ -363,19 +524,36 @@ fn not_there(id: &ContainerId) -> String {
 }
 
 /// Works on files in another thread. tokio's paused clock stands still meanwhile.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
 }
 
 impl Runtime for FunctionRuntime {
     fn command(&self, command: RuntimeCommand) {
         // The next command about this pod must find it, even while this one waits in the queue.
-        if let RuntimeCommand::CreateSandbox(sandbox @ Sandbox { runtime: RuntimeKind::Function, .. }) = &command {
-            lock(&self.pods).entry(sandbox.pod.clone()).or_insert_with(|| {
-                let ports = Arc::new(Ports::new(sandbox.address));
-                let sandbox = Arc::new(sandbox.clone());
-                Arc::new(Pod { sandbox, ports, node_files: Mutex::default(), containers: Mutex::default() })
-            });
+        if let RuntimeCommand::CreateSandbox(
+            sandbox @ Sandbox {
+                runtime: RuntimeKind::Function,
+                ..
+            },
+        ) = &command
+        {
+            lock(&self.pods)
+                .entry(sandbox.pod.clone())
+                .or_insert_with(|| {
+                    let ports = Arc::new(Ports::new(sandbox.address));
+                    let sandbox = Arc::new(sandbox.clone());
+                    Arc::new(Pod {
+                        sandbox,
+                        ports,
+                        node_files: Mutex::default(),
+                        containers: Mutex::default(),
+                    })
+                });
         }
         match self.other_for(&command) {
             Some(other) => other.command(command),
@@ -391,7 +569,9 @@ impl Runtime for FunctionRuntime {
         }
         match (&spec, self.pod(pod)) {
             (StreamSpec::Port { from, .. }, Some(found)) => found.ports.connect(*port, *from),
-            _ => Box::pin(ready(Err(OpenError(format!("pod {pod} port {port}: connect: connection refused"))))),
+            _ => Box::pin(ready(Err(OpenError(format!(
+                "pod {pod} port {port}: connect: connection refused"
+            ))))),
         }
     }
 

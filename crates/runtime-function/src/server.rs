@@ -29,7 +29,8 @@ use crate::{BoxError, Connection, Context, Listener};
 const CONNECTIONS_MAX: u32 = 1_024;
 /// The longest wait for a request's head, including idle time.
 const HEAD_MAX: Duration = Duration::from_secs(75);
-/// How long a new connection may take to send its first request after the termination signal. Its client would not try again.
+/// How long a new connection may take to send its first request after the termination signal. Its
+/// client would not try again.
 const FIRST_REQUEST_WAIT: Duration = Duration::from_secs(5);
 
 /// A service without its type, so that each host compiles the server once.
@@ -37,21 +38,39 @@ type Boxed = BoxCloneService<Request<Incoming>, Response<Body>, BoxError>;
 
 pub(crate) fn boxed<S, B>(service: S) -> Boxed
 where
-    S: tower::Service<Request<Incoming>, Response = Response<B>, Error: Into<BoxError>, Future: Send>,
+    S: tower::Service<
+            Request<Incoming>,
+            Response = Response<B>,
+            Error: Into<BoxError>,
+            Future: Send,
+        >,
     S: Clone + Send + 'static,
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
-    Boxed::new(service.map_err(Into::<BoxError>::into).map_response(|response: Response<B>| response.map(Body::new)))
+    Boxed::new(
+        service
+            .map_err(Into::<BoxError>::into)
+            .map_response(|response: Response<B>| response.map(Body::new)),
+    )
 }
 
 /// Serves until the termination signal, and then until the last connection has closed.
-pub(crate) fn serve(context: Context, mut listener: Listener, service: Boxed) -> BoxFuture<'static, ()> {
+pub(crate) fn serve(
+    context: Context,
+    mut listener: Listener,
+    service: Boxed,
+) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
         let mut is_open = true;
         let clients = Arc::new(Clients::default());
         loop {
-            let next = async { (Arc::clone(&permits).acquire_owned().await, listener.accept().await) };
+            let next = async {
+                (
+                    Arc::clone(&permits).acquire_owned().await,
+                    listener.accept().await,
+                )
+            };
             let next = tokio::select! {
                 biased;
                 () = context.0.termination().cancelled(), if is_open => None,
@@ -59,8 +78,11 @@ pub(crate) fn serve(context: Context, mut listener: Listener, service: Boxed) ->
             };
             match next {
                 Some((permit, Ok((connection, from)))) => {
-                    let Some(counted) = clients.enter(Some(from)) else { continue };
-                    let serving = serve_connection(context.clone(), connection, from, service.clone());
+                    let Some(counted) = clients.enter(Some(from)) else {
+                        continue;
+                    };
+                    let serving =
+                        serve_connection(context.clone(), connection, from, service.clone());
                     context.spawn(async move {
                         serving.await;
                         drop(counted);
@@ -88,11 +110,19 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Tasks {
     }
 }
 
-async fn serve_connection(context: Context, connection: Connection, from: SocketAddr, service: Boxed) {
+async fn serve_connection(
+    context: Context,
+    connection: Connection,
+    from: SocketAddr,
+    service: Boxed,
+) {
     let began = CancellationToken::new();
     let termination = context.0.termination().clone();
     let mut builder = auto::Builder::new(Tasks(context.clone()));
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_MAX);
     let begin = began.clone();
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         begin.cancel();
@@ -100,7 +130,8 @@ async fn serve_connection(context: Context, connection: Connection, from: Socket
         request.extensions_mut().insert(ConnectInfo(from));
         respond(context.clone(), service.clone(), request)
     });
-    let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), service));
+    let mut connection =
+        pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), service));
     let is_due = async {
         let is_late = async {
             termination.cancelled().await;

@@ -1,12 +1,14 @@
 //! Compiles each image once, so that a pod starts soon and then runs fast.
 //!
-//! The cost of an image is the size of its functions. Small and large images have separate queues, and each queue takes the cheapest first.
-//! Cranelift compiles a small image directly. Winch compiles a large one first, and Cranelift follows at a low priority.
-//! New instances then take the optimised code; a running instance keeps the code that it started with.
-//! Under virtual time Winch compiles every image that it can, and its code stays. Otherwise a state folder keeps only optimised code.
-//! A cache keeps quick code too, because a short test ends before Cranelift does.
+//! The cost of an image is the size of its functions. Small and large images have separate queues,
+//! and each queue takes the cheapest first. Cranelift compiles a small image directly. Winch
+//! compiles a large one first, and Cranelift follows at a low priority. New instances then take the
+//! optimised code; a running instance keeps the code that it started with. Under virtual time Winch
+//! compiles every image that it can, and its code stays. Otherwise a state folder keeps only
+//! optimised code. A cache keeps quick code too, because a short test ends before Cranelift does.
 //!
-//! Each step starts only when the machine has the memory that it is estimated to need. Where only Winch fits, the quick code stays.
+//! Each step starts only when the machine has the memory that it is estimated to need. Where only
+//! Winch fits, the quick code stays.
 
 pub(crate) mod binary;
 mod cache;
@@ -42,19 +44,29 @@ use crate::wasi::interface::Interfaces;
 use crate::wasi::offers;
 use crate::wasi::offers::Calls;
 
-/// The compiler keeps this many programs in memory beside the running ones. Each is about the size of its code.
+/// The compiler keeps this many programs in memory beside the running ones. Each is about the size
+/// of its code.
 const KEPT_MAX: usize = 64;
-/// The bytes of functions from which an image is large. Cranelift takes about a second of processor time for them.
+/// The bytes of functions from which an image is large. Cranelift takes about a second of processor
+/// time for them.
 pub(crate) const LARGE: u64 = 512 << 10;
-/// The bytes of functions from which an image starts on quick code. In cargo's default profile, Cranelift takes seconds for a small one.
-const QUICK_FROM: u64 = if cfg!(debug_assertions) { 16 << 10 } else { LARGE };
+/// The bytes of functions from which an image starts on quick code. In cargo's default profile,
+/// Cranelift takes seconds for a small one.
+const QUICK_FROM: u64 = if cfg!(debug_assertions) {
+    16 << 10
+} else {
+    LARGE
+};
 /// The niceness of a compilation that no container waits for: it gets a tenth of a busy core.
 const BACKGROUND: i32 = 10;
-/// The time that waiting containers get to start on quick code. Even nice threads delay them, through caches and the process's memory map.
+/// The time that waiting containers get to start on quick code. Even nice threads delay them,
+/// through caches and the process's memory map.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// How long a container's creation waits for memory. Then it fails and the node retries it, because a waiting pod cannot be deleted.
+/// How long a container's creation waits for memory. Then it fails and the node retries it, because
+/// a waiting pod cannot be deleted.
 const MEMORY_WAIT: Duration = Duration::from_secs(30);
-/// The bytes of memory from which a step is worth the time to return its freed memory to the system.
+/// The bytes of memory from which a step is worth the time to return its freed memory to the
+/// system.
 const TRIM_FROM: u64 = 32 << 20;
 /// How often an optimisation that waits for memory checks that its program is still in use.
 const UNUSED_CHECK: Duration = Duration::from_mins(10);
@@ -158,7 +170,8 @@ impl Compiler {
             engines,
             memory: Arc::clone(&options.memory),
             formats: options.formats.clone(),
-            // wasmtime supports Winch at its first tier, with fuzzing and security releases, on x86-64.
+            // wasmtime supports Winch at its first tier, with fuzzing and security releases, on
+            // x86-64.
             quick_start: options.quick_start && cfg!(target_arch = "x86_64"),
             reading: queue(),
             small: queue(),
@@ -168,9 +181,11 @@ impl Compiler {
         }
     }
 
-    /// Returns an image's program, and compiles the image if necessary. The error names the image's defect, or a lack of memory.
+    /// Returns an image's program, and compiles the image if necessary. The error names the image's
+    /// defect, or a lack of memory.
     ///
-    /// Calls `on_delay` when it has to wait for the compilation of a large image, and when it has to wait for memory.
+    /// Calls `on_delay` when it has to wait for the compilation of a large image, and when it has
+    /// to wait for memory.
     pub(crate) async fn program(
         self: &Arc<Self>,
         image: &Image,
@@ -179,7 +194,9 @@ impl Compiler {
     ) -> Result<Arc<Program>, String> {
         let entry = self.entry(&image.digest, metering);
         // Boxed, because every pod's task would have room for them otherwise.
-        let program = entry.program.get_or_try_init(|| Box::pin(self.build(image, metering, &entry)));
+        let program = entry
+            .program
+            .get_or_try_init(|| Box::pin(self.build(image, metering, &entry)));
         tokio::select! {
             biased;
             program = program => program.cloned(),
@@ -190,12 +207,23 @@ impl Compiler {
     /// The sentence for a container that waits for an image of `size` bytes.
     pub(crate) fn waiting_message(&self, name: &str, size: u64, delay: Delay) -> String {
         if let Delay::Memory { needed, free } = delay {
-            return format!("Waiting for memory to compile image {name:?}: {}", shortage(needed, free));
+            return format!(
+                "Waiting for memory to compile image {name:?}: {}",
+                shortage(needed, free)
+            );
         }
         let megabytes = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
-        let mut message = format!("Compiling image {name:?} ({}) to machine code", megabytes(size));
+        let mut message = format!(
+            "Compiling image {name:?} ({}) to machine code",
+            megabytes(size)
+        );
         if let Some((size, took)) = self.kept().last_large {
-            let _ = write!(message, "; an image of {} took {:.1} s on this node", megabytes(size), took.as_secs_f64());
+            let _ = write!(
+                message,
+                "; an image of {} took {:.1} s on this node",
+                megabytes(size),
+                took.as_secs_f64()
+            );
         }
         message
     }
@@ -215,7 +243,11 @@ impl Compiler {
         let now = kept.clock;
         let key = (digest.to_owned(), metering);
         if kept.programs.len() >= KEPT_MAX && !kept.programs.contains_key(&key) {
-            let oldest = kept.programs.iter().min_by_key(|(_, (_, used))| *used).map(|(key, _)| key.clone());
+            let oldest = kept
+                .programs
+                .iter()
+                .min_by_key(|(_, (_, used))| *used)
+                .map(|(key, _)| key.clone());
             oldest.and_then(|oldest| kept.programs.remove(&oldest));
         }
         let (entry, used) = kept.programs.entry(key).or_default();
@@ -223,16 +255,31 @@ impl Compiler {
         Arc::clone(entry)
     }
 
-    /// Waits until a step has both its memory and a permit of its queue. It holds neither while it waits for the other.
-    async fn admit(&self, step: Step<'_>, delay: &watch::Sender<Option<Delay>>) -> Result<Admission, NeverFits> {
+    /// Waits until a step has both its memory and a permit of its queue. It holds neither while it
+    /// waits for the other.
+    async fn admit(
+        &self,
+        step: Step<'_>,
+        delay: &watch::Sender<Option<Delay>>,
+    ) -> Result<Admission, NeverFits> {
         let memory = &self.memory.compilations;
         loop {
-            let on_wait = |free| delay.send_modify(|delay| *delay = Some(Delay::Memory { needed: step.memory, free }));
+            let on_wait = |free| {
+                delay.send_modify(|delay| {
+                    *delay = Some(Delay::Memory {
+                        needed: step.memory,
+                        free,
+                    })
+                })
+            };
             memory.wait_for(step.memory, on_wait).await?;
             delay.send_replace(step.delay);
             let permit = step.queue.enter(step.cost).await.ok();
             if let Some(reservation) = memory.try_reserve(step.memory) {
-                return Ok(Admission { _permit: permit, memory: reservation });
+                return Ok(Admission {
+                    _permit: permit,
+                    memory: reservation,
+                });
             }
         }
     }
@@ -252,19 +299,29 @@ impl Compiler {
             drop(admission);
             result
         });
-        done.await.map_err(|error| format!("compiling failed: {error}"))?
+        done.await
+            .map_err(|error| format!("compiling failed: {error}"))?
     }
 
-    async fn build(self: &Arc<Self>, image: &Image, metering: Metering, entry: &Entry) -> Result<Arc<Program>, String> {
+    async fn build(
+        self: &Arc<Self>,
+        image: &Image,
+        metering: Metering,
+        entry: &Entry,
+    ) -> Result<Arc<Program>, String> {
         // An earlier attempt may have given up during its wait.
         entry.delay.send_replace(None);
         if metering == Metering::Virtual && self.quick_start {
-            match self.build_with(Engines::quick, image, metering, entry).await {
+            match self
+                .build_with(Engines::quick, image, metering, entry)
+                .await
+            {
                 Ok(program) => return Ok(program),
                 Err(error) => tracing::debug!(digest = image.digest, error, "no quick code"),
             }
         }
-        self.build_with(Engines::flavor, image, metering, entry).await
+        self.build_with(Engines::flavor, image, metering, entry)
+            .await
     }
 
     async fn build_with(
@@ -275,9 +332,19 @@ impl Compiler {
         entry: &Entry,
     ) -> Result<Arc<Program>, String> {
         let digest = image.digest.clone();
-        let reading = Step { queue: &self.reading, cost: image.size, memory: image.size, delay: None };
-        let admission = self.admit(reading, &entry.delay).await.map_err(|error| error.to_string())?;
-        let (job, kept) = self.run(admission, move |this| this.read(engine, digest, metering)).await?;
+        let reading = Step {
+            queue: &self.reading,
+            cost: image.size,
+            memory: image.size,
+            delay: None,
+        };
+        let admission = self
+            .admit(reading, &entry.delay)
+            .await
+            .map_err(|error| error.to_string())?;
+        let (job, kept) = self
+            .run(admission, move |this| this.read(engine, digest, metering))
+            .await?;
         if let Some(compiled) = kept {
             return Program::new(job.flavor, &compiled, job.imports);
         }
@@ -295,7 +362,12 @@ impl Compiler {
     ) -> Result<Arc<Program>, String> {
         let is_large = job.cost >= LARGE;
         let queue = if is_large { &self.large } else { &self.small };
-        let step = |memory| Step { queue, cost: job.cost, memory, delay: is_large.then_some(Delay::Compiling) };
+        let step = |memory| Step {
+            queue,
+            cost: job.cost,
+            memory,
+            delay: is_large.then_some(Delay::Compiling),
+        };
         let timed = |compile: fn(&Self, &Job) -> Result<Arc<Program>, String>| {
             let job = job.clone();
             move |this: &Self| {
@@ -309,19 +381,26 @@ impl Compiler {
         };
         // A guest's count of instructions must not depend on the moment of its start.
         if self.quick_start && metering == Metering::Off && job.cost >= QUICK_FROM {
-            let admission =
-                self.admit(step(job.footprint.quick), &entry.delay).await.map_err(|error| error.to_string())?;
+            let admission = self
+                .admit(step(job.footprint.quick), &entry.delay)
+                .await
+                .map_err(|error| error.to_string())?;
             match self.run(admission, timed(Self::quick_program)).await {
                 Ok(program) => {
-                    tokio::spawn(Arc::clone(self).optimise_later(job.clone(), Arc::downgrade(&program)));
+                    tokio::spawn(
+                        Arc::clone(self).optimise_later(job.clone(), Arc::downgrade(&program)),
+                    );
                     return Ok(program);
                 }
-                // Winch lacks some proposals, such as garbage collection and exceptions. Cranelift has the last word on an image.
+                // Winch lacks some proposals, such as garbage collection and exceptions. Cranelift
+                // has the last word on an image.
                 Err(error) => tracing::debug!(digest = job.digest, error, "no quick code"),
             }
         }
-        let admission =
-            self.admit(step(job.footprint.optimised), &entry.delay).await.map_err(|error| error.to_string())?;
+        let admission = self
+            .admit(step(job.footprint.optimised), &entry.delay)
+            .await
+            .map_err(|error| error.to_string())?;
         self.run(admission, timed(Self::optimised_program)).await
     }
 
@@ -330,24 +409,41 @@ impl Compiler {
         tokio::time::sleep(HEAD_START).await;
         let digest = job.digest.clone();
         if let Err(error) = self.replace_code(job, program).await {
-            tracing::warn!(digest, error, "cannot optimise an image; its pods keep the quick code");
+            tracing::warn!(
+                digest,
+                error,
+                "cannot optimise an image; its pods keep the quick code"
+            );
         }
     }
 
-    async fn replace_code(self: &Arc<Self>, job: Job, program: Weak<Program>) -> Result<(), String> {
-        let step = Step { queue: &self.background, cost: job.cost, memory: job.footprint.optimised, delay: None };
+    async fn replace_code(
+        self: &Arc<Self>,
+        job: Job,
+        program: Weak<Program>,
+    ) -> Result<(), String> {
+        let step = Step {
+            queue: &self.background,
+            cost: job.cost,
+            memory: job.footprint.optimised,
+            delay: None,
+        };
         // No container waits for this step.
         let unobserved = watch::Sender::new(None);
         let admission = loop {
             if program.strong_count() == 0 {
                 return Ok(());
             }
-            if let Ok(admitted) = tokio::time::timeout(UNUSED_CHECK, self.admit(step, &unobserved)).await {
+            if let Ok(admitted) =
+                tokio::time::timeout(UNUSED_CHECK, self.admit(step, &unobserved)).await
+            {
                 break admitted.map_err(|error| error.to_string())?;
             }
         };
         let replace = move |this: &Self| {
-            let Some(program) = program.upgrade() else { return Ok(()) };
+            let Some(program) = program.upgrade() else {
+                return Ok(());
+            };
             let compiled = this.optimise(&job, BACKGROUND)?;
             program.replace(Code::link(job.flavor, &compiled)?);
             Ok(())
@@ -355,26 +451,59 @@ impl Compiler {
         self.run(admission, replace).await
     }
 
-    /// Reads an image and looks for its kept code. A waiting job holds no contents: the compilation reads them again.
-    fn read(&self, engine: Choice, digest: String, metering: Metering) -> Result<(Job, Option<Compiled>), String> {
+    /// Reads an image and looks for its kept code. A waiting job holds no contents: the compilation
+    /// reads them again.
+    fn read(
+        &self,
+        engine: Choice,
+        digest: String,
+        metering: Metering,
+    ) -> Result<(Job, Option<Compiled>), String> {
         let (bytes, key) = self.contents(&digest)?;
         let imports = offers::imports(&bytes);
-        let is_concurrent = imports.iter().any(|import| self.interfaces().is_concurrent(import));
-        let calls = if is_concurrent { Calls::Concurrent } else { offers::calls(&bytes) };
+        let is_concurrent = imports
+            .iter()
+            .any(|import| self.interfaces().is_concurrent(import));
+        let calls = if is_concurrent {
+            Calls::Concurrent
+        } else {
+            offers::calls(&bytes)
+        };
         let flavor = engine(&self.engines, metering, calls)?;
         let kept = match &self.cache {
-            Some(cache) => MachineCode::cached(cache, &flavor, &key).and_then(|code| code.load(&flavor.engine).ok()),
+            Some(cache) => MachineCode::cached(cache, &flavor, &key)
+                .and_then(|code| code.load(&flavor.engine).ok()),
             None => self.files.load(&flavor, &key),
         };
         let footprint = Footprint::of(&bytes, machine_code::threads_for(&bytes));
-        Ok((Job { digest, key, flavor, calls, cost: code_size(&bytes), footprint, imports }, kept))
+        Ok((
+            Job {
+                digest,
+                key,
+                flavor,
+                calls,
+                cost: code_size(&bytes),
+                footprint,
+                imports,
+            },
+            kept,
+        ))
     }
 
-    /// The program to compile, and the key of its code. Runtimes with other formats may share the kept code.
+    /// The program to compile, and the key of its code. Runtimes with other formats may share the
+    /// kept code.
     fn contents(&self, digest: &str) -> Result<(Bytes, String), String> {
-        let stored = self.images.contents(digest).map_err(|error| format!("{:#}", wasmtime::Error::new(error)))?;
-        let Some(program) = adapted(&self.formats, &stored) else { return Ok((stored, digest.to_owned())) };
-        let key = format!("{digest}-{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(&program));
+        let stored = self
+            .images
+            .contents(digest)
+            .map_err(|error| format!("{:#}", wasmtime::Error::new(error)))?;
+        let Some(program) = adapted(&self.formats, &stored) else {
+            return Ok((stored, digest.to_owned()));
+        };
+        let key = format!(
+            "{digest}-{:x}",
+            BuildHasherDefault::<DefaultHasher>::new().hash_one(&program)
+        );
         Ok((program.into(), key))
     }
 
@@ -389,11 +518,16 @@ impl Compiler {
     }
 
     fn optimised_program(&self, job: &Job) -> Result<Arc<Program>, String> {
-        Program::new(Arc::clone(&job.flavor), &self.optimise(job, 0)?, job.imports.clone())
+        Program::new(
+            Arc::clone(&job.flavor),
+            &self.optimise(job, 0)?,
+            job.imports.clone(),
+        )
     }
 
     fn optimise(&self, job: &Job, niceness: i32) -> Result<Compiled, String> {
-        let compile = || MachineCode::compile(&job.flavor, &self.contents(&job.digest)?.0, niceness);
+        let compile =
+            || MachineCode::compile(&job.flavor, &self.contents(&job.digest)?.0, niceness);
         if let Some(cache) = &self.cache {
             return MachineCode::load_through(cache, &job.flavor, &job.key, compile);
         }
@@ -412,28 +546,42 @@ impl Compiler {
     }
 
     /// The details of an image; `None`: there is none of this name.
-    pub(crate) fn inspect(&self, name: &str) -> Result<Option<ImageDetails>, coracle_images::Error> {
+    pub(crate) fn inspect(
+        &self,
+        name: &str,
+    ) -> Result<Option<ImageDetails>, coracle_images::Error> {
         let offered = self.interfaces().offered();
         self.images.inspect(name, self.files.dir(), |binary| {
-            offers::missing(adapted(&self.formats, binary).as_deref().unwrap_or(binary), &offered)
+            offers::missing(
+                adapted(&self.formats, binary).as_deref().unwrap_or(binary),
+                &offered,
+            )
         })
     }
 
-    /// Removes the code of images that left the store unnoticed: by a newer pull, or while the node was down.
+    /// Removes the code of images that left the store unnoticed: by a newer pull, or while the node
+    /// was down.
     pub(crate) fn forget_orphans(&self) {
-        for digest in self.files.digests().iter().filter(|digest| !self.images.knows(digest)) {
+        for digest in self
+            .files
+            .digests()
+            .iter()
+            .filter(|digest| !self.images.knows(digest))
+        {
             self.forget(digest);
         }
     }
 
-    /// Removes an image's compiled code. Running guests keep theirs, and the next container compiles the image again.
+    /// Removes an image's compiled code. Running guests keep theirs, and the next container
+    /// compiles the image again.
     pub(crate) fn forget(&self, digest: &str) {
         self.kept().programs.retain(|(kept, _), _| kept != digest);
         self.files.remove(digest);
     }
 }
 
-/// Reports each kind of delay of an image as it begins. It ends, with the reason, only if memory is still short after [`MEMORY_WAIT`].
+/// Reports each kind of delay of an image as it begins. It ends, with the reason, only if memory is
+/// still short after [`MEMORY_WAIT`].
 async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> String {
     let mut delays = entry.delay.subscribe();
     let mut reported = None;
@@ -450,9 +598,13 @@ async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> String {
         // The entry holds the sender, so the channel stays open.
         let changed = delays.changed();
         if let Some(Delay::Memory { needed, free }) = delay {
-            let deadline = *deadline.get_or_insert_with(|| tokio::time::Instant::now() + MEMORY_WAIT);
+            let deadline =
+                *deadline.get_or_insert_with(|| tokio::time::Instant::now() + MEMORY_WAIT);
             if tokio::time::timeout_at(deadline, changed).await.is_err() {
-                return format!("waiting for memory to compile it: {}; the node tries again", shortage(needed, free));
+                return format!(
+                    "waiting for memory to compile it: {}; the node tries again",
+                    shortage(needed, free)
+                );
             }
         } else {
             let _ = changed.await;
@@ -461,7 +613,11 @@ async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> String {
 }
 
 fn shortage(needed: u64, free: u64) -> String {
-    format!("it needs about {} MiB, and the node can spare {} MiB now", needed.div_ceil(1 << 20), free >> 20)
+    format!(
+        "it needs about {} MiB, and the node can spare {} MiB now",
+        needed.div_ceil(1 << 20),
+        free >> 20
+    )
 }
 
 #[cfg(test)]

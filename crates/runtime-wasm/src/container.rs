@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coracle_runtime::{
-    ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, RuntimeEvent, Terminal as TerminalSpec,
+    ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, RuntimeEvent,
+    Terminal as TerminalSpec,
 };
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use wasmtime::Store;
@@ -51,7 +52,8 @@ pub(crate) struct Container {
     pub(crate) input: Option<Input>,
     /// The calls of a program that is a library.
     pub(crate) library: Option<Box<Library>>,
-    /// The components of an application. `program` is then the first one's, and never runs in `environment`.
+    /// The components of an application. `program` is then the first one's, and never runs in
+    /// `environment`.
     pub(crate) application: Option<Box<Assembly>>,
     /// Keeps the states of the imported interfaces until the container has ended.
     states: Mutex<Option<Arc<States>>>,
@@ -60,7 +62,8 @@ pub(crate) struct Container {
     over: watch::Sender<bool>,
 }
 
-/// The components of an application. Each is a container that is never started, with the account of the whole.
+/// The components of an application. Each is a container that is never started, with the account of
+/// the whole.
 #[derive(Debug)]
 pub(crate) struct Assembly {
     pub(crate) routing: Arc<Routing>,
@@ -92,13 +95,21 @@ impl Input {
     pub(crate) fn of(spec: &ContainerSpec, platform: &Platform) -> Option<Self> {
         let flow = Flow::default();
         let writers = match spec.terminal {
-            TerminalSpec { tty: true, stdin: true, .. } => {
+            TerminalSpec {
+                tty: true,
+                stdin: true,
+                ..
+            } => {
                 let screen = Screen::Container(platform.log.clone());
                 let terminal = Terminal::new(flow.clone(), screen, platform.ending.clone());
                 Writers::Typing(Arc::new(Mutex::new(terminal)))
             }
             TerminalSpec { tty: true, .. } => Writers::Nobody,
-            TerminalSpec { stdin: true, stdin_once: true, .. } => Writers::First,
+            TerminalSpec {
+                stdin: true,
+                stdin_once: true,
+                ..
+            } => Writers::First,
             TerminalSpec { stdin: true, .. } => Writers::All,
             TerminalSpec { .. } => return None,
         };
@@ -140,7 +151,10 @@ impl Container {
     }
 
     pub(crate) fn with_application(self, application: Assembly) -> Self {
-        Self { application: Some(Box::new(application)), ..self }
+        Self {
+            application: Some(Box::new(application)),
+            ..self
+        }
     }
 
     pub(crate) fn id(&self) -> &ContainerId {
@@ -148,7 +162,10 @@ impl Container {
     }
 
     pub(crate) fn state(&self) -> State {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     pub(crate) fn set_state(&self, state: State) {
@@ -160,9 +177,14 @@ impl Container {
         ending.ask(&self.environment.platform.ending);
     }
 
-    /// The weakest request that ends the guest from outside. A guest that imports termination ends by itself within its grace period.
+    /// The weakest request that ends the guest from outside. A guest that imports termination ends
+    /// by itself within its grace period.
     pub(crate) fn ended_by(&self) -> Ending {
-        if self.program.hears_termination { Ending::Kill } else { Ending::Interrupt }
+        if self.program.hears_termination {
+            Ending::Kill
+        } else {
+            Ending::Interrupt
+        }
     }
 
     /// Waits until its run is over, if it has one.
@@ -190,12 +212,19 @@ impl Container {
         self.over.send_replace(true);
         // The host's own tasks for this container may wait for that.
         self.end(Ending::Stop);
-        self.application.iter().flat_map(|application| &application.components).for_each(|one| one.drop_states());
+        self.application
+            .iter()
+            .flat_map(|application| &application.components)
+            .for_each(|one| one.drop_states());
         self.drop_states();
     }
 
     fn drop_states(&self) {
-        let states = self.states.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let states = self
+            .states
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         // The host's `Drop` may block or panic.
         if states.is_some() {
             tokio::task::spawn_blocking(move || drop(states));
@@ -208,30 +237,55 @@ impl Container {
 
     /// A store for the instance that is the container's program: it alone reads the input.
     fn own_store(&self, code: &Code, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
-        let Some(input) = &self.input else { return self.store(code, shared) };
-        let stdin = GuestIn { flow: input.flow.clone(), terminal: self.environment.outputs.terminal };
-        let environment = Environment { stdio: Stdio::Open(stdin), ..self.environment.clone() };
+        let Some(input) = &self.input else {
+            return self.store(code, shared);
+        };
+        let stdin = GuestIn {
+            flow: input.flow.clone(),
+            terminal: self.environment.outputs.terminal,
+        };
+        let environment = Environment {
+            stdio: Stdio::Open(stdin),
+            ..self.environment.clone()
+        };
         environment.store(code, &self.account, shared)
     }
 
     /// Counts an instance that failed in a request or a call, and tells the node at a limited rate.
     pub(crate) fn report_trap(&self, error: &wasmtime::Error) {
         // Tokio's clock is the virtual one where the cluster has one.
-        if self.account.count_trap(tokio::time::Instant::now().into_std()) {
+        if self
+            .account
+            .count_trap(tokio::time::Instant::now().into_std())
+        {
             let message = exit::bounded(&error.root_cause().to_string());
-            self.environment.platform.host.event(RuntimeEvent::HandlerFailed { id: self.id().clone(), message });
+            self.environment
+                .platform
+                .host
+                .event(RuntimeEvent::HandlerFailed {
+                    id: self.id().clone(),
+                    message,
+                });
         }
     }
 
     pub(crate) fn stderr(&self, shared: &Shared) -> Log {
-        Log::new(Arc::clone(&shared.host), self.id().clone(), LogStream::Stderr, Arc::clone(&self.environment.outputs))
+        Log::new(
+            Arc::clone(&shared.host),
+            self.id().clone(),
+            LogStream::Stderr,
+            Arc::clone(&self.environment.outputs),
+        )
     }
 }
 
 /// Waits until a container is asked for at least this; for ever when it is never asked.
 pub(crate) async fn asked(container: &Container, at_least: Ending) -> Ending {
     let mut ending = container.environment.platform.ending.subscribe();
-    let asked = ending.wait_for(|ending| *ending >= at_least).await.map(|ending| *ending);
+    let asked = ending
+        .wait_for(|ending| *ending >= at_least)
+        .await
+        .map(|ending| *ending);
     match asked {
         Ok(ending) => ending,
         // The sender is in the container, which is borrowed here.
@@ -240,13 +294,21 @@ pub(crate) async fn asked(container: &Container, at_least: Ending) -> Ending {
 }
 
 /// Runs a container to its end. The permit is for its one instance, or for a service's start.
-pub(crate) async fn run(shared: &Arc<Shared>, container: &Arc<Container>, permit: OwnedSemaphorePermit) -> Exit {
+pub(crate) async fn run(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    permit: OwnedSemaphorePermit,
+) -> Exit {
     let ending = container.environment.platform.ending.clone();
-    container.account.memory.on_kill(move || Ending::Kill.ask(&ending));
+    container
+        .account
+        .memory
+        .on_kill(move || Ending::Kill.ask(&ending));
     let mut exit = command(shared, container, permit).await;
     if container.program.code().handler().is_some() {
         // A service's start succeeds or fails by design: no status is lost.
-        exit.message.take_if(|message| message == EXIT_STATUS_UNKNOWN);
+        exit.message
+            .take_if(|message| message == EXIT_STATUS_UNKNOWN);
         if exit.code == 0 {
             // Boxed, so that a command's task has no room for a service.
             exit = Box::pin(service::serve(shared, container)).await;
@@ -262,12 +324,22 @@ pub(crate) async fn run(shared: &Arc<Shared>, container: &Arc<Container>, permit
         exit = exit::out_of_memory(cause);
     }
     let path = container.termination_message.clone();
-    let left = tokio::task::spawn_blocking(move || volume::termination_message(&path)).await.ok().flatten();
-    Exit { message: left.or(exit.message), ..exit }
+    let left = tokio::task::spawn_blocking(move || volume::termination_message(&path))
+        .await
+        .ok()
+        .flatten();
+    Exit {
+        message: left.or(exit.message),
+        ..exit
+    }
 }
 
 /// Runs a command, or a service's start if it has one.
-async fn command(shared: &Arc<Shared>, container: &Arc<Container>, permit: OwnedSemaphorePermit) -> Exit {
+async fn command(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    permit: OwnedSemaphorePermit,
+) -> Exit {
     let code = container.program.code();
     let entry = match code.entry() {
         Ok(Some(entry)) if container.application.is_none() => entry,
@@ -283,7 +355,11 @@ async fn command(shared: &Arc<Shared>, container: &Arc<Container>, permit: Owned
         let _held = (permit, runs);
         enter(entry, store).await
     };
-    let mut task = shared.guests.spawn(Sliced::new(guest, Arc::clone(&container.account), shared.slicing.clone()));
+    let mut task = shared.guests.spawn(Sliced::new(
+        guest,
+        Arc::clone(&container.account),
+        shared.slicing.clone(),
+    ));
     tokio::select! {
         biased;
         ended = &mut task => match ended {
@@ -296,7 +372,8 @@ async fn command(shared: &Arc<Shared>, container: &Arc<Container>, permit: Owned
             Err(error) => exit::failed(&format!("the runtime failed: {error}")),
         },
         ending = asked(container, container.ended_by()) => {
-            // The guest ends at its next yield, within one slice, or when its blocking file call returns.
+            // The guest ends at its next yield, within one slice, or when its blocking file call
+            // returns.
             task.abort();
             let _ = tokio::time::timeout(FILE_MAX, is_gone).await;
             exit::asked_for(ending)
@@ -318,7 +395,8 @@ fn ended(result: Result<(), ()>) -> wasmtime::Result<()> {
     result.map_err(|()| exit::Failure.into())
 }
 
-/// The large steps are boxed. Otherwise every guest would keep room for the largest one as long as it lives.
+/// The large steps are boxed. Otherwise every guest would keep room for the largest one as long as
+/// it lives.
 async fn call(entry: Entry, store: &mut Store<Guest>) -> wasmtime::Result<()> {
     match entry {
         Entry::Module(pre) => {
@@ -332,7 +410,8 @@ async fn call(entry: Entry, store: &mut Store<Guest>) -> wasmtime::Result<()> {
         }
         Entry::Command(Command::Wasi3(pre)) => {
             let command = Box::pin(pre.instantiate_async(&mut *store)).await?;
-            let run = async |accessor: &Accessor<Guest>| command.wasi_cli_run().call_run(accessor).await;
+            let run =
+                async |accessor: &Accessor<Guest>| command.wasi_cli_run().call_run(accessor).await;
             ended(Box::pin(store.run_concurrent(run)).await??)
         }
     }

@@ -1,4 +1,5 @@
-//! The memory of guests: a sum for each container's instances, one for each pod, and one for the node.
+//! The memory of guests: a sum for each container's instances, one for each pod, and one for the
+//! node.
 
 mod compilations;
 pub(crate) mod limiter;
@@ -15,7 +16,8 @@ use wasmtime::{GcHeapOutOfMemory, ResourceLimiter};
 pub(crate) use self::compilations::{NeverFits, Reservation};
 pub use self::node::NodeMemory;
 
-/// The most linear memories of one instance. Each reserves 4 GiB of address space, however small it is.
+/// The most linear memories of one instance. Each reserves 4 GiB of address space, however small it
+/// is.
 pub(crate) const MEMORIES_MAX: u32 = 32;
 /// The size of a table element in bytes.
 const TABLE_ELEMENT_BYTES: usize = size_of::<usize>();
@@ -31,7 +33,10 @@ pub(crate) struct PodMemory {
 
 impl Default for PodMemory {
     fn default() -> Self {
-        Self { limit: AtomicU64::new(UNLIMITED), used: AtomicU64::new(0) }
+        Self {
+            limit: AtomicU64::new(UNLIMITED),
+            used: AtomicU64::new(0),
+        }
     }
 }
 
@@ -56,7 +61,8 @@ impl fmt::Debug for Kill {
     }
 }
 
-/// A guest wanted more memory than a limit allows. As the error of an instance it ends the guest at once.
+/// A guest wanted more memory than a limit allows. As the error of an instance it ends the guest at
+/// once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MemoryExceeded {
     /// The container's own limit.
@@ -88,7 +94,8 @@ pub(crate) enum MemoryExceeded {
         /// The bytes that the instance needs at least.
         needs: u64,
     },
-    /// One of the limits, for the heap of the garbage collector. wasmtime drops the limiter's own error there.
+    /// One of the limits, for the heap of the garbage collector. wasmtime drops the limiter's own
+    /// error there.
     #[error("memory limit exceeded: the heap of the garbage collector is full and cannot double")]
     Heap,
     /// The limit of all guests of the node.
@@ -98,7 +105,9 @@ pub(crate) enum MemoryExceeded {
         limit: u64,
     },
     /// The same, but another guest was killed to make room. A later try may succeed.
-    #[error("the node's {limit} bytes of memory for Wasm guests are used up, and a killed guest still holds its part")]
+    #[error(
+        "the node's {limit} bytes of memory for Wasm guests are used up, and a killed guest still holds its part"
+    )]
     Reclaiming {
         /// The node's limit in bytes.
         limit: u64,
@@ -108,7 +117,10 @@ pub(crate) enum MemoryExceeded {
 impl MemoryExceeded {
     /// The limit that ended an instance. `None`: the error has another cause.
     pub(crate) fn of(error: &wasmtime::Error) -> Option<Self> {
-        error.downcast_ref().copied().or_else(|| error.is::<GcHeapOutOfMemory<()>>().then_some(Self::Heap))
+        error
+            .downcast_ref()
+            .copied()
+            .or_else(|| error.is::<GcHeapOutOfMemory<()>>().then_some(Self::Heap))
     }
 }
 
@@ -119,8 +131,10 @@ fn mebibytes(bytes: u64) -> f64 {
 
 /// Adds unless the sum would be over the limit.
 fn reserve(used: &AtomicU64, limit: u64, bytes: u64) -> bool {
-    used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| used.checked_add(bytes).filter(|sum| *sum <= limit))
-        .is_ok()
+    used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
+        used.checked_add(bytes).filter(|sum| *sum <= limit)
+    })
+    .is_ok()
 }
 
 impl MemoryAccount {
@@ -137,9 +151,14 @@ impl MemoryAccount {
         }
     }
 
-    /// The account of a new container of a pod. The pod takes the shared limit, unless its other containers hold more.
+    /// The account of a new container of a pod. The pod takes the shared limit, unless its other
+    /// containers hold more.
     pub(crate) fn in_pod(limits: &Limits, pod: Arc<PodMemory>, node: Arc<NodeMemory>) -> Self {
-        let account = Self { pod, request: AtomicU64::new(limits.memory_request), ..Self::new(limits.memory, node) };
+        let account = Self {
+            pod,
+            request: AtomicU64::new(limits.memory_request),
+            ..Self::new(limits.memory, node)
+        };
         // The resize of those other containers reports the refusal, and tries again.
         let _ = account.resize(limits);
         account
@@ -152,10 +171,17 @@ impl MemoryAccount {
     /// When one of them is below its use. Neither changes then.
     pub(crate) fn resize(&self, limits: &Limits) -> Result<(), String> {
         check_memory_limit("container", limits.memory, self.used())?;
-        check_memory_limit("pod", limits.shared.memory, self.pod.used.load(Ordering::Relaxed))?;
+        check_memory_limit(
+            "pod",
+            limits.shared.memory,
+            self.pod.used.load(Ordering::Relaxed),
+        )?;
         self.request.store(limits.memory_request, Ordering::Relaxed);
-        self.limit.store(limits.memory.unwrap_or(UNLIMITED), Ordering::Relaxed);
-        self.pod.limit.store(limits.shared.memory.unwrap_or(UNLIMITED), Ordering::Relaxed);
+        self.limit
+            .store(limits.memory.unwrap_or(UNLIMITED), Ordering::Relaxed);
+        self.pod
+            .limit
+            .store(limits.shared.memory.unwrap_or(UNLIMITED), Ordering::Relaxed);
         Ok(())
     }
 
@@ -169,7 +195,8 @@ impl MemoryAccount {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Lets the node kill the container when the guests' memory is used up. `kill` must only ask for the end, and not wait.
+    /// Lets the node kill the container when the guests' memory is used up. `kill` must only ask
+    /// for the end, and not wait.
     ///
     /// A container without this call ends only when its own growth fails.
     pub(crate) fn on_kill(self: &Arc<Self>, kill: impl Fn() + Send + Sync + 'static) {
@@ -210,7 +237,8 @@ impl MemoryAccount {
         })
     }
 
-    /// Charges bytes that this process holds for the container's guests, until the answer is dropped.
+    /// Charges bytes that this process holds for the container's guests, until the answer is
+    /// dropped.
     ///
     /// # Errors
     ///
@@ -219,7 +247,10 @@ impl MemoryAccount {
         let bytes = bytes as u64;
         // The callers cannot wait for a killed guest, and their buffers are small.
         self.grow(bytes, true)?;
-        Ok(Held { account: Arc::clone(self), bytes })
+        Ok(Held {
+            account: Arc::clone(self),
+            bytes,
+        })
     }
 
     fn shrink(&self, bytes: u64) {
@@ -242,7 +273,8 @@ impl Drop for Held {
     }
 }
 
-/// The memory of one instance, as wasmtime's limiter of its store. Dropping it gives the memory back to the account.
+/// The memory of one instance, as wasmtime's limiter of its store. Dropping it gives the memory
+/// back to the account.
 #[derive(Debug)]
 pub(crate) struct InstanceMemory {
     account: Arc<MemoryAccount>,
@@ -256,7 +288,12 @@ pub(crate) struct InstanceMemory {
 impl InstanceMemory {
     /// An instance without memory yet.
     pub(crate) fn new(account: Arc<MemoryAccount>) -> Self {
-        Self { account, held: 0, last: 0, limit: UNLIMITED }
+        Self {
+            account,
+            held: 0,
+            last: 0,
+            limit: UNLIMITED,
+        }
     }
 
     /// Bounds the bytes of this instance, in addition to its container's limit.
@@ -273,22 +310,30 @@ impl InstanceMemory {
         self.last = 0;
         let bytes = bytes as u64;
         if self.held.saturating_add(bytes) > self.limit {
-            return Err(wasmtime::Error::new(MemoryExceeded::Call { limit: self.limit }));
+            return Err(wasmtime::Error::new(MemoryExceeded::Call {
+                limit: self.limit,
+            }));
         }
         // An error, not `false`: the guest ends here instead of being told that there is no memory.
-        self.account.grow(bytes, false).map_err(wasmtime::Error::new)?;
+        self.account
+            .grow(bytes, false)
+            .map_err(wasmtime::Error::new)?;
         self.held += bytes;
         self.last = bytes;
         Ok(true)
     }
 
-    /// Charges a memory or a table that grows from `current` to `desired` bytes. wasmtime creates each by growing it from nothing.
+    /// Charges a memory or a table that grows from `current` to `desired` bytes. wasmtime creates
+    /// each by growing it from nothing.
     fn resize(&mut self, current: usize, desired: usize) -> wasmtime::Result<bool> {
         let needs = self.held.saturating_add(desired as u64);
         match self.account.limit() {
             Some(limit) if current == 0 && needs > limit => {
                 self.last = 0;
-                Err(wasmtime::Error::new(MemoryExceeded::AtStart { limit, needs }))
+                Err(wasmtime::Error::new(MemoryExceeded::AtStart {
+                    limit,
+                    needs,
+                }))
             }
             _ => self.grow(desired.saturating_sub(current)),
         }
@@ -308,7 +353,12 @@ impl Drop for InstanceMemory {
 }
 
 impl ResourceLimiter for InstanceMemory {
-    fn memory_growing(&mut self, current: usize, desired: usize, _maximum: Option<usize>) -> wasmtime::Result<bool> {
+    fn memory_growing(
+        &mut self,
+        current: usize,
+        desired: usize,
+        _maximum: Option<usize>,
+    ) -> wasmtime::Result<bool> {
         self.resize(current, desired)
     }
 
@@ -321,8 +371,16 @@ impl ResourceLimiter for InstanceMemory {
         Ok(())
     }
 
-    fn table_growing(&mut self, current: usize, desired: usize, _maximum: Option<usize>) -> wasmtime::Result<bool> {
-        self.resize(current.saturating_mul(TABLE_ELEMENT_BYTES), desired.saturating_mul(TABLE_ELEMENT_BYTES))
+    fn table_growing(
+        &mut self,
+        current: usize,
+        desired: usize,
+        _maximum: Option<usize>,
+    ) -> wasmtime::Result<bool> {
+        self.resize(
+            current.saturating_mul(TABLE_ELEMENT_BYTES),
+            desired.saturating_mul(TABLE_ELEMENT_BYTES),
+        )
     }
 
     fn table_grow_failed(&mut self, _error: wasmtime::Error) -> wasmtime::Result<()> {
@@ -344,7 +402,10 @@ mod tests {
         assert!(first.grow(60).unwrap());
         assert!(second.grow(40).unwrap());
         let error = second.grow(1).unwrap_err();
-        assert_eq!(error.downcast_ref(), Some(&MemoryExceeded::Container { limit: 100 }));
+        assert_eq!(
+            error.downcast_ref(),
+            Some(&MemoryExceeded::Container { limit: 100 })
+        );
         drop(first);
         assert_eq!(account.used(), 40);
         assert!(second.grow(60).unwrap());
@@ -361,11 +422,19 @@ mod tests {
         };
         let pod = Arc::default();
         let node = Arc::new(NodeMemory::new(1_000));
-        let [first, second] =
-            [(); 2].map(|()| MemoryAccount::in_pod(&shared(100), Arc::clone(&pod), Arc::clone(&node)));
+        let [first, second] = [(); 2]
+            .map(|()| MemoryAccount::in_pod(&shared(100), Arc::clone(&pod), Arc::clone(&node)));
         first.grow(80, false).unwrap();
-        assert_eq!(second.grow(30, false), Err(MemoryExceeded::Pod { limit: 100 }));
-        assert!(second.resize(&shared(79)).unwrap_err().contains("below current usage (80)"));
+        assert_eq!(
+            second.grow(30, false),
+            Err(MemoryExceeded::Pod { limit: 100 })
+        );
+        assert!(
+            second
+                .resize(&shared(79))
+                .unwrap_err()
+                .contains("below current usage (80)")
+        );
         first.resize(&shared(110)).unwrap();
         assert_eq!(second.grow(30, false), Ok(()));
     }
@@ -378,7 +447,10 @@ mod tests {
         let mut second = InstanceMemory::new(account(&node));
         assert!(first.grow(80).unwrap());
         let error = second.grow(30).unwrap_err();
-        assert_eq!(error.downcast_ref(), Some(&MemoryExceeded::Node { limit: 100 }));
+        assert_eq!(
+            error.downcast_ref(),
+            Some(&MemoryExceeded::Node { limit: 100 })
+        );
         assert_eq!(second.account.used(), 0);
     }
 }

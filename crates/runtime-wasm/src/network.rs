@@ -1,10 +1,11 @@
-//! The virtual network of a runtime's pods: the holder of each pod's ports, and the delivery of connections to it.
+//! The virtual network of a runtime's pods: the holder of each pod's ports, and the delivery of
+//! connections to it.
 //!
-//! A pod has two sides: its own address, and loopback, which only its own containers and port-forwards reach. Nothing here is the
-//! operating system's, so two pods may have the same port.
+//! A pod has two sides: its own address, and loopback, which only its own containers and
+//! port-forwards reach. Nothing here is the operating system's, so two pods may have the same port.
 //!
-//! In another runtime's sandbox, both sides belong to that sandbox's network. The runtime takes its ports there too, and asks the host
-//! for a port that no guest holds.
+//! In another runtime's sandbox, both sides belong to that sandbox's network. The runtime takes its
+//! ports there too, and asks the host for a port that no guest holds.
 
 pub(crate) mod flow;
 pub(crate) mod pipe;
@@ -17,7 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
 use coracle_runtime::{
-    ByteStream, Connecting, Destination, OpenError, OpenPort, Responder, RuntimeHost, RuntimeKind, Sandbox, Serving,
+    ByteStream, Connecting, Destination, OpenError, OpenPort, Responder, RuntimeHost, RuntimeKind,
+    Sandbox, Serving,
 };
 pub(crate) use coracle_sandbox::addresses::Side;
 use coracle_sandbox::addresses::{EPHEMERAL, PodAddresses};
@@ -44,7 +46,11 @@ pub(crate) trait HttpService: std::fmt::Debug + Send + Sync {
     fn connect(self: Arc<Self>, from: Option<SocketAddr>) -> Option<ByteStream>;
 
     /// Serves a client on its own stream. At its limit of connections it gives the stream back.
-    fn take(self: Arc<Self>, client: ByteStream, from: Option<SocketAddr>) -> Result<Serving, ByteStream>;
+    fn take(
+        self: Arc<Self>,
+        client: ByteStream,
+        from: Option<SocketAddr>,
+    ) -> Result<Serving, ByteStream>;
 
     /// Admits one request without a connection; `None` at its limit of connections.
     fn responder(self: Arc<Self>, from: Option<SocketAddr>) -> Option<Responder>;
@@ -116,7 +122,8 @@ impl Drop for Claim {
     fn drop(&mut self) {
         // Close the outside port first, or a new client would loop back to it.
         self.outside = None;
-        self.network.release(&self.pod, self.protocol, &[self.port], self.sides);
+        self.network
+            .release(&self.pod, self.protocol, &[self.port], self.sides);
     }
 }
 
@@ -141,7 +148,12 @@ impl Network {
         let is_shared = sandbox.runtime != RuntimeKind::Wasm;
         let addresses = PodAddresses::new(sandbox.address);
         let sockets = Arc::new(Semaphore::new(SOCKETS_MAX));
-        let network = PodNetwork { addresses, is_shared, files, sockets };
+        let network = PodNetwork {
+            addresses,
+            is_shared,
+            files,
+            sockets,
+        };
         self.lock().pods.insert(pod.clone(), Arc::new(network));
     }
 
@@ -155,8 +167,8 @@ impl Network {
         self.lock().pods.get(pod).cloned()
     }
 
-    /// Gives a service all its ports, or none; the error names the taken port. The service holds them until it releases them and
-    /// drops the returned handles.
+    /// Gives a service all its ports, or none; the error names the taken port. The service holds
+    /// them until it releases them and drops the returned handles.
     pub(crate) fn serve(
         &self,
         host: &dyn RuntimeHost,
@@ -165,16 +177,27 @@ impl Network {
         service: &Arc<impl HttpService + 'static>,
     ) -> Result<Vec<OpenPort>, u16> {
         let mut inner = self.lock();
-        if let Some(taken) = ports.iter().find(|port| inner.is_taken(pod, Protocol::Tcp, **port, EVERYWHERE)) {
+        if let Some(taken) = ports
+            .iter()
+            .find(|port| inner.is_taken(pod, Protocol::Tcp, **port, EVERYWHERE))
+        {
             return Err(*taken);
         }
         for port in ports {
-            inner.insert(pod, Protocol::Tcp, *port, EVERYWHERE, &Holder::Service(service.clone()));
+            inner.insert(
+                pod,
+                Protocol::Tcp,
+                *port,
+                EVERYWHERE,
+                &Holder::Service(service.clone()),
+            );
         }
         drop(inner);
         // The ports open last, so that their first client finds the service.
-        let outside =
-            ports.iter().map(|port| self.outside(host, pod, *port, EVERYWHERE, Protocol::Tcp).map_err(|_| *port));
+        let outside = ports.iter().map(|port| {
+            self.outside(host, pod, *port, EVERYWHERE, Protocol::Tcp)
+                .map_err(|_| *port)
+        });
         let outside = outside.collect::<Result<Vec<_>, u16>>();
         Ok(outside
             .inspect_err(|_| self.release(pod, Protocol::Tcp, ports, EVERYWHERE))?
@@ -183,7 +206,8 @@ impl Network {
             .collect())
     }
 
-    /// Opens a port in the network of another runtime's sandbox, where the pod has one. The error is told here.
+    /// Opens a port in the network of another runtime's sandbox, where the pod has one. The error
+    /// is told here.
     fn outside(
         &self,
         host: &dyn RuntimeHost,
@@ -192,13 +216,19 @@ impl Network {
         sides: &[Side],
         protocol: Protocol,
     ) -> std::io::Result<Option<OpenPort>> {
-        let Some(network) = self.pod(pod).filter(|network| network.is_shared) else { return Ok(None) };
+        let Some(network) = self.pod(pod).filter(|network| network.is_shared) else {
+            return Ok(None);
+        };
         let address = match sides {
             [side] => network.address_at(*side, false),
             _ => Ipv4Addr::UNSPECIFIED.into(),
         };
         let permit = network.files.acquire()?;
-        let opened = host.open_port(pod, SocketAddr::new(address, port), protocol == Protocol::Udp);
+        let opened = host.open_port(
+            pod,
+            SocketAddr::new(address, port),
+            protocol == Protocol::Udp,
+        );
         let opened = opened.map(|opened| OpenPort::new(opened.port(), (opened, permit)));
         let told = |error: &_| tracing::debug!(%pod, port, ?protocol, %error, "a guest does not get a port of its pod");
         opened.inspect_err(told).map(Some)
@@ -207,9 +237,13 @@ impl Network {
     /// Releases a service's ports, except a port that another holder has taken since.
     pub(crate) fn unserve(&self, pod: &Uid, service: &dyn HttpService) {
         let is_its = |holder: &Holder| matches!(holder, Holder::Service(other) if std::ptr::addr_eq(Arc::as_ptr(other), service));
-        let of_pod =
-            (pod.clone(), Protocol::Tcp, 0, Side::Own)..=(pod.clone(), Protocol::Tcp, u16::MAX, Side::Loopback);
-        let gone: Vec<_> = self.lock().bindings.extract_if(of_pod, |_, holder| is_its(holder)).collect();
+        let of_pod = (pod.clone(), Protocol::Tcp, 0, Side::Own)
+            ..=(pod.clone(), Protocol::Tcp, u16::MAX, Side::Loopback);
+        let gone: Vec<_> = self
+            .lock()
+            .bindings
+            .extract_if(of_pod, |_, holder| is_its(holder))
+            .collect();
         // Not under the lock.
         drop(gone);
     }
@@ -230,7 +264,11 @@ impl Network {
         let mut inner = self.lock();
         for port in ports {
             for side in sides {
-                gone.extend(inner.bindings.remove(&(pod.clone(), protocol, *port, *side)));
+                gone.extend(
+                    inner
+                        .bindings
+                        .remove(&(pod.clone(), protocol, *port, *side)),
+                );
             }
         }
         drop(inner);
@@ -245,21 +283,39 @@ impl Network {
         sides: &'static [Side],
         holder: &Holder,
     ) -> Option<Claim> {
-        let protocol = if matches!(holder, Holder::Datagrams(_)) { Protocol::Udp } else { Protocol::Tcp };
-        // A known port opens last, so that its first client finds the holder. The sandbox's kernel chooses any other port.
-        let outside = if port == 0 { self.outside(host, pod, port, sides, protocol).ok()? } else { None };
+        let protocol = if matches!(holder, Holder::Datagrams(_)) {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        };
+        // A known port opens last, so that its first client finds the holder. The sandbox's kernel
+        // chooses any other port.
+        let outside = if port == 0 {
+            self.outside(host, pod, port, sides, protocol).ok()?
+        } else {
+            None
+        };
         let port = outside.as_ref().map_or(port, OpenPort::port);
         let mut inner = self.lock();
         let network = inner.pods.get(pod).cloned()?;
         let free = |port: &u16| !inner.is_taken(pod, protocol, *port, sides);
         let port = if port == 0 {
-            (0..EPHEMERAL.len()).map(|_| network.ephemeral()).find(free)?
+            (0..EPHEMERAL.len())
+                .map(|_| network.ephemeral())
+                .find(free)?
         } else {
             Some(port).filter(free)?
         };
         inner.insert(pod, protocol, port, sides, holder);
         drop(inner);
-        let mut claim = Claim { network: Arc::clone(self), pod: pod.clone(), protocol, sides, port, outside };
+        let mut claim = Claim {
+            network: Arc::clone(self),
+            pod: pod.clone(),
+            protocol,
+            sides,
+            port,
+            outside,
+        };
         if claim.outside.is_none() {
             claim.outside = self.outside(host, pod, port, sides, protocol).ok()?;
         }
@@ -275,12 +331,21 @@ impl Network {
         from: Option<SocketAddr>,
     ) -> Connecting {
         let network = self.pod(pod);
-        let side = network.as_ref().and_then(|network| network.side(to.ip())).unwrap_or(Side::Own);
+        let side = network
+            .as_ref()
+            .and_then(|network| network.side(to.ip()))
+            .unwrap_or(Side::Own);
         match (self.open(pod, to.port(), side, from), network) {
             (Ok(connecting), _) => connecting,
-            (Err(_), Some(network)) if network.is_shared => {
-                network.files.dial(|| host.connect(pod, Destination { host: to.ip().to_string(), port: to.port() }))
-            }
+            (Err(_), Some(network)) if network.is_shared => network.files.dial(|| {
+                host.connect(
+                    pod,
+                    Destination {
+                        host: to.ip().to_string(),
+                        port: to.port(),
+                    },
+                )
+            }),
             (Err(error), _) => Box::pin(ready(Err(error))),
         }
     }
@@ -295,11 +360,23 @@ impl Network {
     ) -> Result<Connecting, OpenError> {
         let inner = self.lock();
         let network = inner.pods.get(pod);
-        let refused = |why: &str| OpenError(format!("dial tcp {}: connect: {why}", at(network, pod, port)));
+        let refused = |why: &str| {
+            OpenError(format!(
+                "dial tcp {}: connect: {why}",
+                at(network, pod, port)
+            ))
+        };
         // Under the lock, so that a closing listener knows all its connections.
-        match (inner.bindings.get(&(pod.clone(), Protocol::Tcp, port, side)), network) {
+        match (
+            inner
+                .bindings
+                .get(&(pod.clone(), Protocol::Tcp, port, side)),
+            network,
+        ) {
             (Some(Holder::Service(service)), _) => {
-                let connected = Arc::clone(service).connect(from).ok_or_else(|| refused("too many connections"))?;
+                let connected = Arc::clone(service)
+                    .connect(from)
+                    .ok_or_else(|| refused("too many connections"))?;
                 Ok(Box::pin(ready(Ok(connected))))
             }
             (Some(Holder::Stream(arrivals)), Some(network)) => {
@@ -312,7 +389,8 @@ impl Network {
         }
     }
 
-    /// Gives a client's own stream to a `wasi:http` service. For any other holder, the caller gets the stream back.
+    /// Gives a client's own stream to a `wasi:http` service. For any other holder, the caller gets
+    /// the stream back.
     pub(crate) fn serve_client(
         &self,
         pod: &Uid,
@@ -321,16 +399,29 @@ impl Network {
         client: ByteStream,
     ) -> Result<Serving, ByteStream> {
         // Under the lock, as above.
-        match self.lock().bindings.get(&(pod.clone(), Protocol::Tcp, port, Side::of(from))) {
+        match self
+            .lock()
+            .bindings
+            .get(&(pod.clone(), Protocol::Tcp, port, Side::of(from)))
+        {
             Some(Holder::Service(service)) => Arc::clone(service).take(client, from),
             _ => Err(client),
         }
     }
 
     /// Admits one request to a `wasi:http` service; `None` for any other holder.
-    pub(crate) fn responder(&self, pod: &Uid, port: u16, from: Option<SocketAddr>) -> Option<Responder> {
+    pub(crate) fn responder(
+        &self,
+        pod: &Uid,
+        port: u16,
+        from: Option<SocketAddr>,
+    ) -> Option<Responder> {
         // Under the lock, as above.
-        match self.lock().bindings.get(&(pod.clone(), Protocol::Tcp, port, Side::of(from))) {
+        match self
+            .lock()
+            .bindings
+            .get(&(pod.clone(), Protocol::Tcp, port, Side::of(from)))
+        {
             Some(Holder::Service(service)) => Arc::clone(service).responder(from),
             _ => None,
         }
@@ -345,16 +436,27 @@ impl Network {
         from: Option<SocketAddr>,
     ) -> Result<ByteStream, OpenError> {
         let refused = |network: Option<&Arc<PodNetwork>>| {
-            OpenError(format!("dial udp {}: connect: connection refused", at(network, pod, port)))
+            OpenError(format!(
+                "dial udp {}: connect: connection refused",
+                at(network, pod, port)
+            ))
         };
         let network = self.pod(pod).ok_or_else(|| refused(None))?;
-        let mailbox = self.mailbox(pod, port, side).ok_or_else(|| refused(Some(&network)))?;
-        mailbox.attach(network.named(from)).ok_or_else(|| refused(Some(&network)))
+        let mailbox = self
+            .mailbox(pod, port, side)
+            .ok_or_else(|| refused(Some(&network)))?;
+        mailbox
+            .attach(network.named(from))
+            .ok_or_else(|| refused(Some(&network)))
     }
 
     /// The socket for datagrams at a port.
     pub(crate) fn mailbox(&self, pod: &Uid, port: u16, side: Side) -> Option<Arc<Mailbox>> {
-        match self.lock().bindings.get(&(pod.clone(), Protocol::Udp, port, side)) {
+        match self
+            .lock()
+            .bindings
+            .get(&(pod.clone(), Protocol::Udp, port, side))
+        {
             Some(Holder::Datagrams(mailbox)) => Some(Arc::clone(mailbox)),
             _ => None,
         }
@@ -367,12 +469,23 @@ impl Network {
 
 impl Inner {
     fn is_taken(&self, pod: &Uid, protocol: Protocol, port: u16, sides: &[Side]) -> bool {
-        sides.iter().any(|side| self.bindings.contains_key(&(pod.clone(), protocol, port, *side)))
+        sides.iter().any(|side| {
+            self.bindings
+                .contains_key(&(pod.clone(), protocol, port, *side))
+        })
     }
 
-    fn insert(&mut self, pod: &Uid, protocol: Protocol, port: u16, sides: &[Side], holder: &Holder) {
+    fn insert(
+        &mut self,
+        pod: &Uid,
+        protocol: Protocol,
+        port: u16,
+        sides: &[Side],
+        holder: &Holder,
+    ) {
         for side in sides {
-            self.bindings.insert((pod.clone(), protocol, port, *side), holder.clone());
+            self.bindings
+                .insert((pod.clone(), protocol, port, *side), holder.clone());
         }
     }
 }

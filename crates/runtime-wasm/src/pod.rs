@@ -9,8 +9,8 @@ use coracle_api::Uid;
 use coracle_api::annotations::calls::CallSettings;
 use coracle_images::Image;
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent, Sandbox, VolumeSource,
-    canonical_image_name,
+    ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent,
+    Sandbox, VolumeSource, canonical_image_name,
 };
 use coracle_sandbox::usage::PodUsage;
 
@@ -51,7 +51,14 @@ impl PodWorker {
     pub(crate) fn new(shared: Arc<Shared>, uid: Uid) -> Self {
         let account = PodAccount::default();
         let node_files = NodeFiles::default();
-        Self { shared, uid, sandbox: None, account, node_files, containers: BTreeMap::new() }
+        Self {
+            shared,
+            uid,
+            sandbox: None,
+            account,
+            node_files,
+            containers: BTreeMap::new(),
+        }
     }
 
     /// Whether nothing of the pod is left.
@@ -59,12 +66,15 @@ impl PodWorker {
         self.sandbox.is_none() && self.containers.is_empty()
     }
 
-    /// Carries out one command. Only creating a container (which may compile) and removing wait for anything.
+    /// Carries out one command. Only creating a container (which may compile) and removing wait for
+    /// anything.
     pub(crate) async fn carry_out(&mut self, command: RuntimeCommand) {
         match command {
             RuntimeCommand::CreateSandbox(sandbox) => self.create_sandbox(sandbox).await,
             RuntimeCommand::RemoveSandbox(_) => self.remove_sandbox().await,
-            RuntimeCommand::WriteVolume { volume, source, .. } => self.write_volume(volume, source).await,
+            RuntimeCommand::WriteVolume { volume, source, .. } => {
+                self.write_volume(volume, source).await
+            }
             RuntimeCommand::CreateContainer(spec) => {
                 let id = spec.id.clone();
                 let result = self.create_container(*spec).await.map(|()| None);
@@ -72,8 +82,12 @@ impl PodWorker {
             }
             RuntimeCommand::StartContainer(id) => self.start_container(id),
             RuntimeCommand::ResizeContainer(id, limits) => {
-                let container = self.containers.get(&id).ok_or_else(|| format!("container {id} is not there"));
-                let result = container.and_then(|found| found.account.resize(&limits, self.shared.slicing.now()));
+                let container = self
+                    .containers
+                    .get(&id)
+                    .ok_or_else(|| format!("container {id} is not there"));
+                let result = container
+                    .and_then(|found| found.account.resize(&limits, self.shared.slicing.now()));
                 self.tell(RuntimeEvent::ContainerResized { id, result });
             }
             RuntimeCommand::StopContainer(id) => self.end_container(id, Ending::Stop),
@@ -96,7 +110,11 @@ impl PodWorker {
     }
 
     fn dir(&self) -> Result<PodDir, String> {
-        Ok(PodDir(self.shared.pods_dir.join(volume::one_component(self.uid.as_str())?)))
+        Ok(PodDir(
+            self.shared
+                .pods_dir
+                .join(volume::one_component(self.uid.as_str())?),
+        ))
     }
 
     async fn create_sandbox(&mut self, sandbox: Sandbox) {
@@ -105,21 +123,31 @@ impl PodWorker {
             Ok(dir) => {
                 let is_new = self.is_gone();
                 blocking(move || {
-                    // The guests from before a restart of the node have ended, and nothing would count their roots.
+                    // The guests from before a restart of the node have ended, and nothing would
+                    // count their roots.
                     let cleared = if is_new { dir.remove_roots() } else { Ok(()) };
-                    cleared.and_then(|()| dir.create()).map_err(|error| format!("make the pod's folder: {error}"))
+                    cleared
+                        .and_then(|()| dir.create())
+                        .map_err(|error| format!("make the pod's folder: {error}"))
                 })
                 .await
             }
             Err(error) => Err(error),
         };
         if result.is_ok() {
-            self.shared.network.add_pod(&sandbox, self.node_files.open.clone());
+            self.shared
+                .network
+                .add_pod(&sandbox, self.node_files.open.clone());
             let usage = self.node_files.usage.get_or_insert_default();
-            self.shared.disk_usage().insert(self.uid.clone(), Arc::clone(usage));
+            self.shared
+                .disk_usage()
+                .insert(self.uid.clone(), Arc::clone(usage));
             self.sandbox = Some(sandbox);
         }
-        self.tell(RuntimeEvent::SandboxCreated { pod: self.uid.clone(), result });
+        self.tell(RuntimeEvent::SandboxCreated {
+            pod: self.uid.clone(),
+            result,
+        });
     }
 
     async fn remove_sandbox(&mut self) {
@@ -131,7 +159,9 @@ impl PodWorker {
         }
         if let Ok(dir) = self.dir() {
             let path = dir.0.clone();
-            if let Err(error) = blocking(move || dir.remove().map_err(|error| error.to_string())).await {
+            if let Err(error) =
+                blocking(move || dir.remove().map_err(|error| error.to_string())).await
+            {
                 tracing::warn!(path = %path.display(), error, "cannot remove a pod's folder");
             }
         }
@@ -139,7 +169,9 @@ impl PodWorker {
         self.shared.disk_usage().remove(&self.uid);
         self.node_files.usage = None;
         self.sandbox = None;
-        self.tell(RuntimeEvent::SandboxRemoved { pod: self.uid.clone() });
+        self.tell(RuntimeEvent::SandboxRemoved {
+            pod: self.uid.clone(),
+        });
     }
 
     async fn write_volume(&mut self, volume: String, source: VolumeSource) {
@@ -148,18 +180,37 @@ impl PodWorker {
         // The pod has its counts as long as its sandbox.
         let result = match (self.node_files.usage.clone(), self.dir()) {
             (Some(usage), Ok(dir)) => match source {
-                VolumeSource::Image { reference, policy, logins } => {
-                    // In a task of its own: a registry is hostile input, and the node must hear of a panic, too.
-                    let pulling =
-                        tokio::spawn(pull_volume(Arc::clone(&self.shared), dir, name, reference, policy, logins));
-                    pulling.await.unwrap_or_else(|error| Err(format!("the pull failed: {error}")))
+                VolumeSource::Image {
+                    reference,
+                    policy,
+                    logins,
+                } => {
+                    // In a task of its own: a registry is hostile input, and the node must hear of
+                    // a panic, too.
+                    let pulling = tokio::spawn(pull_volume(
+                        Arc::clone(&self.shared),
+                        dir,
+                        name,
+                        reference,
+                        policy,
+                        logins,
+                    ));
+                    pulling
+                        .await
+                        .unwrap_or_else(|error| Err(format!("the pull failed: {error}")))
                 }
-                source => blocking(move || write_counted_volume(&dir, &name, &source, &usage)).await,
+                source => {
+                    blocking(move || write_counted_volume(&dir, &name, &source, &usage)).await
+                }
             },
             (None, _) => Err("the pod has no sandbox".to_owned()),
             (_, Err(error)) => Err(error),
         };
-        self.tell(RuntimeEvent::VolumeWritten { pod: self.uid.clone(), volume, result });
+        self.tell(RuntimeEvent::VolumeWritten {
+            pod: self.uid.clone(),
+            volume,
+            result,
+        });
     }
 
     async fn create_container(&mut self, mut spec: ContainerSpec) -> Result<(), ContainerError> {
@@ -167,41 +218,77 @@ impl PodWorker {
             return Err(ContainerError::Create("the pod has no sandbox".to_owned()));
         };
         let shared = &self.shared;
-        let image = canonical_image_name(&spec.image).ok().and_then(|name| shared.images.find(&name));
+        let image = canonical_image_name(&spec.image)
+            .ok()
+            .and_then(|name| shared.images.find(&name));
         let image = image.ok_or_else(|| {
-            ContainerError::Create(format!("image {:?} is not in the node's image store", spec.image))
+            ContainerError::Create(format!(
+                "image {:?} is not in the node's image store",
+                spec.image
+            ))
         })?;
-        verify_files(shared, &image).await.map_err(ContainerError::Create)?;
+        verify_files(shared, &image)
+            .await
+            .map_err(ContainerError::Create)?;
         let mut calls = CallSettings::default();
         for (name, value) in &spec.pod.annotations {
-            calls.set(name, value).map_err(|why| ContainerError::Create(format!("the annotation {name} {why}")))?;
+            calls
+                .set(name, value)
+                .map_err(|why| ContainerError::Create(format!("the annotation {name} {why}")))?;
         }
         // A bound for each call needs code that counts instructions.
         spec.limits.fuel = spec.limits.fuel.or(calls.fuel.map(|_| u64::MAX));
-        let mut account = Account::new(&spec.limits, &self.account, &shared.memory, &shared.slicing);
-        let metering = if account.metered { Metering::On } else { shared.slicing.metering() };
+        let mut account =
+            Account::new(&spec.limits, &self.account, &shared.memory, &shared.slicing);
+        let metering = if account.metered {
+            Metering::On
+        } else {
+            shared.slicing.metering()
+        };
         if image.config.application.is_some() {
             let prepared = self.prepare(&spec, None).await?;
             // Boxed, so that other containers have no room for it.
-            let container = Box::pin(self.application(sandbox, &spec, &image, prepared, account, metering)).await;
-            self.containers.insert(spec.id, Arc::new(container.map_err(ContainerError::Create)?));
+            let container =
+                Box::pin(self.application(sandbox, &spec, &image, prepared, account, metering))
+                    .await;
+            self.containers.insert(
+                spec.id,
+                Arc::new(container.map_err(ContainerError::Create)?),
+            );
             return Ok(());
         }
         spec.working_dir = working_dir(&spec, &image.config.working_dir);
         let args = image_arguments(&spec, &image)?;
         let env = environment(&spec, sandbox, &image.config.env);
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
-        let image =
-            chosen_program(shared, image, &args[0], &working_dir, &env).await.map_err(ContainerError::Create)?;
-        let program = self.program(&spec, &image, metering, &mut account).await.map_err(ContainerError::Create)?;
+        let image = chosen_program(shared, image, &args[0], &working_dir, &env)
+            .await
+            .map_err(ContainerError::Create)?;
+        let program = self
+            .program(&spec, &image, metering, &mut account)
+            .await
+            .map_err(ContainerError::Create)?;
         self.report_missing(&spec, &program.code().missing);
         let prepared = self.prepare(&spec, Some(image)).await?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
-        let platform = Arc::new(Platform::new(&shared.host, &spec, &outputs, None).map_err(ContainerError::Create)?);
-        let surroundings = Surroundings { args, env, working_dir, mounts: prepared.mounts };
+        let platform = Arc::new(
+            Platform::new(&shared.host, &spec, &outputs, None).map_err(ContainerError::Create)?,
+        );
+        let surroundings = Surroundings {
+            args,
+            env,
+            working_dir,
+            mounts: prepared.mounts,
+        };
         let handle = ContainerHandle::new(&platform, sandbox, &spec, &surroundings.env);
-        let states = self.states(&program, handle).await.map_err(ContainerError::Create)?;
-        let library = program.exports.clone().map(|exports| Library::new(calls, exports, shared));
+        let states = self
+            .states(&program, handle)
+            .await
+            .map_err(ContainerError::Create)?;
+        let library = program
+            .exports
+            .clone()
+            .map(|exports| Library::new(calls, exports, shared));
         let environment = Environment {
             states: states.as_ref().map(Arc::downgrade),
             id: spec.id.clone(),
@@ -225,7 +312,11 @@ impl PodWorker {
     }
 
     /// Prepares a container's mounts, and its root with the files of `image`.
-    async fn prepare(&self, spec: &ContainerSpec, image: Option<Image>) -> Result<Prepared, ContainerError> {
+    async fn prepare(
+        &self,
+        spec: &ContainerSpec,
+        image: Option<Image>,
+    ) -> Result<Prepared, ContainerError> {
         let dir = self.dir().map_err(ContainerError::Create)?;
         let spec = spec.clone();
         let node_files = self.node_files.clone();
@@ -234,8 +325,13 @@ impl PodWorker {
             let files = image.as_ref().and_then(|image| images.files(image));
             let prepared = dir.prepare_from(files.as_deref(), &spec, &node_files);
             // A removal at the same time could have left the copy incomplete.
-            let is_gone = image.is_some_and(|image| image.files.is_some() && images.files(&image).is_none());
-            if is_gone { Err(format!("image {:?} was removed meanwhile", spec.image)) } else { Ok(prepared) }
+            let is_gone =
+                image.is_some_and(|image| image.files.is_some() && images.files(&image).is_none());
+            if is_gone {
+                Err(format!("image {:?} was removed meanwhile", spec.image))
+            } else {
+                Ok(prepared)
+            }
         });
         preparing.await.map_err(ContainerError::Create)?
     }
@@ -251,45 +347,77 @@ impl PodWorker {
         let compiler = &self.shared.compiler;
         let interfaces = self.shared.compiler.interfaces();
         let on_delay = |delay| {
-            // A compilation takes no virtual time, and a seed must repeat its run whether or not the code was kept.
+            // A compilation takes no virtual time, and a seed must repeat its run whether or not
+            // the code was kept.
             if self.shared.inline.is_none() {
                 let message = compiler.waiting_message(&spec.image, image.size, delay);
-                self.tell(RuntimeEvent::Compiling { id: spec.id.clone(), message });
+                self.tell(RuntimeEvent::Compiling {
+                    id: spec.id.clone(),
+                    message,
+                });
             }
         };
         let program = compiler.program(image, metering, on_delay).await;
         let program = program.map_err(|error| format!("image {:?}: {error}", spec.image))?;
-        let restricted: Vec<String> =
-            program.imports.iter().filter(|name| interfaces.is_restricted(name)).cloned().collect();
+        let restricted: Vec<String> = program
+            .imports
+            .iter()
+            .filter(|name| interfaces.is_restricted(name))
+            .cloned()
+            .collect();
         if !restricted.is_empty() {
             self.shared.host.check_imports(&self.uid, &restricted)?;
         }
-        account.may_block |= program.imports.iter().any(|name| interfaces.may_block(name));
+        account.may_block |= program
+            .imports
+            .iter()
+            .any(|name| interfaces.may_block(name));
         Ok(program)
     }
 
     fn report_missing(&self, spec: &ContainerSpec, imports: &[String]) {
         if !imports.is_empty() {
             let message = missing::message(&spec.image, imports);
-            self.tell(RuntimeEvent::MissingImports { id: spec.id.clone(), message });
+            self.tell(RuntimeEvent::MissingImports {
+                id: spec.id.clone(),
+                message,
+            });
         }
     }
 
     /// The states of the interfaces that a program imports.
-    async fn states(&self, program: &Program, handle: ContainerHandle) -> Result<Option<Arc<States>>, String> {
-        if !self.shared.compiler.interfaces().are_imported(&program.imports) {
+    async fn states(
+        &self,
+        program: &Program,
+        handle: ContainerHandle,
+    ) -> Result<Option<Arc<States>>, String> {
+        if !self
+            .shared
+            .compiler
+            .interfaces()
+            .are_imported(&program.imports)
+        {
             return Ok(None);
         }
         let shared = Arc::clone(&self.shared);
         let imports = program.imports.clone();
         // The host's function may block.
-        blocking(move || shared.compiler.interfaces().states(&imports, handle)).await.map(Some)
+        blocking(move || shared.compiler.interfaces().states(&imports, handle))
+            .await
+            .map(Some)
     }
 
     fn start_container(&self, id: ContainerId) {
-        let started = |result| self.tell(RuntimeEvent::ContainerStarted { id: id.clone(), result });
+        let started = |result| {
+            self.tell(RuntimeEvent::ContainerStarted {
+                id: id.clone(),
+                result,
+            })
+        };
         let failed = |message: String| started(Err(ContainerError::Run(message)));
-        let Some(container) = self.containers.get(&id) else { return failed(format!("container {id} is not there")) };
+        let Some(container) = self.containers.get(&id) else {
+            return failed(format!("container {id} is not there"));
+        };
         if container.state() != State::Created {
             return failed(format!("container {id} was started already"));
         }
@@ -307,13 +435,18 @@ impl PodWorker {
         self.shared.io.spawn(async move {
             let exit = container::run(&shared, &container, permit).await;
             shared.ended(&id);
-            shared.host.event(RuntimeEvent::ContainerExited { id, exit: exit.clone() });
+            shared.host.event(RuntimeEvent::ContainerExited {
+                id,
+                exit: exit.clone(),
+            });
             container.finish(exit);
         });
     }
 
     fn end_container(&self, id: ContainerId, ending: Ending) {
-        let Some(container) = self.containers.get(&id) else { return self.tell(absent_exit(id)) };
+        let Some(container) = self.containers.get(&id) else {
+            return self.tell(absent_exit(id));
+        };
         match container.state() {
             // The run tells its end itself.
             State::Running => container.end(ending),
@@ -335,13 +468,21 @@ impl PodWorker {
     }
 }
 
-/// The arguments of a container's program. For an image with files, the first one names the program.
+/// The arguments of a container's program. For an image with files, the first one names the
+/// program.
 fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, ContainerError> {
     let entrypoint = &image.config.entrypoint;
     let cmd = &image.config.cmd;
-    if image.files.is_some() && [&spec.command, entrypoint, cmd].iter().all(|words| words.is_empty()) {
+    if image.files.is_some()
+        && [&spec.command, entrypoint, cmd]
+            .iter()
+            .all(|words| words.is_empty())
+    {
         let why = "has several programs and no entry point; name one in the container's command";
-        return Err(ContainerError::Create(format!("image {:?} {why}", spec.image)));
+        return Err(ContainerError::Create(format!(
+            "image {:?} {why}",
+            spec.image
+        )));
     }
     Ok(arguments(spec, entrypoint, cmd))
 }
@@ -375,12 +516,16 @@ async fn chosen_program(
     let images = Arc::clone(&shared.images);
     let command = command.to_owned();
     let working_dir = working_dir.to_owned();
-    let env: Vec<String> = env.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let env: Vec<String> = env
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     let chosen = move || images.program(&image, &command, &working_dir, &env);
     blocking(move || chosen().map_err(|error| format!("{:#}", wasmtime::Error::new(error)))).await
 }
 
-/// Unpacks an image into a volume, unless the pod has it already. The node's store keeps only images with a program, so each pod asks the registry.
+/// Unpacks an image into a volume, unless the pod has it already. The node's store keeps only
+/// images with a program, so each pod asks the registry.
 async fn pull_volume(
     shared: Arc<Shared>,
     dir: PodDir,
@@ -389,23 +534,40 @@ async fn pull_volume(
     policy: PullPolicy,
     mut logins: Vec<Login>,
 ) -> Result<(), String> {
-    let fetcher = shared.fetcher.as_ref().filter(|_| policy != PullPolicy::Never);
-    let fetcher =
-        fetcher.ok_or("an image volume of a WebAssembly pod takes a registry and a pull policy other than Never")?;
+    let fetcher = shared
+        .fetcher
+        .as_ref()
+        .filter(|_| policy != PullPolicy::Never);
+    let fetcher = fetcher.ok_or(
+        "an image volume of a WebAssembly pod takes a registry and a pull policy other than Never",
+    )?;
     let folder = dir.given().join(volume::one_component(&volume)?);
     if tokio::fs::try_exists(&folder).await.unwrap_or(false) {
         return Ok(());
     }
     logins.extend(shared.host.logins(&image).await);
-    fetcher.unpack(&image, &logins, folder).await.map_err(|error| error.sentence(&image))
+    fetcher
+        .unpack(&image, &logins, folder)
+        .await
+        .map_err(|error| error.sentence(&image))
 }
 
-fn write_counted_volume(dir: &PodDir, volume: &str, source: &VolumeSource, usage: &PodUsage) -> Result<(), String> {
+fn write_counted_volume(
+    dir: &PodDir,
+    volume: &str,
+    source: &VolumeSource,
+    usage: &PodUsage,
+) -> Result<(), String> {
     dir.write_volume(volume, source)?;
-    dir.count_volume(volume, source, usage).map_err(|error| error.to_string())
+    dir.count_volume(volume, source, usage)
+        .map_err(|error| error.to_string())
 }
 
 /// Work on files, off the threads that answer.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
 }

@@ -13,8 +13,8 @@ use coracle_api::annotations::interfaces::ImageImports;
 use coracle_disk::folders;
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore};
 use coracle_runtime::{
-    ByteStream, Connecting, ImageError, OpenError, Opening, Responder, Runtime, RuntimeCommand, RuntimeEvent,
-    RuntimeHost, Serving, SessionSpec, StreamSpec, canonical_image_name,
+    ByteStream, Connecting, ImageError, OpenError, Opening, Responder, Runtime, RuntimeCommand,
+    RuntimeEvent, RuntimeHost, Serving, SessionSpec, StreamSpec, canonical_image_name,
 };
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
@@ -45,7 +45,8 @@ use crate::wasi::offers::Calls;
 const IO_THREADS: usize = 2;
 /// Threads for files, for each of the two thread pools.
 const BLOCKING_THREADS_MAX: usize = 32;
-/// The most instances that may be asked for: their address space must fit into the 47 bits that a process has.
+/// The most instances that may be asked for: their address space must fit into the 47 bits that a
+/// process has.
 const MAX_INSTANCES: u32 = 10_000;
 /// The least and the most bytes of a guest's stack.
 const STACK_BYTES_MIN: usize = 256 << 10;
@@ -53,24 +54,29 @@ const STACK_BYTES_MAX: usize = 256 << 20;
 
 /// The Wasm runtime.
 ///
-/// It starts threads of its own and needs no async runtime around it, unless it is placed inline. Dropping it ends every guest. The host is kept
-/// alive by the runtime; a host that owns the runtime should own it weakly, or neither will ever be dropped.
+/// It starts threads of its own and needs no async runtime around it, unless it is placed inline.
+/// Dropping it ends every guest. The host is kept alive by the runtime; a host that owns the
+/// runtime should own it weakly, or neither will ever be dropped.
 pub struct WasmRuntime {
     shared: Arc<Shared>,
     pods: Pods,
-    /// The runtime's own thread pools: for IO, for services, and for other guests. `None`: it runs inline.
+    /// The runtime's own thread pools: for IO, for services, and for other guests. `None`: it runs
+    /// inline.
     threads: Option<[tokio::runtime::Runtime; 3]>,
-    /// The folder of a state that is not kept: it goes here, not with the last task that still looks at it.
+    /// The folder of a state that is not kept: it goes here, not with the last task that still
+    /// looks at it.
     temporary: Option<tempfile::TempDir>,
 }
 
-/// The queues of the pods' workers. They are bounded by the agent, which waits for answers before it asks again.
-/// Commands are boxed, because even an empty queue has room for 32 of them.
+/// The queues of the pods' workers. They are bounded by the agent, which waits for answers before
+/// it asks again. Commands are boxed, because even an empty queue has room for 32 of them.
 type Pods = Arc<Mutex<BTreeMap<Uid, mpsc::UnboundedSender<Box<RuntimeCommand>>>>>;
 
 impl fmt::Debug for WasmRuntime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WasmRuntime").field("shared", &self.shared).finish_non_exhaustive()
+        f.debug_struct("WasmRuntime")
+            .field("shared", &self.shared)
+            .finish_non_exhaustive()
     }
 }
 
@@ -80,11 +86,13 @@ impl WasmRuntime {
         let stack = usize::try_from(options.stack_bytes).ok();
         let stack = stack.filter(|bytes| (STACK_BYTES_MIN..=STACK_BYTES_MAX).contains(bytes));
         let stack = stack.ok_or(Error::Stack(options.stack_bytes))?;
-        let interfaces =
-            Interfaces::new(builtin::interfaces(), options.interfaces.clone()).map_err(Error::Interface)?;
+        let interfaces = Interfaces::new(builtin::interfaces(), options.interfaces.clone())
+            .map_err(Error::Interface)?;
         let (state, temporary) = state(options.state_dir.clone())?;
-        let images =
-            ImageStore::open(options.state_dir.as_ref().map(|dir| dir.join("images")), options.builtin_images.clone())?;
+        let images = ImageStore::open(
+            options.state_dir.as_ref().map(|dir| dir.join("images")),
+            options.builtin_images.clone(),
+        )?;
         let images = Arc::new(images);
         let compiled = options.state_dir.as_ref().map(|dir| dir.join("compiled"));
         if let Some(dir) = &compiled {
@@ -93,24 +101,35 @@ impl WasmRuntime {
         let pods_dir = state.join("pods");
         folders::create_private_dir(&pods_dir).map_err(Error::io("create", &pods_dir))?;
         let fetcher = match (options.registries.clone(), &options.placement) {
-            (Some(registries), Placement::Threads) => Some(Fetcher::new(registries, fetch_dir(&state)?)),
+            (Some(registries), Placement::Threads) => {
+                Some(Fetcher::new(registries, fetch_dir(&state)?))
+            }
             _ => None,
         };
         let (slicing, inline) = match options.placement {
-            Placement::Threads => {
-                (Slicing::Ticks(Ticker::start(options.guest_threads.max(1)).map_err(Error::Threads)?), None)
-            }
+            Placement::Threads => (
+                Slicing::Ticks(
+                    Ticker::start(options.guest_threads.max(1)).map_err(Error::Threads)?,
+                ),
+                None,
+            ),
             Placement::Inline { wall, seed } => (Slicing::Fuel, Some(Inline::new(wall, seed))),
         };
-        let engines =
-            Arc::new(Engines::new(options.max_instances.clamp(1, MAX_INSTANCES), stack, slicing.clone(), interfaces));
+        let engines = Arc::new(Engines::new(
+            options.max_instances.clamp(1, MAX_INSTANCES),
+            stack,
+            slicing.clone(),
+            interfaces,
+        ));
         let instances = engines.instances();
         let threads = match &inline {
             None => Some(threads(options.guest_threads).map_err(Error::Threads)?),
             Some(_) => None,
         };
         let [io, services, guests] = if let Some(threads) = &threads {
-            threads.each_ref().map(|threads| Spawner::on(threads.handle()))
+            threads
+                .each_ref()
+                .map(|threads| Spawner::on(threads.handle()))
         } else {
             let beside = Spawner::beside(callers_runtime()?);
             [beside.clone(), beside.clone(), beside]
@@ -119,7 +138,12 @@ impl WasmRuntime {
             host,
             images: Arc::clone(&images),
             fetcher,
-            compiler: Arc::new(Compiler::new(compiled, images, Arc::clone(&engines), &options)),
+            compiler: Arc::new(Compiler::new(
+                compiled,
+                images,
+                Arc::clone(&engines),
+                &options,
+            )),
             slicing: slicing.clone(),
             inline,
             services,
@@ -136,44 +160,68 @@ impl WasmRuntime {
         });
         // The first container finds the engine ready; every container reports an engine's failure.
         io.spawn_blocking(move || drop(engines.flavor(slicing.metering(), Calls::Single)));
-        Ok(Arc::new(Self { shared, pods: Pods::default(), threads, temporary }))
+        Ok(Arc::new(Self {
+            shared,
+            pods: Pods::default(),
+            threads,
+            temporary,
+        }))
     }
 
-    /// The folder of the images and the pods' files, which is a temporary one unless the options name it.
+    /// The folder of the images and the pods' files, which is a temporary one unless the options
+    /// name it.
     pub fn state_dir(&self) -> &Path {
-        self.shared.pods_dir.parent().unwrap_or(&self.shared.pods_dir)
+        self.shared
+            .pods_dir
+            .parent()
+            .unwrap_or(&self.shared.pods_dir)
     }
 
-    /// Takes an image into the store: a module or a component, binary or text, or an archive of a WebAssembly image. It may be used at once.
-    /// A large image starts to compile now.
+    /// Takes an image into the store: a module or a component, binary or text, or an archive of a
+    /// WebAssembly image. It may be used at once. A large image starts to compile now.
     ///
     /// Waits for the disk. Fails on an invalid name, on bytes that are not WebAssembly, and beyond
     /// [`IMAGE_SIZE_MAX`](coracle_images::IMAGE_SIZE_MAX).
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, coracle_images::Error> {
-        let replaced = canonical_image_name(name).ok().and_then(|name| self.shared.images.find(&name));
+        let replaced = canonical_image_name(name)
+            .ok()
+            .and_then(|name| self.shared.images.find(&name));
         let imported = self.shared.images.import_with(name, bytes, |image| {
             if self.threads.is_some() && code_size(bytes) >= LARGE {
                 self.shared.compile_ahead(image.clone());
             }
         });
-        if let Some(replaced) = replaced.filter(|replaced| !self.shared.images.knows(&replaced.digest)) {
+        if let Some(replaced) =
+            replaced.filter(|replaced| !self.shared.images.knows(&replaced.digest))
+        {
             self.shared.compiler.forget(&replaced.digest);
         }
         self.shared.report_imports();
         imported
     }
 
-    /// The interfaces of host programs that the images import, unless that needs the disk. [`RuntimeEvent::ImageImports`] reports them later.
+    /// The interfaces of host programs that the images import, unless that needs the disk.
+    /// [`RuntimeEvent::ImageImports`] reports them later.
     pub fn builtin_imports(&self) -> Option<ImageImports> {
-        self.shared.images.named().is_empty().then(|| self.shared.image_imports(|all| all))
+        self.shared
+            .images
+            .named()
+            .is_empty()
+            .then(|| self.shared.image_imports(|all| all))
     }
 
-    /// The running container of a pod that takes calls: the one of this name, or the pod's only library.
+    /// The running container of a pod that takes calls: the one of this name, or the pod's only
+    /// library.
     ///
     /// # Errors
     ///
-    /// A refusal while no such container runs, and a final error if the choice is wrong or ambiguous.
-    pub fn library<T>(&self, pod: &Uid, container: Option<&str>) -> Result<LibraryContainer, Attempt<T>> {
+    /// A refusal while no such container runs, and a final error if the choice is wrong or
+    /// ambiguous.
+    pub fn library<T>(
+        &self,
+        pod: &Uid,
+        container: Option<&str>,
+    ) -> Result<LibraryContainer, Attempt<T>> {
         LibraryContainer::find(&self.shared, pod, container)
     }
 
@@ -192,17 +240,22 @@ impl WasmRuntime {
         self.shared.images.list()
     }
 
-    /// The details of an image, fetched and built-in ones included; `None`: there is none of this name.
+    /// The details of an image, fetched and built-in ones included; `None`: there is none of this
+    /// name.
     pub fn inspect(&self, name: &str) -> Result<Option<ImageDetails>, coracle_images::Error> {
         self.shared.compiler.inspect(name)
     }
 
-    /// Takes an image out of the store; `false` if it is not there. Containers that run keep running.
+    /// Takes an image out of the store; `false` if it is not there. Containers that run keep
+    /// running.
     pub fn remove(&self, name: &str) -> Result<bool, coracle_images::Error> {
         let before = self.list();
         let removed = self.shared.images.remove(name)?;
         let after = self.list();
-        for image in before.iter().filter(|image| after.iter().all(|left| left.digest != image.digest)) {
+        for image in before
+            .iter()
+            .filter(|image| after.iter().all(|left| left.digest != image.digest))
+        {
             self.shared.compiler.forget(&image.digest);
         }
         self.shared.report_imports();
@@ -213,9 +266,13 @@ impl WasmRuntime {
         self.shared.host.event(event);
     }
 
-    /// Hands a command to its pod's worker, which is started with the sandbox and ends when the pod is gone.
+    /// Hands a command to its pod's worker, which is started with the sandbox and ends when the pod
+    /// is gone.
     fn dispatch(&self, pod: Uid, command: RuntimeCommand) {
-        let starts = matches!(command, RuntimeCommand::CreateSandbox(_) | RuntimeCommand::RemoveSandbox(_));
+        let starts = matches!(
+            command,
+            RuntimeCommand::CreateSandbox(_) | RuntimeCommand::RemoveSandbox(_)
+        );
         let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
         match pods.entry(pod) {
             // A worker takes itself out under the same lock: a queue that is here is served.
@@ -226,7 +283,9 @@ impl WasmRuntime {
                 let _ = sender.send(Box::new(command));
                 vacant.insert(sender);
                 let worker = PodWorker::new(Arc::clone(&self.shared), uid.clone());
-                self.shared.io.spawn(work(Arc::clone(&self.pods), uid, worker, receiver));
+                self.shared
+                    .io
+                    .spawn(work(Arc::clone(&self.pods), uid, worker, receiver));
             }
             Entry::Vacant(_) => {
                 drop(pods);
@@ -238,7 +297,12 @@ impl WasmRuntime {
     }
 }
 
-async fn work(pods: Pods, uid: Uid, mut worker: PodWorker, mut queue: mpsc::UnboundedReceiver<Box<RuntimeCommand>>) {
+async fn work(
+    pods: Pods,
+    uid: Uid,
+    mut worker: PodWorker,
+    mut queue: mpsc::UnboundedReceiver<Box<RuntimeCommand>>,
+) {
     while let Some(command) = queue.recv().await {
         // Boxed, so that an idle pod keeps no room for the state of a command.
         Box::pin(worker.carry_out(*command)).await;
@@ -253,10 +317,13 @@ async fn work(pods: Pods, uid: Uid, mut worker: PodWorker, mut queue: mpsc::Unbo
 /// The runtime that this is called in, if its clock is the only one there.
 fn callers_runtime() -> Result<Handle, Error> {
     let handle = Handle::try_current().ok();
-    handle.filter(|handle| handle.runtime_flavor() == RuntimeFlavor::CurrentThread).ok_or(Error::NotInline)
+    handle
+        .filter(|handle| handle.runtime_flavor() == RuntimeFlavor::CurrentThread)
+        .ok_or(Error::NotInline)
 }
 
-/// The folder for files while they are fetched: on the same file system as the images. Leftovers of a dead process are garbage.
+/// The folder for files while they are fetched: on the same file system as the images. Leftovers of
+/// a dead process are garbage.
 fn fetch_dir(state: &Path) -> Result<PathBuf, Error> {
     let dir = state.join("fetching");
     // The folder itself stays, because a full disk could not create it again.
@@ -268,7 +335,8 @@ fn fetch_dir(state: &Path) -> Result<PathBuf, Error> {
             std::fs::remove_file(entry.path())
         }
     };
-    let emptied = std::fs::read_dir(&dir).and_then(|mut entries| entries.try_for_each(|entry| remove(entry?)));
+    let emptied = std::fs::read_dir(&dir)
+        .and_then(|mut entries| entries.try_for_each(|entry| remove(entry?)));
     emptied.map_err(Error::io("empty", &dir))?;
     Ok(dir)
 }
@@ -284,7 +352,8 @@ fn state(dir: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>), E
     Ok((made.path().to_owned(), Some(made)))
 }
 
-/// Separate thread pools for IO, services and other guests, so that a service's clients do not wait for other guests.
+/// Separate thread pools for IO, services and other guests, so that a service's clients do not wait
+/// for other guests.
 fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 3]> {
     let io = Builder::new_multi_thread()
         .worker_threads(IO_THREADS)
@@ -295,7 +364,8 @@ fn threads(guest_threads: usize) -> std::io::Result<[tokio::runtime::Runtime; 3]
     let guests = |name: &str| {
         Builder::new_multi_thread()
             .worker_threads(guest_threads.max(1))
-            // A component with files has its own thread. Modules use blocking threads, as do the reads and writes of WASI 0.3.
+            // A component with files has its own thread. Modules use blocking threads, as do the
+            // reads and writes of WASI 0.3.
             .max_blocking_threads(WITH_FILES_MAX + BLOCKING_THREADS_MAX)
             .thread_name(name)
             .enable_all()
@@ -309,16 +379,33 @@ impl Runtime for WasmRuntime {
         match command {
             // A Wasm container ends with the process that ran it: nothing is there from before.
             RuntimeCommand::ListExisting => self.tell(RuntimeEvent::Existing(Vec::new())),
-            RuntimeCommand::PullImage { pull, image, policy, logins, .. } => {
+            RuntimeCommand::PullImage {
+                pull,
+                image,
+                policy,
+                logins,
+                ..
+            } => {
                 let shared = Arc::clone(&self.shared);
                 self.shared.io.spawn(async move {
-                    let request = PullRequest { pull, image: image.clone(), policy, logins };
-                    // In a task of its own: a registry is hostile input, and the node must hear of a panic, too.
+                    let request = PullRequest {
+                        pull,
+                        image: image.clone(),
+                        policy,
+                        logins,
+                    };
+                    // In a task of its own: a registry is hostile input, and the node must hear of
+                    // a panic, too.
                     let pulling = Arc::clone(&shared);
                     let pulled = tokio::spawn(async move { pulling.pull(request).await }).await;
-                    let result =
-                        pulled.unwrap_or_else(|error| Err(ImageError::Pull(format!("the pull failed: {error}"))));
-                    shared.host.event(RuntimeEvent::ImageReady { pull, image, result });
+                    let result = pulled.unwrap_or_else(|error| {
+                        Err(ImageError::Pull(format!("the pull failed: {error}")))
+                    });
+                    shared.host.event(RuntimeEvent::ImageReady {
+                        pull,
+                        image,
+                        result,
+                    });
                 });
             }
             RuntimeCommand::ListImages => {
@@ -337,32 +424,60 @@ impl Runtime for WasmRuntime {
                 });
             }
             RuntimeCommand::MeasureStorage(pod) => {
-                let used = self.shared.disk_usage().get(&pod).map(|usage| usage.ephemeral()).unwrap_or_default();
+                let used = self
+                    .shared
+                    .disk_usage()
+                    .get(&pod)
+                    .map(|usage| usage.ephemeral())
+                    .unwrap_or_default();
                 self.tell(RuntimeEvent::StorageMeasured { pod, used });
             }
             RuntimeCommand::MeasureClaims { pod, folders } => {
                 // A pod of containers has no counts here, so its claims are walked.
-                let usage = self.shared.disk_usage().get(&pod).cloned().unwrap_or_default();
+                let usage = self
+                    .shared
+                    .disk_usage()
+                    .get(&pod)
+                    .cloned()
+                    .unwrap_or_default();
                 let host = Arc::clone(&self.shared.host);
                 self.shared.io.spawn_blocking(move || {
-                    host.event(RuntimeEvent::ClaimsMeasured { pod, used: usage.claims(&folders) });
+                    host.event(RuntimeEvent::ClaimsMeasured {
+                        pod,
+                        used: usage.claims(&folders),
+                    });
                 });
             }
             RuntimeCommand::Stats => self.tell(RuntimeEvent::Stats(self.shared.usage())),
-            RuntimeCommand::Probe { id, container, address, action, timeout_millis } => {
+            RuntimeCommand::Probe {
+                id,
+                container,
+                address,
+                action,
+                timeout_millis,
+            } => {
                 let shared = Arc::clone(&self.shared);
-                let target = Target { pod: container.pod, container: container.container, address };
+                let target = Target {
+                    pod: container.pod,
+                    container: container.container,
+                    address,
+                };
                 self.shared.io.spawn(async move {
                     let timeout = Duration::from_millis(timeout_millis);
                     let result = probe::probe(Arc::clone(&shared), target, action, timeout).await;
                     shared.host.event(RuntimeEvent::Probed { id, result });
                 });
             }
-            RuntimeCommand::CreateSandbox(ref sandbox) => self.dispatch(sandbox.pod.clone(), command),
-            RuntimeCommand::RemoveSandbox(ref pod) | RuntimeCommand::WriteVolume { ref pod, .. } => {
+            RuntimeCommand::CreateSandbox(ref sandbox) => {
+                self.dispatch(sandbox.pod.clone(), command)
+            }
+            RuntimeCommand::RemoveSandbox(ref pod)
+            | RuntimeCommand::WriteVolume { ref pod, .. } => {
                 self.dispatch(pod.clone(), command);
             }
-            RuntimeCommand::CreateContainer(ref spec) => self.dispatch(spec.id.pod.clone(), command),
+            RuntimeCommand::CreateContainer(ref spec) => {
+                self.dispatch(spec.id.pod.clone(), command)
+            }
             RuntimeCommand::StartContainer(ref id)
             | RuntimeCommand::ResizeContainer(ref id, _)
             | RuntimeCommand::StopContainer(ref id)
@@ -378,21 +493,28 @@ impl Runtime for WasmRuntime {
                 let opened = network.open(&pod, port, Side::of(from), from);
                 opened.unwrap_or_else(|error| Box::pin(ready(Err(error))))
             }
-            StreamSpec::Datagrams { pod, port, from } => {
-                Box::pin(ready(network.open_datagrams(&pod, port, Side::of(from), from)))
-            }
+            StreamSpec::Datagrams { pod, port, from } => Box::pin(ready(network.open_datagrams(
+                &pod,
+                port,
+                Side::of(from),
+                from,
+            ))),
         }
     }
 
     fn serve(&self, spec: &StreamSpec, client: ByteStream) -> Result<Serving, ByteStream> {
         match spec {
-            StreamSpec::Port { pod, port, from } => self.shared.network.serve_client(pod, *port, *from, client),
+            StreamSpec::Port { pod, port, from } => {
+                self.shared.network.serve_client(pod, *port, *from, client)
+            }
             StreamSpec::Datagrams { .. } => Err(client),
         }
     }
 
     fn responder(&self, spec: &StreamSpec) -> Option<Responder> {
-        let StreamSpec::Port { pod, port, from } = spec else { return None };
+        let StreamSpec::Port { pod, port, from } = spec else {
+            return None;
+        };
         self.shared.network.responder(pod, *port, *from)
     }
 
@@ -412,9 +534,14 @@ impl Drop for WasmRuntime {
         self.shared.network.close();
         self.shared.slicing.close();
         self.shared.io.end();
-        // Not a plain drop: that waits for the threads, and panics where the owner is itself asynchronous.
+        // Not a plain drop: that waits for the threads, and panics where the owner is itself
+        // asynchronous.
         if let Some([io, services, guests]) = self.threads.take() {
-            shutdown::after_guests([guests, services], self.shared.slicing.clone(), shutdown::PATIENCE);
+            shutdown::after_guests(
+                [guests, services],
+                self.shared.slicing.clone(),
+                shutdown::PATIENCE,
+            );
             io.shutdown_background();
         }
         if let Some(Err(error)) = self.temporary.take().map(tempfile::TempDir::close) {

@@ -9,8 +9,8 @@ use coracle_api::Uid;
 use coracle_api::annotations::interfaces::{ImageImports, label};
 use coracle_images::{Fetcher, Image, ImageStore};
 use coracle_runtime::{
-    ContainerId, DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent, RuntimeHost, StoredImage,
-    Usage, canonical_image_name,
+    ContainerId, DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent,
+    RuntimeHost, StoredImage, Usage, canonical_image_name,
 };
 use coracle_sandbox::usage::PodUsage;
 
@@ -46,35 +46,62 @@ pub(crate) struct Shared {
     pub(crate) network: Arc<Network>,
     /// The folder of the pods' folders.
     pub(crate) pods_dir: PathBuf,
-    /// The disk usage of the pods with a sandbox. It is read here, because a pod's worker may be busy.
+    /// The disk usage of the pods with a sandbox. It is read here, because a pod's worker may be
+    /// busy.
     pub(crate) disk_usage: Mutex<BTreeMap<Uid, Arc<PodUsage>>>,
     /// The running containers, for usage reports and for sessions.
     pub(crate) running: Mutex<BTreeMap<ContainerId, Arc<Container>>>,
     /// The canonical names of the built-in images.
     pub(crate) builtin_names: Vec<String>,
-    /// The interfaces of host programs that the stored images import, by digest. The lock also orders the reports.
+    /// The interfaces of host programs that the stored images import, by digest. The lock also
+    /// orders the reports.
     pub(crate) imports: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
 impl Shared {
     /// Looks an image up or fetches it, and has it compiled in the meantime.
-    pub(crate) async fn pull(self: &Arc<Self>, request: PullRequest) -> Result<ImageInfo, ImageError> {
-        let PullRequest { pull, image, policy, logins } = request;
+    pub(crate) async fn pull(
+        self: &Arc<Self>,
+        request: PullRequest,
+    ) -> Result<ImageInfo, ImageError> {
+        let PullRequest {
+            pull,
+            image,
+            policy,
+            logins,
+        } = request;
         let found = {
             let shared = Arc::clone(self);
             let image = image.clone();
             // A built-in image is translated and digested when it is first asked for.
-            let looked = tokio::task::spawn_blocking(move || look_up(&shared.images, &image, policy)).await;
-            looked.unwrap_or_else(|error| Err(ImageError::Pull(format!("the runtime failed: {error}"))))
+            let looked =
+                tokio::task::spawn_blocking(move || look_up(&shared.images, &image, policy)).await;
+            looked.unwrap_or_else(|error| {
+                Err(ImageError::Pull(format!("the runtime failed: {error}")))
+            })
         };
         let found = match found {
-            Ok(Stored { image, info, damage: None }) => Ok((image, info)),
-            Ok(Stored { image, damage: Some(damage), .. }) => {
+            Ok(Stored {
+                image,
+                info,
+                damage: None,
+            }) => Ok((image, info)),
+            Ok(Stored {
+                image,
+                damage: Some(damage),
+                ..
+            }) => {
                 // A registry may have an unrelated image of an imported one's name.
                 if image.manifest.is_none() || policy == PullPolicy::Never {
-                    return Err(ImageError::Pull(format!("{damage}; import the image again")));
+                    return Err(ImageError::Pull(format!(
+                        "{damage}; import the image again"
+                    )));
                 }
-                tracing::warn!(image = image.name, damage, "the node pulls a damaged image again");
+                tracing::warn!(
+                    image = image.name,
+                    damage,
+                    "the node pulls a damaged image again"
+                );
                 Err(ImageError::Pull(damage))
             }
             Err(error) => Err(error),
@@ -85,10 +112,13 @@ impl Shared {
             (Ok(found), Some(_)) if is_new(&found.0) => found,
             (Ok(_) | Err(ImageError::Pull(_)), Some(fetcher)) => {
                 self.host.event(RuntimeEvent::ImagePulling { pull });
-                let canonical = canonical_image_name(&image).map_err(|why| ImageError::InvalidName(why.to_owned()))?;
+                let canonical = canonical_image_name(&image)
+                    .map_err(|why| ImageError::InvalidName(why.to_owned()))?;
                 let mut logins = logins;
                 logins.extend(self.host.logins(&image).await);
-                let fetched = fetcher.fetch(&self.images, &image, &canonical, &logins).await?;
+                let fetched = fetcher
+                    .fetch(&self.images, &image, &canonical, &logins)
+                    .await?;
                 self.report_imports();
                 fetched
             }
@@ -98,24 +128,37 @@ impl Shared {
         Ok(info)
     }
 
-    /// Passes the interfaces of host programs that the images import to `then`. It reads each new image once.
+    /// Passes the interfaces of host programs that the images import to `then`. It reads each new
+    /// image once.
     pub(crate) fn image_imports<T>(&self, then: impl FnOnce(ImageImports) -> T) -> T {
         let mut known = self.imports.lock().unwrap_or_else(PoisonError::into_inner);
-        let builtin = self.builtin_names.iter().filter_map(|name| Some((name.clone(), self.images.find(name)?)));
+        let builtin = self
+            .builtin_names
+            .iter()
+            .filter_map(|name| Some((name.clone(), self.images.find(name)?)));
         let images: Vec<(String, Image)> = builtin.chain(self.images.named()).collect();
         let digests: BTreeSet<&String> = images.iter().map(|(_, image)| &image.digest).collect();
         known.retain(|digest, _| digests.contains(digest));
         let is_of_a_host = |name: &String| {
-            label(name).is_some() && (!offers::is_well_known(name) || self.compiler.interfaces().is_of_host(name))
+            label(name).is_some()
+                && (!offers::is_well_known(name) || self.compiler.interfaces().is_of_host(name))
         };
         let mut all = ImageImports::new();
         for (name, image) in images {
             let imports = match known.entry(image.digest.clone()) {
                 Entry::Occupied(imports) => imports.into_mut(),
                 Entry::Vacant(unknown) => {
-                    // The next report reads a damaged image again, because it may be replaced by then.
-                    let Ok(bytes) = self.images.contents(&image.digest) else { continue };
-                    unknown.insert(offers::imports(&bytes).into_iter().filter(is_of_a_host).collect())
+                    // The next report reads a damaged image again, because it may be replaced by
+                    // then.
+                    let Ok(bytes) = self.images.contents(&image.digest) else {
+                        continue;
+                    };
+                    unknown.insert(
+                        offers::imports(&bytes)
+                            .into_iter()
+                            .filter(is_of_a_host)
+                            .collect(),
+                    )
                 }
             };
             all.extend((!imports.is_empty()).then(|| (name, imports.clone())));
@@ -126,27 +169,44 @@ impl Shared {
     /// Reports the imports of the images in the background.
     pub(crate) fn report_imports(self: &Arc<Self>) {
         let shared = Arc::clone(self);
-        self.io.spawn_blocking(move || shared.image_imports(|all| shared.host.event(RuntimeEvent::ImageImports(all))));
+        self.io.spawn_blocking(move || {
+            shared.image_imports(|all| shared.host.event(RuntimeEvent::ImageImports(all)))
+        });
     }
 
-    /// The disk usage and the removable images. First it removes the compiled code of images that are gone.
+    /// The disk usage and the removable images. First it removes the compiled code of images that
+    /// are gone.
     pub(crate) fn stored(&self) -> (DiskUse, Vec<StoredImage>) {
         self.compiler.forget_orphans();
         let mut images: BTreeMap<String, u64> = BTreeMap::new();
         for (name, image) in self.images.named() {
-            let fetched = if image.manifest.is_some() { image.stored_size() } else { 0 };
+            let fetched = if image.manifest.is_some() {
+                image.stored_size()
+            } else {
+                0
+            };
             let size = fetched + self.compiler.size(&image.digest);
             images.extend((size > 0).then(|| (image.id(&name), size)));
         }
-        let images = images.into_iter().map(|(id, size)| StoredImage { id, size }).collect();
+        let images = images
+            .into_iter()
+            .map(|(id, size)| StoredImage { id, size })
+            .collect();
         (disk_use(&self.pods_dir), images)
     }
 
-    /// Removes every name of a fetched image, and its compiled code with the last. An imported image loses only its code.
+    /// Removes every name of a fetched image, and its compiled code with the last. An imported
+    /// image loses only its code.
     pub(crate) fn remove_image(&self, id: &str) -> Result<u64, String> {
-        let names: Vec<(String, Image)> =
-            self.images.named().into_iter().filter(|(name, image)| image.id(name) == id).collect();
-        let Some((_, image)) = names.first() else { return Err(format!("image {id:?} is not there")) };
+        let names: Vec<(String, Image)> = self
+            .images
+            .named()
+            .into_iter()
+            .filter(|(name, image)| image.id(name) == id)
+            .collect();
+        let Some((_, image)) = names.first() else {
+            return Err(format!("image {id:?} is not there"));
+        };
         let code = self.compiler.size(&image.digest);
         if image.manifest.is_none() {
             self.compiler.forget(&image.digest);
@@ -155,7 +215,9 @@ impl Shared {
         let freed = image.stored_size() + code;
         let digest = image.digest.clone();
         for (name, _) in &names {
-            self.images.remove(name).map_err(|error| error.to_string())?;
+            self.images
+                .remove(name)
+                .map_err(|error| error.to_string())?;
         }
         if self.images.has(&digest) {
             return Ok(0);
@@ -169,16 +231,24 @@ impl Shared {
         let shared = Arc::clone(self);
         self.io.spawn(async move {
             // What is wrong with the image is told when a container is created from it.
-            let _ = shared.compiler.program(&image, shared.slicing.metering(), |_| ()).await;
+            let _ = shared
+                .compiler
+                .program(&image, shared.slicing.metering(), |_| ())
+                .await;
         });
     }
 
     pub(crate) fn usage(&self) -> BTreeMap<String, Usage> {
-        self.running().iter().map(|(id, container)| (id.to_string(), container.account.usage())).collect()
+        self.running()
+            .iter()
+            .map(|(id, container)| (id.to_string(), container.account.usage()))
+            .collect()
     }
 
     pub(crate) fn disk_usage(&self) -> MutexGuard<'_, BTreeMap<Uid, Arc<PodUsage>>> {
-        self.disk_usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.disk_usage
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<ContainerId, Arc<Container>>> {
@@ -187,15 +257,33 @@ impl Shared {
 
     /// The running instance of a container.
     pub(crate) fn running_container(&self, pod: &Uid, name: &str) -> Option<Arc<Container>> {
-        let first = ContainerId { pod: pod.clone(), container: name.to_owned(), instance: 0 };
-        let last = ContainerId { instance: u32::MAX, ..first.clone() };
-        self.running().range(first..=last).next_back().map(|(_, container)| Arc::clone(container))
+        let first = ContainerId {
+            pod: pod.clone(),
+            container: name.to_owned(),
+            instance: 0,
+        };
+        let last = ContainerId {
+            instance: u32::MAX,
+            ..first.clone()
+        };
+        self.running()
+            .range(first..=last)
+            .next_back()
+            .map(|(_, container)| Arc::clone(container))
     }
 
     /// The running containers of a pod.
     pub(crate) fn running_in(&self, pod: &Uid) -> Vec<Arc<Container>> {
-        let first = ContainerId { pod: pod.clone(), container: String::new(), instance: 0 };
-        self.running().range(first..).take_while(|(id, _)| id.pod == *pod).map(|(_, one)| Arc::clone(one)).collect()
+        let first = ContainerId {
+            pod: pod.clone(),
+            container: String::new(),
+            instance: 0,
+        };
+        self.running()
+            .range(first..)
+            .take_while(|(id, _)| id.pod == *pod)
+            .map(|(_, one)| Arc::clone(one))
+            .collect()
     }
 
     pub(crate) fn started(&self, container: Arc<Container>) {
@@ -219,7 +307,10 @@ pub(crate) struct PullRequest {
 /// The file system that a folder is on.
 fn disk_use(dir: &Path) -> DiskUse {
     match coracle_os::disk::space(dir) {
-        Ok(space) => DiskUse { capacity: space.bytes.capacity, available: space.bytes.available },
+        Ok(space) => DiskUse {
+            capacity: space.bytes.capacity,
+            available: space.bytes.available,
+        },
         Err(error) => {
             tracing::warn!(dir = %dir.display(), %error, "cannot tell how full the disk is");
             DiskUse::default()
@@ -237,9 +328,19 @@ struct Stored {
 
 /// An image of the node's own store: nothing is fetched.
 fn look_up(images: &ImageStore, image: &str, policy: PullPolicy) -> Result<Stored, ImageError> {
-    let canonical = canonical_image_name(image).map_err(|reason| ImageError::InvalidName(reason.to_owned()))?;
-    let found = images.find(&canonical).ok_or_else(|| ImageError::not_stored(image, policy))?;
+    let canonical =
+        canonical_image_name(image).map_err(|reason| ImageError::InvalidName(reason.to_owned()))?;
+    let found = images
+        .find(&canonical)
+        .ok_or_else(|| ImageError::not_stored(image, policy))?;
     let info = ImageInfo::present(found.id(&canonical), found.stored_size());
-    let damage = images.verify(&found).err().map(|error| format!("{:#}", wasmtime::Error::new(error)));
-    Ok(Stored { image: found, info, damage })
+    let damage = images
+        .verify(&found)
+        .err()
+        .map(|error| format!("{:#}", wasmtime::Error::new(error)));
+    Ok(Stored {
+        image: found,
+        info,
+        damage,
+    })
 }

@@ -25,7 +25,8 @@ impl PullPolicy {
     /// Reads a policy, with the API server's default for the image where it is absent.
     pub fn of(text: Option<&str>, image: &str) -> Self {
         let last = image.rsplit('/').next().unwrap_or(image);
-        let floats = !image.contains('@') && last.split_once(':').is_none_or(|(_, tag)| tag == "latest");
+        let floats =
+            !image.contains('@') && last.split_once(':').is_none_or(|(_, tag)| tag == "latest");
         match text {
             Some("Never") => Self::Never,
             Some("Always") => Self::Always,
@@ -50,7 +51,10 @@ impl Login {
 
     /// A user with an identity token.
     pub fn of_token(token: String) -> Self {
-        Self { username: Self::TOKEN_USER.to_owned(), password: token }
+        Self {
+            username: Self::TOKEN_USER.to_owned(),
+            password: token,
+        }
     }
 
     /// The identity token, if the login has one.
@@ -62,7 +66,9 @@ impl Login {
 /// Commands may be logged; passwords may not.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Login").field("username", &self.username).finish_non_exhaustive()
+        f.debug_struct("Login")
+            .field("username", &self.username)
+            .finish_non_exhaustive()
     }
 }
 
@@ -77,12 +83,14 @@ pub struct ImageInfo {
     pub present: bool,
     /// How long fetching took, in milliseconds; zero when it was there.
     pub pull_millis: u64,
-    /// How long it took with waiting for other pulls to end, in milliseconds; zero when it was there.
+    /// How long it took with waiting for other pulls to end, in milliseconds; zero when it was
+    /// there.
     #[serde(default)]
     pub waited_millis: u64,
     /// The image's runtime, which applies if the pod names none.
     pub runtime: RuntimeKind,
-    /// The user that it runs as where the pod says none, as the image names it (`1000`, `web:web`); empty: root.
+    /// The user that it runs as where the pod says none, as the image names it (`1000`, `web:web`);
+    /// empty: root.
     #[serde(default)]
     pub user: String,
 }
@@ -111,7 +119,8 @@ pub enum ImageError {
     NeverPull,
     /// It could not be fetched: `ErrImagePull`, then `ImagePullBackOff`.
     Pull(String),
-    /// The image exists but needs another runtime. If no runtime is left to ask, this counts as [`Self::Pull`].
+    /// The image exists but needs another runtime. If no runtime is left to ask, this counts as
+    /// [`Self::Pull`].
     OtherKind(RuntimeKind, String),
 }
 

@@ -31,7 +31,11 @@ pub fn canonical_image_name(name: &str) -> Result<String, &'static str> {
         Some((first, remainder)) if is_domain(first) => (first, remainder),
         _ => (DEFAULT_DOMAIN, rest),
     };
-    let domain = if domain == "index.docker.io" { DEFAULT_DOMAIN } else { domain };
+    let domain = if domain == "index.docker.io" {
+        DEFAULT_DOMAIN
+    } else {
+        domain
+    };
     let (path, tag) = match remainder.rsplit_once(':') {
         Some((path, tag)) if !tag.contains('/') => (path, Some(tag)),
         _ => (remainder, None),
@@ -43,7 +47,11 @@ pub fn canonical_image_name(name: &str) -> Result<String, &'static str> {
     if !valid_tag || !is_host(domain) || !path.split('/').all(is_component) {
         return Err(FORMAT);
     }
-    let folder = if domain == DEFAULT_DOMAIN && !path.contains('/') { DEFAULT_FOLDER } else { "" };
+    let folder = if domain == DEFAULT_DOMAIN && !path.contains('/') {
+        DEFAULT_FOLDER
+    } else {
+        ""
+    };
     let separator = if folder.is_empty() { "" } else { "/" };
     let repository = format!("{domain}/{folder}{separator}{path}");
     if repository.len() > REPOSITORY_LENGTH_MAX {
@@ -54,10 +62,16 @@ pub fn canonical_image_name(name: &str) -> Result<String, &'static str> {
         (None, None) => format!(":{DEFAULT_TAG}"),
         (None, Some(_)) => String::new(),
     };
-    Ok(format!("{repository}{tag}{}", digest.map(|digest| format!("@{digest}")).unwrap_or_default()))
+    Ok(format!(
+        "{repository}{tag}{}",
+        digest
+            .map(|digest| format!("@{digest}"))
+            .unwrap_or_default()
+    ))
 }
 
-/// The `imageID` of an image under a canonical name: the repository, and the digest by which its registry knows the image.
+/// The `imageID` of an image under a canonical name: the repository, and the digest by which its
+/// registry knows the image.
 pub fn image_id(canonical: &str, digest: &str) -> String {
     format!("{}@{digest}", repository_of(canonical))
 }
@@ -71,7 +85,8 @@ pub fn repository_of(image: &str) -> &str {
     }
 }
 
-/// Whether the first part of a name is a registry: it has a dot or a port, or is `localhost`, or has upper-case letters.
+/// Whether the first part of a name is a registry: it has a dot or a port, or is `localhost`, or
+/// has upper-case letters.
 fn is_domain(part: &str) -> bool {
     part == "localhost" || part.contains(['.', ':']) || part.chars().any(|c| c.is_ascii_uppercase())
 }
@@ -79,7 +94,9 @@ fn is_domain(part: &str) -> bool {
 fn is_host(domain: &str) -> bool {
     let (host, port) = domain.split_once(':').unwrap_or((domain, "0"));
     let label = |label: &str| {
-        let inside = label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+        let inside = label
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b == b'-');
         inside && !label.is_empty() && !label.starts_with('-') && !label.ends_with('-')
     };
     host.split('.').all(label) && !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit())
@@ -89,9 +106,13 @@ fn is_host(domain: &str) -> bool {
 fn is_component(part: &str) -> bool {
     let alphanumeric = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = part.as_bytes();
-    let ends = [bytes.first(), bytes.last()].into_iter().all(|end| end.is_some_and(alphanumeric));
+    let ends = [bytes.first(), bytes.last()]
+        .into_iter()
+        .all(|end| end.is_some_and(alphanumeric));
     let separators = bytes.split(alphanumeric).filter(|run| !run.is_empty());
-    ends && separators.into_iter().all(|run| matches!(run, b"." | b"_" | b"__") || run.iter().all(|b| *b == b'-'))
+    ends && separators
+        .into_iter()
+        .all(|run| matches!(run, b"." | b"_" | b"__") || run.iter().all(|b| *b == b'-'))
 }
 
 fn is_tag(tag: &str) -> bool {
@@ -103,7 +124,10 @@ fn is_tag(tag: &str) -> bool {
 
 fn is_digest(digest: &str) -> bool {
     let hex = digest.strip_prefix("sha256:").unwrap_or_default();
-    hex.len() == 64 && hex.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
+    hex.len() == 64
+        && hex
+            .bytes()
+            .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
 }
 
 #[cfg(test)]
@@ -116,25 +140,59 @@ mod tests {
         assert_eq!(canonical("web"), "docker.io/library/web:latest");
         assert_eq!(canonical("web:v1"), "docker.io/library/web:v1");
         assert_eq!(canonical("me/web"), "docker.io/me/web:latest");
-        assert_eq!(canonical("index.docker.io/web"), "docker.io/library/web:latest");
+        assert_eq!(
+            canonical("index.docker.io/web"),
+            "docker.io/library/web:latest"
+        );
         assert_eq!(canonical("localhost:5000/web"), "localhost:5000/web:latest");
-        assert_eq!(canonical("coracle.dev/examples/web:v1"), "coracle.dev/examples/web:v1");
+        assert_eq!(
+            canonical("coracle.dev/examples/web:v1"),
+            "coracle.dev/examples/web:v1"
+        );
         let digest = format!("sha256:{}", "a".repeat(64));
-        assert_eq!(canonical(&format!("web@{digest}")), format!("docker.io/library/web@{digest}"));
+        assert_eq!(
+            canonical(&format!("web@{digest}")),
+            format!("docker.io/library/web@{digest}")
+        );
     }
 
     #[test]
     fn image_ids_name_the_repository_and_the_digest() {
-        assert_eq!(image_id("docker.io/library/web:v1", "sha256:ab"), "docker.io/library/web@sha256:ab");
-        assert_eq!(image_id("localhost:5000/web@sha256:cd", "sha256:12"), "localhost:5000/web@sha256:12");
+        assert_eq!(
+            image_id("docker.io/library/web:v1", "sha256:ab"),
+            "docker.io/library/web@sha256:ab"
+        );
+        assert_eq!(
+            image_id("localhost:5000/web@sha256:cd", "sha256:12"),
+            "localhost:5000/web@sha256:12"
+        );
     }
 
     #[test]
     fn malformed_names_are_refused_in_dockers_words() {
-        for name in ["", "Web", "web:", "web:-1", "a//b", "-a", "a___b", "web@sha256:1", "a b", "re.gistry:/web"] {
-            assert!(canonical_image_name(name).unwrap_err().starts_with("invalid reference format"), "{name}");
+        for name in [
+            "",
+            "Web",
+            "web:",
+            "web:-1",
+            "a//b",
+            "-a",
+            "a___b",
+            "web@sha256:1",
+            "a b",
+            "re.gistry:/web",
+        ] {
+            assert!(
+                canonical_image_name(name)
+                    .unwrap_err()
+                    .starts_with("invalid reference format"),
+                "{name}"
+            );
         }
         let long = "a".repeat(250);
-        assert_eq!(canonical_image_name(&long).unwrap_err(), "repository name must not be more than 255 characters");
+        assert_eq!(
+            canonical_image_name(&long).unwrap_err(),
+            "repository name must not be more than 255 characters"
+        );
     }
 }

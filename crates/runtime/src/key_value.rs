@@ -12,7 +12,8 @@ pub enum KeyValueCall {
     Open,
     /// The values of these keys, in this order: [`KeyValueAnswer::Values`].
     Get(Vec<String>),
-    /// Writes all of them or none: [`KeyValueAnswer::Done`]. Of a key that is there twice the last counts.
+    /// Writes all of them or none: [`KeyValueAnswer::Done`]. Of a key that is there twice the last
+    /// counts.
     Set(Vec<(String, Bytes)>),
     /// Removes the keys and ignores missing ones: [`KeyValueAnswer::Done`].
     Delete(Vec<String>),
@@ -28,7 +29,8 @@ pub enum KeyValueCall {
         /// The amount to add. The sum must fit the same type.
         delta: i64,
     },
-    /// Writes a key only if it has the expected value: [`KeyValueAnswer::Done`]. Otherwise [`KeyValueAnswer::Values`] has its value.
+    /// Writes a key only if it has the expected value: [`KeyValueAnswer::Done`]. Otherwise
+    /// [`KeyValueAnswer::Values`] has its value.
     Swap {
         /// The key.
         key: String,
@@ -75,27 +77,45 @@ pub enum KeyValueError {
 impl KeyValueAnswer {
     /// The answer of `Open`, `Set` and `Delete`.
     pub fn done(self) -> Result<(), KeyValueError> {
-        if self == Self::Done { Ok(()) } else { Err(unexpected()) }
+        if self == Self::Done {
+            Ok(())
+        } else {
+            Err(unexpected())
+        }
     }
 
     /// The answer of `Get`.
     pub fn values(self) -> Result<Vec<Option<Bytes>>, KeyValueError> {
-        if let Self::Values(values) = self { Ok(values) } else { Err(unexpected()) }
+        if let Self::Values(values) = self {
+            Ok(values)
+        } else {
+            Err(unexpected())
+        }
     }
 
     /// The answer of `Get` for one key, and of a `Swap` that did not write.
     pub fn value(self) -> Result<Option<Bytes>, KeyValueError> {
-        <[_; 1]>::try_from(self.values()?).map(|[value]| value).map_err(|_| unexpected())
+        <[_; 1]>::try_from(self.values()?)
+            .map(|[value]| value)
+            .map_err(|_| unexpected())
     }
 
     /// The answer of `Keys`: some keys, and the cursor of the next ones.
     pub fn page(self) -> Result<(Vec<String>, Option<u64>), KeyValueError> {
-        if let Self::Keys { keys, next } = self { Ok((keys, next)) } else { Err(unexpected()) }
+        if let Self::Keys { keys, next } = self {
+            Ok((keys, next))
+        } else {
+            Err(unexpected())
+        }
     }
 
     /// The answer of `Increment`.
     pub fn number(self) -> Result<i64, KeyValueError> {
-        if let Self::Number(number) = self { Ok(number) } else { Err(unexpected()) }
+        if let Self::Number(number) = self {
+            Ok(number)
+        } else {
+            Err(unexpected())
+        }
     }
 }
 
@@ -104,4 +124,5 @@ fn unexpected() -> KeyValueError {
 }
 
 /// A call that is being answered.
-pub type KeyValueAnswering = Pin<Box<dyn Future<Output = Result<KeyValueAnswer, KeyValueError>> + Send>>;
+pub type KeyValueAnswering =
+    Pin<Box<dyn Future<Output = Result<KeyValueAnswer, KeyValueError>> + Send>>;

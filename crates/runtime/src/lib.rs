@@ -1,8 +1,9 @@
-//! The contract between a node and its container runtimes: the [`Runtime`] trait, its commands and events, byte streams, and image names.
+//! The contract between a node and its container runtimes: the [`Runtime`] trait, its commands and
+//! events, byte streams, and image names.
 //!
-//! The control half is plain, serializable data. A runtime has no policy and never sleeps to wait for something:
-//! restart policy, back-off, probes, pull policy and phases are decided in the agent.
-//! The streams half (attach, exec, port) carries bytes that never pass through the agent.
+//! The control half is plain, serializable data. A runtime has no policy and never sleeps to wait
+//! for something: restart policy, back-off, probes, pull policy and phases are decided in the
+//! agent. The streams half (attach, exec, port) carries bytes that never pass through the agent.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,20 +29,23 @@ pub use key_value::{KeyValueAnswer, KeyValueAnswering, KeyValueCall, KeyValueErr
 pub use open_port::OpenPort;
 pub use responder::{HttpBody, Responder};
 pub use session::{
-    ByteReader, ByteWriter, Opening, Resize, Session, SessionExit, SessionKind, SessionSpec, TerminalSize,
+    ByteReader, ByteWriter, Opening, Resize, Session, SessionExit, SessionKind, SessionSpec,
+    TerminalSize,
 };
 pub use spec::{
-    ContainerSpec, Course, FsGroupChangePolicy, HostAlias, HostPort, Limits, Mount, Namespaces, PodMetadata, Profile,
-    Propagation, Resolver, RuntimeKind, Sandbox, Security, SharedLimits, Terminal, VolumeFile, VolumeSource,
-    check_memory_limit,
+    ContainerSpec, Course, FsGroupChangePolicy, HostAlias, HostPort, Limits, Mount, Namespaces,
+    PodMetadata, Profile, Propagation, Resolver, RuntimeKind, Sandbox, Security, SharedLimits,
+    Terminal, VolumeFile, VolumeSource, check_memory_limit,
 };
 pub use storage::{ClaimsUse, Footprint, GUEST_ROOT_BYTES_MAX, StorageLimits, StorageUse};
 
-/// A Node with this annotation and the value `fake` has no machine behind it. It is kept Ready, and its pods are data
-/// (the convention of kwok, <https://kwok.sigs.k8s.io/docs/user/kwok-manage-nodes-and-pods/>).
+/// A Node with this annotation and the value `fake` has no machine behind it. It is kept Ready, and
+/// its pods are data (the convention of kwok,
+/// <https://kwok.sigs.k8s.io/docs/user/kwok-manage-nodes-and-pods/>).
 pub const FAKE_NODE_ANNOTATION: &str = "kwok.x-k8s.io/node";
 
-/// The annotation in which a Node lists its host's functions: their canonical image names, separated by commas.
+/// The annotation in which a Node lists its host's functions: their canonical image names,
+/// separated by commas.
 pub const FUNCTIONS_ANNOTATION: &str = "coracle.dev/functions";
 
 /// With a Service's name, the label of the Nodes whose host has that service.
@@ -120,14 +124,16 @@ pub enum ProbeResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProbeId(pub u64);
 
-/// A command from the agent to a runtime. Every command is answered by the event that its docs name, at some time.
-/// Commands about one pod are carried out in order; a command about something that is not there is answered all the same.
+/// A command from the agent to a runtime. Every command is answered by the event that its docs
+/// name, at some time. Commands about one pod are carried out in order; a command about something
+/// that is not there is answered all the same.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuntimeCommand {
     /// List the containers from before this start: [`RuntimeEvent::Existing`].
     ListExisting,
-    /// Look an image up in the node's store, or fetch it: [`RuntimeEvent::ImageReady`], and before it [`RuntimeEvent::ImagePulling`] when
-    /// it has to be fetched. A pull makes progress or fails: a minute without a byte is a failure.
+    /// Look an image up in the node's store, or fetch it: [`RuntimeEvent::ImageReady`], and before
+    /// it [`RuntimeEvent::ImagePulling`] when it has to be fetched. A pull makes progress or fails:
+    /// a minute without a byte is a failure.
     PullImage {
         /// Which pull.
         pull: PullId,
@@ -135,14 +141,16 @@ pub enum RuntimeCommand {
         image: String,
         /// Whether the node's own copy will do; fetch otherwise.
         policy: PullPolicy,
-        /// The logins to try in order. The runtime then tries those of [`RuntimeHost::logins`], and finally pulls anonymously.
+        /// The logins to try in order. The runtime then tries those of [`RuntimeHost::logins`], and
+        /// finally pulls anonymously.
         logins: Vec<Login>,
         /// The target runtime; `None`: the image decides, and the answer names the runtime.
         runtime: Option<RuntimeKind>,
     },
     /// List the images and the free disk space: [`RuntimeEvent::Images`].
     ListImages,
-    /// Remove an image by its [`ImageInfo::id`], which no container has: [`RuntimeEvent::ImageRemoved`].
+    /// Remove an image by its [`ImageInfo::id`], which no container has:
+    /// [`RuntimeEvent::ImageRemoved`].
     RemoveImage(String),
     /// Create the pod's sandbox: [`RuntimeEvent::SandboxCreated`].
     CreateSandbox(Sandbox),
@@ -159,11 +167,14 @@ pub enum RuntimeCommand {
     },
     /// Create a container: [`RuntimeEvent::ContainerCreated`].
     CreateContainer(Box<ContainerSpec>),
-    /// Start a created container: [`RuntimeEvent::ContainerStarted`], and [`RuntimeEvent::ContainerExited`] when it ends.
+    /// Start a created container: [`RuntimeEvent::ContainerStarted`], and
+    /// [`RuntimeEvent::ContainerExited`] when it ends.
     StartContainer(ContainerId),
-    /// Change the CPU and memory of a running container: [`RuntimeEvent::ContainerResized`]. A memory limit below the use is refused.
+    /// Change the CPU and memory of a running container: [`RuntimeEvent::ContainerResized`]. A
+    /// memory limit below the use is refused.
     ResizeContainer(ContainerId, Limits),
-    /// Ask a container to end (SIGTERM's counterpart); it may take its time: [`RuntimeEvent::ContainerExited`] when it ends.
+    /// Ask a container to end (SIGTERM's counterpart); it may take its time:
+    /// [`RuntimeEvent::ContainerExited`] when it ends.
     StopContainer(ContainerId),
     /// End a container now: [`RuntimeEvent::ContainerExited`].
     KillContainer(ContainerId),
@@ -186,7 +197,8 @@ pub enum RuntimeCommand {
     Stats,
     /// Measure a pod's disk usage: [`RuntimeEvent::StorageMeasured`].
     MeasureStorage(Uid),
-    /// Measure the folders of a pod's claims: [`RuntimeEvent::ClaimsMeasured`]. Only the runtime with the node's own files gets this.
+    /// Measure the folders of a pod's claims: [`RuntimeEvent::ClaimsMeasured`]. Only the runtime
+    /// with the node's own files gets this.
     MeasureClaims {
         /// The pod.
         pod: Uid,
@@ -198,7 +210,8 @@ pub enum RuntimeCommand {
 /// Why a container could not be created or started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerError {
-    /// A `subPath` cannot be mounted, as when it leads out of its volume: `CreateContainerConfigError`.
+    /// A `subPath` cannot be mounted, as when it leads out of its volume:
+    /// `CreateContainerConfigError`.
     Config(String),
     /// The container cannot be made as its spec says: `CreateContainerError`.
     Create(String),
@@ -209,7 +222,11 @@ pub enum ContainerError {
 impl ContainerError {
     /// The error of a mount that failed, with the reason that a kubelet gives it.
     pub fn of_mount(mount: &Mount, message: String) -> Self {
-        if mount.sub_path.is_some() { Self::Config(message) } else { Self::Create(message) }
+        if mount.sub_path.is_some() {
+            Self::Config(message)
+        } else {
+            Self::Create(message)
+        }
     }
 
     /// The error's message.
@@ -231,8 +248,9 @@ pub struct Exit {
     pub reason: Option<String>,
     /// The content of its termination message file, or a trap's message; at most 4,096 bytes.
     pub message: Option<String>,
-    /// The end of its output, at most [`LOG_TAIL_BYTES`] and [`LOG_TAIL_LINES`]. A runtime leaves it empty: the driver fills
-    /// it in, and the agent uses it where `terminationMessagePolicy` asks for it.
+    /// The end of its output, at most [`LOG_TAIL_BYTES`] and [`LOG_TAIL_LINES`]. A runtime leaves
+    /// it empty: the driver fills it in, and the agent uses it where `terminationMessagePolicy`
+    /// asks for it.
     #[serde(default)]
     pub log_tail: Option<String>,
 }
@@ -245,11 +263,18 @@ impl Exit {
 
     /// An end with this code, and nothing else to say.
     pub fn of(code: i32) -> Self {
-        Self { code, signal: None, reason: None, message: None, log_tail: None }
+        Self {
+            code,
+            signal: None,
+            reason: None,
+            message: None,
+            log_tail: None,
+        }
     }
 }
 
-/// The [`Exit::message`] of a WebAssembly component whose status was lost. `FallbackToLogsOnError` prefers the log to it.
+/// The [`Exit::message`] of a WebAssembly component whose status was lost. `FallbackToLogsOnError`
+/// prefers the log to it.
 pub const EXIT_STATUS_UNKNOWN: &str =
     "the program reported a failure without a status: WASI's `exit` knows only success and failure";
 
@@ -286,7 +311,8 @@ pub struct Usage {
     pub fuel: Option<u64>,
     /// A guest's HTTP requests and calls since it started. `None`: the container is no guest.
     pub requests: Option<u64>,
-    /// The instances of a guest that failed in a request or a call: by a trap, a limit or a timeout.
+    /// The instances of a guest that failed in a request or a call: by a trap, a limit or a
+    /// timeout.
     pub traps: Option<u64>,
 }
 
@@ -300,7 +326,8 @@ pub enum RuntimeEvent {
         /// Which pull.
         pull: PullId,
     },
-    /// The images whose removal loses nothing, and the room that is left. Of an imported image, only the compiled code goes.
+    /// The images whose removal loses nothing, and the room that is left. Of an imported image,
+    /// only the compiled code goes.
     Images {
         /// Where they lie.
         disk: DiskUse,
@@ -344,32 +371,37 @@ pub enum RuntimeEvent {
         /// Success, or the error message.
         result: Result<(), String>,
     },
-    /// The creation of a container waits for the compilation of a large image. [`RuntimeEvent::ContainerCreated`] follows.
+    /// The creation of a container waits for the compilation of a large image.
+    /// [`RuntimeEvent::ContainerCreated`] follows.
     Compiling {
         /// Which instance.
         id: ContainerId,
         /// A sentence for the pod's status and an Event, with the image and its size.
         message: String,
     },
-    /// The program of a new container has imports that the runtime lacks. It starts, and a call of one fails.
+    /// The program of a new container has imports that the runtime lacks. It starts, and a call of
+    /// one fails.
     MissingImports {
         /// Which instance.
         id: ContainerId,
         /// A sentence for an Event, with the image and the imports.
         message: String,
     },
-    /// The runtime ignores a setting of a new container or of its image. The container starts without it.
+    /// The runtime ignores a setting of a new container or of its image. The container starts
+    /// without it.
     SettingIgnored {
         /// Which instance.
         id: ContainerId,
         /// A sentence for an Event, with the setting and the consequence.
         message: String,
     },
-    /// A guest failed in a request or a call, and its container runs on. A runtime limits the rate of these reports.
+    /// A guest failed in a request or a call, and its container runs on. A runtime limits the rate
+    /// of these reports.
     HandlerFailed {
         /// Which instance.
         id: ContainerId,
-        /// The trap or the other cause, for an Event. It has nothing from the container's log, which needs another permission.
+        /// The trap or the other cause, for an Event. It has nothing from the container's log,
+        /// which needs another permission.
         message: String,
     },
     /// A container was created, or why not.
@@ -400,14 +432,15 @@ pub enum RuntimeEvent {
         /// How.
         exit: Exit,
     },
-    /// A running container listens on one of the TCP ports that its spec names, or answers HTTP as a component. Without a readiness probe it
-    /// is ready from then on. A runtime that cannot see this says nothing: its containers are ready after a second.
+    /// A running container listens on one of the TCP ports that its spec names, or answers HTTP as
+    /// a component. Without a readiness probe it is ready from then on. A runtime that cannot see
+    /// this says nothing: its containers are ready after a second.
     Listening {
         /// Which instance.
         id: ContainerId,
     },
-    /// The program of a running container says whether it is ready. Its last report applies in addition to its probes. Before any report
-    /// it counts as ready.
+    /// The program of a running container says whether it is ready. Its last report applies in
+    /// addition to its probes. Before any report it counts as ready.
     ReadinessSaid {
         /// Which instance.
         id: ContainerId,
@@ -435,8 +468,8 @@ pub enum RuntimeEvent {
     },
     /// The usage of the running containers.
     Stats(BTreeMap<String, Usage>),
-    /// The health of an external runtime, sent at the start and on each change. The node shows a failure as a condition, and pods
-    /// of other runtimes continue.
+    /// The health of an external runtime, sent at the start and on each change. The node shows a
+    /// failure as a condition, and pods of other runtimes continue.
     Health {
         /// Which runtime.
         runtime: RuntimeKind,
@@ -457,7 +490,8 @@ pub enum RuntimeEvent {
         /// The usage.
         used: StorageUse,
     },
-    /// The interfaces of host programs that the runtime's images import. The node publishes the latest report for the scheduler.
+    /// The interfaces of host programs that the runtime's images import. The node publishes the
+    /// latest report for the scheduler.
     ImageImports(coracle_api::annotations::interfaces::ImageImports),
 }
 
@@ -478,10 +512,12 @@ pub enum StreamSpec {
         pod: Uid,
         /// The port.
         port: u16,
-        /// The client's address, if known; port 0 is any. A loopback address stands for the inside of the pod.
+        /// The client's address, if known; port 0 is any. A loopback address stands for the inside
+        /// of the pod.
         from: Option<SocketAddr>,
     },
-    /// A two-way channel for UDP datagrams to a pod's port. Each datagram has a two-byte, big-endian length prefix.
+    /// A two-way channel for UDP datagrams to a pod's port. Each datagram has a two-byte,
+    /// big-endian length prefix.
     Datagrams {
         /// The pod.
         pod: Uid,
@@ -497,8 +533,8 @@ pub enum StreamSpec {
 #[error("{0}")]
 pub struct OpenError(pub String);
 
-/// The error of a stream whose service ended between requests. The service has not begun any bytes sent since its last
-/// response. The caller may send those bytes to another endpoint.
+/// The error of a stream whose service ended between requests. The service has not begun any bytes
+/// sent since its last response. The caller may send those bytes to another endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the service ends, and has not begun with what was sent")]
 pub struct Drained;
@@ -506,7 +542,10 @@ pub struct Drained;
 impl Drained {
     /// Whether it is why a stream failed.
     pub fn is_cause_of(error: &std::io::Error) -> bool {
-        error.get_ref().and_then(|cause| cause.downcast_ref::<Self>()).is_some()
+        error
+            .get_ref()
+            .and_then(|cause| cause.downcast_ref::<Self>())
+            .is_some()
     }
 }
 
@@ -516,7 +555,8 @@ impl From<Drained> for std::io::Error {
     }
 }
 
-/// A client that a runtime serves itself, until its connection is over. A returned client needs another endpoint.
+/// A client that a runtime serves itself, until its connection is over. A returned client needs
+/// another endpoint.
 pub type Serving = Pin<Box<dyn Future<Output = Option<Unserved>> + Send>>;
 
 /// A client whose service ended before it began the client's next request, if there was one.
@@ -529,11 +569,14 @@ pub struct Unserved {
 
 impl fmt::Debug for Unserved {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Unserved").field("sent", &self.sent.len()).finish_non_exhaustive()
+        f.debug_struct("Unserved")
+            .field("sent", &self.sent.len())
+            .finish_non_exhaustive()
     }
 }
 
-/// A container runtime. It takes commands without waiting, and reports their results to the [`RuntimeHost`].
+/// A container runtime. It takes commands without waiting, and reports their results to the
+/// [`RuntimeHost`].
 pub trait Runtime: fmt::Debug + Send + Sync {
     /// Takes a command.
     fn command(&self, command: RuntimeCommand);
@@ -541,14 +584,15 @@ pub trait Runtime: fmt::Debug + Send + Sync {
     /// Opens a stream. Its reads and writes may fail with [`Drained`].
     fn open(&self, spec: StreamSpec) -> Connecting;
 
-    /// Serves a client at a port itself, where it can: that spares a stream between the two and the threads that carry it. `Err`: the client
-    /// comes back, and is to be joined with a stream.
+    /// Serves a client at a port itself, where it can: that spares a stream between the two and the
+    /// threads that carry it. `Err`: the client comes back, and is to be joined with a stream.
     fn serve(&self, spec: &StreamSpec, client: ByteStream) -> Result<Serving, ByteStream> {
         let _ = spec;
         Err(client)
     }
 
-    /// Admits one HTTP request to a port whose server is the runtime itself. `None`: the caller opens a stream instead.
+    /// Admits one HTTP request to a port whose server is the runtime itself. `None`: the caller
+    /// opens a stream instead.
     fn responder(&self, spec: &StreamSpec) -> Option<Responder> {
         let _ = spec;
         None
@@ -596,17 +640,21 @@ pub struct HttpConnection {
 
 impl fmt::Debug for HttpConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HttpConnection").field("is_http2", &self.is_http2).finish_non_exhaustive()
+        f.debug_struct("HttpConnection")
+            .field("is_http2", &self.is_http2)
+            .finish_non_exhaustive()
     }
 }
 
-/// Why a guest has no connection for an HTTP request. Each text is a sentence for the container's log.
+/// Why a guest has no connection for an HTTP request. Each text is a sentence for the container's
+/// log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HttpConnectError {
     /// The dial failed.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The pod names an authority or a client certificate that the host cannot read, or the host's proxy gives no connection.
+    /// The pod names an authority or a client certificate that the host cannot read, or the host's
+    /// proxy gives no connection.
     #[error("{0}")]
     Configuration(String),
     /// The host refused the server's certificate.
@@ -618,7 +666,8 @@ pub enum HttpConnectError {
 }
 
 /// A connection for HTTP requests that is being opened.
-pub type ConnectingHttp = Pin<Box<dyn Future<Output = Result<HttpConnection, HttpConnectError>> + Send>>;
+pub type ConnectingHttp =
+    Pin<Box<dyn Future<Output = Result<HttpConnection, HttpConnectError>> + Send>>;
 
 /// A name that is being looked up: its addresses, one at least.
 pub type Resolving = Pin<Box<dyn Future<Output = Result<Vec<IpAddr>, OpenError>> + Send>>;
@@ -626,7 +675,8 @@ pub type Resolving = Pin<Box<dyn Future<Output = Result<Vec<IpAddr>, OpenError>>
 /// A pending lookup of registry logins.
 pub type FindingLogins = Pin<Box<dyn Future<Output = Vec<Login>> + Send>>;
 
-/// The host of a runtime: the driver, which brings events to the agent, keeps logs and dials for guests.
+/// The host of a runtime: the driver, which brings events to the agent, keeps logs and dials for
+/// guests.
 pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// Reports an event.
     fn event(&self, event: RuntimeEvent);
@@ -634,13 +684,15 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// Takes a container's output: any number of bytes, not necessarily whole lines.
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]);
 
-    /// The same where the runtime knows when it was written: bytes of one or more lines, the last of which may go on.
+    /// The same where the runtime knows when it was written: bytes of one or more lines, the last
+    /// of which may go on.
     fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]) {
         let _ = at;
         self.log(container, stream, bytes);
     }
 
-    /// The time of the last stored output of a stream. The runtime resumes an adopted container's log from there.
+    /// The time of the last stored output of a stream. The runtime resumes an adopted container's
+    /// log from there.
     fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
         let _ = (container, stream);
         None
@@ -649,29 +701,42 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// A guest of a pod opens a TCP connection: the one Dialer decides where it goes.
     fn connect(&self, from: &Uid, to: Destination) -> Connecting;
 
-    /// A guest of a pod opens a connection for HTTP requests. With `is_tls` the host speaks TLS and verifies the server.
+    /// A guest of a pod opens a connection for HTTP requests. With `is_tls` the host speaks TLS and
+    /// verifies the server.
     fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
         if is_tls {
-            return Box::pin(std::future::ready(Err(HttpConnectError::Configuration("this host has no TLS".into()))));
+            return Box::pin(std::future::ready(Err(HttpConnectError::Configuration(
+                "this host has no TLS".into(),
+            ))));
         }
         let connecting = self.connect(from, to);
-        Box::pin(async move { Ok(HttpConnection { stream: connecting.await?, is_http2: false, is_reusable: false }) })
+        Box::pin(async move {
+            Ok(HttpConnection {
+                stream: connecting.await?,
+                is_http2: false,
+                is_reusable: false,
+            })
+        })
     }
 
-    /// The logins of the user that runs the node. The runtime asks only for a pull, and tries them after the pod's own.
+    /// The logins of the user that runs the node. The runtime asks only for a pull, and tries them
+    /// after the pod's own.
     fn logins(&self, image: &str) -> FindingLogins {
         let _ = image;
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// A guest of a pod uses a bucket of the cluster's key-value store: one of those that the pod's ServiceAccount has. A read has every
-    /// write that was answered before it, wherever that was.
+    /// A guest of a pod uses a bucket of the cluster's key-value store: one of those that the pod's
+    /// ServiceAccount has. A read has every write that was answered before it, wherever that was.
     fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
         let _ = (from, bucket, call);
-        Box::pin(std::future::ready(Err(KeyValueError::Other("there is no key-value store here".into()))))
+        Box::pin(std::future::ready(Err(KeyValueError::Other(
+            "there is no key-value store here".into(),
+        ))))
     }
 
-    /// Checks that a pod may import these interfaces of the host program, which are named with their versions.
+    /// Checks that a pod may import these interfaces of the host program, which are named with
+    /// their versions.
     ///
     /// # Errors
     ///
@@ -681,17 +746,20 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
         Err("this host grants no interfaces".into())
     }
 
-    /// A guest of a pod opens a way for UDP datagrams from a port of its own, framed as for [`StreamSpec::Datagrams`].
+    /// A guest of a pod opens a way for UDP datagrams from a port of its own, framed as for
+    /// [`StreamSpec::Datagrams`].
     fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {
         let _ = (from, port);
-        Box::pin(std::future::ready(Err(OpenError(format!("dial udp {to}: no route to host")))))
+        Box::pin(std::future::ready(Err(OpenError(format!(
+            "dial udp {to}: no route to host"
+        )))))
     }
 
     /// A guest of a pod looks a name up.
     fn resolve(&self, from: &Uid, name: &str) -> Resolving;
 
-    /// Opens a TCP or UDP port for a guest in another runtime's sandbox. The host delivers clients by [`Runtime::open`] or
-    /// [`Runtime::serve`]. Port 0 is any that is free.
+    /// Opens a TCP or UDP port for a guest in another runtime's sandbox. The host delivers clients
+    /// by [`Runtime::open`] or [`Runtime::serve`]. Port 0 is any that is free.
     ///
     /// # Errors
     ///

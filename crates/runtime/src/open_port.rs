@@ -12,7 +12,10 @@ pub struct OpenPort {
 impl OpenPort {
     /// A port that closes when `keeper` is dropped.
     pub fn new(port: u16, keeper: impl Debug + Send + Sync + 'static) -> Self {
-        Self { port, _keeper: Box::new(keeper) }
+        Self {
+            port,
+            _keeper: Box::new(keeper),
+        }
     }
 
     /// The port's number.

@@ -57,12 +57,17 @@ pub type Opening = Pin<Box<dyn Future<Output = Result<Session, OpenError>> + Sen
 
 /// An open session. A runtime guarantees:
 ///
-/// - It is with the instance of the container that runs when it is opened; where none runs, opening fails.
-/// - Exactly the streams that were asked for are there. With `tty` there is no `stderr`: a terminal has one output.
-/// - Streams are on bounded queues: a client that reads nothing makes the program wait, and loses nothing.
-/// - `stdin` ends for the program when it is closed or dropped. `stdout` and `stderr` end when the program has written its last.
+/// - It is with the instance of the container that runs when it is opened; where none runs, opening
+///   fails.
+/// - Exactly the streams that were asked for are there. With `tty` there is no `stderr`: a terminal
+///   has one output.
+/// - Streams are on bounded queues: a client that reads nothing makes the program wait, and loses
+///   nothing.
+/// - `stdin` ends for the program when it is closed or dropped. `stdout` and `stderr` end when the
+///   program has written its last.
 /// - `exit` is ready when the program has ended, which may be before its output was read.
-/// - Dropping the session gives the streams up; it may end a program that `exec` began, and never one that `attach` joined.
+/// - Dropping the session gives the streams up; it may end a program that `exec` began, and never
+///   one that `attach` joined.
 pub struct Session {
     /// To the program, where asked for.
     pub stdin: Option<ByteWriter>,

@@ -1,4 +1,5 @@
-//! The specs of sandboxes, volumes and containers. They are plain data, and the agent has made all decisions.
+//! The specs of sandboxes, volumes and containers. They are plain data, and the agent has made all
+//! decisions.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,9 +13,10 @@ use super::{ContainerId, Login, PullPolicy, StorageLimits};
 
 /// One of a node's runtimes, which makes sandboxes and runs containers.
 ///
-/// The agent chooses it. A RuntimeClass, an annotation or the node's only runtime decides for the whole pod. Otherwise each image decides
-/// for its container, by [`crate::ImageInfo::runtime`]. One OCI container makes the sandbox Docker's, and WebAssembly joins it.
-/// So the greatest variant in a pod owns the sandbox.
+/// The agent chooses it. A RuntimeClass, an annotation or the node's only runtime decides for the
+/// whole pod. Otherwise each image decides for its container, by [`crate::ImageInfo::runtime`]. One
+/// OCI container makes the sandbox Docker's, and WebAssembly joins it. So the greatest variant in a
+/// pod owns the sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RuntimeKind {
     /// WebAssembly modules and components.
@@ -28,7 +30,8 @@ pub enum RuntimeKind {
 /// The pod that containers share: its names, its address, and the namespaces shared with its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
-    /// Which runtime makes it, and has the pod's address. Another one that is given it runs containers in that one's network, and asks
+    /// Which runtime makes it, and has the pod's address. Another one that is given it runs
+    /// containers in that one's network, and asks
     /// [`RuntimeHost::open_port`](super::RuntimeHost::open_port) for the ports that they listen on.
     pub runtime: RuntimeKind,
     /// The pod's uid.
@@ -61,7 +64,8 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// A sandbox of a pod in its own namespaces, without a resolver, with its uid as all of its names.
+    /// A sandbox of a pod in its own namespaces, without a resolver, with its uid as all of its
+    /// names.
     pub fn new(runtime: RuntimeKind, pod: Uid, address: IpAddr) -> Self {
         Self {
             runtime,
@@ -137,7 +141,8 @@ pub struct VolumeFile {
     pub contents: Bytes,
     /// The permission bits.
     pub mode: u32,
-    /// The uid of the owner. The runtime sets it with mode 0600, if it has users and may change owners.
+    /// The uid of the owner. The runtime sets it with mode 0600, if it has users and may change
+    /// owners.
     pub owner: Option<u32>,
 }
 
@@ -160,23 +165,27 @@ pub enum VolumeSource {
         /// `medium: Memory`: it is kept in memory, where the runtime can.
         in_memory: bool,
     },
-    /// A file or a folder of the node. The agent sends it only to runtimes with the feature `HostPaths`.
+    /// A file or a folder of the node. The agent sends it only to runtimes with the feature
+    /// `HostPaths`.
     HostPath {
         /// The path on the node.
         path: String,
         /// `hostPath.type`: the kind of file to expect or create; empty: no check.
         expects: String,
-        /// The node's absolute paths that the volume must not show. The runtime refuses a mount of one or of a path below it, and
-        /// hides those below the mount. Empty for a claim's folder that the node itself made.
+        /// The node's absolute paths that the volume must not show. The runtime refuses a mount of
+        /// one or of a path below it, and hides those below the mount. Empty for a claim's folder
+        /// that the node itself made.
         protected: Vec<PathBuf>,
         /// `None`: the files keep their group, as those of a `hostPath` do in Kubernetes.
         fs_group: Option<FsGroupChangePolicy>,
-        /// The capacity in bytes of a claim's directory that the node itself made. A runtime that sees the pod's writes enforces it.
+        /// The capacity in bytes of a claim's directory that the node itself made. A runtime that
+        /// sees the pod's writes enforces it.
         size_limit: Option<u64>,
     },
     /// Exactly these files, replaced as a whole whenever the command is given again.
     Files(Vec<VolumeFile>),
-    /// The files of an image, read-only. The runtime pulls the image once for the pod, and a later command changes nothing.
+    /// The files of an image, read-only. The runtime pulls the image once for the pod, and a later
+    /// command changes nothing.
     Image {
         /// The image as the pod names it.
         reference: String,
@@ -214,7 +223,8 @@ pub enum Propagation {
     Bidirectional,
 }
 
-/// The security context of a container's processes. Only `read_only_root` applies to WebAssembly guests and to functions.
+/// The security context of a container's processes. Only `read_only_root` applies to WebAssembly
+/// guests and to functions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Security {
     /// `runAsUser`; `None`: the image's.
@@ -271,7 +281,8 @@ pub struct Terminal {
 pub struct Limits {
     /// Bytes of memory; a container that grows beyond ends as `OOMKilled`.
     pub memory: Option<u64>,
-    /// `requests.memory` in bytes. When all guests' memory is used up, the guest furthest above its request ends.
+    /// `requests.memory` in bytes. When all guests' memory is used up, the guest furthest above its
+    /// request ends.
     pub memory_request: u64,
     /// Thousandths of a core.
     pub cpu_millis: Option<u64>,
@@ -281,11 +292,13 @@ pub struct Limits {
     pub fuel: Option<u64>,
     /// Instructions per second (`limits."coracle.dev/fuel-per-second"`).
     pub fuel_per_second: Option<u64>,
-    /// How willingly the kernel ends it when the machine is out of memory, from -1000 to 1000, by the pod's QoS class.
+    /// How willingly the kernel ends it when the machine is out of memory, from -1000 to 1000, by
+    /// the pod's QoS class.
     pub oom_score_adjust: i16,
     /// The most processes and threads.
     pub processes: Option<u32>,
-    /// The limits on the sum of the pod's containers. The runtime keeps those of the latest command for the whole pod.
+    /// The limits on the sum of the pod's containers. The runtime keeps those of the latest command
+    /// for the whole pod.
     pub shared: SharedLimits,
 }
 
@@ -312,14 +325,15 @@ impl SharedLimits {
 /// The kubelet's sentence, if the limit would end a running program.
 pub fn check_memory_limit(subject: &str, limit: Option<u64>, used: u64) -> Result<(), String> {
     match limit {
-        Some(limit) if limit < used => {
-            Err(format!("attempting to set {subject} memory limit ({limit}) below current usage ({used})"))
-        }
+        Some(limit) if limit < used => Err(format!(
+            "attempting to set {subject} memory limit ({limit}) below current usage ({used})"
+        )),
         _ => Ok(()),
     }
 }
 
-/// A container's expected course. Only a fake runtime needs it, because real programs decide when they end.
+/// A container's expected course. Only a fake runtime needs it, because real programs decide when
+/// they end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Course {
     /// It runs until it is stopped.
@@ -364,7 +378,8 @@ pub struct ContainerSpec {
     pub working_dir: Option<String>,
     /// The volumes.
     pub mounts: Vec<Mount>,
-    /// The TCP ports that the container says it listens on; a `wasi:http` service is served on each (none: 8080).
+    /// The TCP ports that the container says it listens on; a `wasi:http` service is served on each
+    /// (none: 8080).
     pub ports: Vec<u16>,
     /// Its limits.
     pub limits: Limits,

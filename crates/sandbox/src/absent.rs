@@ -2,21 +2,29 @@
 
 use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeCommand, RuntimeEvent};
 
-/// Answers a command about a pod without a sandbox. `None`: the command names no pod, or makes or removes the sandbox itself.
+/// Answers a command about a pod without a sandbox. `None`: the command names no pod, or makes or
+/// removes the sandbox itself.
 pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
     let missing = || "the pod has no sandbox".to_owned();
     Some(match command {
-        RuntimeCommand::WriteVolume { pod, volume, .. } => {
-            RuntimeEvent::VolumeWritten { pod, volume, result: Err(missing()) }
-        }
-        RuntimeCommand::CreateContainer(spec) => {
-            RuntimeEvent::ContainerCreated { id: spec.id, result: Err(ContainerError::Create(missing())) }
-        }
-        RuntimeCommand::StartContainer(id) => {
-            RuntimeEvent::ContainerStarted { id, result: Err(ContainerError::Run(missing())) }
-        }
+        RuntimeCommand::WriteVolume { pod, volume, .. } => RuntimeEvent::VolumeWritten {
+            pod,
+            volume,
+            result: Err(missing()),
+        },
+        RuntimeCommand::CreateContainer(spec) => RuntimeEvent::ContainerCreated {
+            id: spec.id,
+            result: Err(ContainerError::Create(missing())),
+        },
+        RuntimeCommand::StartContainer(id) => RuntimeEvent::ContainerStarted {
+            id,
+            result: Err(ContainerError::Run(missing())),
+        },
         RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id) => absent_exit(id),
-        RuntimeCommand::ResizeContainer(id, _) => RuntimeEvent::ContainerResized { id, result: Err(missing()) },
+        RuntimeCommand::ResizeContainer(id, _) => RuntimeEvent::ContainerResized {
+            id,
+            result: Err(missing()),
+        },
         RuntimeCommand::RemoveContainer(id) => RuntimeEvent::ContainerRemoved { id },
         RuntimeCommand::CreateSandbox(_)
         | RuntimeCommand::RemoveSandbox(_)
@@ -31,9 +39,17 @@ pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
     })
 }
 
-/// The end of a container that the runtime does not have, with the kubelet's reason for a lost container.
+/// The end of a container that the runtime does not have, with the kubelet's reason for a lost
+/// container.
 pub fn absent_exit(id: ContainerId) -> RuntimeEvent {
     let reason = Some("ContainerStatusUnknown".to_owned());
     let message = Some("the container is not there".to_owned());
-    RuntimeEvent::ContainerExited { id, exit: Exit { reason, message, ..Exit::of(Exit::KILLED) } }
+    RuntimeEvent::ContainerExited {
+        id,
+        exit: Exit {
+            reason,
+            message,
+            ..Exit::of(Exit::KILLED)
+        },
+    }
 }

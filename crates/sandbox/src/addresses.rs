@@ -1,4 +1,5 @@
-//! The addresses and ephemeral ports of a pod on the virtual network. None of them is the operating system's.
+//! The addresses and ephemeral ports of a pod on the virtual network. None of them is the operating
+//! system's.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -20,7 +21,11 @@ pub enum Side {
 impl Side {
     /// The side at which a client arrives.
     pub fn of(from: Option<SocketAddr>) -> Self {
-        if from.is_some_and(|from| from.ip().is_loopback()) { Self::Loopback } else { Self::Own }
+        if from.is_some_and(|from| from.ip().is_loopback()) {
+            Self::Loopback
+        } else {
+            Self::Own
+        }
     }
 }
 
@@ -36,15 +41,26 @@ pub struct PodAddresses {
 impl PodAddresses {
     /// For a new pod with this address.
     pub fn new(address: IpAddr) -> Self {
-        Self { address, next: AtomicU16::new(*EPHEMERAL.start()) }
+        Self {
+            address,
+            next: AtomicU16::new(*EPHEMERAL.start()),
+        }
     }
 
     /// A port that was not given for a while.
     pub fn ephemeral(&self) -> u16 {
-        let turn = |port: u16| if port >= *EPHEMERAL.end() { *EPHEMERAL.start() } else { port + 1 };
+        let turn = |port: u16| {
+            if port >= *EPHEMERAL.end() {
+                *EPHEMERAL.start()
+            } else {
+                port + 1
+            }
+        };
         // Both are the same closure's; an update that always succeeds.
         self.next
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |port| Some(turn(port)))
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |port| {
+                Some(turn(port))
+            })
             .unwrap_or_else(|port| port)
     }
 

@@ -1,6 +1,8 @@
-//! Counts the connections of a pod's HTTP server by the client's address, so that one address cannot take them all.
+//! Counts the connections of a pod's HTTP server by the client's address, so that one address
+//! cannot take them all.
 //!
-//! Each port of a node has such a limit too, but a client can reach one pod through many ports and nodes.
+//! Each port of a node has such a limit too, but a client can reach one pod through many ports and
+//! nodes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::addresses::NODE;
 
-/// The connections of one address, of the 1,024 that a server has. It exceeds what one port of a node lets an address have.
+/// The connections of one address, of the 1,024 that a server has. It exceeds what one port of a
+/// node lets an address have.
 const PER_ADDRESS_MAX: u32 = 896;
 
 /// The open connections of one server.
@@ -23,7 +26,8 @@ pub struct Counted {
 }
 
 impl Clients {
-    /// Counts a connection. `None`: its address has too many. The node has no limit, because it connects for all clients of an Ingress.
+    /// Counts a connection. `None`: its address has too many. The node has no limit, because it
+    /// connects for all clients of an Ingress.
     pub fn enter(self: &Arc<Self>, from: Option<SocketAddr>) -> Option<Counted> {
         let address = from.map_or(NODE, |from| from.ip());
         let mut counts = self.counts();
@@ -32,7 +36,10 @@ impl Clients {
             return None;
         }
         *count += 1;
-        Some(Counted { clients: Arc::clone(self), address })
+        Some(Counted {
+            clients: Arc::clone(self),
+            address,
+        })
     }
 
     fn counts(&self) -> MutexGuard<'_, BTreeMap<IpAddr, u32>> {

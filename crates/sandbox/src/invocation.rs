@@ -7,8 +7,9 @@ const TERM: (&str, &str) = ("TERM", "xterm");
 
 /// The arguments of a container's program, its own name first.
 ///
-/// The container's `command` and `args` replace the image's `entrypoint` and `cmd` as in Kubernetes. Where neither names the program, its
-/// name is that of the container, because programs expect a first argument.
+/// The container's `command` and `args` replace the image's `entrypoint` and `cmd` as in
+/// Kubernetes. Where neither names the program, its name is that of the container, because programs
+/// expect a first argument.
 pub fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) -> Vec<String> {
     let program = match (spec.command.as_slice(), entrypoint) {
         ([], []) if !cmd.is_empty() => &[],
@@ -16,13 +17,23 @@ pub fn arguments(spec: &ContainerSpec, entrypoint: &[String], cmd: &[String]) ->
         ([], entrypoint) => entrypoint,
         (command, _) => command,
     };
-    let further = if spec.command.is_empty() && spec.args.is_empty() { cmd } else { &spec.args };
+    let further = if spec.command.is_empty() && spec.args.is_empty() {
+        cmd
+    } else {
+        &spec.args
+    };
     program.iter().chain(further).cloned().collect()
 }
 
-/// The working directory that the container or else its image names, as an [`absolute`] path. `None`: neither names one, and it is `/`.
+/// The working directory that the container or else its image names, as an [`absolute`] path.
+/// `None`: neither names one, and it is `/`.
 pub fn working_dir(spec: &ContainerSpec, of_image: &str) -> Option<String> {
-    spec.working_dir.as_deref().into_iter().chain([of_image]).find(|dir| !dir.is_empty()).map(absolute)
+    spec.working_dir
+        .as_deref()
+        .into_iter()
+        .chain([of_image])
+        .find(|dir| !dir.is_empty())
+        .map(absolute)
 }
 
 /// A guest's path from its root, without `.`, `..` and empty parts.
@@ -38,11 +49,21 @@ pub fn absolute(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// The variables of a container's program: `HOSTNAME`, which container runtimes set, those of the image (`NAME=value`), and those of the
-/// container, which replace the others of the same name. `PWD` names a `workingDir`, because wasi-libc starts every program in `/`.
-pub fn environment(spec: &ContainerSpec, sandbox: &Sandbox, image: &[String]) -> Vec<(String, String)> {
+/// The variables of a container's program: `HOSTNAME`, which container runtimes set, those of the
+/// image (`NAME=value`), and those of the container, which replace the others of the same name.
+/// `PWD` names a `workingDir`, because wasi-libc starts every program in `/`.
+pub fn environment(
+    spec: &ContainerSpec,
+    sandbox: &Sandbox,
+    image: &[String],
+) -> Vec<(String, String)> {
     let mut env = vec![("HOSTNAME".to_owned(), sandbox.hostname.clone())];
-    env.extend(image.iter().filter_map(|text| text.split_once('=')).map(|(n, v)| (n.to_owned(), v.to_owned())));
+    env.extend(
+        image
+            .iter()
+            .filter_map(|text| text.split_once('='))
+            .map(|(n, v)| (n.to_owned(), v.to_owned())),
+    );
     if let Some(dir) = working_dir(spec, "") {
         env.retain(|(name, _)| name != "PWD");
         env.push(("PWD".to_owned(), dir));
@@ -73,35 +94,61 @@ mod tests {
     }
 
     fn spec(command: &[&str], args: &[&str]) -> ContainerSpec {
-        let id = ContainerId { pod: "uid".into(), container: "main".to_owned(), instance: 0 };
-        ContainerSpec { command: texts(command), args: texts(args), ..ContainerSpec::new(id, "web") }
+        let id = ContainerId {
+            pod: "uid".into(),
+            container: "main".to_owned(),
+            instance: 0,
+        };
+        ContainerSpec {
+            command: texts(command),
+            args: texts(args),
+            ..ContainerSpec::new(id, "web")
+        }
     }
 
     #[test]
     fn a_command_replaces_what_the_image_says_and_arguments_only_the_images_arguments() {
         let of = |command: &[&str], args: &[&str]| {
-            arguments(&spec(command, args), &texts(&["/app", "serve"]), &texts(&["--port", "80"]))
+            arguments(
+                &spec(command, args),
+                &texts(&["/app", "serve"]),
+                &texts(&["--port", "80"]),
+            )
         };
         assert_eq!(of(&[], &[]), ["/app", "serve", "--port", "80"]);
         assert_eq!(of(&[], &["-v"]), ["/app", "serve", "-v"]);
         assert_eq!(of(&["run"], &[]), ["run"]);
         assert_eq!(of(&["run"], &["-v"]), ["run", "-v"]);
         assert_eq!(arguments(&spec(&[], &["-v"]), &[], &[]), ["main", "-v"]);
-        assert_eq!(arguments(&spec(&[], &[]), &[], &texts(&["/app", "-v"])), ["/app", "-v"]);
+        assert_eq!(
+            arguments(&spec(&[], &[]), &[], &texts(&["/app", "-v"])),
+            ["/app", "-v"]
+        );
     }
 
     #[test]
     fn the_containers_variables_replace_those_of_the_image_and_the_host_name() {
         let sandbox = |hostname: &str| Sandbox {
             hostname: hostname.to_owned(),
-            ..Sandbox::new(RuntimeKind::Wasm, "uid".into(), std::net::Ipv4Addr::LOCALHOST.into())
+            ..Sandbox::new(
+                RuntimeKind::Wasm,
+                "uid".into(),
+                std::net::Ipv4Addr::LOCALHOST.into(),
+            )
         };
         let mut spec = spec(&[], &[]);
         let variable = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         spec.env = vec![variable("A", "own")];
         let image = texts(&["A=image", "B=image"]);
         let env = environment(&spec, &sandbox("web-0"), &image);
-        assert_eq!(env, [variable("HOSTNAME", "web-0"), variable("B", "image"), variable("A", "own")]);
+        assert_eq!(
+            env,
+            [
+                variable("HOSTNAME", "web-0"),
+                variable("B", "image"),
+                variable("A", "own")
+            ]
+        );
         spec.env = vec![variable("HOSTNAME", "own"), variable("TERM", "dumb")];
         spec.terminal.tty = true;
         assert_eq!(environment(&spec, &sandbox("web-0"), &[]), spec.env);

@@ -1,7 +1,8 @@
-//! The parts of a pod that all runtimes inside this process share: its files, its addresses, and the arguments of its programs.
+//! The parts of a pod that all runtimes inside this process share: its files, its addresses, and
+//! the arguments of its programs.
 //!
-//! WebAssembly and the host's functions both get their volumes here. The crate knows neither wasmtime nor an async runtime,
-//! so its calls on files block.
+//! WebAssembly and the host's functions both get their volumes here. The crate knows neither
+//! wasmtime nor an async runtime, so its calls on files block.
 
 pub mod absent;
 pub mod addresses;

@@ -1,6 +1,8 @@
-//! The budget of guests for this process's file descriptors: open files and folders, and sockets that may leave the process.
+//! The budget of guests for this process's file descriptors: open files and folders, and sockets
+//! that may leave the process.
 //!
-//! The limit is the process's, so all its runtimes share one budget. The rest stays for the API's connections, the log and the Services' ports.
+//! The limit is the process's, so all its runtimes share one budget. The rest stays for the API's
+//! connections, the log and the Services' ports.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +14,8 @@ use std::task::{Context, Poll};
 use coracle_runtime::{ByteStream, Connecting, OpenError};
 use futures_io::{AsyncRead, AsyncWrite};
 
-/// Guests leave half of the limit to the node, and at most this many: the API's 4,096 connections, and as many again.
+/// Guests leave half of the limit to the node, and at most this many: the API's 4,096 connections,
+/// and as many again.
 const RESERVED_MAX: usize = 8_192;
 /// The descriptors that a pod gets as long as the budget has any.
 const POD_SHARE_MIN: usize = 16;
@@ -22,7 +25,8 @@ const KEPT_MAX: usize = 1_024;
 
 /// The descriptors of all guests.
 static USED: AtomicUsize = AtomicUsize::new(0);
-/// The files that guests opened. Streams share a file with its handle, so only the last reference tells when it closes.
+/// The files that guests opened. Streams share a file with its handle, so only the last reference
+/// tells when it closes.
 static FILES: Mutex<Vec<(Weak<File>, Permit)>> = Mutex::new(Vec::new());
 
 /// The descriptors of one pod.
@@ -35,7 +39,9 @@ pub struct Permit(OpenFiles);
 
 /// A pod has its share of the descriptors.
 #[derive(Debug, thiserror::Error)]
-#[error("the node runs out of open files, and {0} of them are this pod's; start it with a higher limit (ulimit -n)")]
+#[error(
+    "the node runs out of open files, and {0} of them are this pod's; start it with a higher limit (ulimit -n)"
+)]
 pub struct TooMany(usize);
 
 impl From<TooMany> for io::Error {
@@ -57,7 +63,11 @@ impl OpenFiles {
         let used = USED.fetch_add(1, Ordering::Relaxed);
         let own = self.0.fetch_add(1, Ordering::Relaxed);
         let permit = Permit(self.clone());
-        if admits(limit(), used, own) { Ok(permit) } else { Err(TooMany(own)) }
+        if admits(limit(), used, own) {
+            Ok(permit)
+        } else {
+            Err(TooMany(own))
+        }
     }
 
     /// Dials under a permit, which the stream keeps.
@@ -65,7 +75,10 @@ impl OpenFiles {
         let dialing = self.acquire().map(|permit| (dial(), permit));
         Box::pin(async move {
             let (connecting, permit) = dialing.map_err(|error| OpenError(error.to_string()))?;
-            Ok(Box::pin(Counted { stream: connecting.await?, _permit: permit }) as ByteStream)
+            Ok(Box::pin(Counted {
+                stream: connecting.await?,
+                _permit: permit,
+            }) as ByteStream)
         })
     }
 }
@@ -101,17 +114,24 @@ fn forget_closed(files: &mut Vec<(Weak<File>, Permit)>) {
 
 /// Whether a pod with `own` descriptors gets another, while all guests have `used`.
 ///
-/// A large pod must leave as many free as it has, so each greedy pod leaves room for the next one. The last quarter is for small pods.
+/// A large pod must leave as many free as it has, so each greedy pod leaves room for the next one.
+/// The last quarter is for small pods.
 fn admits(limit: usize, used: usize, own: usize) -> bool {
     let budget = limit - RESERVED_MAX.min(limit / 2);
     let free = budget.saturating_sub(used);
-    if own < POD_SHARE_MIN { free > 0 } else { own < free.saturating_sub(budget / 4) }
+    if own < POD_SHARE_MIN {
+        free > 0
+    } else {
+        own < free.saturating_sub(budget / 4)
+    }
 }
 
 #[cfg(unix)]
 fn limit() -> usize {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
+    limit
+        .and_then(|limit| usize::try_from(limit).ok())
+        .unwrap_or(usize::MAX)
 }
 
 /// Elsewhere the system has no such limit.
@@ -120,7 +140,8 @@ fn limit() -> usize {
     usize::MAX
 }
 
-/// Whether the process as a whole nears its limit, so that a new pod would take the node's last descriptors.
+/// Whether the process as a whole nears its limit, so that a new pod would take the node's last
+/// descriptors.
 ///
 /// A new file gets the lowest free descriptor, so its number tells how many are open.
 #[cfg(unix)]
@@ -130,7 +151,9 @@ pub fn are_scarce() -> bool {
     let limit = limit();
     let bound = limit - KEPT_MAX.min(limit / 8);
     // The one folder that is always there.
-    File::open("/").map_or(true, |next| usize::try_from(next.as_raw_fd()).is_ok_and(|next| next >= bound))
+    File::open("/").map_or(true, |next| {
+        usize::try_from(next.as_raw_fd()).is_ok_and(|next| next >= bound)
+    })
 }
 
 /// Elsewhere the system has no such limit.
@@ -146,13 +169,21 @@ struct Counted {
 }
 
 impl AsyncRead for Counted {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         self.stream.as_mut().poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Counted {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.stream.as_mut().poll_write(cx, bytes)
     }
 
@@ -173,12 +204,17 @@ mod tests {
     fn greedy_pods_get_less_and_less_and_never_more_than_the_budget_together() {
         let mut used = 0;
         let mut greedy = |_| {
-            let own = (0..1_024).find(|own| !admits(1_024, used + own, *own)).unwrap();
+            let own = (0..1_024)
+                .find(|own| !admits(1_024, used + own, *own))
+                .unwrap();
             used += own;
             own
         };
         let shares: Vec<usize> = (0..15).map(&mut greedy).collect();
-        assert_eq!(shares, [192, 96, 48, 24, 16, 16, 16, 16, 16, 16, 16, 16, 16, 8, 0]);
+        assert_eq!(
+            shares,
+            [192, 96, 48, 24, 16, 16, 16, 16, 16, 16, 16, 16, 16, 8, 0]
+        );
         assert_eq!(used, 512);
     }
 }

@@ -1,7 +1,9 @@
-//! Volumes and the other files of a pod: folders below the pod's own, opened for guests as preopens.
+//! Volumes and the other files of a pod: folders below the pod's own, opened for guests as
+//! preopens.
 //!
-//! WASI gives guests folders, never single files. [`Mounts`] leads a guest from a file's mount point to the file in its volume.
-//! The termination message is in the container's private root. Where the root is read-only, it gets a folder of its own.
+//! WASI gives guests folders, never single files. [`Mounts`] leads a guest from a file's mount
+//! point to the file in its volume. The termination message is in the container's private root.
+//! Where the root is read-only, it gets a folder of its own.
 
 mod changes;
 mod mounts;
@@ -51,8 +53,12 @@ pub struct NodeFiles {
 impl NodeFiles {
     /// Takes note of a volume, if it is a path of the node.
     pub fn note(&mut self, volume: &str, source: &VolumeSource) {
-        if let VolumeSource::HostPath { path, protected, .. } = source {
-            self.host_paths.insert(volume.to_owned(), (path.into(), protected.clone()));
+        if let VolumeSource::HostPath {
+            path, protected, ..
+        } = source
+        {
+            self.host_paths
+                .insert(volume.to_owned(), (path.into(), protected.clone()));
         }
     }
 }
@@ -106,7 +112,12 @@ impl From<PathBuf> for Folder {
 
 impl Folder {
     fn counted(host: PathBuf, meter: Option<Meter>) -> Self {
-        Self { host, held: None, in_use: Arc::default(), meter }
+        Self {
+            host,
+            held: None,
+            in_use: Arc::default(),
+            meter,
+        }
     }
 
     /// A folder inside a volume, where guests control the names.
@@ -143,25 +154,41 @@ impl PodDir {
     pub fn write_volume(&self, volume: &str, source: &VolumeSource) -> Result<(), String> {
         let name = one_component(volume)?;
         match source {
-            VolumeSource::EmptyDir { size_limit: _, in_memory: _ } => {
-                fs::create_dir_all(self.scratch().join(name)).map_err(|error| error.to_string())
-            }
-            VolumeSource::HostPath { path, expects, protected, .. } => host_path(Path::new(path), expects, protected),
+            VolumeSource::EmptyDir {
+                size_limit: _,
+                in_memory: _,
+            } => fs::create_dir_all(self.scratch().join(name)).map_err(|error| error.to_string()),
+            VolumeSource::HostPath {
+                path,
+                expects,
+                protected,
+                ..
+            } => host_path(Path::new(path), expects, protected),
             VolumeSource::Files(contents) => replace_files(&self.given().join(name), contents),
             VolumeSource::Image { .. } => Err("an image volume takes a registry".to_owned()),
         }
     }
 
-    /// Begins to count a volume that [`Self::write_volume`] has made, or changes its limit. It walks the files that are there.
-    pub fn count_volume(&self, volume: &str, source: &VolumeSource, usage: &PodUsage) -> io::Result<()> {
+    /// Begins to count a volume that [`Self::write_volume`] has made, or changes its limit. It
+    /// walks the files that are there.
+    pub fn count_volume(
+        &self,
+        volume: &str,
+        source: &VolumeSource,
+        usage: &PodUsage,
+    ) -> io::Result<()> {
         match source {
             VolumeSource::EmptyDir { size_limit, .. } => {
                 usage.count_empty_dir(volume, &self.scratch().join(volume), *size_limit)
             }
-            VolumeSource::HostPath { path, size_limit: Some(limit), .. } => {
-                usage.count_claim(volume, Path::new(path), *limit)
+            VolumeSource::HostPath {
+                path,
+                size_limit: Some(limit),
+                ..
+            } => usage.count_claim(volume, Path::new(path), *limit),
+            VolumeSource::HostPath { .. } | VolumeSource::Files(_) | VolumeSource::Image { .. } => {
+                Ok(())
             }
-            VolumeSource::HostPath { .. } | VolumeSource::Files(_) | VolumeSource::Image { .. } => Ok(()),
         }
     }
 
@@ -175,22 +202,31 @@ impl PodDir {
         self.0.join("volumes")
     }
 
-    /// Volumes whose files come from the cluster: guests only read them, even through a writable mount.
+    /// Volumes whose files come from the cluster: guests only read them, even through a writable
+    /// mount.
     pub fn given(&self) -> PathBuf {
         self.0.join("files")
     }
 
     fn container(&self, spec: &ContainerSpec, instance: u32) -> Result<PathBuf, String> {
         let name = one_component(&spec.id.container)?;
-        Ok(self.0.join("containers").join(format!("{}-{instance}", name.display())))
+        Ok(self
+            .0
+            .join("containers")
+            .join(format!("{}-{instance}", name.display())))
     }
 
     /// Finds or makes everything that a container mounts. Its root starts empty.
-    pub fn prepare(&self, spec: &ContainerSpec, node: &NodeFiles) -> Result<Prepared, ContainerError> {
+    pub fn prepare(
+        &self,
+        spec: &ContainerSpec,
+        node: &NodeFiles,
+    ) -> Result<Prepared, ContainerError> {
         self.prepare_from(None, spec, node)
     }
 
-    /// The same, with a root that starts as a copy of the folder `image`. Links that could lead out of that folder are an error.
+    /// The same, with a root that starts as a copy of the folder `image`. Links that could lead out
+    /// of that folder are an error.
     pub fn prepare_from(
         &self,
         image: Option<&Path>,
@@ -201,7 +237,11 @@ impl PodDir {
         let meter = node.usage.as_ref().map(|usage| usage.new_root(spec));
         let mut mounts = Mounts::default();
         let mut single_files = Vec::new();
-        for (_, protected) in spec.mounts.iter().filter_map(|mount| node.host_paths.get(&mount.volume)) {
+        for (_, protected) in spec
+            .mounts
+            .iter()
+            .filter_map(|mount| node.host_paths.get(&mount.volume))
+        {
             mounts.protect(protected);
         }
         for (number, mount) in spec.mounts.iter().enumerate() {
@@ -213,24 +253,35 @@ impl PodDir {
         }
         if let Some(image) = image {
             let copied = root::copy(image, &own.join("root"));
-            copied.map_err(|error| ContainerError::Create(format!("copy the image's files: {error}")))?;
+            copied.map_err(|error| {
+                ContainerError::Create(format!("copy the image's files: {error}"))
+            })?;
         }
-        let root = Root::create(own.join("root"), spec, &mounts.preopens, meter).map_err(ContainerError::Create)?;
-        Self::assemble(&own, &root, mounts, single_files, spec, node).map_err(ContainerError::Create)
+        let root = Root::create(own.join("root"), spec, &mounts.preopens, meter)
+            .map_err(ContainerError::Create)?;
+        Self::assemble(&own, &root, mounts, single_files, spec, node)
+            .map_err(ContainerError::Create)
     }
 
     /// Makes an empty directory for a container's instance, in the place of the last one.
     fn renew_container(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
         let own = self.container(spec, spec.id.instance)?;
-        // After a restart of the node, the same instance's folder may exist, with a guest's links in it.
-        for old in [&self.container(spec, spec.id.instance.wrapping_sub(1))?, &own] {
-            folders::remove_dir(old).map_err(|error| format!("remove the container's old files: {error}"))?;
+        // After a restart of the node, the same instance's folder may exist, with a guest's links
+        // in it.
+        for old in [
+            &self.container(spec, spec.id.instance.wrapping_sub(1))?,
+            &own,
+        ] {
+            folders::remove_dir(old)
+                .map_err(|error| format!("remove the container's old files: {error}"))?;
         }
-        folders::create_private_dir(&own).map_err(|error| format!("make the container's folder: {error}"))?;
+        folders::create_private_dir(&own)
+            .map_err(|error| format!("make the container's folder: {error}"))?;
         fs::canonicalize(&own).map_err(|error| format!("find the container's folder: {error}"))
     }
 
-    /// Adds the termination message, the root, the single files and the working directory to the mounted volumes.
+    /// Adds the termination message, the root, the single files and the working directory to the
+    /// mounted volumes.
     fn assemble(
         own: &Path,
         root: &Root,
@@ -248,7 +299,11 @@ impl PodDir {
                 folder = own.join("message");
                 fs::create_dir(&folder).map_err(|error| format!("make {parent}: {error}"))?;
                 let counted = Folder::counted(folder.clone(), root.meter.clone());
-                mounts.preopens.push(Preopen { folder: counted, guest: parent.into(), read_only: false });
+                mounts.preopens.push(Preopen {
+                    folder: counted,
+                    guest: parent.into(),
+                    read_only: false,
+                });
             }
             fs::write(folder.join(message.file_name().unwrap_or_default()), b"")
                 .map_err(|error| format!("make the termination message: {error}"))?;
@@ -260,20 +315,34 @@ impl PodDir {
             names::check(path).map_err(|error| format!("mount {path}: {error}"))?;
             let inside = PathBuf::from(absolute(path));
             let at = mount_point(&mut mounts, root, &inside);
-            at.and_then(|at| mounts.mount_file(inside, at, file)).map_err(|error| format!("mount {path}: {error}"))?;
+            at.and_then(|at| mounts.mount_file(inside, at, file))
+                .map_err(|error| format!("mount {path}: {error}"))?;
         }
-        root::start_in(&mut mounts, spec.working_dir.as_deref().unwrap_or("/"), &node.open)?;
+        root::start_in(
+            &mut mounts,
+            spec.working_dir.as_deref().unwrap_or("/"),
+            &node.open,
+        )?;
         let mounts = Arc::new(mounts);
-        Ok(Prepared { termination_message: PlacedFile { mounts: Arc::clone(&mounts), path: message }, mounts })
+        Ok(Prepared {
+            termination_message: PlacedFile {
+                mounts: Arc::clone(&mounts),
+                path: message,
+            },
+            mounts,
+        })
     }
 
-    /// Walks the files of a pod whose writes the node does not see, without the files that the cluster gave it.
+    /// Walks the files of a pod whose writes the node does not see, without the files that the
+    /// cluster gave it.
     pub fn used(&self) -> StorageUse {
         let mut used = measure_volumes(&self.scratch());
         let roots = measure_volumes(&self.0.join("containers"));
         for (name, bytes) in roots.volumes {
             // A folder is of one instance: `name-0`.
-            let container = name.rsplit_once('-').map_or(name.as_str(), |(container, _)| container);
+            let container = name
+                .rsplit_once('-')
+                .map_or(name.as_str(), |(container, _)| container);
             *used.containers.entry(container.to_owned()).or_default() += bytes;
         }
         used.inodes += roots.inodes;
@@ -282,7 +351,13 @@ impl PodDir {
     }
 
     /// The folder or the file of a mount. `copy` is a new folder for a file from the cluster.
-    fn mounted(&self, mount: &Mount, mounts: &Mounts, node: &NodeFiles, copy: &Path) -> Result<Mounted, String> {
+    fn mounted(
+        &self,
+        mount: &Mount,
+        mounts: &Mounts,
+        node: &NodeFiles,
+        copy: &Path,
+    ) -> Result<Mounted, String> {
         let name = one_component(&mount.volume)?;
         let sub_path = mount.sub_path.as_deref().filter(|path| !path.is_empty());
         let failed = |error: io::Error| match sub_path {
@@ -292,20 +367,34 @@ impl PodDir {
             Some(path) => format!("mount subPath {path:?}: {error}"),
             None => format!("mount {}: {error}", mount.path),
         };
-        let (root, is_given, is_exposed) = if let Some((path, protected)) = node.host_paths.get(&mount.volume) {
-            (path.clone(), false, !protected.is_empty() || !path.is_dir())
-        } else {
-            let found = [(self.given().join(name), true, false), (self.scratch().join(name), false, false)];
-            let found = found.into_iter().find(|(dir, ..)| dir.is_dir());
-            found.ok_or_else(|| format!("volume {:?} is not there", mount.volume))?
-        };
+        let (root, is_given, is_exposed) =
+            if let Some((path, protected)) = node.host_paths.get(&mount.volume) {
+                (path.clone(), false, !protected.is_empty() || !path.is_dir())
+            } else {
+                let found = [
+                    (self.given().join(name), true, false),
+                    (self.scratch().join(name), false, false),
+                ];
+                let found = found.into_iter().find(|(dir, ..)| dir.is_dir());
+                found.ok_or_else(|| format!("volume {:?} is not there", mount.volume))?
+            };
         let read_only = mount.read_only || is_given;
-        let meter = node.usage.as_ref().and_then(|usage| usage.volume(&mount.volume));
-        let folder = |folder| Mounted::Dir(Preopen { folder, guest: mount.path.clone(), read_only });
+        let meter = node
+            .usage
+            .as_ref()
+            .and_then(|usage| usage.volume(&mount.volume));
+        let folder = |folder| {
+            Mounted::Dir(Preopen {
+                folder,
+                guest: mount.path.clone(),
+                read_only,
+            })
+        };
         if sub_path.is_none() && !is_exposed {
             return Ok(folder(Folder::counted(root, meter)));
         }
-        // Guests may have put links into the path, and may do so at this moment: the mount holds what was opened and checked.
+        // Guests may have put links into the path, and may do so at this moment: the mount holds
+        // what was opened and checked.
         let mut found = if is_exposed {
             mounts.resolve_host_path(&root, Access::Follow)
         } else {
@@ -319,11 +408,21 @@ impl PodDir {
         let path = sub_path.map(relative).transpose()?;
         if let Some(path) = path {
             found = found.and_then(|volume| {
-                let existing = mounts.resolve(volume.open_dir()?, false, meter.as_ref(), path, Access::Follow);
+                let existing = mounts.resolve(
+                    volume.open_dir()?,
+                    false,
+                    meter.as_ref(),
+                    path,
+                    Access::Follow,
+                );
                 match existing.and_then(|found| found.metadata().map(|_| found)) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                        mounts.resolve(volume.open_dir()?, false, meter.as_ref(), path, Access::CreateFolders)
-                    }
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => mounts.resolve(
+                        volume.open_dir()?,
+                        false,
+                        meter.as_ref(),
+                        path,
+                        Access::CreateFolders,
+                    ),
                     existing => existing,
                 }
             });
@@ -333,13 +432,18 @@ impl PodDir {
             if found.metadata()?.is_dir() {
                 return Folder::inside(found.open_dir()?, &host, meter, &node.open).map(folder);
             }
-            // As in Kubernetes, a file from the cluster keeps the contents that it had at the container's start.
+            // As in Kubernetes, a file from the cluster keeps the contents that it had at the
+            // container's start.
             let folder = if is_given {
                 copy_into(&found, copy)?
             } else {
                 Folder::inside(found.dir, host.parent().unwrap_or(&host), meter, &node.open)?
             };
-            Ok(Mounted::File(MountedFile { folder, name: found.name, read_only }))
+            Ok(Mounted::File(MountedFile {
+                folder,
+                name: found.name,
+                read_only,
+            }))
         });
         mounted.map_err(failed)
     }
@@ -357,18 +461,25 @@ fn path_of_open(dir: &Dir, _path: &Path) -> io::Result<PathBuf> {
     Ok(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(dir)).into())
 }
 
-/// On macOS no path leads through `/dev/fd`, but one may begin with a device and an inode (Apple's QA1113).
+/// On macOS no path leads through `/dev/fd`, but one may begin with a device and an inode (Apple's
+/// QA1113).
 #[cfg(target_os = "macos")]
 fn path_of_open(dir: &Dir, _path: &Path) -> io::Result<PathBuf> {
     use cap_std::fs::MetadataExt as _;
-    dir.dir_metadata().map(|found| format!("/.vol/{}/{}", found.dev(), found.ino()).into())
+    dir.dir_metadata()
+        .map(|found| format!("/.vol/{}/{}", found.dev(), found.ino()).into())
 }
 
-/// Windows moves no folder that is open or holds an open one. A link could be replaced, so the path has none.
+/// Windows moves no folder that is open or holds an open one. A link could be replaced, so the path
+/// has none.
 #[cfg(windows)]
 fn path_of_open(dir: &Dir, path: &Path) -> io::Result<PathBuf> {
     let direct = path.canonicalize()?;
-    mounts::expect(mounts::identity(&dir.dir_metadata()?), &mounts::metadata_of(&direct, false)?).map(|()| direct)
+    mounts::expect(
+        mounts::identity(&dir.dir_metadata()?),
+        &mounts::metadata_of(&direct, false)?,
+    )
+    .map(|()| direct)
 }
 
 /// Copies a file with its mode into a new folder.
@@ -381,32 +492,68 @@ fn copy_into(file: &Location, folder: &Path) -> io::Result<Folder> {
     Ok(folder.to_owned().into())
 }
 
-/// The mount point of a file. As under a kubelet it is an empty file, so that a listing shows it. A read-only volume gets none.
+/// The mount point of a file. As under a kubelet it is an empty file, so that a listing shows it. A
+/// read-only volume gets none.
 fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Location> {
-    let (parent, name) =
-        path.parent().zip(path.file_name()).ok_or_else(|| io::Error::other("it is not a file's path"))?;
+    let (parent, name) = path
+        .parent()
+        .zip(path.file_name())
+        .ok_or_else(|| io::Error::other("it is not a file's path"))?;
     let own = root.preopen().folder.host;
-    let is_in_root = mounts.innermost(parent).is_some_and(|(above, _)| above.folder.host == own);
-    let in_root = || root.folder(&parent.to_string_lossy()).map(Folder::from).map_err(io::Error::other);
+    let is_in_root = mounts
+        .innermost(parent)
+        .is_some_and(|(above, _)| above.folder.host == own);
+    let in_root = || {
+        root.folder(&parent.to_string_lossy())
+            .map(Folder::from)
+            .map_err(io::Error::other)
+    };
     if is_in_root {
         in_root()?;
     }
     let point = match mounts.locate(parent, Access::CreateFolders) {
         // Like the root's other mount points, this one does not count.
-        Ok(folder) if is_in_root => Location { name: name.to_owned(), read_only: false, meter: None, ..folder },
-        Ok(folder) => Location { name: name.to_owned(), ..folder },
+        Ok(folder) if is_in_root => Location {
+            name: name.to_owned(),
+            read_only: false,
+            meter: None,
+            ..folder
+        },
+        Ok(folder) => Location {
+            name: name.to_owned(),
+            ..folder
+        },
         // A read-only volume lacks the folder, so the root's folder of that name covers the place.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let folder = in_root()?;
             let dir = folder.open()?;
-            mounts.preopens.push(Preopen { folder, guest: parent.to_string_lossy().into(), read_only: true });
-            Location { dir, name: name.to_owned(), read_only: false, meter: None }
+            mounts.preopens.push(Preopen {
+                folder,
+                guest: parent.to_string_lossy().into(),
+                read_only: true,
+            });
+            Location {
+                dir,
+                name: name.to_owned(),
+                read_only: false,
+                meter: None,
+            }
         }
         Err(error) => return Err(error),
     };
     // The name itself may be a protected one.
-    mounts.resolve(point.dir.try_clone()?, point.read_only, None, name.as_ref(), Access::NoFollow)?;
-    let new_file = Opening { creation: Creation::Always, truncates: false, reads: false };
+    mounts.resolve(
+        point.dir.try_clone()?,
+        point.read_only,
+        None,
+        name.as_ref(),
+        Access::NoFollow,
+    )?;
+    let new_file = Opening {
+        creation: Creation::Always,
+        truncates: false,
+        reads: false,
+    };
     match point.metadata() {
         Ok(found) if found.is_dir() => return Err(io::ErrorKind::IsADirectory.into()),
         Err(_) if !point.read_only => match point.open_for_writing(new_file) {
@@ -418,16 +565,23 @@ fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Loca
     Ok(point)
 }
 
-/// Reads a container's termination message. A guest may have put anything in its place: only a file inside of the folder is read.
+/// Reads a container's termination message. A guest may have put anything in its place: only a file
+/// inside of the folder is read.
 pub fn termination_message(file: &PlacedFile) -> Option<String> {
-    let file = file.mounts.locate(&file.path, Access::NoFollow).and_then(|found| found.open_file()).ok()?;
+    let file = file
+        .mounts
+        .locate(&file.path, Access::NoFollow)
+        .and_then(|found| found.open_file())
+        .ok()?;
     let mut bytes = Vec::new();
-    file.take(TERMINATION_MESSAGE_MAX).read_to_end(&mut bytes).ok()?;
+    file.take(TERMINATION_MESSAGE_MAX)
+        .read_to_end(&mut bytes)
+        .ok()?;
     (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Writes each file whole or not at all, then removes those that are not among them. The folder stays the same one,
-/// so a guest that has it open sees the new contents.
+/// Writes each file whole or not at all, then removes those that are not among them. The folder
+/// stays the same one, so a guest that has it open sees the new contents.
 fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
     let failed = |path: &Path| {
         let path = path.display().to_string();
@@ -435,8 +589,13 @@ fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
     };
     let mut seen = BTreeMap::new();
     for VolumeFile { path, .. } in contents {
-        if let Some(other) = seen.insert(names::folded(path.as_ref()), path).filter(|other| *other != path) {
-            return Err(format!("this system does not support both {other:?} and {path:?}, which differ only in case"));
+        if let Some(other) = seen
+            .insert(names::folded(path.as_ref()), path)
+            .filter(|other| *other != path)
+        {
+            return Err(format!(
+                "this system does not support both {other:?} and {path:?}, which differ only in case"
+            ));
         }
     }
     fs::create_dir_all(dir).map_err(failed(dir))?;
@@ -445,7 +604,8 @@ fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
         let path = dir.join(relative(&file.path)?);
         let parent = path.parent().unwrap_or(dir);
         fs::create_dir_all(parent).map_err(failed(parent))?;
-        // Not made durable: the agent writes it again after a restart, and a pod's start would wait for the disk.
+        // Not made durable: the agent writes it again after a restart, and a pod's start would wait
+        // for the disk.
         if fs::read(&path).ok().as_deref() != Some(&*file.contents) {
             folders::replace(&path, &file.contents, file.mode).map_err(failed(&path))?;
         }
@@ -471,22 +631,32 @@ fn remove_unwanted(dir: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// The kubelet's checks of `hostPath.type`. The runtime neither measures such a volume nor removes it with the pod.
+/// The kubelet's checks of `hostPath.type`. The runtime neither measures such a volume nor removes
+/// it with the pod.
 fn host_path(path: &Path, expects: &str, protected: &[PathBuf]) -> Result<(), String> {
     let shown = path.display();
     let (is_folder, creates) = match expects {
         "" => (None, true),
         "Directory" | "DirectoryOrCreate" => (Some(true), expects.ends_with("OrCreate")),
         "File" | "FileOrCreate" => (Some(false), expects.ends_with("OrCreate")),
-        _ => return Err(format!("hostPath of type {expects}: WebAssembly sees only files and folders, not {shown}")),
+        _ => {
+            return Err(format!(
+                "hostPath of type {expects}: WebAssembly sees only files and folders, not {shown}"
+            ));
+        }
     };
     let mut mounts = Mounts::default();
     mounts.protect(protected);
     let look = |access| mounts.resolve_host_path(path, access);
     let found = match look(Access::Follow).and_then(|found| found.metadata()) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound && creates && is_folder == Some(false) => {
-            look(Access::Follow)
-                .and_then(|at| at.dir.open_with(at.name, OpenOptions::new().write(true).create_new(true))?.metadata())
+        Err(error)
+            if error.kind() == io::ErrorKind::NotFound && creates && is_folder == Some(false) =>
+        {
+            look(Access::Follow).and_then(|at| {
+                at.dir
+                    .open_with(at.name, OpenOptions::new().write(true).create_new(true))?
+                    .metadata()
+            })
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound && creates => {
             look(Access::CreateFolders).and_then(|made| made.metadata())
@@ -500,20 +670,28 @@ fn host_path(path: &Path, expects: &str, protected: &[PathBuf]) -> Result<(), St
             Err(format!("hostPath {shown}: {error}"))
         }
         (_, Some(false)) => Err(format!("hostPath type check failed: {shown} is not a file")),
-        _ => Err(format!("hostPath type check failed: {shown} is not a directory")),
+        _ => Err(format!(
+            "hostPath type check failed: {shown} is not a directory"
+        )),
     }
 }
 
 /// A name that is one part of a path.
 pub fn one_component(name: &str) -> Result<&Path, String> {
     let path = relative(name)?;
-    if path.components().count() == 1 { Ok(path) } else { Err(format!("{name:?} is not a valid name")) }
+    if path.components().count() == 1 {
+        Ok(path)
+    } else {
+        Err(format!("{name:?} is not a valid name"))
+    }
 }
 
 /// A path without a root and without `..`.
 fn relative(path: &str) -> Result<&Path, String> {
     names::check(path).map_err(|error| error.to_string())?;
-    let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
+    let inside = Path::new(path)
+        .components()
+        .all(|part| matches!(part, Component::Normal(_)));
     if inside && !path.is_empty() {
         Ok(Path::new(path))
     } else {

@@ -1,6 +1,8 @@
-//! The cluster-wide inputs for filtering and scoring one pod: topology spread, affinity and anti-affinity.
+//! The cluster-wide inputs for filtering and scoring one pod: topology spread, affinity and
+//! anti-affinity.
 //!
-//! All inputs are sums over the placed pods. The first pod of a template counts them, and each later placement adjusts them.
+//! All inputs are sums over the placed pods. The first pod of a template counts them, and each
+//! later placement adjusts them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +11,8 @@ use crate::filter::{matches_node_affinity, tolerates_node};
 use crate::pod_info::PodInfo;
 use crate::terms::{PodTerm, Spread};
 
-/// Sums by topology key and value: all nodes with this label are one domain. A sum of zero has no entry.
+/// Sums by topology key and value: all nodes with this label are one domain. A sum of zero has no
+/// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Domains(BTreeMap<String, BTreeMap<String, i64>>);
 
@@ -20,11 +23,16 @@ impl Domains {
 
     /// The sum over the domains that a node belongs to.
     pub(crate) fn at(&self, node: &Node) -> i64 {
-        self.0.iter().filter_map(|(key, sums)| sums.get(node.spec.labels.get(key)?)).sum()
+        self.0
+            .iter()
+            .filter_map(|(key, sums)| sums.get(node.spec.labels.get(key)?))
+            .sum()
     }
 
     fn count(&mut self, term: &PodTerm, node: &Node, amount: i64) {
-        let Some(value) = node.spec.labels.get(&term.topology_key) else { return };
+        let Some(value) = node.spec.labels.get(&term.topology_key) else {
+            return;
+        };
         let sums = self.0.entry(term.topology_key.clone()).or_default();
         adjust(sums, value, amount);
         if sums.is_empty() {
@@ -54,8 +62,13 @@ impl SpreadCounts {
         let mut counts = BTreeMap::<String, i64>::new();
         let mut domains = BTreeMap::new();
         for node in cluster.nodes() {
-            let Some(value) = domain(pod, constraint, node) else { continue };
-            let selected = node.pods.values().filter(|other| selects(pod, constraint, other));
+            let Some(value) = domain(pod, constraint, node) else {
+                continue;
+            };
+            let selected = node
+                .pods
+                .values()
+                .filter(|other| selects(pod, constraint, other));
             *counts.entry(value.clone()).or_insert(0) += selected.count() as i64;
         }
         for count in counts.values() {
@@ -69,7 +82,9 @@ impl SpreadCounts {
         if self.counts.len() < constraint.min_domains {
             return 0;
         }
-        self.domains.first_key_value().map_or(0, |(count, _)| *count)
+        self.domains
+            .first_key_value()
+            .map_or(0, |(count, _)| *count)
     }
 }
 
@@ -95,7 +110,11 @@ pub(crate) struct Surroundings {
 impl Surroundings {
     pub(crate) fn of(cluster: &ClusterView, pod: &PodInfo) -> Self {
         let mut surroundings = Self {
-            spread: pod.spread.iter().map(|constraint| SpreadCounts::of(cluster, pod, constraint)).collect(),
+            spread: pod
+                .spread
+                .iter()
+                .map(|constraint| SpreadCounts::of(cluster, pod, constraint))
+                .collect(),
             attracted: vec![Domains::default(); pod.affinity.len()],
             attracts_itself: pod.affinity.iter().all(|term| means(cluster, term, pod)),
             imports: cluster.imports_of(pod),
@@ -119,7 +138,14 @@ impl Surroundings {
     }
 
     /// Counts another pod that came to a node (`sign` is 1) or left it (-1).
-    pub(crate) fn follow(&mut self, cluster: &ClusterView, pod: &PodInfo, node: &Node, other: &PodInfo, sign: i64) {
+    pub(crate) fn follow(
+        &mut self,
+        cluster: &ClusterView,
+        pod: &PodInfo,
+        node: &Node,
+        other: &PodInfo,
+        sign: i64,
+    ) {
         self.weigh(cluster, pod, node, other, sign);
         for (constraint, spread) in pod.spread.iter().zip(&mut self.spread) {
             if selects(pod, constraint, other)
@@ -133,9 +159,21 @@ impl Surroundings {
         }
     }
 
-    /// Matches the terms of both pods against each other. The other's required affinity counts as a preference of weight 1.
-    fn weigh(&mut self, cluster: &ClusterView, pod: &PodInfo, node: &Node, other: &PodInfo, sign: i64) {
-        for term in pod.anti_affinity.iter().filter(|term| means(cluster, term, other)) {
+    /// Matches the terms of both pods against each other. The other's required affinity counts as a
+    /// preference of weight 1.
+    fn weigh(
+        &mut self,
+        cluster: &ClusterView,
+        pod: &PodInfo,
+        node: &Node,
+        other: &PodInfo,
+        sign: i64,
+    ) {
+        for term in pod
+            .anti_affinity
+            .iter()
+            .filter(|term| means(cluster, term, other))
+        {
             self.repelled.count(term, node, sign);
         }
         for (term, domains) in pod.affinity.iter().zip(&mut self.attracted) {
@@ -143,31 +181,54 @@ impl Surroundings {
                 domains.count(term, node, sign);
             }
         }
-        for (weight, term) in pod.preferred_pods.iter().filter(|(_, term)| means(cluster, term, other)) {
+        for (weight, term) in pod
+            .preferred_pods
+            .iter()
+            .filter(|(_, term)| means(cluster, term, other))
+        {
             self.preferred.count(term, node, sign * weight);
         }
-        for term in other.anti_affinity.iter().filter(|term| means(cluster, term, pod)) {
+        for term in other
+            .anti_affinity
+            .iter()
+            .filter(|term| means(cluster, term, pod))
+        {
             self.repelled_by_others.count(term, node, sign);
         }
         let required = other.affinity.iter().map(|term| (1, term));
-        let preferred = other.preferred_pods.iter().map(|(weight, term)| (*weight, term));
-        for (weight, term) in required.chain(preferred).filter(|(_, term)| means(cluster, term, pod)) {
+        let preferred = other
+            .preferred_pods
+            .iter()
+            .map(|(weight, term)| (*weight, term));
+        for (weight, term) in required
+            .chain(preferred)
+            .filter(|(_, term)| means(cluster, term, pod))
+        {
             self.preferred.count(term, node, sign * weight);
         }
     }
 }
 
 fn means(cluster: &ClusterView, term: &PodTerm, pod: &PodInfo) -> bool {
-    term.matches(&pod.key.namespace, |name| cluster.namespace_labels(name), &pod.labels)
+    term.matches(
+        &pod.key.namespace,
+        |name| cluster.namespace_labels(name),
+        &pod.labels,
+    )
 }
 
 /// The domain of a node in a constraint's topology; `None` where the constraint ignores the node.
 fn domain<'a>(pod: &PodInfo, constraint: &Spread, node: &'a Node) -> Option<&'a String> {
     let counted = (!constraint.honors_affinity || matches_node_affinity(pod, node))
         && (!constraint.honors_taints || tolerates_node(pod, node));
-    node.spec.labels.get(&constraint.topology_key).filter(|_| counted)
+    node.spec
+        .labels
+        .get(&constraint.topology_key)
+        .filter(|_| counted)
 }
 
 fn selects(pod: &PodInfo, constraint: &Spread, other: &PodInfo) -> bool {
-    !other.is_going && other.key.namespace == pod.key.namespace && constraint.selector.matches(&other.labels)
+    !other.is_going
+        && other.key.namespace == pod.key.namespace
+        && constraint.selector.matches(&other.labels)
 }

@@ -26,11 +26,20 @@ const FIELDS: Fields = Fields::Only(&[
         "metadata",
         Fields::Only(&[(
             "annotations",
-            Fields::Only(&[(FUNCTIONS_ANNOTATION, Fields::All), (IMAGE_IMPORTS, Fields::All)]),
+            Fields::Only(&[
+                (FUNCTIONS_ANNOTATION, Fields::All),
+                (IMAGE_IMPORTS, Fields::All),
+            ]),
         )]),
     ),
     ("spec", Fields::All),
-    ("status", Fields::Only(&[("allocatable", Fields::All), ("declaredFeatures", Fields::All)])),
+    (
+        "status",
+        Fields::Only(&[
+            ("allocatable", Fields::All),
+            ("declaredFeatures", Fields::All),
+        ]),
+    ),
 ]);
 
 /// A node's properties, without its pods.
@@ -56,10 +65,17 @@ impl NodeSpec {
         let node = &object.fields(FIELDS);
         let spec = typed::Node(node).spec();
         let allocatable = typed::Node(node).status().allocatable();
-        let imports = typed::Node(node).metadata().annotations().get(IMAGE_IMPORTS);
-        let functions = node["metadata"]["annotations"][FUNCTIONS_ANNOTATION].as_str().unwrap_or_default();
+        let imports = typed::Node(node)
+            .metadata()
+            .annotations()
+            .get(IMAGE_IMPORTS);
+        let functions = node["metadata"]["annotations"][FUNCTIONS_ANNOTATION]
+            .as_str()
+            .unwrap_or_default();
         Self {
-            image_imports: imports.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default(),
+            image_imports: imports
+                .and_then(|text| serde_json::from_str(text).ok())
+                .unwrap_or_default(),
             runtimes: NodeRuntimes::of(object).map(Box::new),
             labels: object.metadata().labels.clone(),
             domains: default_domains(&object.metadata().labels),
@@ -75,19 +91,28 @@ impl NodeSpec {
         }
     }
 
-    /// Whether the node is a worker's. A worker may lie, so what it reports about an image counts only for its own node.
+    /// Whether the node is a worker's. A worker may lie, so what it reports about an image counts
+    /// only for its own node.
     pub(crate) fn is_worker(&self) -> bool {
         self.labels.contains_key(WORKER_ROLE)
     }
 
-    /// The interfaces that this node knows a pod's images to import, by the labels of the nodes that offer them.
+    /// The interfaces that this node knows a pod's images to import, by the labels of the nodes
+    /// that offer them.
     pub(crate) fn imports_of(&self, pod: &PodInfo) -> BTreeMap<String, String> {
         if self.image_imports.is_empty() {
             return BTreeMap::new();
         }
-        let images = pod.images.iter().filter_map(|image| canonical_image_name(image).ok());
-        let names = images.filter_map(|image| self.image_imports.get(&image)).flatten();
-        names.filter_map(|name| Some((interfaces::label(name)?, name.clone()))).collect()
+        let images = pod
+            .images
+            .iter()
+            .filter_map(|image| canonical_image_name(image).ok());
+        let names = images
+            .filter_map(|image| self.image_imports.get(&image))
+            .flatten();
+        names
+            .filter_map(|name| Some((interfaces::label(name)?, name.clone())))
+            .collect()
     }
 }
 
@@ -162,7 +187,8 @@ impl ClusterView {
     /// All nodes, beginning at a name and wrapping around.
     pub(crate) fn nodes_from(&self, first: Arc<str>) -> impl Iterator<Item = &Node> {
         let rest = self.nodes.range::<Arc<str>, _>(Arc::clone(&first)..);
-        rest.chain(self.nodes.range::<Arc<str>, _>(..first)).map(|(_, node)| node)
+        rest.chain(self.nodes.range::<Arc<str>, _>(..first))
+            .map(|(_, node)| node)
     }
 
     /// A number that rises with every change.
@@ -170,7 +196,8 @@ impl ClusterView {
         self.version
     }
 
-    /// The surroundings of a pod. Drop them before the next placement, which would otherwise copy them.
+    /// The surroundings of a pod. Drop them before the next placement, which would otherwise copy
+    /// them.
     pub(crate) fn surroundings(&mut self, pod: &Arc<PodInfo>) -> Arc<Surroundings> {
         if let Some((_, around)) = self.followed.iter().rfind(|(other, _)| other.is_like(pod)) {
             return Arc::clone(around);
@@ -191,7 +218,9 @@ impl ClusterView {
         if self.followed.is_empty() {
             return;
         }
-        let Some(node) = self.nodes.get(node) else { return };
+        let Some(node) = self.nodes.get(node) else {
+            return;
+        };
         let mut followed = std::mem::take(&mut self.followed);
         for (pod, around) in &mut followed {
             Arc::make_mut(around).follow(self, pod, node, other, sign);
@@ -209,11 +238,16 @@ impl ClusterView {
         self.nodes.get(name)
     }
 
-    /// Whether nothing that placement looks at differs between a pod that is placed and a newer state of it.
+    /// Whether nothing that placement looks at differs between a pod that is placed and a newer
+    /// state of it.
     pub(crate) fn is_up_to_date(&self, object: &Object) -> bool {
-        self.placed.get(&PodKey::of(object.key())).is_some_and(|(node, pod)| {
-            **node == *object.attribute("spec.nodeName") && pod.node_name == **node && pod.describes(object)
-        })
+        self.placed
+            .get(&PodKey::of(object.key()))
+            .is_some_and(|(node, pod)| {
+                **node == *object.attribute("spec.nodeName")
+                    && pod.node_name == **node
+                    && pod.describes(object)
+            })
     }
 
     /// A pod as its node counts it; `None` if it has no node.
@@ -222,11 +256,16 @@ impl ClusterView {
     }
 
     pub(crate) fn placed(&self) -> impl Iterator<Item = (&Node, &Arc<PodInfo>)> {
-        self.nodes.values().flat_map(|node| node.pods.values().map(move |pod| (node, pod)))
+        self.nodes
+            .values()
+            .flat_map(|node| node.pods.values().map(move |pod| (node, pod)))
     }
 
     pub(crate) fn placed_with_terms(&self) -> impl Iterator<Item = (&Node, &Arc<PodInfo>)> {
-        let placed = self.with_terms.iter().filter_map(|key| self.placed.get(&PodKey::of(key)));
+        let placed = self
+            .with_terms
+            .iter()
+            .filter_map(|key| self.placed.get(&PodKey::of(key)));
         placed.filter_map(|(node, pod)| Some((self.nodes.get(node)?, pod)))
     }
 
@@ -252,10 +291,22 @@ impl ClusterView {
             self.with_imports.insert(Arc::clone(name));
         }
         self.with_runtimes.remove(name);
-        self.with_runtimes.extend(spec.runtimes.is_some().then(|| Arc::clone(name)));
-        let known = self.nodes.remove(name).or_else(|| self.absent.remove(name)).unwrap_or_default();
+        self.with_runtimes
+            .extend(spec.runtimes.is_some().then(|| Arc::clone(name)));
+        let known = self
+            .nodes
+            .remove(name)
+            .or_else(|| self.absent.remove(name))
+            .unwrap_or_default();
         let has_functions = !known.spec.functions.is_empty() || !spec.functions.is_empty();
-        self.nodes.insert(Arc::clone(name), Node { name: Arc::clone(name), spec, ..known });
+        self.nodes.insert(
+            Arc::clone(name),
+            Node {
+                name: Arc::clone(name),
+                spec,
+                ..known
+            },
+        );
         if has_functions {
             self.collect_functions();
         }
@@ -263,21 +314,32 @@ impl ClusterView {
         true
     }
 
-    /// The interfaces that a pod's node must offer, as far as the nodes of full members know, by their labels.
+    /// The interfaces that a pod's node must offer, as far as the nodes of full members know, by
+    /// their labels.
     pub(crate) fn imports_of(&self, pod: &PodInfo) -> BTreeMap<String, String> {
-        let nodes = self.with_imports.iter().filter_map(|name| self.nodes.get(name));
+        let nodes = self
+            .with_imports
+            .iter()
+            .filter_map(|name| self.nodes.get(name));
         nodes.flat_map(|node| node.spec.imports_of(pod)).collect()
     }
 
     /// The runtimes of the nodes that publish them.
     pub(crate) fn runtimes(&self) -> Vec<&NodeRuntimes> {
-        self.with_runtimes.iter().filter_map(|name| self.nodes.get(name)?.spec.runtimes.as_deref()).collect()
+        self.with_runtimes
+            .iter()
+            .filter_map(|name| self.nodes.get(name)?.spec.runtimes.as_deref())
+            .collect()
     }
 
     pub(crate) fn remove_node(&mut self, name: &str) {
         self.with_runtimes.remove(name);
         self.with_imports.remove(name);
-        self.absent.extend(self.nodes.remove_entry(name).filter(|(_, node)| !node.pods.is_empty()));
+        self.absent.extend(
+            self.nodes
+                .remove_entry(name)
+                .filter(|(_, node)| !node.pods.is_empty()),
+        );
         if !self.functions.is_empty() {
             self.collect_functions();
         }
@@ -286,14 +348,22 @@ impl ClusterView {
 
     fn collect_functions(&mut self) {
         let trusted = self.nodes.values().filter(|node| !node.spec.is_worker());
-        self.functions = trusted.flat_map(|node| &node.spec.functions).cloned().collect();
+        self.functions = trusted
+            .flat_map(|node| &node.spec.functions)
+            .cloned()
+            .collect();
     }
 
-    /// Whether an image of the pod is a function on a full member's node, but not on this one. This node would ask a registry for the name.
+    /// Whether an image of the pod is a function on a full member's node, but not on this one. This
+    /// node would ask a registry for the name.
     pub(crate) fn lacks_function(&self, pod: &PodInfo, node: &Node) -> bool {
-        let mut names = pod.images.iter().filter_map(|image| canonical_image_name(image).ok());
+        let mut names = pod
+            .images
+            .iter()
+            .filter_map(|image| canonical_image_name(image).ok());
         !self.functions.is_empty()
-            && names.any(|name| self.functions.contains(&name) && !node.spec.functions.contains(&name))
+            && names
+                .any(|name| self.functions.contains(&name) && !node.spec.functions.contains(&name))
     }
 
     /// Puts a pod on a node, instead of wherever it was.
@@ -308,14 +378,19 @@ impl ClusterView {
         if pod.has_pod_terms() {
             self.with_terms.insert(pod.key.clone());
         }
-        self.placed.insert(PodKey::of(&pod.key), (Arc::clone(node), Arc::clone(pod)));
+        self.placed
+            .insert(PodKey::of(&pod.key), (Arc::clone(node), Arc::clone(pod)));
     }
 
-    /// Takes the bound state of an assumed pod, which changes no sum. Returns false if the pod holds no place on its node.
+    /// Takes the bound state of an assumed pod, which changes no sum. Returns false if the pod
+    /// holds no place on its node.
     pub(crate) fn confirm(&mut self, pod: &Arc<PodInfo>) -> bool {
         if let Some((node, known)) = self.placed.get_mut(&PodKey::of(&pod.key))
             && **node == *pod.node_name
-            && let Some(listed) = self.nodes.get_mut(&**node).and_then(|node| node.pods.get_mut(&pod.key))
+            && let Some(listed) = self
+                .nodes
+                .get_mut(&**node)
+                .and_then(|node| node.pods.get_mut(&pod.key))
         {
             *known = Arc::clone(pod);
             *listed = Arc::clone(pod);
@@ -343,7 +418,9 @@ impl ClusterView {
     pub(crate) fn nominate(&mut self, pod: &Arc<PodInfo>, node: Option<&Arc<str>>) {
         self.version += 1;
         match node {
-            Some(node) => self.nominated.insert(pod.key.clone(), (Arc::clone(node), Arc::clone(pod))),
+            Some(node) => self
+                .nominated
+                .insert(pod.key.clone(), (Arc::clone(node), Arc::clone(pod))),
             None => self.nominated.remove(&pod.key),
         };
     }
@@ -357,10 +434,16 @@ impl ClusterView {
     }
 
     /// Pods of at least this priority that a node is kept for, other than the pod itself.
-    pub(crate) fn nominated(&self, node: &str, pod: &PodInfo) -> impl Iterator<Item = &Arc<PodInfo>> {
+    pub(crate) fn nominated(
+        &self,
+        node: &str,
+        pod: &PodInfo,
+    ) -> impl Iterator<Item = &Arc<PodInfo>> {
         self.nominated
             .values()
-            .filter(move |(at, other)| **at == *node && other.priority >= pod.priority && other.key != pod.key)
+            .filter(move |(at, other)| {
+                **at == *node && other.priority >= pod.priority && other.key != pod.key
+            })
             .map(|(_, other)| other)
     }
 }

@@ -30,7 +30,8 @@ pub enum Decision {
         /// The node.
         node: String,
     },
-    /// Tie its claims to the chosen node. The pod keeps its place there, and is decided on again when the claims change.
+    /// Tie its claims to the chosen node. The pod keeps its place there, and is decided on again
+    /// when the claims change.
     Reserve {
         /// The pod.
         pod: ObjectKey,
@@ -61,13 +62,17 @@ impl Decision {
     /// The pod that it is about.
     pub fn pod(&self) -> &ObjectKey {
         match self {
-            Self::Bind { pod, .. } | Self::Reserve { pod, .. } | Self::Unschedulable { pod, .. } => pod,
+            Self::Bind { pod, .. }
+            | Self::Reserve { pod, .. }
+            | Self::Unschedulable { pod, .. } => pod,
         }
     }
 
     fn uid(&self) -> &Uid {
         match self {
-            Self::Bind { uid, .. } | Self::Reserve { uid, .. } | Self::Unschedulable { uid, .. } => uid,
+            Self::Bind { uid, .. }
+            | Self::Reserve { uid, .. }
+            | Self::Unschedulable { uid, .. } => uid,
         }
     }
 
@@ -84,12 +89,26 @@ impl Decision {
         };
         match self {
             Self::Bind { pod, node, .. } => {
-                let message = format!("Successfully assigned {}/{} to {node}", pod.namespace, pod.name);
+                let message = format!(
+                    "Successfully assigned {}/{} to {node}",
+                    pod.namespace, pod.name
+                );
                 vec![event(EventType::Normal, "Scheduled", "Binding", message)]
             }
             Self::Reserve { .. } => Vec::new(),
-            Self::Unschedulable { pod, uid, message, nominated, victims } => {
-                let failed = event(EventType::Warning, "FailedScheduling", "Scheduling", message.clone());
+            Self::Unschedulable {
+                pod,
+                uid,
+                message,
+                nominated,
+                victims,
+            } => {
+                let failed = event(
+                    EventType::Warning,
+                    "FailedScheduling",
+                    "Scheduling",
+                    message.clone(),
+                );
                 let node = nominated.as_deref().unwrap_or_default();
                 let preempted = victims.iter().map(|victim| SchedulerEvent {
                     pod: victim.pod.clone(),
@@ -107,11 +126,20 @@ impl Decision {
 
     /// The event about a write of this decision that the API server refused with the message `why`.
     pub fn refusal(&self, why: &str) -> SchedulerEvent {
-        // Events that differ only in their message count as one series, so a refusal has another action than `Unschedulable`.
+        // Events that differ only in their message count as one series, so a refusal has another
+        // action than `Unschedulable`.
         let (action, message) = match self {
-            Self::Bind { .. } => ("Binding", format!("running Bind plugin \"DefaultBinder\": {why}")),
-            Self::Reserve { .. } => ("Binding", format!("running PreBind plugin \"VolumeBinding\": {why}")),
-            Self::Unschedulable { victims, .. } if !victims.is_empty() => ("Preempting", format!("preemption: {why}")),
+            Self::Bind { .. } => (
+                "Binding",
+                format!("running Bind plugin \"DefaultBinder\": {why}"),
+            ),
+            Self::Reserve { .. } => (
+                "Binding",
+                format!("running PreBind plugin \"VolumeBinding\": {why}"),
+            ),
+            Self::Unschedulable { victims, .. } if !victims.is_empty() => {
+                ("Preempting", format!("preemption: {why}"))
+            }
             Self::Unschedulable { .. } => ("Updating", format!("updating the pod's status: {why}")),
         };
         let pod = self.pod().clone();
@@ -127,17 +155,36 @@ impl Decision {
         }
     }
 
-    /// The merge patch of the pod's `status` with the message of [`Self::refusal`]; `None` for a pod that is unschedulable or bound.
+    /// The merge patch of the pod's `status` with the message of [`Self::refusal`]; `None` for a
+    /// pod that is unschedulable or bound.
     pub fn error_patch(&self, view: &View, message: &str, now: Now) -> Option<Value> {
-        let pod = view.object(self.pod()).filter(|pod| pod.metadata().uid.as_ref() == Some(self.uid()))?;
-        let applies = !matches!(self, Self::Unschedulable { .. }) && pod.attribute("spec.nodeName").is_empty();
+        let pod = view
+            .object(self.pod())
+            .filter(|pod| pod.metadata().uid.as_ref() == Some(self.uid()))?;
+        let applies = !matches!(self, Self::Unschedulable { .. })
+            && pod.attribute("spec.nodeName").is_empty();
         applies.then(|| Self::unscheduled_patch(pod, "SchedulerError", message, None, now))?
     }
 
-    /// The merge patch of the pod's `status` that says why it waits; `None` for a binding, or when the status says so already.
+    /// The merge patch of the pod's `status` that says why it waits; `None` for a binding, or when
+    /// the status says so already.
     pub fn status_patch(&self, view: &View, now: Now) -> Option<Value> {
-        let Self::Unschedulable { pod, message, nominated, .. } = self else { return None };
-        Self::unscheduled_patch(view.object(pod)?, "Unschedulable", message, nominated.as_deref(), now)
+        let Self::Unschedulable {
+            pod,
+            message,
+            nominated,
+            ..
+        } = self
+        else {
+            return None;
+        };
+        Self::unscheduled_patch(
+            view.object(pod)?,
+            "Unschedulable",
+            message,
+            nominated.as_deref(),
+            now,
+        )
     }
 
     fn unscheduled_patch(
@@ -158,7 +205,9 @@ impl Decision {
             "reason": reason,
             "message": message,
         });
-        let old = conditions.iter().position(|condition| Condition(condition).r#type() == "PodScheduled");
+        let old = conditions
+            .iter()
+            .position(|condition| Condition(condition).r#type() == "PodScheduled");
         if let Some(old) = old.map(|index| conditions.remove(index))
             && Condition(&old).status() == "False"
         {
@@ -166,7 +215,9 @@ impl Decision {
         }
         conditions.push(wanted);
         let status = Pod(&value).status();
-        if status.conditions().json() == conditions && status.nominated_node_name() == nominated.unwrap_or_default() {
+        if status.conditions().json() == conditions
+            && status.nominated_node_name() == nominated.unwrap_or_default()
+        {
             return None;
         }
         let version = object.revision().to_string();

@@ -1,10 +1,12 @@
 //! Events in the form of `events.k8s.io`: with an event time, an action and a related object.
 //!
-//! An Event that happens again to the same state of an object is counted in its `series`; after the object changed it is another Event. The
-//! series is written when it begins, every half hour and at its end, not at each repetition. A [`SeriesRecorder`] returns the writes; it
-//! writes nothing and reads no clock. The rules are those of client-go's recorder (`k8s.io/client-go/tools/events`).
+//! An Event that happens again to the same state of an object is counted in its `series`; after the
+//! object changed it is another Event. The series is written when it begins, every half hour and at
+//! its end, not at each repetition. A [`SeriesRecorder`] returns the writes; it writes nothing and
+//! reads no clock. The rules are those of client-go's recorder (`k8s.io/client-go/tools/events`).
 //!
-//! An Event costs as much as a binding, so a flood of pods loses most of its Events. client-go also drops Events when its queue is full.
+//! An Event costs as much as a binding, so a flood of pods loses most of its Events. client-go also
+//! drops Events when its queue is full.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,7 +49,15 @@ pub struct SchedulerEvent {
 }
 
 /// The fields that identify a repetition. The message may differ.
-type Identity = (ObjectKey, Uid, Revision, Option<Uid>, EventType, &'static str, &'static str);
+type Identity = (
+    ObjectKey,
+    Uid,
+    Revision,
+    Option<Uid>,
+    EventType,
+    &'static str,
+    &'static str,
+);
 
 #[derive(Debug)]
 struct Known {
@@ -69,7 +79,8 @@ pub struct SeriesRecorder {
 }
 
 impl SeriesRecorder {
-    /// Decides the write for an Event of `instance` of `component`; `revision` is the state of the pod that it is about.
+    /// Decides the write for an Event of `instance` of `component`; `revision` is the state of the
+    /// pod that it is about.
     pub fn record(
         &mut self,
         (component, instance): (&str, &str),
@@ -78,36 +89,73 @@ impl SeriesRecorder {
         now: Now,
         rng: &mut Rng,
     ) -> Option<EventWrite> {
-        let SchedulerEvent { pod, uid, related, event_type, reason, action, .. } = event;
+        let SchedulerEvent {
+            pod,
+            uid,
+            related,
+            event_type,
+            reason,
+            action,
+            ..
+        } = event;
         let other = related.as_ref().map(|(_, uid)| uid.clone());
-        let identity = (pod.clone(), uid.clone(), revision, other, *event_type, *reason, *action);
-        if !self.known.contains_key(&identity) && !self.tokens.entry(*reason).or_default().take(now.mono) {
+        let identity = (
+            pod.clone(),
+            uid.clone(),
+            revision,
+            other,
+            *event_type,
+            *reason,
+            *action,
+        );
+        if !self.known.contains_key(&identity)
+            && !self.tokens.entry(*reason).or_default().take(now.mono)
+        {
             return None;
         }
         self.ends.set(identity.clone(), now.mono + FINISHED_AFTER);
         if let Some(known) = self.known.get_mut(&identity) {
             known.count += 1;
             known.last = now.wall;
-            let is_due = known.written.0 == 1 || now.mono.saturating_since(known.written.1) >= WRITTEN_EVERY;
+            let is_due =
+                known.written.0 == 1 || now.mono.saturating_since(known.written.1) >= WRITTEN_EVERY;
             return is_due.then(|| known.series(&identity, now.mono));
         }
         // The last bits are drawn: other members record too, and virtual time stands still.
-        let name = format!("{}.{:x}", pod.name, now.wall.as_nanos().cast_unsigned() & !0xffff | rng.below(1 << 16));
+        let name = format!(
+            "{}.{:x}",
+            pod.name,
+            now.wall.as_nanos().cast_unsigned() & !0xffff | rng.below(1 << 16)
+        );
         let object = object(component, instance, event, revision, &name, now.wall);
-        self.known.insert(identity, Known { name, count: 1, last: now.wall, written: (1, now.mono) });
+        self.known.insert(
+            identity,
+            Known {
+                name,
+                count: 1,
+                last: now.wall,
+                written: (1, now.mono),
+            },
+        );
         if self.known.len() > REMEMBERED_MAX
             && let Some(identity) = self.ends.pop(Instant::from_nanos(u64::MAX))
         {
             self.known.remove(&identity);
         }
-        Some(EventWrite::Create { namespace: pod.namespace.to_string(), object })
+        Some(EventWrite::Create {
+            namespace: pod.namespace.to_string(),
+            object,
+        })
     }
 
     /// Writes the final counts of finished series.
     pub fn finish(&mut self, now: Instant) -> Vec<EventWrite> {
         let mut writes = Vec::new();
         while let Some(identity) = self.ends.pop(now) {
-            let known = self.known.remove(&identity).filter(|known| known.count > known.written.0);
+            let known = self
+                .known
+                .remove(&identity)
+                .filter(|known| known.count > known.written.0);
             writes.extend(known.map(|mut known| known.series(&identity, now)));
         }
         writes
@@ -130,8 +178,13 @@ impl SeriesRecorder {
 impl Known {
     fn series(&mut self, (pod, ..): &Identity, now: Instant) -> EventWrite {
         self.written = (self.count, now);
-        let patch = json!({"series": {"count": self.count, "lastObservedTime": self.last.rfc3339_micro()}});
-        EventWrite::Count { namespace: pod.namespace.to_string(), name: self.name.clone(), patch }
+        let patch =
+            json!({"series": {"count": self.count, "lastObservedTime": self.last.rfc3339_micro()}});
+        EventWrite::Count {
+            namespace: pod.namespace.to_string(),
+            name: self.name.clone(),
+            patch,
+        }
     }
 }
 
@@ -146,7 +199,9 @@ fn object(
 ) -> Value {
     let reference = |key: &ObjectKey, uid: &Uid| {
         let gvk = kind_of(&key.resource);
-        let (kind, version) = gvk.map(|gvk| (gvk.kind.to_string(), gvk.api_version())).unwrap_or_default();
+        let (kind, version) = gvk
+            .map(|gvk| (gvk.kind.to_string(), gvk.api_version()))
+            .unwrap_or_default();
         json!({"kind": kind, "apiVersion": version, "namespace": &*key.namespace, "name": &*key.name, "uid": uid.as_str()})
     };
     let mut regarding = reference(&event.pod, &event.uid);
@@ -176,7 +231,10 @@ fn shortened(message: &str) -> String {
     if message.len() <= MESSAGE_MAX {
         return message.to_owned();
     }
-    format!("{}{CUT}", &message[..message.floor_char_boundary(MESSAGE_MAX - CUT.len())])
+    format!(
+        "{}{CUT}",
+        &message[..message.floor_char_boundary(MESSAGE_MAX - CUT.len())]
+    )
 }
 
 #[cfg(test)]
@@ -211,12 +269,21 @@ mod tests {
         let mut rng = Rng::seeded(1);
         let mut now = Now::default();
         let mut record = |recorder: &mut SeriesRecorder, revision, now| {
-            let write =
-                recorder.record(("default-scheduler", "i"), &event("no room"), Revision(revision), now, &mut rng);
+            let write = recorder.record(
+                ("default-scheduler", "i"),
+                &event("no room"),
+                Revision(revision),
+                now,
+                &mut rng,
+            );
             write.as_ref().map(told)
         };
         assert_eq!(record(&mut recorder, 1, now).as_deref(), Some("create"));
-        assert_eq!(record(&mut recorder, 2, now).as_deref(), Some("create"), "the pod is another");
+        assert_eq!(
+            record(&mut recorder, 2, now).as_deref(),
+            Some("create"),
+            "the pod is another"
+        );
         let mut writes = Vec::new();
         for _ in 0..200 {
             now = now.after(Duration::from_secs(10));
@@ -226,7 +293,10 @@ mod tests {
         assert_eq!(writes, ["2", "182"]);
         assert!(recorder.finish(now.mono).is_empty());
         let end = recorder.next_wakeup().expect("the series ends some time");
-        assert_eq!(recorder.finish(end).iter().map(told).collect::<Vec<_>>(), ["201"]);
+        assert_eq!(
+            recorder.finish(end).iter().map(told).collect::<Vec<_>>(),
+            ["201"]
+        );
         assert_eq!(recorder.next_wakeup(), None);
         assert_eq!(record(&mut recorder, 2, now).as_deref(), Some("create"));
     }
@@ -237,12 +307,26 @@ mod tests {
         let mut rng = Rng::seeded(1);
         let now = Now::default();
         let mut is_written = |reason: &'static str, revision: u64, now: Now| {
-            let event = SchedulerEvent { reason, ..event("") };
-            recorder.record(("c", "i"), &event, Revision(revision), now, &mut rng).is_some()
+            let event = SchedulerEvent {
+                reason,
+                ..event("")
+            };
+            recorder
+                .record(("c", "i"), &event, Revision(revision), now, &mut rng)
+                .is_some()
         };
-        assert_eq!((0..2000).filter(|revision| is_written("Scheduled", *revision, now)).count(), 1000);
+        assert_eq!(
+            (0..2000)
+                .filter(|revision| is_written("Scheduled", *revision, now))
+                .count(),
+            1000
+        );
         assert!(is_written("FailedScheduling", 1, now));
-        assert!(is_written("Scheduled", 2000, now.after(Duration::from_secs(1))));
+        assert!(is_written(
+            "Scheduled",
+            2000,
+            now.after(Duration::from_secs(1))
+        ));
     }
 
     #[test]
@@ -251,25 +335,46 @@ mod tests {
         let mut rng = Rng::seeded(1);
         let now = Now::default();
         let mut record = |recorder: &mut SeriesRecorder| {
-            recorder.record(("c", "i"), &event("no room"), Revision(1), now, &mut rng).expect("it is written")
+            recorder
+                .record(("c", "i"), &event("no room"), Revision(1), now, &mut rng)
+                .expect("it is written")
         };
         record(&mut recorder);
-        let EventWrite::Count { name, .. } = record(&mut recorder) else { panic!("it is counted") };
+        let EventWrite::Count { name, .. } = record(&mut recorder) else {
+            panic!("it is counted")
+        };
         recorder.forget(&name);
         assert_eq!(told(&record(&mut recorder)), "create");
     }
 
     #[test]
     fn an_event_has_a_time_and_nothing_of_the_older_form() {
-        let now = Now { wall: Timestamp::parse("2026-11-22T10:31:34.123456Z").unwrap(), ..Now::default() };
+        let now = Now {
+            wall: Timestamp::parse("2026-11-22T10:31:34.123456Z").unwrap(),
+            ..Now::default()
+        };
         let mut recorder = SeriesRecorder::default();
         let mut rng = Rng::seeded(1);
         let long = "ä".repeat(600);
-        let write = recorder.record(("default-scheduler", "i"), &event(&long), Revision(7), now, &mut rng);
-        let Some(EventWrite::Create { namespace, object }) = write else { panic!("{write:?}") };
-        assert_eq!((namespace.as_str(), &object["eventTime"]), ("shop", &json!("2026-11-22T10:31:34.123456Z")));
+        let write = recorder.record(
+            ("default-scheduler", "i"),
+            &event(&long),
+            Revision(7),
+            now,
+            &mut rng,
+        );
+        let Some(EventWrite::Create { namespace, object }) = write else {
+            panic!("{write:?}")
+        };
+        assert_eq!(
+            (namespace.as_str(), &object["eventTime"]),
+            ("shop", &json!("2026-11-22T10:31:34.123456Z"))
+        );
         assert_eq!(object["involvedObject"]["resourceVersion"], "7");
-        assert_eq!((&object["action"], &object["reportingInstance"]), (&json!("Scheduling"), &json!("i")));
+        assert_eq!(
+            (&object["action"], &object["reportingInstance"]),
+            (&json!("Scheduling"), &json!("i"))
+        );
         assert_eq!(object["message"].as_str().unwrap().len(), MESSAGE_MAX);
         for field in ["count", "firstTimestamp", "lastTimestamp", "source"] {
             assert!(object[field].is_null(), "{field}");

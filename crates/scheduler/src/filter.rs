@@ -13,8 +13,14 @@ use crate::reasons::{
 use crate::resources::Resources;
 
 /// Why a node does not take a pod; `None` when it does.
-pub(crate) fn refusal(cluster: &ClusterView, pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Refusal> {
-    if node.spec.unschedulable && !Taint::no_schedule(UNSCHEDULABLE).is_tolerated(&pod.tolerations) {
+pub(crate) fn refusal(
+    cluster: &ClusterView,
+    pod: &PodInfo,
+    around: &Surroundings,
+    node: &Node,
+) -> Option<Refusal> {
+    if node.spec.unschedulable && !Taint::no_schedule(UNSCHEDULABLE).is_tolerated(&pod.tolerations)
+    {
         return Some(Refusal::for_good(reasons::UNSCHEDULABLE));
     }
     if !pod.node_name.is_empty() && *pod.node_name != *node.name {
@@ -32,7 +38,11 @@ pub(crate) fn refusal(cluster: &ClusterView, pod: &PodInfo, around: &Surrounding
     let own_imports = node.spec.imports_of(pod);
     let mut imports = around.imports.iter().chain(&own_imports);
     if let Some((_, name)) = imports.find(|(label, _)| !node.spec.labels.contains_key(*label)) {
-        return Some(Refusal::after(None, format!("node(s) didn't offer the interface {name}").into(), false));
+        return Some(Refusal::after(
+            None,
+            format!("node(s) didn't offer the interface {name}").into(),
+            false,
+        ));
     }
     if cluster.lacks_function(pod, node) {
         return Some(Refusal::for_good(reasons::FUNCTIONS));
@@ -47,8 +57,11 @@ pub(crate) fn refusal(cluster: &ClusterView, pod: &PodInfo, around: &Surrounding
 
 /// Whether the pod tolerates every taint that keeps pods off the node.
 pub(crate) fn tolerates_node(pod: &PodInfo, node: &Node) -> bool {
-    let mut strict =
-        node.spec.taints.iter().filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"));
+    let mut strict = node
+        .spec
+        .taints
+        .iter()
+        .filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"));
     strict.all(|taint| taint.is_tolerated(&pod.tolerations))
 }
 
@@ -71,7 +84,8 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
     let mut kept: Option<Resources> = None;
     for other in cluster.nominated(&node.name, pod) {
         pods += 1;
-        kept.get_or_insert_with(Resources::default).add(&other.requests);
+        kept.get_or_insert_with(Resources::default)
+            .add(&other.requests);
     }
     let taken = match kept {
         Some(mut kept) => {
@@ -96,7 +110,12 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
     };
     need("cpu", wants.milli_cpu, has.milli_cpu, taken.milli_cpu);
     need("memory", wants.memory, has.memory, taken.memory);
-    need("ephemeral-storage", wants.ephemeral_storage, has.ephemeral_storage, taken.ephemeral_storage);
+    need(
+        "ephemeral-storage",
+        wants.ephemeral_storage,
+        has.ephemeral_storage,
+        taken.ephemeral_storage,
+    );
     for (name, wanted) in &wants.extended {
         let of = |resources: &Resources| resources.extended.get(name).copied().unwrap_or(0);
         need(name, *wanted, of(has), of(&taken));
@@ -105,7 +124,12 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
 }
 
 fn breaks_spread(pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Refusal> {
-    for (constraint, counts) in pod.spread.iter().zip(&around.spread).filter(|(constraint, _)| constraint.required) {
+    for (constraint, counts) in pod
+        .spread
+        .iter()
+        .zip(&around.spread)
+        .filter(|(constraint, _)| constraint.required)
+    {
         let Some(value) = node.spec.labels.get(&constraint.topology_key) else {
             return Some(Refusal::for_good(reasons::SPREAD_LABEL));
         };
@@ -129,5 +153,6 @@ fn breaks_pod_affinity(pod: &PodInfo, around: &Surroundings, node: &Node) -> Opt
     if around.repelled.at(node) > 0 {
         return Some(Refusal::for_now(reasons::ANTI_AFFINITY));
     }
-    (around.repelled_by_others.at(node) > 0).then(|| Refusal::for_now(reasons::EXISTING_ANTI_AFFINITY))
+    (around.repelled_by_others.at(node) > 0)
+        .then(|| Refusal::for_now(reasons::EXISTING_ANTI_AFFINITY))
 }

@@ -1,7 +1,8 @@
 //! Pod placement: filter, score and decide, purely.
 //!
-//! A [`Scheduler`] observes changes, tracks the free resources of nodes, and returns [`Decision`]s. It reads no clock and writes
-//! nothing. The engine executes each decision and reports the result. A view suffices to rebuild all its state.
+//! A [`Scheduler`] observes changes, tracks the free resources of nodes, and returns [`Decision`]s.
+//! It reads no clock and writes nothing. The engine executes each decision and reports the result.
+//! A view suffices to rebuild all its state.
 
 mod affinity;
 mod cluster_view;

@@ -17,7 +17,8 @@ use crate::terms::{Labels, PodTerm, Spread};
 /// How many templates, and how many sets of labels, are remembered for sharing.
 const SHARED_MAX: usize = 256;
 
-/// A pod's name and namespace, for large maps whose order does not matter. It compares faster than an [`ObjectKey`].
+/// A pod's name and namespace, for large maps whose order does not matter. It compares faster than
+/// an [`ObjectKey`].
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PodKey(NameKey, Arc<str>);
 
@@ -98,7 +99,8 @@ impl Shared {
             self.templates.clear();
         }
         let template = Arc::new(template);
-        self.templates.insert(template.owner.clone(), Arc::downgrade(&template));
+        self.templates
+            .insert(template.owner.clone(), Arc::downgrade(&template));
         template
     }
 
@@ -143,17 +145,26 @@ const SPEC: Fields = Fields::Only(&[
     ("topologySpreadConstraints", Fields::All),
 ]);
 
-/// The fields to read of a pod: every pod that is created is read, and most of its text is of no interest here.
+/// The fields to read of a pod: every pod that is created is read, and most of its text is of no
+/// interest here.
 const FIELDS: Fields = Fields::Only(&[
     ("spec", SPEC),
-    ("status", Fields::Only(&[("nominatedNodeName", Fields::All), ("phase", Fields::All), ("startTime", Fields::All)])),
+    (
+        "status",
+        Fields::Only(&[
+            ("nominatedNodeName", Fields::All),
+            ("phase", Fields::All),
+            ("startTime", Fields::All),
+        ]),
+    ),
 ]);
 
 /// The status says which resources a resized pod still holds.
 const STATUS: Fields = Fields::Only(&[("status", Fields::All)]);
 
 impl PodInfo {
-    /// Reads a pod out of its [`FIELDS`]; `None` when it has no uid, which the API server never stores.
+    /// Reads a pod out of its [`FIELDS`]; `None` when it has no uid, which the API server never
+    /// stores.
     pub(crate) fn of(object: &Object, shared: &mut Shared) -> Option<Self> {
         let fields = object.fields(FIELDS);
         let pod = Pod(&fields);
@@ -168,17 +179,29 @@ impl PodInfo {
         if metadata.generation > 1 {
             requests.raise_to(&held_by(spec, Pod(&object.fields(STATUS)).status()));
         }
-        let terms =
-            |affinity: PodAffinity<'_>| affinity.required().map(|term| PodTerm::of(term, namespace, labels)).collect();
-        let weighted = [(affinity.pod_affinity(), 1), (affinity.pod_anti_affinity(), -1)].into_iter().flat_map(
-            |(affinity, sign)| {
-                affinity
-                    .preferred()
-                    .map(move |term| (term.weight() * sign, PodTerm::of(term.pod_affinity_term(), namespace, labels)))
-            },
-        );
-        let preferred =
-            affinity.node_affinity().preferred().map(|term| (term.weight(), NodeTerm::of(term.preference())));
+        let terms = |affinity: PodAffinity<'_>| {
+            affinity
+                .required()
+                .map(|term| PodTerm::of(term, namespace, labels))
+                .collect()
+        };
+        let weighted = [
+            (affinity.pod_affinity(), 1),
+            (affinity.pod_anti_affinity(), -1),
+        ]
+        .into_iter()
+        .flat_map(|(affinity, sign)| {
+            affinity.preferred().map(move |term| {
+                (
+                    term.weight() * sign,
+                    PodTerm::of(term.pod_affinity_term(), namespace, labels),
+                )
+            })
+        });
+        let preferred = affinity
+            .node_affinity()
+            .preferred()
+            .map(|term| (term.weight(), NodeTerm::of(term.preference())));
         let is_resizing = requests != wanted;
         let template = Template {
             owner: metadata.controller().map(|owner| owner.uid.clone()),
@@ -189,7 +212,11 @@ impl PodInfo {
             requests,
             weights: weights_of(spec),
             host_ports: spec.host_ports().collect(),
-            images: spec.init_containers().chain(spec.containers()).map(|one| one.image().to_owned()).collect(),
+            images: spec
+                .init_containers()
+                .chain(spec.containers())
+                .map(|one| one.image().to_owned())
+                .collect(),
             tolerations: spec.tolerations().collect(),
             required_nodes: RequiredNodes::of(spec),
             only_node: only_node(affinity.node_affinity().required()),
@@ -197,7 +224,10 @@ impl PodInfo {
             affinity: terms(affinity.pod_affinity()),
             anti_affinity: terms(affinity.pod_anti_affinity()),
             preferred_pods: weighted.collect(),
-            spread: spec.topology_spread_constraints().map(|constraint| Spread::of(constraint, labels)).collect(),
+            spread: spec
+                .topology_spread_constraints()
+                .map(|constraint| Spread::of(constraint, labels))
+                .collect(),
         };
         Some(Self {
             key: object.key().clone(),
@@ -216,7 +246,8 @@ impl PodInfo {
         })
     }
 
-    /// Whether a newer state of the pod differs in nothing that placement reads, apart from its node. It decodes nothing.
+    /// Whether a newer state of the pod differs in nothing that placement reads, apart from its
+    /// node. It decodes nothing.
     pub(crate) fn describes(&self, object: &Object) -> bool {
         let metadata = object.metadata();
         let phase = object.attribute("status.phase");
@@ -233,23 +264,41 @@ impl PodInfo {
     pub(crate) fn bound_as(&self, object: &Object) -> Option<Self> {
         let node = object.attribute("spec.nodeName");
         let owner = object.metadata().controller();
-        (!node.is_empty() && self.describes(object) && owner.map(|owner| &owner.uid) == self.owner.as_ref())
-            .then(|| Self { node_name: node.to_owned(), ..self.clone() })
+        (!node.is_empty()
+            && self.describes(object)
+            && owner.map(|owner| &owner.uid) == self.owner.as_ref())
+        .then(|| Self {
+            node_name: node.to_owned(),
+            ..self.clone()
+        })
     }
 
     /// Whether filters and scores treat both pods alike, claims and nominations aside.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
-        self.template == other.template && self.labels == other.labels && self.key.namespace == other.key.namespace
+        self.template == other.template
+            && self.labels == other.labels
+            && self.key.namespace == other.key.namespace
     }
 
     /// Whether placing other pods must look at this one's terms.
     pub(crate) fn has_pod_terms(&self) -> bool {
-        !self.affinity.is_empty() || !self.anti_affinity.is_empty() || !self.preferred_pods.is_empty()
+        !self.affinity.is_empty()
+            || !self.anti_affinity.is_empty()
+            || !self.preferred_pods.is_empty()
     }
 }
 
 fn only_node(required: NodeSelector<'_>) -> Option<String> {
-    let [term] = required.node_selector_terms().json() else { return None };
-    let field = NodeSelectorTerm(term).match_fields().next().filter(|field| field.values().len() == 1)?;
-    field.values().next().filter(|_| field.key() == "metadata.name" && field.operator() == "In").map(str::to_owned)
+    let [term] = required.node_selector_terms().json() else {
+        return None;
+    };
+    let field = NodeSelectorTerm(term)
+        .match_fields()
+        .next()
+        .filter(|field| field.values().len() == 1)?;
+    field
+        .values()
+        .next()
+        .filter(|_| field.key() == "metadata.name" && field.operator() == "In")
+        .map(str::to_owned)
 }

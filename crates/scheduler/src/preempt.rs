@@ -1,6 +1,8 @@
-//! Making room: which pods of lower priority would have to go, and on which node the fewest of the least important.
+//! Making room: which pods of lower priority would have to go, and on which node the fewest of the
+//! least important.
 //!
-//! Source of the order: <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-priority-preemption/>.
+//! Source of the order:
+//! <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-priority-preemption/>.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,14 +23,18 @@ use crate::reasons::{
     Refusal, summary, {self},
 };
 
-/// How many nodes are tried: Kubernetes tries a tenth of them, at least this many; here a step is bounded.
+/// How many nodes are tried: Kubernetes tries a tenth of them, at least this many; here a step is
+/// bounded.
 const CANDIDATES_MAX: usize = 100;
 
 /// The result of a search for victims.
 #[derive(Debug)]
 pub(crate) enum Preemption {
     /// These must go from this node.
-    Room { node: Arc<str>, victims: Vec<Victim> },
+    Room {
+        node: Arc<str>,
+        victims: Vec<Victim>,
+    },
     /// It does not help; the sentence that follows the reasons.
     Hopeless(String),
 }
@@ -41,11 +47,15 @@ pub(crate) fn preempt(
     refusals: &[(Arc<str>, Refusal)],
 ) -> Preemption {
     if !pod.may_preempt {
-        return Preemption::Hopeless("preemption: not eligible due to preemptionPolicy=Never.".into());
+        return Preemption::Hopeless(
+            "preemption: not eligible due to preemptionPolicy=Never.".into(),
+        );
     }
-    let waits = cluster
-        .node(&pod.nominated_node)
-        .is_some_and(|node| node.pods.values().any(|other| other.is_going && other.priority < pod.priority));
+    let waits = cluster.node(&pod.nominated_node).is_some_and(|node| {
+        node.pods
+            .values()
+            .any(|other| other.is_going && other.priority < pod.priority)
+    });
     if waits {
         let why = "preemption: not eligible due to a terminating pod on the nominated node.";
         return Preemption::Hopeless(why.into());
@@ -70,10 +80,19 @@ pub(crate) fn preempt(
     }
     match best {
         Some((_, node, victims)) => {
-            let victims = victims.iter().map(|pod| Victim { pod: pod.key.clone(), uid: pod.uid.clone() }).collect();
+            let victims = victims
+                .iter()
+                .map(|pod| Victim {
+                    pod: pod.key.clone(),
+                    uid: pod.uid.clone(),
+                })
+                .collect();
             Preemption::Room { node, victims }
         }
-        None => Preemption::Hopeless(format!("preemption: {}", summary(refusals.len(), outcomes.into_iter()))),
+        None => Preemption::Hopeless(format!(
+            "preemption: {}",
+            summary(refusals.len(), outcomes.into_iter())
+        )),
     }
 }
 
@@ -90,21 +109,30 @@ struct Cost {
 
 impl Cost {
     fn of(view: &View, victims: &[Arc<PodInfo>]) -> Self {
-        let highest_priority = victims.iter().map(|pod| pod.priority).max().unwrap_or(i64::MIN);
-        let important = victims.iter().filter(|pod| pod.priority == highest_priority);
+        let highest_priority = victims
+            .iter()
+            .map(|pod| pod.priority)
+            .max()
+            .unwrap_or(i64::MIN);
+        let important = victims
+            .iter()
+            .filter(|pod| pod.priority == highest_priority);
         Self {
             broken_budgets: by_budget(view, victims.to_vec()).0.len(),
             highest_priority,
             // Moved so that more victims of a negative priority do not look like fewer.
-            sum_of_priorities: victims.iter().map(|pod| pod.priority - i64::from(i32::MIN)).sum(),
+            sum_of_priorities: victims
+                .iter()
+                .map(|pod| pod.priority - i64::from(i32::MIN))
+                .sum(),
             count: victims.len(),
             earliest_start: Reverse(important.filter_map(|pod| pod.started).min()),
         }
     }
 }
 
-/// The pods that must leave a node so that it takes the pod; `None` when that does not help, or none may be asked to.
-/// The cluster is as before when it returns.
+/// The pods that must leave a node so that it takes the pod; `None` when that does not help, or
+/// none may be asked to. The cluster is as before when it returns.
 fn victims_on(
     view: &View,
     cluster: &mut ClusterView,
@@ -112,7 +140,13 @@ fn victims_on(
     node: &Arc<str>,
 ) -> Option<Vec<Arc<PodInfo>>> {
     let lower = |other: &&Arc<PodInfo>| other.priority < pod.priority;
-    let mut candidates: Vec<Arc<PodInfo>> = cluster.node(node)?.pods.values().filter(lower).cloned().collect();
+    let mut candidates: Vec<Arc<PodInfo>> = cluster
+        .node(node)?
+        .pods
+        .values()
+        .filter(lower)
+        .cloned()
+        .collect();
     if candidates.is_empty() {
         return None;
     }
@@ -121,7 +155,9 @@ fn victims_on(
     }
     let fits = |cluster: &mut ClusterView| {
         let around = cluster.surroundings(pod);
-        cluster.node(node).is_some_and(|node| refusal(cluster, pod, &around, node).is_none())
+        cluster
+            .node(node)
+            .is_some_and(|node| refusal(cluster, pod, &around, node).is_none())
     };
     let possible = fits(cluster);
     // The most important, and of equal ones the oldest, are spared first.
@@ -141,18 +177,22 @@ fn victims_on(
     possible.then_some(victims)
 }
 
-/// Splits pods into those whose loss would exceed a disruption budget, and the others. Preemption spares the former if it can.
+/// Splits pods into those whose loss would exceed a disruption budget, and the others. Preemption
+/// spares the former if it can.
 fn by_budget(view: &View, pods: Vec<Arc<PodInfo>>) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
     let mut left = BTreeMap::new();
     pods.into_iter().partition(|pod| {
         let mut exceeds = false;
         for object in view.list(&POD_DISRUPTION_BUDGETS, Some(&pod.key.namespace)) {
-            let Some(budget) = view.decode::<Value>(object) else { continue };
+            let Some(budget) = view.decode::<Value>(object) else {
+                continue;
+            };
             if LabelSelector::from_value(PodDisruptionBudget(&budget).spec().selector())
                 .is_ok_and(|selector| selector.matches(&pod.labels))
             {
-                let allowed =
-                    left.entry(object.key()).or_insert(PodDisruptionBudget(&budget).status().disruptions_allowed());
+                let allowed = left
+                    .entry(object.key())
+                    .or_insert(PodDisruptionBudget(&budget).status().disruptions_allowed());
                 *allowed -= 1;
                 exceeds |= *allowed < 0;
             }

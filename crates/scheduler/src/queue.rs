@@ -1,4 +1,5 @@
-//! Pods that wait to be placed: ready by priority, resting after a failure, or put aside until something changes.
+//! Pods that wait to be placed: ready by priority, resting after a failure, or put aside until
+//! something changes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +44,8 @@ pub(crate) struct Queue {
     entries: BTreeMap<PodKey, Entry>,
     ready: BTreeMap<(Reverse<i64>, u64), ObjectKey>,
     timers: DelayQueue<ObjectKey>,
-    /// The pods that were taken or put aside since the last [`Self::wake_all`]. That call skips all others.
+    /// The pods that were taken or put aside since the last [`Self::wake_all`]. That call skips all
+    /// others.
     wakeable: BTreeSet<ObjectKey>,
     /// The pods aside whose affinity or spread depends on other pods.
     waiting_for_pods: BTreeSet<ObjectKey>,
@@ -57,7 +59,13 @@ impl Queue {
             None => {
                 let order = self.next_order;
                 self.next_order += 1;
-                let entry = Entry { priority, order, failures: 0, rested_at: now, state: State::Aside };
+                let entry = Entry {
+                    priority,
+                    order,
+                    failures: 0,
+                    rested_at: now,
+                    state: State::Aside,
+                };
                 self.entries.insert(PodKey::of(key), entry);
                 self.wake(key, now);
             }
@@ -65,7 +73,8 @@ impl Queue {
                 if entry.state == State::Ready {
                     self.ready.remove(&(Reverse(entry.priority), entry.order));
                     entry.priority = priority;
-                    self.ready.insert((Reverse(priority), entry.order), key.clone());
+                    self.ready
+                        .insert((Reverse(priority), entry.order), key.clone());
                 } else {
                     entry.priority = priority;
                     self.wake(key, now);
@@ -97,9 +106,12 @@ impl Queue {
         Some(key)
     }
 
-    /// A pod that was taken could not be placed: it is put aside, unless something changed since, and rests before it is tried again.
+    /// A pod that was taken could not be placed: it is put aside, unless something changed since,
+    /// and rests before it is tried again.
     pub(crate) fn put_aside(&mut self, key: &ObjectKey, now: Instant) {
-        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
+        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else {
+            return;
+        };
         let changed = entry.state == State::Deciding { changed: true };
         entry.failures += 1;
         entry.rested_at = now + backoff(entry.failures);
@@ -111,21 +123,30 @@ impl Queue {
         }
     }
 
-    /// A pod that was taken is tried again after its back-off: the decision on it could not be carried out.
+    /// A pod that was taken is tried again after its back-off: the decision on it could not be
+    /// carried out.
     pub(crate) fn retry(&mut self, key: &ObjectKey, now: Instant) {
-        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
+        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else {
+            return;
+        };
         entry.failures += 1;
         entry.rested_at = now + backoff(entry.failures);
         entry.state = State::Aside;
         self.wake(key, now);
     }
 
-    /// A pod that was taken waits for its claims, at most until a time. That is no failure, so it has no back-off.
+    /// A pod that was taken waits for its claims, at most until a time. That is no failure, so it
+    /// has no back-off.
     pub(crate) fn hold(&mut self, key: &ObjectKey, until: Instant, now: Instant) {
-        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
-        let State::Deciding { changed } = entry.state else { return };
+        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else {
+            return;
+        };
+        let State::Deciding { changed } = entry.state else {
+            return;
+        };
         entry.state = State::Aside;
-        self.timers.set(key.clone(), if changed { now } else { until });
+        self.timers
+            .set(key.clone(), if changed { now } else { until });
         self.wakeable.insert(key.clone());
     }
 
@@ -149,11 +170,17 @@ impl Queue {
     }
 
     pub(crate) fn next_wakeup(&self) -> Option<Instant> {
-        if self.ready.is_empty() { self.timers.next() } else { Some(Instant::ZERO) }
+        if self.ready.is_empty() {
+            self.timers.next()
+        } else {
+            Some(Instant::ZERO)
+        }
     }
 
     pub(crate) fn wake(&mut self, key: &ObjectKey, now: Instant) {
-        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else { return };
+        let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else {
+            return;
+        };
         match entry.state {
             State::Ready | State::Resting => {}
             State::Deciding { .. } => entry.state = State::Deciding { changed: true },
@@ -169,11 +196,14 @@ impl Queue {
         if let Some(entry) = self.entries.get_mut(&PodKey::of(key)) {
             entry.state = State::Ready;
             self.timers.remove(key);
-            self.ready.insert((Reverse(entry.priority), entry.order), key.clone());
+            self.ready
+                .insert((Reverse(entry.priority), entry.order), key.clone());
         }
     }
 }
 
 fn backoff(failures: u32) -> Duration {
-    BACKOFF_INITIAL.saturating_mul(1 << failures.saturating_sub(1).min(10)).min(BACKOFF_MAX)
+    BACKOFF_INITIAL
+        .saturating_mul(1 << failures.saturating_sub(1).min(10))
+        .min(BACKOFF_MAX)
 }

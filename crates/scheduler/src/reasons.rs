@@ -12,10 +12,12 @@ pub(crate) const FUNCTIONS: &str = "node(s) didn't have the function that the po
 pub(crate) const PORTS: &str = "node(s) didn't have free ports for the requested pod ports";
 pub(crate) const TOO_MANY_PODS: &str = "Too many pods";
 pub(crate) const SPREAD: &str = "node(s) didn't match pod topology spread constraints";
-pub(crate) const SPREAD_LABEL: &str = "node(s) didn't match pod topology spread constraints (missing required label)";
+pub(crate) const SPREAD_LABEL: &str =
+    "node(s) didn't match pod topology spread constraints (missing required label)";
 pub(crate) const AFFINITY: &str = "node(s) didn't match pod affinity rules";
 pub(crate) const ANTI_AFFINITY: &str = "node(s) didn't match pod anti-affinity rules";
-pub(crate) const EXISTING_ANTI_AFFINITY: &str = "node(s) didn't satisfy existing pods anti-affinity rules";
+pub(crate) const EXISTING_ANTI_AFFINITY: &str =
+    "node(s) didn't satisfy existing pods anti-affinity rules";
 pub(crate) const NO_NODES: &str = "no nodes available to schedule pods";
 pub(crate) const PANICKED: &str = "the scheduler panicked on this pod because of a bug; it will try again, and the log of the cluster's leader says more";
 pub(crate) const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
@@ -33,23 +35,43 @@ pub(crate) struct Refusal {
 
 impl Refusal {
     pub(crate) fn for_good(reason: &'static str) -> Self {
-        Self { first: reason.into(), more: Vec::new(), is_resolvable: false }
+        Self {
+            first: reason.into(),
+            more: Vec::new(),
+            is_resolvable: false,
+        }
     }
 
     pub(crate) fn for_now(reason: &'static str) -> Self {
-        Self { first: reason.into(), more: Vec::new(), is_resolvable: true }
+        Self {
+            first: reason.into(),
+            more: Vec::new(),
+            is_resolvable: true,
+        }
     }
 
     /// An earlier refusal, if any, with one more reason.
-    pub(crate) fn after(earlier: Option<Self>, reason: Cow<'static, str>, is_resolvable: bool) -> Self {
-        let Some(mut refusal) = earlier else { return Self { first: reason, more: Vec::new(), is_resolvable } };
+    pub(crate) fn after(
+        earlier: Option<Self>,
+        reason: Cow<'static, str>,
+        is_resolvable: bool,
+    ) -> Self {
+        let Some(mut refusal) = earlier else {
+            return Self {
+                first: reason,
+                more: Vec::new(),
+                is_resolvable,
+            };
+        };
         refusal.more.push(reason);
         refusal.is_resolvable &= is_resolvable;
         refusal
     }
 
     pub(crate) fn reasons(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(&self.first).chain(&self.more).map(|reason| &**reason)
+        std::iter::once(&self.first)
+            .chain(&self.more)
+            .map(|reason| &**reason)
     }
 }
 
@@ -59,7 +81,10 @@ pub(crate) fn summary<'a>(nodes: usize, reasons: impl Iterator<Item = &'a str>) 
     for reason in reasons {
         *counts.entry(reason).or_insert(0) += 1;
     }
-    let mut parts: Vec<String> = counts.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
+    let mut parts: Vec<String> = counts
+        .into_iter()
+        .map(|(reason, count)| format!("{count} {reason}"))
+        .collect();
     parts.sort();
     format!("0/{nodes} nodes are available: {}.", parts.join(", "))
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use coracle_api::Quantity;
 use coracle_api::typed::{Container, ContainerStatus, PodSpec, PodStatus};
-use coracle_api::workload::pod::{Amounts, RUNTIME_RESOURCE_PREFIX, amounts, requests, requests_by};
+use coracle_api::workload::pod::{
+    Amounts, RUNTIME_RESOURCE_PREFIX, amounts, requests, requests_by,
+};
 use serde_json::Value;
 
 /// The requests that scoring assumes for a container without any: 100m and 200Mi, as in Kubernetes.
@@ -77,12 +79,29 @@ pub(crate) fn weights_of(spec: PodSpec<'_>) -> Resources {
     Resources::of(requests_by(spec, weight, spec.resources().requests()))
 }
 
-/// The room that a pod holds by its status. During a resize the node has allocated one size, and the containers may have another.
+/// The room that a pod holds by its status. During a resize the node has allocated one size, and
+/// the containers may have another.
 pub(crate) fn held_by(spec: PodSpec<'_>, status: PodStatus<'_>) -> Resources {
-    let by_name: BTreeMap<_, _> = status.init_and_main_statuses().map(|one| (one.name(), one)).collect();
-    let of = |container: Container<'_>| by_name.get(container.name()).copied().unwrap_or(ContainerStatus(&Value::Null));
-    let allocated = requests_by(spec, |one| amounts(of(one).allocated_resources()), status.allocated_resources());
-    let applied = requests_by(spec, |one| amounts(of(one).resources().requests()), status.resources().requests());
+    let by_name: BTreeMap<_, _> = status
+        .init_and_main_statuses()
+        .map(|one| (one.name(), one))
+        .collect();
+    let of = |container: Container<'_>| {
+        by_name
+            .get(container.name())
+            .copied()
+            .unwrap_or(ContainerStatus(&Value::Null))
+    };
+    let allocated = requests_by(
+        spec,
+        |one| amounts(of(one).allocated_resources()),
+        status.allocated_resources(),
+    );
+    let applied = requests_by(
+        spec,
+        |one| amounts(of(one).resources().requests()),
+        status.resources().requests(),
+    );
     let mut held = Resources::of(allocated);
     held.raise_to(&Resources::of(applied));
     held

@@ -1,7 +1,8 @@
 //! Whether a node has the runtime and the architecture for a pod.
 //!
-//! A pod names its runtime only by a RuntimeClass or an annotation. Otherwise its images decide. The cluster knows the imported
-//! images, and the container images that some node has tried to pull. A worker may lie, so its pulls count only for its own node.
+//! A pod names its runtime only by a RuntimeClass or an annotation. Otherwise its images decide.
+//! The cluster knows the imported images, and the container images that some node has tried to
+//! pull. A worker may lie, so its pulls count only for its own node.
 
 use std::collections::BTreeSet;
 
@@ -18,13 +19,32 @@ use serde_json::Value;
 const HANDLER_ANNOTATION: &str = "run.oci.handler";
 /// The fields to read of a node.
 const NODE: Fields = Fields::Only(&[
-    ("metadata", Fields::Only(&[("annotations", Fields::Only(&[(CONTAINER_IMAGES, Fields::All)]))])),
+    (
+        "metadata",
+        Fields::Only(&[(
+            "annotations",
+            Fields::Only(&[(CONTAINER_IMAGES, Fields::All)]),
+        )]),
+    ),
     ("status", Fields::Only(&[("runtimeHandlers", Fields::All)])),
 ]);
 /// The fields to read of a pod.
 const POD: Fields = Fields::Only(&[
-    ("metadata", Fields::Only(&[("annotations", Fields::Only(&[(HANDLER_ANNOTATION, Fields::All)]))])),
-    ("spec", Fields::Only(&[("containers", IMAGE), ("initContainers", IMAGE), ("runtimeClassName", Fields::All)])),
+    (
+        "metadata",
+        Fields::Only(&[(
+            "annotations",
+            Fields::Only(&[(HANDLER_ANNOTATION, Fields::All)]),
+        )]),
+    ),
+    (
+        "spec",
+        Fields::Only(&[
+            ("containers", IMAGE),
+            ("initContainers", IMAGE),
+            ("runtimeClassName", Fields::All),
+        ]),
+    ),
 ]);
 const IMAGE: Fields = Fields::Only(&[("image", Fields::All)]);
 
@@ -44,9 +64,18 @@ impl NodeRuntimes {
         let handlers = fields["status"]["runtimeHandlers"].as_array()?.iter();
         let images = fields["metadata"]["annotations"][CONTAINER_IMAGES].as_str();
         Some(Self {
-            handlers: handlers.filter_map(|handler| Some(handler["name"].as_str()?.to_owned())).collect(),
-            architecture: node.metadata().labels.get("kubernetes.io/arch").cloned().unwrap_or_default(),
-            images: images.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default(),
+            handlers: handlers
+                .filter_map(|handler| Some(handler["name"].as_str()?.to_owned()))
+                .collect(),
+            architecture: node
+                .metadata()
+                .labels
+                .get("kubernetes.io/arch")
+                .cloned()
+                .unwrap_or_default(),
+            images: images
+                .and_then(|text| serde_json::from_str(text).ok())
+                .unwrap_or_default(),
             is_worker: node.metadata().labels.contains_key(WORKER_ROLE),
         })
     }
@@ -87,35 +116,53 @@ impl Needs {
         let pod = pod.fields(POD);
         let mut needs = Self::default();
         let class = pod["spec"]["runtimeClassName"].as_str();
-        let class = class.and_then(|name| view.typed::<Value>(&ObjectKey::new(RUNTIME_CLASSES, "", name)));
+        let class =
+            class.and_then(|name| view.typed::<Value>(&ObjectKey::new(RUNTIME_CLASSES, "", name)));
         let named = [&pod["metadata"]["annotations"][HANDLER_ANNOTATION]].into_iter();
         let named = named.chain(class.as_ref().map(|class| &class["handler"]));
-        needs.handlers.extend(named.filter_map(Value::as_str).map(str::to_owned));
-        let is_named = !needs.handlers.is_empty();
-        needs.names_handler = is_named;
-        // As in Kubernetes, the node reports an unknown handler. A node with one of Coracle's own handlers may still join.
-        let is_offered = |handler: &String| nodes.iter().any(|node| node.handlers.contains(handler));
         needs
             .handlers
-            .retain(|handler| [CONTAINER_HANDLER, "runc", "wasm"].contains(&handler.as_str()) || is_offered(handler));
-        let containers = ["initContainers", "containers"].into_iter().filter_map(|list| pod["spec"][list].as_array());
-        for name in containers.flatten().filter_map(|one| canonical_image_name(one["image"].as_str()?).ok()) {
-            let imported = view.object(&ClusterImage::key(&name)).and_then(|object| ClusterImage::of(object));
+            .extend(named.filter_map(Value::as_str).map(str::to_owned));
+        let is_named = !needs.handlers.is_empty();
+        needs.names_handler = is_named;
+        // As in Kubernetes, the node reports an unknown handler. A node with one of Coracle's own
+        // handlers may still join.
+        let is_offered =
+            |handler: &String| nodes.iter().any(|node| node.handlers.contains(handler));
+        needs.handlers.retain(|handler| {
+            [CONTAINER_HANDLER, "runc", "wasm"].contains(&handler.as_str()) || is_offered(handler)
+        });
+        let containers = ["initContainers", "containers"]
+            .into_iter()
+            .filter_map(|list| pod["spec"][list].as_array());
+        for name in containers
+            .flatten()
+            .filter_map(|one| canonical_image_name(one["image"].as_str()?).ok())
+        {
+            let imported = view
+                .object(&ClusterImage::key(&name))
+                .and_then(|object| ClusterImage::of(object));
             let mut is_container = false;
             if let Some(image) = imported.filter(|image| !image.is_removed) {
                 is_container = image.version.architecture.is_some();
                 needs.architectures.extend(image.version.architecture);
             } else {
                 let trusted = nodes.iter().filter(|node| !node.is_worker);
-                for (node, pulled) in trusted.filter_map(|node| Some((node, node.images.get(&name)?))) {
+                for (node, pulled) in
+                    trusted.filter_map(|node| Some((node, node.images.get(&name)?)))
+                {
                     is_container = true;
-                    needs.excluded.extend((*pulled == Pulled::OtherArchitecture).then(|| node.architecture.clone()));
+                    needs.excluded.extend(
+                        (*pulled == Pulled::OtherArchitecture).then(|| node.architecture.clone()),
+                    );
                 }
                 needs.is_uncertain |= !is_container && !is_named;
                 needs.pulled_images.push(name);
             }
             // A name can have a variant for each runtime, and then the pod's own choice counts.
-            needs.handlers.extend((is_container && !is_named).then(|| CONTAINER_HANDLER.to_owned()));
+            needs
+                .handlers
+                .extend((is_container && !is_named).then(|| CONTAINER_HANDLER.to_owned()));
         }
         needs
     }
@@ -125,13 +172,24 @@ impl Needs {
         if let Some(handler) = self.handlers.difference(&node.handlers).next() {
             return Some(format!("node(s) didn't have the runtime {handler}"));
         }
-        let own_pulls: Vec<Pulled> =
-            self.pulled_images.iter().filter_map(|name| node.images.get(name)).copied().collect();
+        let own_pulls: Vec<Pulled> = self
+            .pulled_images
+            .iter()
+            .filter_map(|name| node.images.get(name))
+            .copied()
+            .collect();
         if !own_pulls.is_empty() && !self.names_handler && !node.runs_containers() {
-            return Some(format!("node(s) didn't have the runtime {CONTAINER_HANDLER}"));
+            return Some(format!(
+                "node(s) didn't have the runtime {CONTAINER_HANDLER}"
+            ));
         }
-        let is_foreign = self.architectures.iter().any(|architecture| *architecture != node.architecture);
-        (is_foreign || own_pulls.contains(&Pulled::OtherArchitecture) || self.excluded.contains(&node.architecture))
-            .then(|| "node(s) didn't match the architecture of the pod's image".to_owned())
+        let is_foreign = self
+            .architectures
+            .iter()
+            .any(|architecture| *architecture != node.architecture);
+        (is_foreign
+            || own_pulls.contains(&Pulled::OtherArchitecture)
+            || self.excluded.contains(&node.architecture))
+        .then(|| "node(s) didn't match the architecture of the pod's image".to_owned())
     }
 }

@@ -1,7 +1,8 @@
 //! The scheduler: changes in, decisions out.
 //!
-//! A pod that makes a part of the scheduler panic waits like one that fits nowhere, and the others are placed. State stays sound: all that
-//! the scheduler knows of the cluster is derived from the view, and is made anew after a panic.
+//! A pod that makes a part of the scheduler panic waits like one that fits nowhere, and the others
+//! are placed. State stays sound: all that the scheduler knows of the cluster is derived from the
+//! view, and is made anew after a panic.
 
 mod reservation;
 mod search;
@@ -33,7 +34,8 @@ const NAME: &str = "default-scheduler";
 const WATCHED: [GroupResource; 3] = [NAMESPACES, NODES, PODS];
 /// How many objects of a resync are looked at in one call: it stays under a millisecond.
 const OBJECTS_PER_SLICE: usize = 64;
-/// How many pods get a sample of the full size at once, and how far apart after that. More pods are a flood.
+/// How many pods get a sample of the full size at once, and how far apart after that. More pods are
+/// a flood.
 const FULL_SAMPLES_MAX: u32 = 1000;
 const FULL_SAMPLE_MILLIS: u64 = 50;
 
@@ -49,14 +51,16 @@ pub struct Scheduler {
     assumed: BTreeMap<ObjectKey, (Arc<PodInfo>, Arc<str>)>,
     /// Pods that hold a place in `cluster` until their claims are bound.
     reserved: BTreeMap<ObjectKey, Reservation>,
-    /// What of a resync is still to be looked at: before its end nothing is placed, because what is placed already is not known.
+    /// What of a resync is still to be looked at: before its end nothing is placed, because what is
+    /// placed already is not known.
     sweep: Sweep,
     /// Where the next pod begins to look, so that a sample is not always of the same nodes.
     next_node: Arc<str>,
     /// A pod in a large cluster takes a token for a sample of the full size.
     full_samples: TokenBucket<FULL_SAMPLES_MAX, FULL_SAMPLE_MILLIS>,
     shared: Shared,
-    /// The last pod that fitted nowhere, the cluster's version then, and the message. Its siblings need no search.
+    /// The last pod that fitted nowhere, the cluster's version then, and the message. Its siblings
+    /// need no search.
     hopeless: Option<(Arc<PodInfo>, u64, String)>,
     /// The latest known time, for pods that are queued between calls.
     now: Instant,
@@ -72,19 +76,28 @@ impl Scheduler {
     pub fn resync(&mut self) {
         let sweep = Sweep::of(WATCHED);
         let now = self.now;
-        *self = Self { sweep, now, ..Self::default() };
+        *self = Self {
+            sweep,
+            now,
+            ..Self::default()
+        };
     }
 
     /// Takes note of a change.
     pub fn observe(&mut self, change: &Change) {
         // Each decision reads these objects from its view.
         let is_read = |object: &Arc<Object>| match &object.key().resource {
-            resource if *resource == PERSISTENT_VOLUMES => {
-                PersistentVolume(&object.value(None)).why_unavailable().is_some()
-            }
+            resource if *resource == PERSISTENT_VOLUMES => PersistentVolume(&object.value(None))
+                .why_unavailable()
+                .is_some(),
             resource => *resource == IMAGES || *resource == RUNTIME_CLASSES,
         };
-        if change.old.as_ref().or(change.new.as_ref()).is_some_and(is_read) {
+        if change
+            .old
+            .as_ref()
+            .or(change.new.as_ref())
+            .is_some_and(is_read)
+        {
             self.cluster.reshaped();
             self.queue.wake_all(self.now);
         }
@@ -93,7 +106,9 @@ impl Scheduler {
                 self.take(new);
                 // The terms of any pod may select a namespace by its labels.
                 if new.key().resource == NAMESPACES
-                    && old.as_ref().is_some_and(|old| old.metadata().labels != new.metadata().labels)
+                    && old
+                        .as_ref()
+                        .is_some_and(|old| old.metadata().labels != new.metadata().labels)
                 {
                     self.queue.wake_all(self.now);
                 }
@@ -103,8 +118,15 @@ impl Scheduler {
         }
     }
 
-    /// Decides on at most `budget` pods; one that the view no longer has is dropped. Nothing is decided before a resync is over.
-    pub fn schedule(&mut self, view: &View, now: Now, rng: &mut Rng, budget: usize) -> Vec<Decision> {
+    /// Decides on at most `budget` pods; one that the view no longer has is dropped. Nothing is
+    /// decided before a resync is over.
+    pub fn schedule(
+        &mut self,
+        view: &View,
+        now: Now,
+        rng: &mut Rng,
+        budget: usize,
+    ) -> Vec<Decision> {
         self.now = now.mono;
         for object in self.sweep.next(view, OBJECTS_PER_SLICE) {
             self.take(object);
@@ -115,9 +137,12 @@ impl Scheduler {
         let mut decisions = Vec::new();
         // A panic begins another sweep.
         while decisions.len() < budget && self.sweep.is_over() {
-            let Some(key) = self.queue.pop(now.mono) else { break };
+            let Some(key) = self.queue.pop(now.mono) else {
+                break;
+            };
             let is_there = |pod: &&Arc<PodInfo>| {
-                view.object(&key).is_some_and(|object| object.metadata().uid.as_ref() == Some(&pod.uid))
+                view.object(&key)
+                    .is_some_and(|object| object.metadata().uid.as_ref() == Some(&pod.uid))
             };
             let Some(pod) = self.pods.get(&key).filter(is_there).cloned() else {
                 self.queue.remove(&key);
@@ -129,7 +154,11 @@ impl Scheduler {
     }
 
     /// Decides on a pod. After a panic the scheduler sets the pod aside and rebuilds its state.
-    fn attempt(&mut self, pod: &Arc<PodInfo>, decide: impl FnOnce(&mut Self) -> Decision) -> Decision {
+    fn attempt(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        decide: impl FnOnce(&mut Self) -> Decision,
+    ) -> Decision {
         caught(|| decide(self)).unwrap_or_else(|panic| {
             tracing::error!(pod = %pod.key, panic, "the scheduler panicked on a pod, and puts it aside");
             self.assumed.remove(&pod.key);
@@ -148,14 +177,20 @@ impl Scheduler {
         self.now = now.mono;
         self.reservation_finished(pod, ok);
         if ok {
-            // It stays assumed until the bound pod is observed: changes from before its binding may still come.
+            // It stays assumed until the bound pod is observed: changes from before its binding may
+            // still come.
             if self.assumed.contains_key(pod) {
                 self.queue.remove(pod);
             }
             return;
         }
-        let Some((assumed, _)) = self.assumed.remove(pod) else { return };
-        let still_there = self.pods.get(pod).is_some_and(|known| known.uid == assumed.uid);
+        let Some((assumed, _)) = self.assumed.remove(pod) else {
+            return;
+        };
+        let still_there = self
+            .pods
+            .get(pod)
+            .is_some_and(|known| known.uid == assumed.uid);
         if still_there {
             self.cluster.remove(pod);
             self.queue.retry(pod, now.mono);
@@ -165,7 +200,11 @@ impl Scheduler {
 
     /// When to call [`Self::schedule`]; [`Instant::ZERO`] means at once.
     pub fn next_wakeup(&self) -> Option<Instant> {
-        if self.sweep.is_over() { self.queue.next_wakeup() } else { Some(Instant::ZERO) }
+        if self.sweep.is_over() {
+            self.queue.next_wakeup()
+        } else {
+            Some(Instant::ZERO)
+        }
     }
 
     /// Whether [`Self::schedule`] has slices of a resync left.
@@ -178,12 +217,15 @@ impl Scheduler {
         if *resource == PODS {
             self.take_pod(object);
         } else if *resource == NODES {
-            let Some(spec) = read(object, || Some(NodeSpec::of(object))) else { return };
+            let Some(spec) = read(object, || Some(NodeSpec::of(object))) else {
+                return;
+            };
             if self.cluster.set_node(&object.key().name, spec) {
                 self.queue.wake_all(self.now);
             }
         } else if *resource == NAMESPACES {
-            self.cluster.set_namespace(&object.key().name, Some(object.metadata().labels.clone()));
+            self.cluster
+                .set_namespace(&object.key().name, Some(object.metadata().labels.clone()));
         } else {
             self.storage_changed(object);
         }
@@ -195,10 +237,15 @@ impl Scheduler {
             // Most changes of a placed pod are of its status, and not worth decoding.
             return;
         }
-        let bound = self.assumed.get(key).and_then(|(assumed, _)| assumed.bound_as(object));
+        let bound = self
+            .assumed
+            .get(key)
+            .and_then(|(assumed, _)| assumed.bound_as(object));
         let is_as_assumed = bound.is_some();
         let pod = bound.or_else(|| read(object, || PodInfo::of(object, &mut self.shared)));
-        let Some(pod) = pod.filter(|pod| !pod.is_terminal).map(Arc::new) else { return self.lose(key) };
+        let Some(pod) = pod.filter(|pod| !pod.is_terminal).map(Arc::new) else {
+            return self.lose(key);
+        };
         if !pod.node_name.is_empty() {
             self.release(key);
             self.queue.remove(key);
@@ -217,7 +264,11 @@ impl Scheduler {
             self.cluster.place(&pod, &node);
             return;
         }
-        if self.assumed.get(key).is_some_and(|(assumed, _)| assumed.uid == pod.uid) {
+        if self
+            .assumed
+            .get(key)
+            .is_some_and(|(assumed, _)| assumed.uid == pod.uid)
+        {
             // Its binding is on the way; a status of it changes nothing.
             self.pods.insert(key.clone(), pod);
             return;
@@ -233,10 +284,15 @@ impl Scheduler {
         }
         let before = self.pods.insert(key.clone(), Arc::clone(&pod));
         if !pod.nominated_node.is_empty() {
-            self.cluster.nominate(&pod, Some(&pod.nominated_node.as_str().into()));
+            self.cluster
+                .nominate(&pod, Some(&pod.nominated_node.as_str().into()));
         }
-        // A pod's own status is written by its decisions: only another change needs another attempt.
-        let wishes = |pod: &PodInfo| PodInfo { nominated_node: String::new(), ..pod.clone() };
+        // A pod's own status is written by its decisions: only another change needs another
+        // attempt.
+        let wishes = |pod: &PodInfo| PodInfo {
+            nominated_node: String::new(),
+            ..pod.clone()
+        };
         if before.is_none_or(|before| wishes(&before) != wishes(&pod)) {
             self.queue.add(key, pod.priority, self.now);
         }
@@ -285,7 +341,9 @@ impl Scheduler {
         if nodes == 0 {
             return self.refuse(pod, reasons::NO_NODES.to_owned());
         }
-        let is_ordinary = pod.claims.is_empty() && pod.nominated_node.is_empty() && !self.cluster.is_nominated(&key);
+        let is_ordinary = pod.claims.is_empty()
+            && pod.nominated_node.is_empty()
+            && !self.cluster.is_nominated(&key);
         if is_ordinary
             && let Some((other, version, message)) = &self.hopeless
             && *version == self.cluster.version()
@@ -294,7 +352,11 @@ impl Scheduler {
             let message = message.clone();
             return self.refuse(pod, message);
         }
-        let taken = |volume: &ObjectKey| self.reserved.values().any(|other| other.writing.contains(volume));
+        let taken = |volume: &ObjectKey| {
+            self.reserved
+                .values()
+                .any(|other| other.writing.contains(volume))
+        };
         let volumes = match Volumes::of(view, &self.cluster, pod, &taken) {
             Ok(volumes) => volumes,
             Err(why) => {
@@ -309,11 +371,19 @@ impl Scheduler {
                 self.cluster.place(pod, &node);
                 self.queue.wake_for_pods(self.now);
                 if let Some(claim) = &volumes.pending {
-                    let patches = self.cluster.node(&node).and_then(|node| volumes.patches(node));
+                    let patches = self
+                        .cluster
+                        .node(&node)
+                        .and_then(|node| volumes.patches(node));
                     return self.reserve(pod, claim, patches.unwrap_or_default(), reservation);
                 }
-                self.assumed.insert(key.clone(), (Arc::clone(pod), Arc::clone(&node)));
-                return Decision::Bind { pod: key, uid, node: node.to_string() };
+                self.assumed
+                    .insert(key.clone(), (Arc::clone(pod), Arc::clone(&node)));
+                return Decision::Bind {
+                    pod: key,
+                    uid,
+                    node: node.to_string(),
+                };
             }
             Err(refusals) => refusals,
         };
@@ -330,18 +400,29 @@ impl Scheduler {
             Preemption::Hopeless(why) => {
                 message = format!("{message} {why}");
                 if is_ordinary {
-                    self.hopeless = Some((Arc::clone(pod), self.cluster.version(), message.clone()));
+                    self.hopeless =
+                        Some((Arc::clone(pod), self.cluster.version(), message.clone()));
                 }
                 // It keeps the node that it was promised while the victims go.
-                (Some(pod.nominated_node.clone()).filter(|node| !node.is_empty()), Vec::new())
+                (
+                    Some(pod.nominated_node.clone()).filter(|node| !node.is_empty()),
+                    Vec::new(),
+                )
             }
         };
         self.put_aside(pod);
-        Decision::Unschedulable { pod: key, uid, message, nominated, victims }
+        Decision::Unschedulable {
+            pod: key,
+            uid,
+            message,
+            nominated,
+            victims,
+        }
     }
 }
 
-/// Reads the fields of an object that placement needs. One whose reading panics counts as absent: nothing was changed by then.
+/// Reads the fields of an object that placement needs. One whose reading panics counts as absent:
+/// nothing was changed by then.
 fn read<T>(object: &Object, read: impl FnOnce() -> Option<T>) -> Option<T> {
     caught(read).unwrap_or_else(|panic| {
         tracing::error!(key = %object.key(), panic, "the scheduler cannot read an object, and goes on without it");

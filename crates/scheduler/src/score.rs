@@ -15,33 +15,56 @@ const LEAST_ALLOCATED: i64 = 1;
 const BALANCED_ALLOCATION: i64 = 1;
 const SPREAD: i64 = 2;
 const POD_AFFINITY: i64 = 2;
-/// Where pods of one controller are spread by default: over nodes with a skew of 3, over zones with one of 5.
-const DEFAULT_TOPOLOGIES: [(&str, i64); 2] = [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
+/// Where pods of one controller are spread by default: over nodes with a skew of 3, over zones with
+/// one of 5.
+const DEFAULT_TOPOLOGIES: [(&str, i64); 2] = [
+    ("kubernetes.io/hostname", 3),
+    ("topology.kubernetes.io/zone", 5),
+];
 
 /// The score of each node, in their order.
 pub(crate) fn scores(pod: &PodInfo, around: &Surroundings, nodes: &[&Node]) -> Vec<i64> {
     let mut totals: Vec<i64> = nodes
         .iter()
-        .map(|node| LEAST_ALLOCATED * least_allocated(pod, node) + BALANCED_ALLOCATION * balanced(pod, node))
+        .map(|node| {
+            LEAST_ALLOCATED * least_allocated(pod, node) + BALANCED_ALLOCATION * balanced(pod, node)
+        })
         .collect();
     let mut add = |weight: i64, scores: Vec<i64>| {
         for (total, score) in totals.iter_mut().zip(scores) {
             *total += weight * score;
         }
     };
-    if nodes.iter().any(|node| node.spec.taints.iter().any(|taint| taint.effect == "PreferNoSchedule")) {
-        add(TAINT_TOLERATION, fewest(nodes.iter().map(|node| untolerated(pod, node)).collect()));
+    if nodes.iter().any(|node| {
+        node.spec
+            .taints
+            .iter()
+            .any(|taint| taint.effect == "PreferNoSchedule")
+    }) {
+        add(
+            TAINT_TOLERATION,
+            fewest(nodes.iter().map(|node| untolerated(pod, node)).collect()),
+        );
     }
     if !pod.preferred_nodes.is_empty() {
-        add(NODE_AFFINITY, most(nodes.iter().map(|node| preference(pod, node)).collect()));
+        add(
+            NODE_AFFINITY,
+            most(nodes.iter().map(|node| preference(pod, node)).collect()),
+        );
     }
     if pod.spread.iter().any(|constraint| !constraint.required) {
-        add(SPREAD, fewest(nodes.iter().map(|node| crowd(pod, around, node)).collect()));
+        add(
+            SPREAD,
+            fewest(nodes.iter().map(|node| crowd(pod, around, node)).collect()),
+        );
     } else if pod.spread.is_empty() && pod.owner.is_some() {
         add(SPREAD, fewest(siblings(pod, nodes)));
     }
     if !around.preferred.is_empty() {
-        add(POD_AFFINITY, between(nodes.iter().map(|node| around.preferred.at(node)).collect()));
+        add(
+            POD_AFFINITY,
+            between(nodes.iter().map(|node| around.preferred.at(node)).collect()),
+        );
     }
     totals
 }
@@ -67,30 +90,59 @@ fn least_allocated(pod: &PodInfo, node: &Node) -> i64 {
 }
 
 fn balanced(pod: &PodInfo, node: &Node) -> i64 {
-    let share = |all: i64, taken: i64| if all <= 0 { 1.0 } else { (taken as f64 / all as f64).min(1.0) };
-    let cpu = share(node.spec.allocatable.milli_cpu, node.requested.milli_cpu.saturating_add(pod.requests.milli_cpu));
-    let memory = share(node.spec.allocatable.memory, node.requested.memory.saturating_add(pod.requests.memory));
+    let share = |all: i64, taken: i64| {
+        if all <= 0 {
+            1.0
+        } else {
+            (taken as f64 / all as f64).min(1.0)
+        }
+    };
+    let cpu = share(
+        node.spec.allocatable.milli_cpu,
+        node.requested
+            .milli_cpu
+            .saturating_add(pod.requests.milli_cpu),
+    );
+    let memory = share(
+        node.spec.allocatable.memory,
+        node.requested.memory.saturating_add(pod.requests.memory),
+    );
     ((1.0 - (cpu - memory).abs() / 2.0) * MAX as f64) as i64
 }
 
 /// How many taints with the effect `PreferNoSchedule` the pod does not tolerate.
 pub(crate) fn untolerated(pod: &PodInfo, node: &Node) -> i64 {
-    let soft = node.spec.taints.iter().filter(|taint| taint.effect == "PreferNoSchedule");
-    soft.filter(|taint| !taint.is_tolerated(&pod.tolerations)).count() as i64
+    let soft = node
+        .spec
+        .taints
+        .iter()
+        .filter(|taint| taint.effect == "PreferNoSchedule");
+    soft.filter(|taint| !taint.is_tolerated(&pod.tolerations))
+        .count() as i64
 }
 
 fn preference(pod: &PodInfo, node: &Node) -> i64 {
-    let matching = pod.preferred_nodes.iter().filter(|(_, term)| term.matches(&node.name, &node.spec.labels));
+    let matching = pod
+        .preferred_nodes
+        .iter()
+        .filter(|(_, term)| term.matches(&node.name, &node.spec.labels));
     matching.map(|(weight, _)| weight).sum()
 }
 
-/// How many pods that the constraints select are where this node is; domains with many nodes weigh more.
+/// How many pods that the constraints select are where this node is; domains with many nodes weigh
+/// more.
 fn crowd(pod: &PodInfo, around: &Surroundings, node: &Node) -> i64 {
-    let soft = pod.spread.iter().zip(&around.spread).filter(|(constraint, _)| !constraint.required);
+    let soft = pod
+        .spread
+        .iter()
+        .zip(&around.spread)
+        .filter(|(constraint, _)| !constraint.required);
     let parts = soft.map(|(constraint, counts)| {
         let value = node.spec.labels.get(&constraint.topology_key);
         // A node outside the topology is the worst of all.
-        let here = value.map_or(i64::from(i32::MAX), |value| counts.counts.get(value).copied().unwrap_or(0));
+        let here = value.map_or(i64::from(i32::MAX), |value| {
+            counts.counts.get(value).copied().unwrap_or(0)
+        });
         weigh(here, weight_of(counts.counts.len()), constraint.max_skew)
     });
     parts.sum()
@@ -112,7 +164,13 @@ pub(crate) fn default_domains(labels: &Labels) -> [Option<NameKey>; 2] {
 
 /// The default spread: how many pods of the same controller are where each node is.
 fn siblings(pod: &PodInfo, nodes: &[&Node]) -> Vec<i64> {
-    let here = |node: &Node| pod.owner.as_ref().and_then(|owner| node.by_owner.get(owner)).copied().unwrap_or(0);
+    let here = |node: &Node| {
+        pod.owner
+            .as_ref()
+            .and_then(|owner| node.by_owner.get(owner))
+            .copied()
+            .unwrap_or(0)
+    };
     let mut sums = vec![0; nodes.len()];
     for (topology, (_, max_skew)) in DEFAULT_TOPOLOGIES.into_iter().enumerate() {
         let mut members: Vec<(&NameKey, usize)> = nodes
@@ -124,7 +182,11 @@ fn siblings(pod: &PodInfo, nodes: &[&Node]) -> Vec<i64> {
         let domains: Vec<_> = members.chunk_by(|a, b| a.0 == b.0).collect();
         let weight = weight_of(domains.len());
         for domain in domains {
-            let score = weigh(domain.iter().map(|(_, at)| here(nodes[*at])).sum(), weight, max_skew);
+            let score = weigh(
+                domain.iter().map(|(_, at)| here(nodes[*at])).sum(),
+                weight,
+                max_skew,
+            );
             for (_, at) in domain {
                 sums[*at] += score;
             }
@@ -136,19 +198,40 @@ fn siblings(pod: &PodInfo, nodes: &[&Node]) -> Vec<i64> {
 /// The most gets 100, none gets 0.
 fn most(values: Vec<i64>) -> Vec<i64> {
     let max = values.iter().copied().max().unwrap_or(0);
-    values.into_iter().map(|value| if max <= 0 { 0 } else { value * MAX / max }).collect()
+    values
+        .into_iter()
+        .map(|value| if max <= 0 { 0 } else { value * MAX / max })
+        .collect()
 }
 
 /// The fewest get the most: `100 * (max + min - value) / max`.
 fn fewest(values: Vec<i64>) -> Vec<i64> {
     let max = values.iter().copied().max().unwrap_or(0);
     let min = values.iter().copied().min().unwrap_or(0);
-    values.into_iter().map(|value| if max <= 0 { MAX } else { MAX * (max + min - value) / max }).collect()
+    values
+        .into_iter()
+        .map(|value| {
+            if max <= 0 {
+                MAX
+            } else {
+                MAX * (max + min - value) / max
+            }
+        })
+        .collect()
 }
 
 /// The most gets 100, the least 0.
 fn between(values: Vec<i64>) -> Vec<i64> {
     let max = values.iter().copied().max().unwrap_or(0);
     let min = values.iter().copied().min().unwrap_or(0);
-    values.into_iter().map(|value| if max == min { 0 } else { (value - min) * MAX / (max - min) }).collect()
+    values
+        .into_iter()
+        .map(|value| {
+            if max == min {
+                0
+            } else {
+                (value - min) * MAX / (max - min)
+            }
+        })
+        .collect()
 }

@@ -30,7 +30,12 @@ impl PodTerm {
         }
         let mut selector = selector(term.label_selector());
         same_labels(&mut selector, term.match_label_keys(), Operator::In, labels);
-        same_labels(&mut selector, term.mismatch_label_keys(), Operator::NotIn, labels);
+        same_labels(
+            &mut selector,
+            term.mismatch_label_keys(),
+            Operator::NotIn,
+            labels,
+        );
         Self {
             selector,
             namespaces,
@@ -48,11 +53,12 @@ impl PodTerm {
     ) -> bool {
         let none = Labels::new();
         let by_selector = || {
-            self.namespace_selector
-                .as_ref()
-                .is_some_and(|selector| selector.matches(namespace_labels(namespace).unwrap_or(&none)))
+            self.namespace_selector.as_ref().is_some_and(|selector| {
+                selector.matches(namespace_labels(namespace).unwrap_or(&none))
+            })
         };
-        (self.namespaces.iter().any(|own| own == namespace) || by_selector()) && self.selector.matches(labels)
+        (self.namespaces.iter().any(|own| own == namespace) || by_selector())
+            && self.selector.matches(labels)
     }
 }
 
@@ -74,7 +80,12 @@ pub(crate) struct Spread {
 impl Spread {
     pub(crate) fn of(constraint: TopologySpreadConstraint<'_>, labels: &Labels) -> Self {
         let mut selector = selector(constraint.label_selector());
-        same_labels(&mut selector, constraint.match_label_keys(), Operator::In, labels);
+        same_labels(
+            &mut selector,
+            constraint.match_label_keys(),
+            Operator::In,
+            labels,
+        );
         Self {
             max_skew: constraint.max_skew().max(1),
             min_domains: constraint.min_domains().map_or(1, |n| n as usize),
@@ -92,10 +103,19 @@ fn selector(value: &Value) -> LabelSelector {
 }
 
 /// `matchLabelKeys`: the pod's own values of these labels are added to the selector.
-fn same_labels(selector: &mut LabelSelector, keys: List<'_, &str>, operator: Operator, labels: &Labels) {
+fn same_labels(
+    selector: &mut LabelSelector,
+    keys: List<'_, &str>,
+    operator: Operator,
+    labels: &Labels,
+) {
     for key in keys {
         if let Some(value) = labels.get(key) {
-            selector.requirements.push(Requirement { key: key.to_owned(), operator, values: vec![value.clone()] });
+            selector.requirements.push(Requirement {
+                key: key.to_owned(),
+                operator,
+                values: vec![value.clone()],
+            });
         }
     }
 }

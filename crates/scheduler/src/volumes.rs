@@ -1,6 +1,8 @@
-//! The nodes that a pod's claims allow, and the writes that tie its unbound claims to the chosen node.
+//! The nodes that a pod's claims allow, and the writes that tie its unbound claims to the chosen
+//! node.
 //!
-//! Claims and volumes are read from the view at each decision, so a pod without claims costs nothing.
+//! Claims and volumes are read from the view at each decision, so a pod without claims costs
+//! nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -55,13 +57,20 @@ struct Open {
 
 impl Volume {
     fn of(stored: Decoded) -> Self {
-        let required = PersistentVolume(&stored.1).spec().node_affinity().required();
+        let required = PersistentVolume(&stored.1)
+            .spec()
+            .node_affinity()
+            .required();
         let terms = required.node_selector_terms().map(NodeTerm::of).collect();
         Self { stored, terms }
     }
 
     fn is_at(&self, node: &Node) -> bool {
-        self.terms.is_empty() || self.terms.iter().any(|term| term.matches(&node.name, &node.spec.labels))
+        self.terms.is_empty()
+            || self
+                .terms
+                .iter()
+                .any(|term| term.matches(&node.name, &node.spec.labels))
     }
 }
 
@@ -77,13 +86,18 @@ impl Volumes {
         pod: &PodInfo,
         taken: &dyn Fn(&ObjectKey) -> bool,
     ) -> Result<Self, String> {
-        let decoded = |object: &Arc<Object>| Some((Arc::clone(object), view.decode::<Value>(object)?));
-        let reserved_for = |claim: &str| view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, claim).filter_map(decoded);
+        let decoded =
+            |object: &Arc<Object>| Some((Arc::clone(object), view.decode::<Value>(object)?));
+        let reserved_for = |claim: &str| {
+            view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, claim)
+                .filter_map(decoded)
+        };
         let mut volumes = Self::default();
         for key in &pod.claims {
             let name = &key.name;
             let found = view.object(key).and_then(decoded);
-            let (object, value) = found.ok_or_else(|| format!("persistentvolumeclaim {name:?} not found"))?;
+            let (object, value) =
+                found.ok_or_else(|| format!("persistentvolumeclaim {name:?} not found"))?;
             let claim = PersistentVolumeClaim(&value);
             check_use(view, cluster, pod, &object, claim)
                 .map_err(|why| format!("persistentvolumeclaim {name:?} {why}"))?;
@@ -107,8 +121,15 @@ impl Volumes {
                 .filter(|class| named.is_none() && StorageClass(class).waits_for_consumer());
             let class = class.ok_or("pod has unbound immediate PersistentVolumeClaims")?;
             let free = reserved_for("").filter(|(volume, _)| !taken(volume.key()));
-            let offers = storage::offers(claim, free).into_iter().map(Volume::of).collect();
-            volumes.open.push(Open { claim: (object, value), class, offers });
+            let offers = storage::offers(claim, free)
+                .into_iter()
+                .map(Volume::of)
+                .collect();
+            volumes.open.push(Open {
+                claim: (object, value),
+                class,
+                offers,
+            });
             volumes.pending = Some(Arc::clone(name));
         }
         Ok(volumes)
@@ -119,14 +140,22 @@ impl Volumes {
         if !self.fixed.iter().all(|(_, volume)| volume.is_at(node)) {
             return Some(Refusal::for_good(AFFINITY));
         }
-        self.patches(node).is_none().then(|| Refusal::for_good(NO_VOLUME))
+        self.patches(node)
+            .is_none()
+            .then(|| Refusal::for_good(NO_VOLUME))
     }
 
-    /// The writes that give each open claim a volume on this node; `None` where one cannot have any.
+    /// The writes that give each open claim a volume on this node; `None` where one cannot have
+    /// any.
     pub(crate) fn patches(&self, node: &Node) -> Option<Patches> {
         let mut patches = Patches::new();
         let mut chosen = BTreeSet::new();
-        for Open { claim: (object, claim), class, offers } in &self.open {
+        for Open {
+            claim: (object, claim),
+            class,
+            offers,
+        } in &self.open
+        {
             let claim = PersistentVolumeClaim(claim);
             let class = StorageClass(class);
             match claim.metadata().annotations().get(SELECTED_NODE) {
@@ -138,11 +167,19 @@ impl Volumes {
                 .iter()
                 .find(|offer| offer.is_at(node) && chosen.insert(offer.stored.0.key()))
             {
-                Some(Volume { stored: (stored, volume), .. }) => (stored, PersistentVolume(volume).reservation(claim)),
-                None if class.provisioner() == NO_PROVISIONER || !class.allows(&node.spec.labels) => {
+                Some(Volume {
+                    stored: (stored, volume),
+                    ..
+                }) => (stored, PersistentVolume(volume).reservation(claim)),
+                None if class.provisioner() == NO_PROVISIONER
+                    || !class.allows(&node.spec.labels) =>
+                {
                     return None;
                 }
-                None => (object, json!({"metadata": {"annotations": {SELECTED_NODE: &*node.name}}})),
+                None => (
+                    object,
+                    json!({"metadata": {"annotations": {SELECTED_NODE: &*node.name}}}),
+                ),
             };
             patch["metadata"]["resourceVersion"] = target.revision().to_string().into();
             patches.push((target.key().clone(), patch));
@@ -150,14 +187,23 @@ impl Volumes {
         Some(patches)
     }
 
-    /// The sentence for a pod that waits because the node of one of its local volumes takes no pods.
+    /// The sentence for a pod that waits because the node of one of its local volumes takes no
+    /// pods.
     pub(crate) fn absence(&self, cluster: &ClusterView) -> Option<String> {
         const AWAY: [&str; 2] = [NOT_READY, UNREACHABLE];
         self.fixed.iter().find_map(|(claim, volume)| {
             let name = PersistentVolume(&volume.stored.1).local_node()?;
             let state = match cluster.node(name) {
                 None => "no longer in the cluster",
-                Some(node) if node.spec.taints.iter().any(|taint| AWAY.contains(&taint.key.as_str())) => "not ready",
+                Some(node)
+                    if node
+                        .spec
+                        .taints
+                        .iter()
+                        .any(|taint| AWAY.contains(&taint.key.as_str())) =>
+                {
+                    "not ready"
+                }
                 Some(node) if node.spec.unschedulable => "cordoned",
                 Some(_) => return None,
             };
@@ -180,21 +226,37 @@ fn check_use(
         return Err("is being deleted".into());
     }
     if claim.status().phase() == "Lost" {
-        return Err(format!("bound to non-existent persistentvolume {:?}", claim.spec().volume_name()));
+        return Err(format!(
+            "bound to non-existent persistentvolume {:?}",
+            claim.spec().volume_name()
+        ));
     }
     let is_ephemeral = |volume: typed::Volume<'_>| {
-        volume.ephemeral().exists() && storage::claim_name(&pod.key.name, volume).as_deref() == Some(&*key.name)
+        volume.ephemeral().exists()
+            && storage::claim_name(&pod.key.name, volume).as_deref() == Some(&*key.name)
     };
     if key.name.starts_with(&*pod.key.name)
-        && metadata.controller().is_none_or(|owner| owner.uid != pod.uid)
-        && view.typed::<Value>(&pod.key).is_some_and(|pod| Pod(&pod).spec().volumes().any(is_ephemeral))
+        && metadata
+            .controller()
+            .is_none_or(|owner| owner.uid != pod.uid)
+        && view
+            .typed::<Value>(&pod.key)
+            .is_some_and(|pod| Pod(&pod).spec().volumes().any(is_ephemeral))
     {
         return Err("was not created for this pod's ephemeral volume".into());
     }
-    if claim.spec().access_modes().any(|mode| mode == "ReadWriteOncePod")
-        && let Some((_, other)) = cluster.placed().find(|(_, other)| other.claims.contains(key))
+    if claim
+        .spec()
+        .access_modes()
+        .any(|mode| mode == "ReadWriteOncePod")
+        && let Some((_, other)) = cluster
+            .placed()
+            .find(|(_, other)| other.claims.contains(key))
     {
-        return Err(format!("has the access mode ReadWriteOncePod, and pod {:?} uses it", other.key.name));
+        return Err(format!(
+            "has the access mode ReadWriteOncePod, and pod {:?} uses it",
+            other.key.name
+        ));
     }
     Ok(())
 }

@@ -39,7 +39,13 @@ impl Builder {
             trace_lines: trace::LINES,
             mutation: None,
         };
-        Builder { settings, nodes: 0, fake_nodes: 0, scripts: Vec::new(), replay: None }
+        Builder {
+            settings,
+            nodes: 0,
+            fake_nodes: 0,
+            scripts: Vec::new(),
+            replay: None,
+        }
     }
 
     /// Adds nodes of four cores, `node-1` and on: their pods follow the scripts.
@@ -48,7 +54,8 @@ impl Builder {
         self
     }
 
-    /// Adds large fake nodes, `fake-0` and on. The leader runs them, as in production, so they follow no scripts and have no faults of their own.
+    /// Adds large fake nodes, `fake-0` and on. The leader runs them, as in production, so they
+    /// follow no scripts and have no faults of their own.
     pub fn fake_nodes(mut self, nodes: usize) -> Self {
         self.fake_nodes = nodes;
         self
@@ -60,7 +67,8 @@ impl Builder {
         self
     }
 
-    /// How containers of an image behave; without a script they run, are ready at once, and end when asked.
+    /// How containers of an image behave; without a script they run, are ready at once, and end
+    /// when asked.
     pub fn script(mut self, image: &str, script: Script) -> Self {
         self.scripts.push((image.to_owned(), script));
         self
@@ -122,24 +130,36 @@ impl Builder {
             cluster.world.script(&image, script);
         }
         cluster.run_until(|cluster| {
-            let has =
-                |resource, namespace, name| cluster.view().object(&ObjectKey::new(resource, namespace, name)).is_some();
+            let has = |resource, namespace, name| {
+                cluster
+                    .view()
+                    .object(&ObjectKey::new(resource, namespace, name))
+                    .is_some()
+            };
             has(NAMESPACES, "", "default") && has(SERVICES, "default", "kubernetes")
         });
         for index in 1..=self.nodes {
             let mut config = NodeConfig::new(format!("node-{index}"));
-            config.capacity = Capacity { cpu_millis: 4_000, memory: 8 << 30, pods: 110 };
+            config.capacity = Capacity {
+                cpu_millis: 4_000,
+                memory: 8 << 30,
+                pods: 110,
+            };
             config.pretends_volumes = true;
             // A client cannot attach to a simulated container.
             config.runtimes.values_mut().for_each(|runtime| {
-                runtime.features.retain(|own| !matches!(own, RuntimeFeature::Input | RuntimeFeature::Terminal));
+                runtime
+                    .features
+                    .retain(|own| !matches!(own, RuntimeFeature::Input | RuntimeFeature::Terminal));
             });
             cluster.register(&config);
             cluster.world.add_node(config);
         }
         for index in 0..self.fake_nodes {
             let mut config = NodeConfig::new(format!("fake-{index}"));
-            config.annotations.insert("kwok.x-k8s.io/node".into(), "fake".into());
+            config
+                .annotations
+                .insert("kwok.x-k8s.io/node".into(), "fake".into());
             cluster.register(&config);
         }
         cluster.run_until_idle();
@@ -155,8 +175,9 @@ impl TestCluster {
             "kind": "Node", "apiVersion": "v1",
             "metadata": {"name": config.name, "labels": config.labels, "annotations": config.annotations},
         });
-        let response =
-            self.request(Request::new(Method::Post, "/api/v1/nodes", UserInfo::node(&config.name)).json(node));
+        let response = self.request(
+            Request::new(Method::Post, "/api/v1/nodes", UserInfo::node(&config.name)).json(node),
+        );
         assert!(response.is_success(), "{:?}", response.failure());
     }
 }

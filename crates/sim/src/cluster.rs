@@ -14,13 +14,15 @@ use crate::history::{Access, History, Outcome, Ticket};
 use crate::world::{Flow, Origin, World};
 use crate::{Builder, Class, Script, manifest, render};
 
-/// How often [`TestCluster::apply`] repeats a request that got no answer, or that a member without a majority refused.
+/// How often [`TestCluster::apply`] repeats a request that got no answer, or that a member without
+/// a majority refused.
 const APPLY_RETRIES: usize = 5;
 /// Events after which a run that was to end is not going to.
 const STEPS_MAX: u64 = 20_000_000;
 /// The longest that [`TestCluster::run_until`] lets time pass.
 const RUN_MAX: Duration = Duration::from_hours(24);
-/// How long nothing is written before a cluster counts as being at rest: longer than the waits after conflicts.
+/// How long nothing is written before a cluster counts as being at rest: longer than the waits
+/// after conflicts.
 const QUIET: Duration = Duration::from_secs(5);
 /// How long a client waits for an answer.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(12);
@@ -38,7 +40,8 @@ pub enum Propagation {
     Orphan,
 }
 
-/// A cluster under virtual time. When a test fails, its seed and the command that replays it are printed.
+/// A cluster under virtual time. When a test fails, its seed and the command that replays it are
+/// printed.
 pub struct TestCluster {
     pub(crate) world: World,
     replay: Option<String>,
@@ -71,14 +74,20 @@ impl TestCluster {
 
     // Time.
 
-    /// Completes all work in flight, so that only timers remain. This takes the milliseconds that disks and the network take.
+    /// Completes all work in flight, so that only timers remain. This takes the milliseconds that
+    /// disks and the network take.
     #[track_caller]
     pub fn run_until_idle(&mut self) {
         let start = self.world.steps;
         while !self.world.is_idle() {
-            let Some(due) = self.world.next_due() else { break };
+            let Some(due) = self.world.next_due() else {
+                break;
+            };
             self.world.step(due);
-            assert!(self.world.steps - start < STEPS_MAX, "the cluster does not become idle");
+            assert!(
+                self.world.steps - start < STEPS_MAX,
+                "the cluster does not become idle"
+            );
         }
     }
 
@@ -95,7 +104,10 @@ impl TestCluster {
         let start = self.world.steps;
         let until = self.world.now.mono + duration;
         while self.world.step(until) {
-            assert!(self.world.steps - start < STEPS_MAX, "more events than time can bring");
+            assert!(
+                self.world.steps - start < STEPS_MAX,
+                "more events than time can bring"
+            );
         }
         self.world.pass_to(until);
     }
@@ -103,7 +115,9 @@ impl TestCluster {
     /// Runs a number of events, and stops with work still in flight.
     pub fn advance_events(&mut self, events: u64) {
         for _ in 0..events {
-            let Some(due) = self.world.next_due() else { break };
+            let Some(due) = self.world.next_due() else {
+                break;
+            };
             self.world.step(due);
         }
     }
@@ -128,12 +142,19 @@ impl TestCluster {
         let start = self.world.steps;
         let until = self.world.now.mono + most;
         while !reached(self) {
-            assert!(self.world.step(until), "nothing is left to happen within {most:?}");
-            assert!(self.world.steps - start < STEPS_MAX, "it does not come to that");
+            assert!(
+                self.world.step(until),
+                "nothing is left to happen within {most:?}"
+            );
+            assert!(
+                self.world.steps - start < STEPS_MAX,
+                "it does not come to that"
+            );
         }
     }
 
-    /// Runs until every Deployment is complete, no deletion is pending and writes have stopped. Then checks the invariants at rest.
+    /// Runs until every Deployment is complete, no deletion is pending and writes have stopped.
+    /// Then checks the invariants at rest.
     ///
     /// # Panics
     ///
@@ -143,7 +164,11 @@ impl TestCluster {
         let until = self.world.now.mono + CONVERGE_MAX;
         let mut quiet = (self.view().revision(), self.world.now.mono);
         while !render::is_converged(self.view()) || self.world.now.mono < quiet.1 + QUIET {
-            assert!(self.world.now.mono < until, "the cluster does not converge:\n{}", render::pods(self.view(), None));
+            assert!(
+                self.world.now.mono < until,
+                "the cluster does not converge:\n{}",
+                render::pods(self.view(), None)
+            );
             self.advance(Duration::from_secs(1));
             if self.view().revision() != quiet.0 {
                 quiet = (self.view().revision(), self.world.now.mono);
@@ -169,9 +194,9 @@ impl TestCluster {
 
     // Requests.
 
-    /// Applies YAML as `kubectl apply --server-side` does, or lines such as `deployment/web replicas=3 image=x`. A
-    /// line changes only the named fields of an existing object. Waits only until the names of a CustomResourceDefinition
-    /// are accepted or refused.
+    /// Applies YAML as `kubectl apply --server-side` does, or lines such as
+    /// `deployment/web replicas=3 image=x`. A line changes only the named fields of an existing
+    /// object. Waits only until the names of a CustomResourceDefinition are accepted or refused.
     ///
     /// # Panics
     ///
@@ -183,9 +208,12 @@ impl TestCluster {
             let method = request.method;
             let path = request.path.clone();
             let mut response = self.answer(request.clone());
-            // A member notices a moment late that its majority is back, and an election can lose a write. So a user tries again.
+            // A member notices a moment late that its majority is back, and an election can lose a
+            // write. So a user tries again.
             let lacks_majority = |response: &Response| {
-                response.failure().is_some_and(|status| status.message.starts_with("no majority"))
+                response
+                    .failure()
+                    .is_some_and(|status| status.message.starts_with("no majority"))
             };
             for _ in 0..APPLY_RETRIES {
                 if response.as_ref().is_none_or(lacks_majority) {
@@ -196,7 +224,9 @@ impl TestCluster {
             if let Some(status) = response.expect("no attempt got an answer").failure() {
                 panic!("{method:?} {path}: {}", status.message);
             }
-            if let Some(name) = path.strip_prefix("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/") {
+            if let Some(name) =
+                path.strip_prefix("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/")
+            {
                 self.run_until(|cluster| {
                     cluster
                         .view()
@@ -208,17 +238,25 @@ impl TestCluster {
         }
     }
 
-    /// The same through a member, without waiting: whether it is answered or refused is in [`Self::history`].
+    /// The same through a member, without waiting: whether it is answered or refused is in
+    /// [`Self::history`].
     #[track_caller]
     pub fn apply_via(&mut self, member: MemberId, lines: &str) -> Vec<Ticket> {
         let m = self.world.index_of(member);
         let objects = manifest::objects(lines).into_iter();
-        objects.map(|object| self.submit_to(m, manifest::request(self.view(), object), None)).collect()
+        objects
+            .map(|object| self.submit_to(m, manifest::request(self.view(), object), None))
+            .collect()
     }
 
     /// Deletes an object through a member, without waiting.
     #[track_caller]
-    pub fn delete_via(&mut self, member: MemberId, object: &str, propagation: Propagation) -> Ticket {
+    pub fn delete_via(
+        &mut self,
+        member: MemberId,
+        object: &str,
+        propagation: Propagation,
+    ) -> Ticket {
         let m = self.world.index_of(member);
         self.submit_to(m, deletion(self.view(), object, propagation), None)
     }
@@ -230,7 +268,8 @@ impl TestCluster {
     /// When the member crashes meanwhile: [`Self::submit`] is for that.
     #[track_caller]
     pub fn request(&mut self, request: Request) -> Response {
-        self.answer(request).expect("the member crashed before it answered")
+        self.answer(request)
+            .expect("the member crashed before it answered")
     }
 
     /// `None`: the request's outcome is unknown.
@@ -266,11 +305,16 @@ impl TestCluster {
         if request.user == UserInfo::default() {
             request.user = UserInfo::admin("admin");
         }
-        let ticket = self.world.history.begin(self.world.now.mono, request.method, &request.path, register);
+        let ticket =
+            self.world
+                .history
+                .begin(self.world.now.mono, request.method, &request.path, register);
         let flow = Flow::new(Origin::Test(ticket), None, request).via(member);
-        self.world.schedule(Duration::ZERO, crate::world::Event::Arrive(Box::new(flow)));
+        self.world
+            .schedule(Duration::ZERO, crate::world::Event::Arrive(Box::new(flow)));
         if self.world.members.len() > 1 {
-            self.world.schedule(CLIENT_PATIENCE, crate::world::Event::GiveUp { ticket });
+            self.world
+                .schedule(CLIENT_PATIENCE, crate::world::Event::GiveUp { ticket });
         }
         ticket
     }
@@ -288,12 +332,15 @@ impl TestCluster {
         }
     }
 
-    /// A client follows a resource from now on, in one namespace or in all. It lists, then runs watches one after the other, each
-    /// through any member. It must hear of every change once.
+    /// A client follows a resource from now on, in one namespace or in all. It lists, then runs
+    /// watches one after the other, each through any member. It must hear of every change once.
     #[track_caller]
     pub fn follow(&mut self, resource: &str, namespace: Option<&str>) {
         let resource = manifest::resource(self.view(), resource);
-        let everywhere = Resource { namespaced: resource.namespaced && namespace.is_some(), ..resource.clone() };
+        let everywhere = Resource {
+            namespaced: resource.namespaced && namespace.is_some(),
+            ..resource.clone()
+        };
         self.world.follow(
             &resource,
             everywhere.path(namespace.unwrap_or_default(), ""),
@@ -308,7 +355,12 @@ impl TestCluster {
     /// When that takes more than a minute.
     #[track_caller]
     pub fn run_until_told(&mut self) {
-        let changes: Vec<usize> = self.world.followers.iter().map(|follower| follower.topic.len()).collect();
+        let changes: Vec<usize> = self
+            .world
+            .followers
+            .iter()
+            .map(|follower| follower.topic.len())
+            .collect();
         for _ in 0..120 {
             let mut all = self.world.followers.iter().zip(&changes);
             if all.all(|(follower, changes)| follower.cursor.has_heard(*changes)) {
@@ -333,19 +385,25 @@ impl TestCluster {
     #[track_caller]
     pub fn get(&self, object: &str) -> Option<Value> {
         let (resource, key) = find(self.view(), object);
-        self.view().object(&key).map(|object| object.value(Some(&resource.gvk)))
+        self.view()
+            .object(&key)
+            .map(|object| object.value(Some(&resource.gvk)))
     }
 
     /// The objects of a resource in every namespace, in the order of their names.
     #[track_caller]
     pub fn list(&self, resource: &str) -> Vec<Value> {
         let resource = manifest::resource(self.view(), resource);
-        self.view().list(&resource.group_resource, None).map(|object| object.value(Some(&resource.gvk))).collect()
+        self.view()
+            .list(&resource.group_resource, None)
+            .map(|object| object.value(Some(&resource.gvk)))
+            .collect()
     }
 
     // Faults.
 
-    /// Kills the first member's process: unsynced writes may be lost, requests under way have no known outcome.
+    /// Kills the first member's process: unsynced writes may be lost, requests under way have no
+    /// known outcome.
     pub fn crash_member(&mut self) {
         self.world.crash_member(0);
     }
@@ -391,19 +449,32 @@ impl TestCluster {
 
     /// The nodes whose process runs.
     pub fn running_nodes(&self) -> Vec<String> {
-        self.world.nodes.iter().filter(|(_, simulated)| simulated.is_running()).map(|(name, _)| name.clone()).collect()
+        self.world
+            .nodes
+            .iter()
+            .filter(|(_, simulated)| simulated.is_running())
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// How many containers run on a node.
     #[track_caller]
     pub fn running_containers(&mut self, node: &str) -> usize {
-        let fake = self.world.members.iter().find_map(|member| member.fake_nodes.as_ref()?.fake_containers(node));
+        let fake = self
+            .world
+            .members
+            .iter()
+            .find_map(|member| member.fake_nodes.as_ref()?.fake_containers(node));
         fake.unwrap_or_else(|| self.world.node_mut(node).running())
     }
 
-    /// A line for each container that runs anywhere: its node, its pod's name and uid, its instance.
+    /// A line for each container that runs anywhere: its node, its pod's name and uid, its
+    /// instance.
     pub fn show_containers(&self) -> String {
-        self.world.timelines.running().fold(String::new(), |text, line| text + &line + "\n")
+        self.world
+            .timelines
+            .running()
+            .fold(String::new(), |text, line| text + &line + "\n")
     }
 
     /// Says how containers of an image behave from now on.
@@ -411,20 +482,23 @@ impl TestCluster {
         self.world.script(image, script);
     }
 
-    /// Says how the webhook of this name answers from now on. A webhook without a script cannot be reached.
+    /// Says how the webhook of this name answers from now on. A webhook without a script cannot be
+    /// reached.
     pub fn webhook(&mut self, name: &str, script: crate::WebhookScript) {
         self.world.webhooks.insert(name.to_owned(), script);
     }
 
-    /// A generator for the faults and the load of a test, drawn from the seed and apart from the world's own.
+    /// A generator for the faults and the load of a test, drawn from the seed and apart from the
+    /// world's own.
     pub fn rng(&self) -> Rng {
         Rng::seeded(self.world.seed() ^ 0x5eed_0f7e_5700)
     }
 
     // Compares the answer to a question with the expected text.
 
-    /// Compares a text about the cluster: `pod/web timeline` (starts and ends of its containers), `pod/web states` (its
-    /// status whenever it changed), `pod/web events`, `deployment/web conditions`, `deployment/web pods`, or `pods`.
+    /// Compares a text about the cluster: `pod/web timeline` (starts and ends of its containers),
+    /// `pod/web states` (its status whenever it changed), `pod/web events`,
+    /// `deployment/web conditions`, `deployment/web pods`, or `pods`.
     #[track_caller]
     pub fn check(&self, question: &str, expected: Expect) {
         expected.assert_eq(&self.show(question));
@@ -444,8 +518,18 @@ impl TestCluster {
         }
         let (_, key) = find(self.view(), object);
         match what {
-            "timeline" => self.world.timelines.pod(&key).map(render::timeline).unwrap_or_default(),
-            "states" => self.world.timelines.pod(&key).map(render::states).unwrap_or_default(),
+            "timeline" => self
+                .world
+                .timelines
+                .pod(&key)
+                .map(render::timeline)
+                .unwrap_or_default(),
+            "states" => self
+                .world
+                .timelines
+                .pod(&key)
+                .map(render::states)
+                .unwrap_or_default(),
             "events" => render::events(self.view(), &key),
             "conditions" => render::conditions(self.view(), &key),
             "pods" => render::pods(self.view(), Some(&key)),
@@ -459,7 +543,12 @@ impl TestCluster {
 fn deletion(view: &View, object: &str, propagation: Propagation) -> Request {
     let (resource, key) = find(view, object);
     let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "propagationPolicy": format!("{propagation:?}")});
-    Request::new(Method::Delete, resource.path(&key.namespace, &key.name), UserInfo::default()).json(options)
+    Request::new(
+        Method::Delete,
+        resource.path(&key.namespace, &key.name),
+        UserInfo::default(),
+    )
+    .json(options)
 }
 
 /// The resource and key of `pod/web` or `shop/pod/web`.
@@ -478,7 +567,10 @@ fn find(view: &View, object: &str) -> (Resource, ObjectKey) {
 }
 
 impl Drop for TestCluster {
-    #[expect(clippy::print_stderr, reason = "a failed test says how to see it fail again")]
+    #[expect(
+        clippy::print_stderr,
+        reason = "a failed test says how to see it fail again"
+    )]
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
@@ -491,6 +583,8 @@ impl Drop for TestCluster {
             return eprintln!("seed {seed}; replay with:\n{command}");
         }
         eprintln!("seed {seed}; replay with:");
-        eprintln!("CORACLE_SIM_SEED={seed} cargo test -p coracle-tests --test sim -- --exact {test}");
+        eprintln!(
+            "CORACLE_SIM_SEED={seed} cargo test -p coracle-tests --test sim -- --exact {test}"
+        );
     }
 }

@@ -11,7 +11,8 @@ use coracle_store::{Store, StoreOptions};
 use crate::Mutation;
 
 /// The shortest and longest write: a good solid state disk's, and a bad one's.
-pub(crate) const LATENCY: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(4));
+pub(crate) const LATENCY: (Duration, Duration) =
+    (Duration::from_micros(100), Duration::from_millis(4));
 
 /// How many batches a disk that lies keeps in its memory.
 const CACHED_MAX: usize = 12;
@@ -41,10 +42,20 @@ impl fmt::Debug for Disk {
         let ends = |entry: Option<&LogEntry>| entry.map(|entry| (entry.index, entry.term));
         let log = self.log.as_ref();
         f.debug_struct("Disk")
-            .field("entries", &log.map(|log| (ends(log.entries.first()), ends(log.entries.last()))))
+            .field(
+                "entries",
+                &log.map(|log| (ends(log.entries.first()), ends(log.entries.last()))),
+            )
             .field("hard_state", &log.map(|log| log.hard_state))
             .field("snapshot", &log.map(|log| log.snapshot.mark))
-            .field("snapshots", &self.snapshots.iter().map(|(index, _)| *index).collect::<Vec<_>>())
+            .field(
+                "snapshots",
+                &self
+                    .snapshots
+                    .iter()
+                    .map(|(index, _)| *index)
+                    .collect::<Vec<_>>(),
+            )
             .field("pending", &self.pending.len())
             .finish_non_exhaustive()
     }
@@ -78,7 +89,13 @@ impl Disk {
     }
 
     /// Takes a batch; returns when it is durable. Batches become durable in order.
-    pub(crate) fn write(&mut self, id: PersistId, batch: WalBatch, now: Instant, rng: &mut Rng) -> Instant {
+    pub(crate) fn write(
+        &mut self,
+        id: PersistId,
+        batch: WalBatch,
+        now: Instant,
+        rng: &mut Rng,
+    ) -> Instant {
         self.pending.push_back((id, batch));
         self.busy_until = self.busy_until.max(now) + self.latency(now, rng);
         self.busy_until
@@ -89,7 +106,11 @@ impl Disk {
         while let Some((_, batch)) = self.pending.pop_front_if(|(pending, _)| *pending <= id) {
             self.cached.push_back(batch);
         }
-        let lies = if self.mutation == Some(Mutation::SkippedFsync) { CACHED_MAX } else { 0 };
+        let lies = if self.mutation == Some(Mutation::SkippedFsync) {
+            CACHED_MAX
+        } else {
+            0
+        };
         while self.cached.len() > lies
             && let Some(batch) = self.cached.pop_front()
         {
@@ -97,7 +118,8 @@ impl Disk {
         }
     }
 
-    /// Keeps a snapshot; the log still says which one counts. As on a real disk, that one and all later ones stay.
+    /// Keeps a snapshot; the log still says which one counts. As on a real disk, that one and all
+    /// later ones stay.
     pub(crate) fn keep_snapshot(&mut self, index: u64, bytes: Vec<u8>) {
         let named = self.log.as_ref().map_or(0, |log| log.snapshot.mark.index);
         self.snapshots.retain(|(kept, _)| *kept != index);
@@ -118,11 +140,15 @@ impl Disk {
 
     /// The bytes of a snapshot that is kept.
     pub(crate) fn snapshot(&self, index: u64) -> Option<Vec<u8>> {
-        self.snapshots.iter().find(|(kept, _)| *kept == index).map(|(_, bytes)| bytes.clone())
+        self.snapshots
+            .iter()
+            .find(|(kept, _)| *kept == index)
+            .map(|(_, bytes)| bytes.clone())
     }
 
-    /// Cuts the power. Some prefix of the pending batches is written. The batch that was being written then is torn, and a log
-    /// takes it for not there; those behind it are lost. Returns how many are gone, the torn one among them.
+    /// Cuts the power. Some prefix of the pending batches is written. The batch that was being
+    /// written then is torn, and a log takes it for not there; those behind it are lost. Returns
+    /// how many are gone, the torn one among them.
     pub(crate) fn crash(&mut self, rng: &mut Rng) -> u64 {
         if !self.cached.is_empty() {
             self.pending.clear();
@@ -148,9 +174,13 @@ impl Disk {
         let log = self.log.clone()?;
         let index = log.snapshot.mark.index;
         let snapshot = self.snapshots.iter().find(|(saved, _)| *saved == index);
-        let store =
-            snapshot.map(|(_, bytes)| Store::restore(options.clone(), bytes).expect("the disk damages nothing"));
-        assert!(index == 0 || store.is_some(), "the log names a snapshot that was not kept");
+        let store = snapshot.map(|(_, bytes)| {
+            Store::restore(options.clone(), bytes).expect("the disk damages nothing")
+        });
+        assert!(
+            index == 0 || store.is_some(),
+            "the log names a snapshot that was not kept"
+        );
         Some((store, log))
     }
 
@@ -174,7 +204,10 @@ impl Disk {
     fn forget_vote(&mut self) {
         let Some(log) = &mut self.log else { return };
         log.hard_state.vote = 0;
-        let known = log.entries.last().map_or(log.snapshot.mark.term, |entry| entry.term);
+        let known = log
+            .entries
+            .last()
+            .map_or(log.snapshot.mark.term, |entry| entry.term);
         if known <= self.earlier_term {
             log.hard_state.term = self.earlier_term;
         }
@@ -193,13 +226,27 @@ mod tests {
     use super::*;
 
     fn batch(index: u64) -> WalBatch {
-        let entry = LogEntry { index, term: 1, data: vec![1].into(), ..LogEntry::default() };
-        let hard_state = Some(HardState { term: 1, vote: 1, commit: index });
-        WalBatch { entries: vec![entry], hard_state, ..WalBatch::default() }
+        let entry = LogEntry {
+            index,
+            term: 1,
+            data: vec![1].into(),
+            ..LogEntry::default()
+        };
+        let hard_state = Some(HardState {
+            term: 1,
+            vote: 1,
+            commit: index,
+        });
+        WalBatch {
+            entries: vec![entry],
+            hard_state,
+            ..WalBatch::default()
+        }
     }
 
     fn found(disk: &Disk) -> usize {
-        disk.restored(&StoreOptions::default()).map_or(0, |(_, restored)| restored.entries.len())
+        disk.restored(&StoreOptions::default())
+            .map_or(0, |(_, restored)| restored.entries.len())
     }
 
     #[test]
@@ -216,7 +263,12 @@ mod tests {
             let found = found(&disk);
             assert!((2..=4).contains(&found), "{found} entries");
             let log = disk.log.unwrap_or_default();
-            assert!(log.entries.iter().map(|entry| entry.index).eq(1..=found as u64));
+            assert!(
+                log.entries
+                    .iter()
+                    .map(|entry| entry.index)
+                    .eq(1..=found as u64)
+            );
             lost += 4 - found;
         }
         assert!(lost > 0, "no seed lost anything");

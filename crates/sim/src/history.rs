@@ -64,17 +64,26 @@ impl Record {
         let (answered, action) = match (&self.outcome, written) {
             (Outcome::Acknowledged(_), Some(value)) => (self.ended, Action::Write(value)),
             (Outcome::Pending | Outcome::Unknown, Some(value)) => (None, Action::Write(value)),
-            (Outcome::Acknowledged(response), None) => (self.ended, Action::Read(value_of(response))),
+            (Outcome::Acknowledged(response), None) => {
+                (self.ended, Action::Read(value_of(response)))
+            }
             // A deletion that gets 404 has read an absent register.
             (Outcome::Refused(status), _) if status.code == 404 => (self.ended, Action::Read(None)),
             _ => return None,
         };
-        Some(Operation { called: self.at, answered, action })
+        Some(Operation {
+            called: self.at,
+            answered,
+            action,
+        })
     }
 
     /// Whether it wrote something and was told so.
     pub fn is_acknowledged_write(&self) -> bool {
-        let writes = matches!(self.method, Method::Post | Method::Put | Method::Patch | Method::Delete);
+        let writes = matches!(
+            self.method,
+            Method::Post | Method::Put | Method::Patch | Method::Delete
+        );
         writes && matches!(self.outcome, Outcome::Acknowledged(_))
     }
 }
@@ -93,7 +102,9 @@ impl History {
 
     /// The writes that were acknowledged.
     pub fn acknowledged(&self) -> impl Iterator<Item = &Record> {
-        self.records.iter().filter(|record| record.is_acknowledged_write())
+        self.records
+            .iter()
+            .filter(|record| record.is_acknowledged_write())
     }
 
     /// The outcome of one request.
@@ -101,7 +112,8 @@ impl History {
         &self.records[ticket.0 as usize].outcome
     }
 
-    /// Whether every register was one to its clients: each operation took place at a moment between its call and its answer.
+    /// Whether every register was one to its clients: each operation took place at a moment between
+    /// its call and its answer.
     ///
     /// # Panics
     ///
@@ -115,7 +127,10 @@ impl History {
             }
         }
         for (name, operations) in registers {
-            assert!(is_linearizable(&operations), "register {name} is none: {operations:#?}");
+            assert!(
+                is_linearizable(&operations),
+                "register {name} is none: {operations:#?}"
+            );
         }
     }
 
@@ -128,14 +143,24 @@ impl History {
     ) -> Ticket {
         let ticket = Ticket(self.records.len() as u64);
         let path = path.to_owned();
-        self.records.push(Record { ticket, at, method, path, outcome: Outcome::Pending, ended: None, register });
+        self.records.push(Record {
+            ticket,
+            at,
+            method,
+            path,
+            outcome: Outcome::Pending,
+            ended: None,
+            register,
+        });
         ticket
     }
 
     /// The first end counts: a client that gave up waiting does not hear of a later answer.
     pub(crate) fn end(&mut self, at: Instant, ticket: Ticket, outcome: Outcome) {
         // Requests from before the history was begun anew.
-        let Some(record) = self.records.get_mut(ticket.0 as usize) else { return };
+        let Some(record) = self.records.get_mut(ticket.0 as usize) else {
+            return;
+        };
         if record.outcome == Outcome::Pending {
             record.outcome = outcome;
             record.ended = Some(at);

@@ -49,10 +49,17 @@ pub(crate) struct Invariants {
 
 impl Invariants {
     /// The state changed.
-    pub(crate) fn changed(&mut self, now: Now, before: Revision, view: &View, changes: &[Change]) -> Checked {
+    pub(crate) fn changed(
+        &mut self,
+        now: Now,
+        before: Revision,
+        view: &View,
+        changes: &[Change],
+    ) -> Checked {
         revisions_rise::check(before, view, changes)?;
         one_instance::changed(changes)?;
-        self.rollout_bounds.changed(now, view, &self.serving, changes)?;
+        self.rollout_bounds
+            .changed(now, view, &self.serving, changes)?;
         if let Some(workloads) = &mut self.workloads {
             workloads.changed(view, changes, &self.one_instance)?;
         }
@@ -60,19 +67,30 @@ impl Invariants {
     }
 
     /// Takes an event of a node's runtime.
-    pub(crate) fn runtime(&mut self, now: Now, node: &str, event: &RuntimeEvent, view: &View) -> Checked {
+    pub(crate) fn runtime(
+        &mut self,
+        now: Now,
+        node: &str,
+        event: &RuntimeEvent,
+        view: &View,
+    ) -> Checked {
         self.one_instance.runtime(node, event)?;
         if let Some(workloads) = &self.workloads {
             workloads.runtime(event, &self.one_instance)?;
         }
         let ended = self.serving.runtime(now.wall, node, event);
-        if ended { self.rollout_bounds.check(now, view, &self.serving) } else { Ok(()) }
+        if ended {
+            self.rollout_bounds.check(now, view, &self.serving)
+        } else {
+            Ok(())
+        }
     }
 
     /// A node's containers ended with it.
     pub(crate) fn node_lost(&mut self, now: Now, node: &str, view: &View) {
         self.one_instance.node_lost(node);
-        self.rollout_bounds.node_lost(now, node, view, &self.serving);
+        self.rollout_bounds
+            .node_lost(now, node, view, &self.serving);
         self.serving.node_lost(node);
     }
 

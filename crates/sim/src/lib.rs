@@ -1,8 +1,11 @@
-//! The other driver: the machines of Coracle under a virtual clock, with disks and a network that fail as a seed says.
+//! The other driver: the machines of Coracle under a virtual clock, with disks and a network that
+//! fail as a seed says.
 //!
-//! [`TestCluster`] runs the very objects that the production driver runs: the control plane, request machines, node agents. There
-//! is no thread, no clock and no socket here, so an hour takes milliseconds and equal seeds give equal runs, event by event. Containers
-//! follow scripts. Invariants are checked after every event; a failure prints the seed and the command that replays it.
+//! [`TestCluster`] runs the very objects that the production driver runs: the control plane,
+//! request machines, node agents. There is no thread, no clock and no socket here, so an hour takes
+//! milliseconds and equal seeds give equal runs, event by event. Containers follow scripts.
+//! Invariants are checked after every event; a failure prints the seed and the command that replays
+//! it.
 
 mod builder;
 mod cluster;

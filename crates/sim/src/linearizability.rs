@@ -1,7 +1,9 @@
-//! Checks that a register's history is linearizable: each operation takes effect at one moment between its call and its answer.
+//! Checks that a register's history is linearizable: each operation takes effect at one moment
+//! between its call and its answer.
 //!
-//! The search is Wing and Gong's, with Lowe's memoization. It repeatedly picks an operation that no remaining one precedes, until all
-//! answered ones are placed. An operation without an answer may have happened at any time after its call, or never.
+//! The search is Wing and Gong's, with Lowe's memoization. It repeatedly picks an operation that no
+//! remaining one precedes, until all answered ones are placed. An operation without an answer may
+//! have happened at any time after its call, or never.
 
 use std::collections::BTreeSet;
 
@@ -29,18 +31,29 @@ pub(crate) struct Operation {
     pub(crate) action: Action,
 }
 
-/// Whether there is an order. An operation that is not known to have happened must be a write, and no value but nothing is written
-/// twice.
+/// Whether there is an order. An operation that is not known to have happened must be a write, and
+/// no value but nothing is written twice.
 pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
     // A write without an answer that no client read might as well not have happened.
-    let read = |value| operations.iter().any(|operation| operation.action == Action::Read(value));
+    let read = |value| {
+        operations
+            .iter()
+            .any(|operation| operation.action == Action::Read(value))
+    };
     let counts = |operation: &&Operation| match operation.action {
         Action::Write(value) => operation.answered.is_some() || read(value),
         Action::Read(_) => true,
     };
     let operations: Vec<&Operation> = operations.iter().filter(counts).collect();
-    assert!(operations.len() <= OPERATIONS_MAX, "{} operations on one register", operations.len());
-    let must = operations.iter().enumerate().filter(|(_, operation)| operation.answered.is_some());
+    assert!(
+        operations.len() <= OPERATIONS_MAX,
+        "{} operations on one register",
+        operations.len()
+    );
+    let must = operations
+        .iter()
+        .enumerate()
+        .filter(|(_, operation)| operation.answered.is_some());
     let must: u128 = must.map(|(index, _)| 1 << index).sum();
     let mut tried = BTreeSet::new();
     let mut stack = vec![(0_u128, None)];
@@ -49,7 +62,10 @@ pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
             return true;
         }
         if tried.insert((done, value)) {
-            assert!(tried.len() < STATES_MAX, "the history of a register is too tangled to be checked");
+            assert!(
+                tried.len() < STATES_MAX,
+                "the history of a register is too tangled to be checked"
+            );
             next(&operations, done, value, &mut stack);
         }
     }
@@ -57,16 +73,32 @@ pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
 }
 
 /// The possible next operations: those called before any remaining one was answered.
-fn next(operations: &[&Operation], done: u128, value: Option<u64>, stack: &mut Vec<(u128, Option<u64>)>) {
-    let rest = || operations.iter().enumerate().filter(move |(index, _)| done & (1 << index) == 0);
+fn next(
+    operations: &[&Operation],
+    done: u128,
+    value: Option<u64>,
+    stack: &mut Vec<(u128, Option<u64>)>,
+) {
+    let rest = || {
+        operations
+            .iter()
+            .enumerate()
+            .filter(move |(index, _)| done & (1 << index) == 0)
+    };
     let first_answer = rest().filter_map(|(_, operation)| operation.answered).min();
-    let is_due = |(_, operation): &(usize, &&Operation)| first_answer.is_none_or(|answer| operation.called <= answer);
+    let is_due = |(_, operation): &(usize, &&Operation)| {
+        first_answer.is_none_or(|answer| operation.called <= answer)
+    };
     let candidates = rest().filter(is_due);
     // A read that fits changes nothing: it can only come now or be harder to place later.
-    if let Some((index, _)) = candidates.clone().find(|(_, operation)| operation.action == Action::Read(value)) {
+    if let Some((index, _)) = candidates
+        .clone()
+        .find(|(_, operation)| operation.action == Action::Read(value))
+    {
         return stack.push((done | (1 << index), value));
     }
-    let reads = |value| rest().filter(move |(_, operation)| operation.action == Action::Read(value));
+    let reads =
+        |value| rest().filter(move |(_, operation)| operation.action == Action::Read(value));
     // A write has to come next, and an overwritten value never returns.
     if value.is_some() && reads(value).next().is_some() {
         return;
@@ -75,15 +107,21 @@ fn next(operations: &[&Operation], done: u128, value: Option<u64>, stack: &mut V
         Action::Write(written) => Some((index, written, operation.answered)),
         Action::Read(_) => None,
     });
-    // A write whose reads may all follow at once can begin any valid order. Without this rule, each overlapping write doubles the states.
-    if let Some((index, written, _)) = writes.clone().find(|(_, written, _)| reads(*written).all(|read| is_due(&read)))
+    // A write whose reads may all follow at once can begin any valid order. Without this rule, each
+    // overlapping write doubles the states.
+    if let Some((index, written, _)) = writes
+        .clone()
+        .find(|(_, written, _)| reads(*written).all(|read| is_due(&read)))
     {
         return stack.push((done | (1 << index), written));
     }
     let mut unanswered = BTreeSet::new();
     for (index, written, answered) in writes {
-        // An unanswered write matters only directly before a read of its value. Unanswered deletions are interchangeable.
-        if answered.is_some() || (reads(written).any(|read| is_due(&read)) && unanswered.insert(written)) {
+        // An unanswered write matters only directly before a read of its value. Unanswered
+        // deletions are interchangeable.
+        if answered.is_some()
+            || (reads(written).any(|read| is_due(&read)) && unanswered.insert(written))
+        {
             stack.push((done | (1 << index), written));
         }
     }
@@ -100,34 +138,62 @@ mod tests {
     }
 
     fn done(called: u64, answered: u64, action: Action) -> Operation {
-        Operation { called: at(called), answered: Some(at(answered)), action }
+        Operation {
+            called: at(called),
+            answered: Some(at(answered)),
+            action,
+        }
     }
 
     #[test]
     fn a_read_sees_the_write_before_it() {
         let write = done(0, 1, Action::Write(Some(1)));
-        assert!(is_linearizable(&[write.clone(), done(2, 3, Action::Read(Some(1)))]));
-        assert!(!is_linearizable(&[write.clone(), done(2, 3, Action::Read(None))]), "it is stale");
-        assert!(!is_linearizable(&[write, done(2, 3, Action::Read(Some(2)))]), "nobody wrote it");
+        assert!(is_linearizable(&[
+            write.clone(),
+            done(2, 3, Action::Read(Some(1)))
+        ]));
+        assert!(
+            !is_linearizable(&[write.clone(), done(2, 3, Action::Read(None))]),
+            "it is stale"
+        );
+        assert!(
+            !is_linearizable(&[write, done(2, 3, Action::Read(Some(2)))]),
+            "nobody wrote it"
+        );
     }
 
     #[test]
     fn what_happens_at_once_may_have_any_order_but_one_order() {
-        let writes = [done(0, 10, Action::Write(Some(1))), done(0, 10, Action::Write(Some(2)))];
+        let writes = [
+            done(0, 10, Action::Write(Some(1))),
+            done(0, 10, Action::Write(Some(2))),
+        ];
         let read = |from, value| done(from, from + 1, Action::Read(Some(value)));
         let with = |reads: [Operation; 2]| [writes.to_vec(), reads.to_vec()].concat();
         assert!(is_linearizable(&with([read(2, 1), read(4, 2)])));
         assert!(is_linearizable(&with([read(2, 2), read(4, 1)])));
-        assert!(!is_linearizable(&with([read(12, 1), read(14, 2)])), "one of them was the last");
+        assert!(
+            !is_linearizable(&with([read(12, 1), read(14, 2)])),
+            "one of them was the last"
+        );
     }
 
     #[test]
     fn a_write_without_an_answer_happens_late_or_never_and_not_twice() {
-        let lost = Operation { called: at(0), answered: None, action: Action::Write(Some(1)) };
+        let lost = Operation {
+            called: at(0),
+            answered: None,
+            action: Action::Write(Some(1)),
+        };
         let write = done(1, 2, Action::Write(Some(2)));
         let read = |from, value| done(from, from + 1, Action::Read(Some(value)));
         assert!(is_linearizable(&[lost.clone(), write.clone(), read(3, 2)]));
-        assert!(is_linearizable(&[lost.clone(), write.clone(), read(3, 2), read(5, 1)]));
+        assert!(is_linearizable(&[
+            lost.clone(),
+            write.clone(),
+            read(3, 2),
+            read(5, 1)
+        ]));
         assert!(!is_linearizable(&[lost, write, read(3, 1), read(5, 2)]));
     }
 
@@ -135,7 +201,11 @@ mod tests {
     fn a_register_is_gone_after_a_deletion_and_not_before() {
         let history = |value| {
             let deletion = done(2, 3, Action::Write(None));
-            [done(0, 1, Action::Write(Some(1))), deletion, done(4, 5, Action::Read(value))]
+            [
+                done(0, 1, Action::Write(Some(1))),
+                deletion,
+                done(4, 5, Action::Read(value)),
+            ]
         };
         assert!(is_linearizable(&history(None)));
         assert!(!is_linearizable(&history(Some(1))), "it came back");
@@ -156,10 +226,20 @@ mod tests {
     #[test]
     fn each_of_many_unanswered_deletions_explains_one_absence() {
         let history = |absences: u64| {
-            let lost = Operation { called: at(0), answered: None, action: Action::Write(None) };
-            let absence =
-                |n| [done(4 * n, 4 * n + 1, Action::Write(Some(n))), done(4 * n + 2, 4 * n + 3, Action::Read(None))];
-            std::iter::repeat_n(lost, 30).chain((0..absences).flat_map(absence)).collect::<Vec<_>>()
+            let lost = Operation {
+                called: at(0),
+                answered: None,
+                action: Action::Write(None),
+            };
+            let absence = |n| {
+                [
+                    done(4 * n, 4 * n + 1, Action::Write(Some(n))),
+                    done(4 * n + 2, 4 * n + 3, Action::Read(None)),
+                ]
+            };
+            std::iter::repeat_n(lost, 30)
+                .chain((0..absences).flat_map(absence))
+                .collect::<Vec<_>>()
         };
         assert!(is_linearizable(&history(30)));
         assert!(!is_linearizable(&history(31)));
@@ -170,14 +250,17 @@ mod tests {
         let may_come_first = |index: usize| {
             let mut others = rest.to_vec();
             let first = others.remove(index);
-            let is_preceded = others.iter().any(|other| other.answered.is_some_and(|answer| answer < first.called));
+            let is_preceded = others
+                .iter()
+                .any(|other| other.answered.is_some_and(|answer| answer < first.called));
             !is_preceded
                 && match first.action {
                     Action::Write(written) => has_an_order(&others, written),
                     Action::Read(read) => read == value && has_an_order(&others, value),
                 }
         };
-        rest.iter().all(|operation| operation.answered.is_none()) || (0..rest.len()).any(may_come_first)
+        rest.iter().all(|operation| operation.answered.is_none())
+            || (0..rest.len()).any(may_come_first)
     }
 
     #[test]
@@ -194,7 +277,11 @@ mod tests {
                     _ => Action::Read(None),
                 };
                 let is_answered = matches!(action, Action::Read(_)) || rng.below(2) == 0;
-                Operation { called: at(called), answered: is_answered.then(|| at(called + rng.below(3))), action }
+                Operation {
+                    called: at(called),
+                    answered: is_answered.then(|| at(called + rng.below(3))),
+                    action,
+                }
             };
             let history: Vec<Operation> = (0..7).map(operation).collect();
             let verdict = is_linearizable(&history);

@@ -34,7 +34,14 @@ struct Arguments {
 
 impl Arguments {
     fn parse(mut words: impl Iterator<Item = String>) -> Option<Self> {
-        let mut arguments = Self { seeds: 100, first: 1, seed: None, trace: None, mutation: None, steady: false };
+        let mut arguments = Self {
+            seeds: 100,
+            first: 1,
+            seed: None,
+            trace: None,
+            mutation: None,
+            steady: false,
+        };
         while let Some(word) = words.next() {
             if word == "--mutation" {
                 arguments.mutation = Some(Mutation::named(&words.next()?)?);
@@ -73,10 +80,15 @@ fn main() -> ExitCode {
         Some(seed) => again(&arguments.plan(seed)),
         None => many(&arguments),
     };
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
-/// Runs a plan; a failure has printed itself, with the last events and the command that shows it again.
+/// Runs a plan; a failure has printed itself, with the last events and the command that shows it
+/// again.
 fn attempt(plan: &Plan) -> Option<Report> {
     catch_unwind(AssertUnwindSafe(|| plan.run())).ok()
 }
@@ -121,7 +133,11 @@ const TELL_EVERY: Duration = Duration::from_secs(5);
 
 impl Pace {
     fn begin() -> Self {
-        Self { begun: now(), told: Duration::ZERO, simulated: Duration::ZERO }
+        Self {
+            begun: now(),
+            told: Duration::ZERO,
+            simulated: Duration::ZERO,
+        }
     }
 
     /// Adds simulated time, and returns the rate when a report is due.
@@ -137,7 +153,10 @@ impl Pace {
     fn rate(&self) -> String {
         let simulated = self.simulated.as_secs_f64();
         let taken = (now() - self.begun).as_secs_f64();
-        format!("{simulated:.0} virtual seconds in {taken:.1} s, {:.0} a second", simulated / taken)
+        format!(
+            "{simulated:.0} virtual seconds in {taken:.1} s, {:.0} a second",
+            simulated / taken
+        )
     }
 }
 

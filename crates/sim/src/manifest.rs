@@ -1,4 +1,5 @@
-//! Objects as text: YAML, or a line an object: `kind/name` and then `field=value` pairs. A template fills in the kind's required fields.
+//! Objects as text: YAML, or a line an object: `kind/name` and then `field=value` pairs. A template
+//! fills in the kind's required fields.
 
 use coracle_api::codec::yaml;
 use coracle_api::{GroupVersion, Method, ObjectKey, Request, Resource, UserInfo};
@@ -8,7 +9,10 @@ use serde_json::{Value, json};
 /// The resource of any of its names: plural, singular, short name or kind.
 #[track_caller]
 pub(crate) fn resource(view: &View, name: &str) -> Resource {
-    view.registry().by_name(name).cloned().unwrap_or_else(|| panic!("there is no resource {name:?}"))
+    view.registry()
+        .by_name(name)
+        .cloned()
+        .unwrap_or_else(|| panic!("there is no resource {name:?}"))
 }
 
 /// The objects of a text: its YAML documents, or its lines as strings.
@@ -16,7 +20,8 @@ pub(crate) fn resource(view: &View, name: &str) -> Resource {
 pub(crate) fn objects(text: &str) -> Vec<Value> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let is_short = |line: &str| {
-        line.split_once('/').is_some_and(|(kind, _)| kind.chars().all(|c| c.is_alphanumeric() || c == '.'))
+        line.split_once('/')
+            .is_some_and(|(kind, _)| kind.chars().all(|c| c.is_alphanumeric() || c == '.'))
     };
     if text.contains("apiVersion") && !lines.clone().all(is_short) {
         return yaml::parse_documents(text.as_bytes()).expect("the manifest is YAML");
@@ -34,30 +39,63 @@ pub(crate) fn request(view: &View, object: Value) -> Request {
 
 fn server_side(view: &View, object: Value) -> Request {
     let kind = object["kind"].as_str().expect("an object has a kind");
-    let of = object["apiVersion"].as_str().and_then(GroupVersion::parse).expect("an object has an apiVersion");
-    let resource = view.registry().by_gvk(&of.group, &of.version, kind).cloned();
+    let of = object["apiVersion"]
+        .as_str()
+        .and_then(GroupVersion::parse)
+        .expect("an object has an apiVersion");
+    let resource = view
+        .registry()
+        .by_gvk(&of.group, &of.version, kind)
+        .cloned();
     let resource = resource.unwrap_or_else(|| panic!("there is no kind {kind:?} in {of}"));
-    let name = object["metadata"]["name"].as_str().expect("an object has a name");
-    let namespace = object["metadata"]["namespace"].as_str().unwrap_or("default");
+    let name = object["metadata"]["name"]
+        .as_str()
+        .expect("an object has a name");
+    let namespace = object["metadata"]["namespace"]
+        .as_str()
+        .unwrap_or("default");
     let key = ObjectKey::new(resource.group_resource.clone(), namespace, name);
-    Request::new(Method::Patch, resource.path(&key.namespace, &key.name), UserInfo::default())
-        .query("fieldManager", "test")
-        .query("force", "true")
-        .query("fieldValidation", "Strict")
-        .content_type("application/apply-patch+yaml")
-        .json(object)
+    Request::new(
+        Method::Patch,
+        resource.path(&key.namespace, &key.name),
+        UserInfo::default(),
+    )
+    .query("fieldManager", "test")
+    .query("force", "true")
+    .query("fieldValidation", "Strict")
+    .content_type("application/apply-patch+yaml")
+    .json(object)
 }
 
 fn of_line(view: &View, line: &str) -> Request {
     let mut words = line.split_whitespace();
-    let (kind, name) = words.next().and_then(|word| word.split_once('/')).expect("a line starts with KIND/NAME");
+    let (kind, name) = words
+        .next()
+        .and_then(|word| word.split_once('/'))
+        .expect("a line starts with KIND/NAME");
     let resource = resource(view, kind);
-    let fields: Vec<(&str, &str)> = words.map(|word| word.split_once('=').expect("a field is NAME=VALUE")).collect();
-    let namespace = fields.iter().find(|(field, _)| *field == "namespace").map_or("default", |(_, value)| value);
-    let key = ObjectKey::new(resource.group_resource.clone(), if resource.namespaced { namespace } else { "" }, name);
+    let fields: Vec<(&str, &str)> = words
+        .map(|word| word.split_once('=').expect("a field is NAME=VALUE"))
+        .collect();
+    let namespace = fields
+        .iter()
+        .find(|(field, _)| *field == "namespace")
+        .map_or("default", |(_, value)| value);
+    let key = ObjectKey::new(
+        resource.group_resource.clone(),
+        if resource.namespaced { namespace } else { "" },
+        name,
+    );
     let there = view.object(&key).is_some();
-    let mut object = if there { json!({}) } else { template(&resource, &key) };
-    for (field, value) in fields.into_iter().filter(|(field, _)| *field != "namespace") {
+    let mut object = if there {
+        json!({})
+    } else {
+        template(&resource, &key)
+    };
+    for (field, value) in fields
+        .into_iter()
+        .filter(|(field, _)| *field != "namespace")
+    {
         set(&mut object, &resource, field, value);
     }
     if there {
@@ -66,13 +104,21 @@ fn of_line(view: &View, line: &str) -> Request {
         } else {
             "application/strategic-merge-patch+json"
         };
-        return Request::new(Method::Patch, resource.path(&key.namespace, &key.name), UserInfo::default())
-            .content_type(media)
-            .json(object);
+        return Request::new(
+            Method::Patch,
+            resource.path(&key.namespace, &key.name),
+            UserInfo::default(),
+        )
+        .content_type(media)
+        .json(object);
     }
-    Request::new(Method::Post, resource.path(&key.namespace, ""), UserInfo::default())
-        .query("fieldValidation", "Strict")
-        .json(object)
+    Request::new(
+        Method::Post,
+        resource.path(&key.namespace, ""),
+        UserInfo::default(),
+    )
+    .query("fieldValidation", "Strict")
+    .json(object)
 }
 
 /// The required fields of a kind.
@@ -94,34 +140,56 @@ fn template(resource: &Resource, key: &ObjectKey) -> Value {
             });
         }
         "ReplicationController" => {
-            object["spec"] = json!({"template": {"metadata": {"labels": {"app": name}}, "spec": pod}});
+            object["spec"] =
+                json!({"template": {"metadata": {"labels": {"app": name}}, "spec": pod}});
         }
         "Pod" => {
             object["metadata"]["labels"] = json!({"app": name});
             object["spec"] = pod;
         }
-        "Service" => object["spec"] = json!({"selector": {"app": name}, "ports": [{"port": 80, "targetPort": 8080}]}),
+        "Service" => {
+            object["spec"] =
+                json!({"selector": {"app": name}, "ports": [{"port": 80, "targetPort": 8080}]})
+        }
         _ => {}
     }
     object
 }
 
-/// Sets a field: one of a workload's pods, one of a Deployment's strategy, or any other by its path from the root.
+/// Sets a field: one of a workload's pods, one of a Deployment's strategy, or any other by its path
+/// from the root.
 fn set(object: &mut Value, resource: &Resource, field: &str, text: &str) {
-    let parsed = if field.starts_with("data.") { Value::from(text) } else { yaml_scalar(text) };
+    let parsed = if field.starts_with("data.") {
+        Value::from(text)
+    } else {
+        yaml_scalar(text)
+    };
     let is_pod = resource.gvk.kind == "Pod";
     let pod = if is_pod { "spec" } else { "spec.template.spec" };
     match field {
-        "maxSurge" | "maxUnavailable" => at(object, &format!("spec.strategy.rollingUpdate.{field}"), parsed),
-        "replicas" | "progressDeadlineSeconds" | "minReadySeconds" | "paused" | "revisionHistoryLimit" => {
+        "maxSurge" | "maxUnavailable" => at(
+            object,
+            &format!("spec.strategy.rollingUpdate.{field}"),
+            parsed,
+        ),
+        "replicas"
+        | "progressDeadlineSeconds"
+        | "minReadySeconds"
+        | "paused"
+        | "revisionHistoryLimit" => {
             at(object, &format!("spec.{field}"), parsed);
         }
-        "restartPolicy" | "terminationGracePeriodSeconds" | "nodeName" => at(object, &format!("{pod}.{field}"), parsed),
+        "restartPolicy" | "terminationGracePeriodSeconds" | "nodeName" => {
+            at(object, &format!("{pod}.{field}"), parsed)
+        }
         "image" => container(object, pod, "image", parsed),
         "limits" => {
-            let limits = text.split(',').map(|limit| limit.split_once(':').expect("a limit is NAME:QUANTITY"));
-            let limits: serde_json::Map<String, Value> =
-                limits.map(|(name, quantity)| (name.to_owned(), quantity.into())).collect();
+            let limits = text
+                .split(',')
+                .map(|limit| limit.split_once(':').expect("a limit is NAME:QUANTITY"));
+            let limits: serde_json::Map<String, Value> = limits
+                .map(|(name, quantity)| (name.to_owned(), quantity.into()))
+                .collect();
             container(object, pod, "resources", json!({"limits": limits}));
         }
         "cpu" => container(object, pod, "resources", json!({"requests": {"cpu": text}})),
@@ -131,7 +199,12 @@ fn set(object: &mut Value, resource: &Resource, field: &str, text: &str) {
             "readinessProbe",
             json!({"httpGet": {"path": "/", "port": 8080}, "periodSeconds": parsed}),
         ),
-        "configMap" => container(object, pod, "envFrom", json!([{"configMapRef": {"name": text}}])),
+        "configMap" => container(
+            object,
+            pod,
+            "envFrom",
+            json!([{"configMapRef": {"name": text}}]),
+        ),
         path => at(object, path, parsed),
     }
 }

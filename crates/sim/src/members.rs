@@ -1,4 +1,5 @@
-//! A scenario's commands for members: selection, faults, partitions, and registers for testing them.
+//! A scenario's commands for members: selection, faults, partitions, and registers for testing
+//! them.
 
 use std::ops::Sub;
 use std::time::Duration;
@@ -69,19 +70,31 @@ impl Via<'_> {
             .query("force", "true")
             .content_type("application/apply-patch+yaml")
             .json(object);
-        self.cluster.submit_to(self.member, request, Some((register.to_owned(), Access::Put(value))))
+        self.cluster.submit_to(
+            self.member,
+            request,
+            Some((register.to_owned(), Access::Put(value))),
+        )
     }
 
     /// Reads a register, and does not wait.
     pub fn read(self, register: &str) -> Ticket {
         let request = Request::new(Method::Get, path(register), UserInfo::admin("client"));
-        self.cluster.submit_to(self.member, request, Some((register.to_owned(), Access::Read)))
+        self.cluster.submit_to(
+            self.member,
+            request,
+            Some((register.to_owned(), Access::Read)),
+        )
     }
 
     /// Deletes a register, and does not wait.
     pub fn delete(self, register: &str) -> Ticket {
         let request = Request::new(Method::Delete, path(register), UserInfo::admin("client"));
-        self.cluster.submit_to(self.member, request, Some((register.to_owned(), Access::Delete)))
+        self.cluster.submit_to(
+            self.member,
+            request,
+            Some((register.to_owned(), Access::Delete)),
+        )
     }
 }
 
@@ -95,7 +108,10 @@ impl TestCluster {
     #[track_caller]
     pub fn via(&mut self, member: MemberId) -> Via<'_> {
         let member = self.world.index_of(member);
-        Via { cluster: self, member }
+        Via {
+            cluster: self,
+            member,
+        }
     }
 
     /// A member by its role; waits until there is one.
@@ -103,9 +119,11 @@ impl TestCluster {
     pub fn who(&mut self, who: Who) -> MemberId {
         let find = |c: &Self| match who {
             Who::Leader => c.leader_of(Side::All),
-            Who::Follower => {
-                c.statuses().into_iter().find(|status| status.role == Role::Follower).map(|status| status.id)
-            }
+            Who::Follower => c
+                .statuses()
+                .into_iter()
+                .find(|status| status.role == Role::Follower)
+                .map(|status| status.id),
         };
         self.run_until(|c| find(c).is_some());
         find(self).expect("it was waited for")
@@ -113,12 +131,18 @@ impl TestCluster {
 
     /// The leader among these members.
     pub fn leader_of(&self, side: Side) -> Option<MemberId> {
-        self.world.leader(|id| side.has(id)).map(|m| self.world.members[m].id)
+        self.world
+            .leader(|id| side.has(id))
+            .map(|m| self.world.members[m].id)
     }
 
     /// How the members that run stand, in the order of their ids.
     pub fn statuses(&self) -> Vec<Status> {
-        self.world.members.iter().filter_map(|member| Some(member.plane()?.status())).collect()
+        self.world
+            .members
+            .iter()
+            .filter_map(|member| Some(member.plane()?.status()))
+            .collect()
     }
 
     /// Every member, running or not.
@@ -128,7 +152,12 @@ impl TestCluster {
 
     /// The members whose process runs.
     pub fn running_members(&self) -> Vec<MemberId> {
-        self.world.members.iter().filter(|member| member.is_running()).map(|member| member.id).collect()
+        self.world
+            .members
+            .iter()
+            .filter(|member| member.is_running())
+            .map(|member| member.id)
+            .collect()
     }
 
     /// Writes a register through the first member that answers, and waits for the outcome.
@@ -150,7 +179,10 @@ impl TestCluster {
         match self.wait(ticket) {
             Outcome::Acknowledged(response) => value_of(&response),
             Outcome::Refused(status) if status.code == 404 => None,
-            other => panic!("{register} cannot be read through member {}: {other:?}", member.0),
+            other => panic!(
+                "{register} cannot be read through member {}: {other:?}",
+                member.0
+            ),
         }
     }
 
@@ -186,7 +218,11 @@ impl TestCluster {
     /// Messages between a member and others are lost, in both directions.
     pub fn cut(&mut self, member: MemberId, others: Side) {
         self.cut_one_way(member, others);
-        for other in self.member_ids().into_iter().filter(|other| others.has(*other)) {
+        for other in self
+            .member_ids()
+            .into_iter()
+            .filter(|other| others.has(*other))
+        {
             self.world.network.cut(other, member);
         }
     }
@@ -194,7 +230,11 @@ impl TestCluster {
     /// Messages from a member to others are lost; it still hears them.
     pub fn cut_one_way(&mut self, member: MemberId, others: Side) {
         self.world.totals.add(Class::Partitions, 1);
-        for other in self.member_ids().into_iter().filter(|other| others.has(*other)) {
+        for other in self
+            .member_ids()
+            .into_iter()
+            .filter(|other| others.has(*other))
+        {
             self.world.network.cut(member, other);
         }
     }
@@ -239,7 +279,8 @@ impl TestCluster {
         self.world.set_clock(m, ahead);
     }
 
-    /// Sets the wall clock of all members and nodes, so far ahead of the time that has passed. A smaller value than before sets it back.
+    /// Sets the wall clock of all members and nodes, so far ahead of the time that has passed. A
+    /// smaller value than before sets it back.
     pub fn set_wall_clock(&mut self, ahead: Duration) {
         self.world.totals.add(Class::WallClockJumps, 1);
         self.world.set_wall_clock(ahead);
@@ -252,8 +293,8 @@ impl TestCluster {
         self.world.set_clock(m, ahead);
     }
 
-    /// Starts checking rollout bounds. From now on no client changes replica counts, and each Deployment must keep its strategy's
-    /// promises under any fault.
+    /// Starts checking rollout bounds. From now on no client changes replica counts, and each
+    /// Deployment must keep its strategy's promises under any fault.
     pub fn begin_promises(&mut self) {
         self.world.invariants.rollout_bounds.hold = true;
     }
@@ -281,7 +322,8 @@ impl TestCluster {
         self.world.back_up(self.world.index_of(member))
     }
 
-    /// Every member is lost, and this one begins again with a backup. The history restarts, because writes since the backup are lost.
+    /// Every member is lost, and this one begins again with a backup. The history restarts, because
+    /// writes since the backup are lost.
     #[track_caller]
     pub fn restore(&mut self, member: MemberId, backup: &Backup) {
         let m = self.world.index_of(member);
@@ -302,7 +344,11 @@ impl TestCluster {
     /// A new member that runs and waits until it is spoken to; it is in no list yet.
     pub fn start_joining(&mut self) -> MemberId {
         let listed = MemberRecord::next_id(self.view());
-        let known = self.member_ids().into_iter().max().map_or(1, |last| last.0 + 1);
+        let known = self
+            .member_ids()
+            .into_iter()
+            .max()
+            .map_or(1, |last| last.0 + 1);
         let id = MemberId(listed.0.max(known));
         let m = self.world.add_member(id);
         self.world.start_member(m);
@@ -328,7 +374,8 @@ impl TestCluster {
         MemberRecord::find(self.view(), id).map(|record| record.wants)
     }
 
-    /// Writes a member's desired role through `via`, without waiting. Check the list for the result.
+    /// Writes a member's desired role through `via`, without waiting. Check the list for the
+    /// result.
     ///
     /// # Panics
     ///
@@ -336,11 +383,21 @@ impl TestCluster {
     #[track_caller]
     pub fn ask(&mut self, via: MemberId, id: MemberId, wants: Wants) {
         let name = format!("member-{}", id.0);
-        let record = MemberRecord { id, name, addresses: Vec::new(), wants, identity: String::new() };
+        let record = MemberRecord {
+            id,
+            name,
+            addresses: Vec::new(),
+            wants,
+            identity: String::new(),
+        };
         let view = self.view();
-        let transaction = record.update(view).or_else(|| record.create(view)).expect("the list has room");
+        let transaction = record
+            .update(view)
+            .or_else(|| record.create(view))
+            .expect("the list has room");
         let m = self.world.index_of(via);
-        self.world.tell_member(m, Input::Submit(ProposalId(u64::MAX), transaction));
+        self.world
+            .tell_member(m, Input::Submit(ProposalId(u64::MAX), transaction));
     }
 
     /// Lets time pass until every member that runs has the same state, and one leads.
@@ -352,9 +409,17 @@ impl TestCluster {
     pub fn run_until_members_agree(&mut self) {
         for _ in 0..240 {
             self.advance(Duration::from_millis(500));
-            let mut applied: Vec<u64> = self.statuses().iter().map(|status| status.applied).collect();
+            let mut applied: Vec<u64> = self
+                .statuses()
+                .iter()
+                .map(|status| status.applied)
+                .collect();
             applied.dedup();
-            let serving = self.world.members.iter().all(|member| member.is_serving() || !member.is_running());
+            let serving = self
+                .world
+                .members
+                .iter()
+                .all(|member| member.is_serving() || !member.is_running());
             if applied.len() == 1 && serving && self.leader_of(Side::All).is_some() {
                 return self.world.check_replicas();
             }
@@ -366,12 +431,22 @@ impl TestCluster {
     pub fn totals(&self) -> Totals {
         let world = &self.world;
         let outcomes = |wanted: fn(&Outcome) -> bool| {
-            let records = self.history().records().iter().filter(|record| record.register.is_some());
+            let records = self
+                .history()
+                .records()
+                .iter()
+                .filter(|record| record.register.is_some());
             records.filter(|record| wanted(&record.outcome)).count() as u64
         };
         let mut totals = world.totals;
-        totals.add(Class::Acknowledged, outcomes(|outcome| matches!(outcome, Outcome::Acknowledged(_))));
-        totals.add(Class::Unknown, outcomes(|outcome| matches!(outcome, Outcome::Unknown)));
+        totals.add(
+            Class::Acknowledged,
+            outcomes(|outcome| matches!(outcome, Outcome::Acknowledged(_))),
+        );
+        totals.add(
+            Class::Unknown,
+            outcomes(|outcome| matches!(outcome, Outcome::Unknown)),
+        );
         totals.add(Class::Elections, world.agreement.elections() as u64);
         totals.add(Class::LostMessages, world.network.lost);
         totals.add(Class::DoubledMessages, world.network.doubled);

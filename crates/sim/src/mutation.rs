@@ -1,8 +1,8 @@
-//! Deliberate faults of the driver, to see that the swarm finds them. Each breaks one line of the contract between a driver and the
-//! machines, as a careless one would.
+//! Deliberate faults of the driver, to see that the swarm finds them. Each breaks one line of the
+//! contract between a driver and the machines, as a careless one would.
 //!
-//! All of them are in this driver, around machines that are those of production. Nothing else can be made wrong so, because nothing
-//! that is shipped knows of this.
+//! All of them are in this driver, around machines that are those of production. Nothing else can
+//! be made wrong so, because nothing that is shipped knows of this.
 
 /// A deliberate fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,13 +14,15 @@ pub enum Mutation {
     WordBeforeFsync,
     /// A client is answered when its write is proposed, as if that were applied.
     AnswerBeforeCommit,
-    /// A member begins with a state that is newer than its log says, and applies entries to it again.
+    /// A member begins with a state that is newer than its log says, and applies entries to it
+    /// again.
     AppliedTwice,
     /// A member answers reads without checking that it is up to date.
     StaleRead,
     /// A member that was started answers before it has everything that was acknowledged.
     ServedTooEarly,
-    /// A restarting sole member skips the read barrier while it replays its log, and answers from its empty view.
+    /// A restarting sole member skips the read barrier while it replays its log, and answers from
+    /// its empty view.
     EmptyStoreRead,
     /// An event of a watch gets lost now and then.
     LostWatchEvent,
@@ -59,6 +61,8 @@ impl Mutation {
 
     /// The one of a name, which is that of its variant.
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|mutation| format!("{mutation:?}") == name)
+        Self::ALL
+            .into_iter()
+            .find(|mutation| format!("{mutation:?}") == name)
     }
 }

@@ -19,7 +19,11 @@ pub struct Weather {
 
 impl Default for Weather {
     fn default() -> Self {
-        Self { loss: 0, duplicates: 0, delay: Duration::from_millis(2) }
+        Self {
+            loss: 0,
+            duplicates: 0,
+            delay: Duration::from_millis(2),
+        }
     }
 }
 
@@ -36,7 +40,13 @@ pub(crate) struct Network {
 
 impl Network {
     pub(crate) fn new(rng: Rng) -> Self {
-        Self { weather: Weather::default(), cuts: BTreeSet::new(), rng, lost: 0, doubled: 0 }
+        Self {
+            weather: Weather::default(),
+            cuts: BTreeSet::new(),
+            rng,
+            lost: 0,
+            doubled: 0,
+        }
     }
 
     /// Nothing goes from one member to another any more.
@@ -49,7 +59,8 @@ impl Network {
     }
 
     pub(crate) fn heal_member(&mut self, member: MemberId) {
-        self.cuts.retain(|(from, to)| *from != member && *to != member);
+        self.cuts
+            .retain(|(from, to)| *from != member && *to != member);
     }
 
     pub(crate) fn is_cut(&self, from: MemberId, to: MemberId) -> bool {

@@ -1,8 +1,9 @@
-//! A swarm: whole clusters whose every option is drawn from one seed, in two phases. First, faults strike under load, and all
-//! invariants must hold. Then the swarm heals a quorum and later all members, and the cluster must recover in time.
+//! A swarm: whole clusters whose every option is drawn from one seed, in two phases. First, faults
+//! strike under load, and all invariants must hold. Then the swarm heals a quorum and later all
+//! members, and the cluster must recover in time.
 //!
-//! Invariants are looked at after every event and a broken one panics, so a run that returns was a good one. Nothing here knows a
-//! clock or a thread: the caller has these.
+//! Invariants are looked at after every event and a broken one panics, so a run that returns was a
+//! good one. Nothing here knows a clock or a thread: the caller has these.
 
 mod fault;
 mod heal;
@@ -54,9 +55,20 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, elapsed, events, operations, faults, digest, .. } = self;
+        let Self {
+            seed,
+            elapsed,
+            events,
+            operations,
+            faults,
+            digest,
+            ..
+        } = self;
         let seconds = elapsed.as_secs_f64();
-        write!(f, "seed {seed}: {seconds:.3} s, {events} events, {operations} operations, {faults} faults, {digest}")
+        write!(
+            f,
+            "seed {seed}: {seconds:.3} s, {events} events, {operations} operations, {faults} faults, {digest}"
+        )
     }
 }
 
@@ -127,9 +139,18 @@ impl<'a> Run<'a> {
             .disk(plan.disk.0, plan.disk.1)
             .trace_lines(plan.trace_lines)
             .mutation(plan.mutation)
-            .replay(format!("cargo run --release -p coracle-sim -- --seed {}", plan.seed))
+            .replay(format!(
+                "cargo run --release -p coracle-sim -- --seed {}",
+                plan.seed
+            ))
             .script("v1", Script::ready_after(plan.ready_after))
-            .script("v2", Script { stop_after: plan.stop_after, ..Script::ready_after(plan.ready_after) })
+            .script(
+                "v2",
+                Script {
+                    stop_after: plan.stop_after,
+                    ..Script::ready_after(plan.ready_after)
+                },
+            )
             .script("slow", Script::ready_after(plan.ready_after * 10))
             .script("crashes", Script::exits(plan.crash_after, 1))
             .script("flaps", flaps)
@@ -160,9 +181,16 @@ impl<'a> Run<'a> {
     fn under_faults(&mut self) {
         self.c.weather(self.plan.weather);
         let begun = self.c.elapsed();
-        let mut change = if self.plan.workloads.is_empty() { Duration::MAX } else { begun };
+        let mut change = if self.plan.workloads.is_empty() {
+            Duration::MAX
+        } else {
+            begun
+        };
         let [mut operation, mut fault, mut work] = [begun; 3];
-        while self.c.elapsed() < begun + PHASE || self.operations < OPERATIONS || self.faults < self.plan.faults_least {
+        while self.c.elapsed() < begun + PHASE
+            || self.operations < OPERATIONS
+            || self.faults < self.plan.faults_least
+        {
             let next = operation.min(fault).min(work).min(change);
             self.c.run_for(next.saturating_sub(self.c.elapsed()));
             if next == operation {

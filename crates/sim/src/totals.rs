@@ -141,7 +141,11 @@ impl Totals {
 
     /// The classes of which there was nothing.
     pub fn missing(&self) -> Vec<&'static str> {
-        NAMES.iter().filter(|(class, _)| self.of(*class) == 0).map(|(_, name)| *name).collect()
+        NAMES
+            .iter()
+            .filter(|(class, _)| self.of(*class) == 0)
+            .map(|(_, name)| *name)
+            .collect()
     }
 
     /// Both together.
@@ -156,7 +160,10 @@ impl Totals {
 
 impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let texts: Vec<String> = NAMES.iter().map(|(class, name)| format!("{} {name}", self.of(*class))).collect();
+        let texts: Vec<String> = NAMES
+            .iter()
+            .map(|(class, name)| format!("{} {name}", self.of(*class)))
+            .collect();
         f.write_str(&texts.join(", "))
     }
 }

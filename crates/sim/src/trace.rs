@@ -21,22 +21,39 @@ pub(crate) struct Trace {
 
 impl fmt::Debug for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Trace").field("lines", &self.lines.len()).finish_non_exhaustive()
+        f.debug_struct("Trace")
+            .field("lines", &self.lines.len())
+            .finish_non_exhaustive()
     }
 }
 
 impl Trace {
     /// A trace that keeps `keep` lines; without any a run is faster.
     pub(crate) fn keeping(keep: usize) -> Self {
-        Self { keep, digest: Sha256::new(), lines: VecDeque::new(), line: String::new() }
+        Self {
+            keep,
+            digest: Sha256::new(),
+            lines: VecDeque::new(),
+            line: String::new(),
+        }
     }
 
     /// Notes a line at a time.
     pub(crate) fn note(&mut self, at: Instant, what: fmt::Arguments<'_>) {
-        let mut line = if self.lines.len() < self.keep { String::new() } else { std::mem::take(&mut self.line) };
+        let mut line = if self.lines.len() < self.keep {
+            String::new()
+        } else {
+            std::mem::take(&mut self.line)
+        };
         line.clear();
         let micros = at.as_nanos() / 1000;
-        write!(line, "{:>7}.{:06} {what}", micros / 1_000_000, micros % 1_000_000).expect("a string takes any text");
+        write!(
+            line,
+            "{:>7}.{:06} {what}",
+            micros / 1_000_000,
+            micros % 1_000_000
+        )
+        .expect("a string takes any text");
         self.bytes(line.as_bytes());
         self.lines.push_back(line);
         if self.lines.len() > self.keep {
@@ -57,6 +74,8 @@ impl Trace {
 
     /// The last lines.
     pub(crate) fn tail(&self) -> String {
-        self.lines.iter().fold(String::new(), |text, line| text + line + "\n")
+        self.lines
+            .iter()
+            .fold(String::new(), |text, line| text + line + "\n")
     }
 }

@@ -1,7 +1,8 @@
 //! The driver: a heap of events under a virtual clock, and the machines that they are for.
 //!
-//! Events of one instant come in the order in which they were made; timers of that instant come after them. Nothing here
-//! decides anything about Kubernetes: inputs go to the machines, and the world simulates their outputs.
+//! Events of one instant come in the order in which they were made; timers of that instant come
+//! after them. Nothing here decides anything about Kubernetes: inputs go to the machines, and the
+//! world simulates their outputs.
 
 mod member;
 mod mutant;
@@ -43,7 +44,8 @@ const NETWORK: u64 = 0x6e65_7477_6f72_6b00;
 const MUTANT: u64 = 0x6d75_7461_6e74;
 /// When every world begins.
 const START: &str = "2026-11-22T10:00:00Z";
-/// The longest that a request, an answer or a watch event is on its way, in microseconds: a home network's millisecond or two.
+/// The longest that a request, an answer or a watch event is on its way, in microseconds: a home
+/// network's millisecond or two.
 const NETWORK_MICROS_MAX: u64 = 2_000;
 
 /// When an event is due, and its number.
@@ -52,17 +54,46 @@ type EventKey = (Instant, u64);
 /// A scheduled event.
 pub(crate) enum Event {
     /// An input for a member's brain.
-    Brain { member: usize, boot: u64, input: Input },
+    Brain {
+        member: usize,
+        boot: u64,
+        input: Input,
+    },
     /// A batch is durable.
-    Persisted { member: usize, boot: u64, id: PersistId },
+    Persisted {
+        member: usize,
+        boot: u64,
+        id: PersistId,
+    },
     /// A snapshot is durable.
-    Snapshot { member: usize, boot: u64, index: u64, term: u64, bytes: Vec<u8> },
+    Snapshot {
+        member: usize,
+        boot: u64,
+        index: u64,
+        term: u64,
+        bytes: Vec<u8>,
+    },
     /// Transactions are forwarded once more, to the current leader.
-    ForwardAgain { from: usize, transactions: Vec<(u64, coracle_store::Transaction)>, boot: u64 },
+    ForwardAgain {
+        from: usize,
+        transactions: Vec<(u64, coracle_store::Transaction)>,
+        boot: u64,
+    },
     /// A message of one member reaches another.
-    Peer { from: usize, to: usize, bytes: Vec<u8> },
+    Peer {
+        from: usize,
+        to: usize,
+        bytes: Vec<u8>,
+    },
     /// The state of one member is complete on another, in the start that it was sent to.
-    State { from: usize, to: usize, boot: u64, message: coracle_raft::Message, index: u64, bytes: Vec<u8> },
+    State {
+        from: usize,
+        to: usize,
+        boot: u64,
+        message: coracle_raft::Message,
+        index: u64,
+        bytes: Vec<u8>,
+    },
     /// A member stops, because it was removed.
     Leave { member: usize, boot: u64 },
     /// A client gives up waiting.
@@ -74,23 +105,46 @@ pub(crate) enum Event {
     /// Its stream has something to tell, if only the time.
     Watch { follower: usize, attempt: u64 },
     /// A watching client receives frames.
-    Frames { follower: usize, attempt: u64, frames: Vec<Bytes>, closed: bool },
+    Frames {
+        follower: usize,
+        attempt: u64,
+        frames: Vec<Bytes>,
+        closed: bool,
+    },
     /// A node looks for a member that answers.
     Reconnect { node: String },
     /// A request reaches the API server.
     Arrive(Box<Flow>),
     /// A request goes on.
     Resume { flow: u64, waited: Waited },
-    /// A request has waited long enough. `is_work`: it waits for a revision, so no other event is under way for it.
+    /// A request has waited long enough. `is_work`: it waits for a revision, so no other event is
+    /// under way for it.
     Deadline { flow: u64, is_work: bool },
     /// A paused member goes on with the inputs that came meanwhile.
-    Unpause { member: usize, boot: u64, is_work: bool },
+    Unpause {
+        member: usize,
+        boot: u64,
+        is_work: bool,
+    },
     /// A node's agent is answered.
-    Answer { to: node::Requester, response: Response },
+    Answer {
+        to: node::Requester,
+        response: Response,
+    },
     /// An event of a node's runtime; `later`: it is a timer, not work in flight.
-    Runtime { node: String, power: u64, event: RuntimeEvent, later: bool },
+    Runtime {
+        node: String,
+        power: u64,
+        event: RuntimeEvent,
+        later: bool,
+    },
     /// A node's checkpoint is durable.
-    Checkpoint { node: String, agent: u64, power: u64, bytes: Vec<u8> },
+    Checkpoint {
+        node: String,
+        agent: u64,
+        power: u64,
+        bytes: Vec<u8>,
+    },
     /// A member passes the latest changes to its nodes.
     Look { member: usize },
 }
@@ -101,11 +155,21 @@ impl Event {
         if let Self::Deadline { is_work, .. } | Self::Unpause { is_work, .. } = self {
             return *is_work;
         }
-        let timer = matches!(self, Self::Runtime { later: true, .. } | Self::GiveUp { .. } | Self::Reconnect { .. });
-        let follows =
-            matches!(self, Self::Follow { .. } | Self::Unfollow { .. } | Self::Watch { .. } | Self::Frames { .. });
+        let timer = matches!(
+            self,
+            Self::Runtime { later: true, .. } | Self::GiveUp { .. } | Self::Reconnect { .. }
+        );
+        let follows = matches!(
+            self,
+            Self::Follow { .. } | Self::Unfollow { .. } | Self::Watch { .. } | Self::Frames { .. }
+        );
         // Members always talk.
-        !timer && !follows && !matches!(self, Self::Peer { .. } | Self::State { .. } | Self::ForwardAgain { .. })
+        !timer
+            && !follows
+            && !matches!(
+                self,
+                Self::Peer { .. } | Self::State { .. } | Self::ForwardAgain { .. }
+            )
     }
 
     /// The queue in which it waits while its member is paused.
@@ -113,7 +177,10 @@ impl Event {
         match self {
             Self::Brain { input, .. } => input.priority(),
             // These become inputs from the disk and from other members.
-            Self::Persisted { .. } | Self::Snapshot { .. } | Self::Peer { .. } | Self::State { .. } => Priority::Urgent,
+            Self::Persisted { .. }
+            | Self::Snapshot { .. }
+            | Self::Peer { .. }
+            | Self::State { .. } => Priority::Urgent,
             _ => Priority::Ordinary,
         }
     }
@@ -121,12 +188,19 @@ impl Event {
     /// The member whose process it happens in.
     fn member(&self) -> Option<usize> {
         match self {
-            Self::Brain { member, .. } | Self::Persisted { member, .. } | Self::Snapshot { member, .. } => {
-                Some(*member)
-            }
+            Self::Brain { member, .. }
+            | Self::Persisted { member, .. }
+            | Self::Snapshot { member, .. } => Some(*member),
             Self::Look { member }
             | Self::Leave { member, .. }
-            | Self::Answer { to: node::Requester { host: node::Host::Member(member), .. }, .. } => Some(*member),
+            | Self::Answer {
+                to:
+                    node::Requester {
+                        host: node::Host::Member(member),
+                        ..
+                    },
+                ..
+            } => Some(*member),
             Self::Peer { to, .. } | Self::State { to, .. } => Some(*to),
             _ => None,
         }
@@ -136,28 +210,52 @@ impl Event {
 impl fmt::Debug for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Brain { input: Input::Answered(id, response), .. } => {
+            Self::Brain {
+                input: Input::Answered(id, response),
+                ..
+            } => {
                 write!(f, "brain answered {} {}", id.0, response.status)
             }
-            Self::Brain { input: Input::Heartbeat(node), .. } => write!(f, "brain heartbeat {node}"),
-            Self::Brain { input: Input::Submit(id, transaction), .. } => {
-                let writes: Vec<String> = transaction.writes.iter().map(|write| write.key().to_string()).collect();
+            Self::Brain {
+                input: Input::Heartbeat(node),
+                ..
+            } => write!(f, "brain heartbeat {node}"),
+            Self::Brain {
+                input: Input::Submit(id, transaction),
+                ..
+            } => {
+                let writes: Vec<String> = transaction
+                    .writes
+                    .iter()
+                    .map(|write| write.key().to_string())
+                    .collect();
                 write!(f, "brain submit {} {}", id.0, writes.join(", "))
             }
             Self::Brain { input, .. } => write!(f, "brain {input:?}"),
-            Self::Persisted { member, id, .. } => write!(f, "disk {} persisted {}", member + 1, id.0),
+            Self::Persisted { member, id, .. } => {
+                write!(f, "disk {} persisted {}", member + 1, id.0)
+            }
             Self::Peer { from, to, bytes } => match coracle_engine::PeerMessage::decode(bytes) {
                 Ok(coracle_engine::PeerMessage::Raft(message)) => write!(f, "peer {message:?}"),
                 other => write!(f, "peer {} -> {} {other:?}", from + 1, to + 1),
             },
             Self::ForwardAgain { from, .. } => write!(f, "{} forwards again", from + 1),
-            Self::State { from, to, index, .. } => write!(f, "state {index} of {} on {}", from + 1, to + 1),
+            Self::State {
+                from, to, index, ..
+            } => write!(f, "state {index} of {} on {}", from + 1, to + 1),
             Self::Leave { member, .. } => write!(f, "member {} leaves", member + 1),
             Self::GiveUp { ticket } => write!(f, "client gives up {}", ticket.0),
             Self::Follow { follower, .. } => write!(f, "follower {follower} asks"),
-            Self::Unfollow { follower, attempt } => write!(f, "follower {follower} has waited enough in {attempt}"),
+            Self::Unfollow { follower, attempt } => {
+                write!(f, "follower {follower} has waited enough in {attempt}")
+            }
             Self::Watch { follower, .. } => write!(f, "stream of follower {follower} wakes"),
-            Self::Frames { follower, frames, closed, .. } => {
+            Self::Frames {
+                follower,
+                frames,
+                closed,
+                ..
+            } => {
                 write!(
                     f,
                     "follower {follower} hears {} frames{}",
@@ -166,7 +264,9 @@ impl fmt::Debug for Event {
                 )
             }
             Self::Reconnect { node } => write!(f, "{node} reconnects"),
-            Self::Snapshot { index, bytes, .. } => write!(f, "disk snapshot {index} of {} bytes", bytes.len()),
+            Self::Snapshot { index, bytes, .. } => {
+                write!(f, "disk snapshot {index} of {} bytes", bytes.len())
+            }
             Self::Arrive(flow) => {
                 let (method, path, user) = flow.summary();
                 write!(f, "request {method:?} {path} of {user}")
@@ -183,15 +283,25 @@ impl fmt::Debug for Event {
                 write!(f, "flow {flow} {how}")
             }
             Self::Deadline { flow, .. } => write!(f, "flow {flow} has waited long enough"),
-            Self::Unpause { member, .. } => write!(f, "member {} takes a waiting input", member + 1),
+            Self::Unpause { member, .. } => {
+                write!(f, "member {} takes a waiting input", member + 1)
+            }
             Self::Answer { to, response } => write!(f, "{} answered {}", to.node, response.status),
             Self::Runtime { node, event, .. } => match event {
-                RuntimeEvent::ContainerStarted { id, result } => write!(f, "{node} started {id} {}", result.is_ok()),
-                RuntimeEvent::ContainerExited { id, exit } => write!(f, "{node} exited {id} {}", exit.code),
-                RuntimeEvent::ImageReady { image, result, .. } => write!(f, "{node} image {image} {}", result.is_ok()),
+                RuntimeEvent::ContainerStarted { id, result } => {
+                    write!(f, "{node} started {id} {}", result.is_ok())
+                }
+                RuntimeEvent::ContainerExited { id, exit } => {
+                    write!(f, "{node} exited {id} {}", exit.code)
+                }
+                RuntimeEvent::ImageReady { image, result, .. } => {
+                    write!(f, "{node} image {image} {}", result.is_ok())
+                }
                 other => write!(f, "{node} {other:?}"),
             },
-            Self::Checkpoint { node, bytes, .. } => write!(f, "{node} checkpoint of {} bytes", bytes.len()),
+            Self::Checkpoint { node, bytes, .. } => {
+                write!(f, "{node} checkpoint of {} bytes", bytes.len())
+            }
             Self::Look { member } => write!(f, "nodes of {} look", member + 1),
         }
     }
@@ -255,11 +365,22 @@ pub(crate) struct World {
 impl World {
     /// A world with members and nothing else.
     pub(crate) fn new(settings: Settings) -> Self {
-        let Settings { seed, members, trace_lines, .. } = settings;
+        let Settings {
+            seed,
+            members,
+            trace_lines,
+            ..
+        } = settings;
         let mut rng = Rng::seeded(seed);
-        let options = Arc::new(ServerOptions { advertise: String::new(), ..ServerOptions::default() });
+        let options = Arc::new(ServerOptions {
+            advertise: String::new(),
+            ..ServerOptions::default()
+        });
         let wall = Timestamp::parse(START).expect("a constant");
-        let now = Now { mono: Instant::ZERO, wall };
+        let now = Now {
+            mono: Instant::ZERO,
+            wall,
+        };
         let voters: Vec<MemberId> = (1..=members as u64).map(MemberId).collect();
         let new = |id: &MemberId| Member::new(*id, voters.clone(), &settings, rng.fork());
         let members: Vec<Member> = voters.iter().map(new).collect();
@@ -302,7 +423,8 @@ impl World {
     /// A member that is in no group yet; it does not run.
     pub(crate) fn add_member(&mut self, id: MemberId) -> usize {
         let rng = self.rng.fork();
-        self.members.push(Member::new(id, Vec::new(), &self.settings, rng));
+        self.members
+            .push(Member::new(id, Vec::new(), &self.settings, rng));
         self.members.len() - 1
     }
 
@@ -319,14 +441,20 @@ impl World {
     /// The index of a member in the list.
     #[track_caller]
     pub(crate) fn index_of(&self, id: MemberId) -> usize {
-        self.members.iter().position(|member| member.id == id).unwrap_or_else(|| panic!("there is no member {}", id.0))
+        self.members
+            .iter()
+            .position(|member| member.id == id)
+            .unwrap_or_else(|| panic!("there is no member {}", id.0))
     }
 
     /// The member that leads in the highest term.
     pub(crate) fn leader(&self, among: impl Fn(MemberId) -> bool) -> Option<usize> {
         let leads = |m: &usize| {
             let member = &self.members[*m];
-            among(member.id) && member.plane().is_some_and(coracle_engine::ControlPlane::is_leading)
+            among(member.id)
+                && member
+                    .plane()
+                    .is_some_and(coracle_engine::ControlPlane::is_leading)
         };
         let term = |m: &usize| self.members[*m].plane().map(|plane| plane.status().term);
         (0..self.members.len()).filter(leads).max_by_key(term)
@@ -334,9 +462,18 @@ impl World {
 
     /// How a control plane of this world is set up.
     fn plane_options(&self, id: MemberId, voters: Vec<MemberId>, seed: u64) -> ControlPlaneOptions {
-        let Settings { snapshot_after, tail, ref store, .. } = self.settings;
+        let Settings {
+            snapshot_after,
+            tail,
+            ref store,
+            ..
+        } = self.settings;
         ControlPlaneOptions {
-            raft: Config { voters, tail, ..Config::single(id) },
+            raft: Config {
+                voters,
+                tail,
+                ..Config::single(id)
+            },
             autopilot: coracle_engine::AutopilotOptions::default(),
             server: Arc::clone(&self.options),
             store: store.clone(),
@@ -371,7 +508,11 @@ impl World {
     }
 
     fn cancel(&mut self, key: EventKey) {
-        self.work -= usize::from(self.events.remove(&key).is_some_and(|event| event.is_work()));
+        self.work -= usize::from(
+            self.events
+                .remove(&key)
+                .is_some_and(|event| event.is_work()),
+        );
     }
 
     /// How long something is on its way this time.
@@ -388,7 +529,11 @@ impl World {
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let event = self.events.first_key_value().map(|((at, _), _)| *at);
         let wakeups = self.members.iter().filter_map(Member::next_wakeup);
-        let due = [event, self.timers.next()].into_iter().flatten().chain(wakeups).min();
+        let due = [event, self.timers.next()]
+            .into_iter()
+            .flatten()
+            .chain(wakeups)
+            .min();
         due.map(|due| due.max(self.now.mono))
     }
 
@@ -405,7 +550,9 @@ impl World {
 
     /// Runs the next event if it is due by `until`, then checks the invariants.
     pub(crate) fn step(&mut self, until: Instant) -> bool {
-        let Some(due) = self.next_due().filter(|due| *due <= until) else { return false };
+        let Some(due) = self.next_due().filter(|due| *due <= until) else {
+            return false;
+        };
         self.pass_to(due);
         self.steps += 1;
         if let Some(event) = self.pop() {
@@ -415,7 +562,11 @@ impl World {
             self.trace.note(due, format_args!("{host:?} timer"));
             self.tick_nodes(host);
         } else {
-            let wakeup = |m: &usize| self.members[*m].next_wakeup().map_or((true, Instant::ZERO), |due| (false, due));
+            let wakeup = |m: &usize| {
+                self.members[*m]
+                    .next_wakeup()
+                    .map_or((true, Instant::ZERO), |due| (false, due))
+            };
             let m = (0..self.members.len()).min_by_key(wakeup);
             let m = m.expect("there is a member");
             self.trace.note(due, format_args!("brain {} timer", m + 1));
@@ -426,14 +577,20 @@ impl World {
     }
 
     fn pop(&mut self) -> Option<Event> {
-        let first = self.events.first_entry().filter(|entry| entry.key().0 <= self.now.mono)?;
+        let first = self
+            .events
+            .first_entry()
+            .filter(|entry| entry.key().0 <= self.now.mono)?;
         let event = first.remove();
         self.work -= usize::from(event.is_work());
         Some(event)
     }
 
     fn happen(&mut self, event: Event) {
-        match event.member().filter(|m| self.members[*m].is_behind(self.now.mono)) {
+        match event
+            .member()
+            .filter(|m| self.members[*m].is_behind(self.now.mono))
+        {
             Some(member) => self.queue(member, event),
             None => self.dispatch(event),
         }
@@ -441,37 +598,75 @@ impl World {
 
     fn dispatch(&mut self, event: Event) {
         match event {
-            Event::Brain { member, boot, input } => {
+            Event::Brain {
+                member,
+                boot,
+                input,
+            } => {
                 if boot == self.members[member].boot {
                     self.step_member(member, input);
                 }
             }
             Event::Persisted { member, boot, id } => self.persisted(member, boot, id),
-            Event::Snapshot { member, boot, index, term, bytes } => {
+            Event::Snapshot {
+                member,
+                boot,
+                index,
+                term,
+                bytes,
+            } => {
                 self.snapshot_saved(member, boot, index, term, bytes);
             }
-            Event::ForwardAgain { from, transactions, boot } => self.forward_again(from, transactions, boot),
+            Event::ForwardAgain {
+                from,
+                transactions,
+                boot,
+            } => self.forward_again(from, transactions, boot),
             Event::Peer { from, to, bytes } => self.delivered(from, to, &bytes),
-            Event::State { from, to, boot, message, index, bytes } => {
+            Event::State {
+                from,
+                to,
+                boot,
+                message,
+                index,
+                bytes,
+            } => {
                 self.state_arrived((from, to, boot), message, index, bytes);
             }
             Event::Leave { member, boot } => self.leave(member, boot),
             Event::GiveUp { ticket } => {
                 let now = self.now.mono;
-                self.history.end(now, ticket, crate::history::Outcome::Unknown);
+                self.history
+                    .end(now, ticket, crate::history::Outcome::Unknown);
             }
             Event::Follow { follower, attempt } => self.begin_following(follower, attempt),
             Event::Unfollow { follower, attempt } => self.stop_waiting(follower, attempt),
             Event::Watch { follower, attempt } => self.wake_watch(follower, attempt),
-            Event::Frames { follower, attempt, frames, closed } => self.frames(follower, attempt, &frames, closed),
+            Event::Frames {
+                follower,
+                attempt,
+                frames,
+                closed,
+            } => self.frames(follower, attempt, &frames, closed),
             Event::Reconnect { node } => self.reconnect(&node),
             Event::Arrive(flow) => self.arrive(*flow),
             Event::Resume { flow, waited } => self.resume(flow, waited),
             Event::Deadline { flow, .. } => self.interrupt(flow, Interrupted::TimedOut),
-            Event::Unpause { member, boot, is_work } => self.unpause(member, boot, is_work),
+            Event::Unpause {
+                member,
+                boot,
+                is_work,
+            } => self.unpause(member, boot, is_work),
             Event::Answer { to, response } => self.answer_node(to, response),
-            Event::Runtime { node, power, event, .. } => self.runtime_event(&node, power, event),
-            Event::Checkpoint { node, agent, power, bytes } => self.keep_checkpoint(&node, agent, power, bytes),
+            Event::Runtime {
+                node, power, event, ..
+            } => self.runtime_event(&node, power, event),
+            Event::Checkpoint {
+                node,
+                agent,
+                power,
+                bytes,
+            } => self.keep_checkpoint(&node, agent, power, bytes),
             Event::Look { member } => self.look(member),
         }
     }
@@ -482,7 +677,9 @@ impl World {
         if self.members.len() > 1 {
             self.agree(m);
         }
-        let Some(view) = self.members[m].serving_view() else { return };
+        let Some(view) = self.members[m].serving_view() else {
+            return;
+        };
         let revision = view.revision();
         if revision > self.seen.revision() {
             let view = view.clone();
@@ -512,17 +709,25 @@ impl World {
         let (changes, missed) = changes_since(&view, &self.seen);
         for change in &changes {
             if let Some(object) = change.new.as_ref().or(change.old.as_ref()) {
-                self.trace.note(self.now.mono, format_args!("r{} {}", change.revision, object.key()));
+                self.trace.note(
+                    self.now.mono,
+                    format_args!("r{} {}", change.revision, object.key()),
+                );
             }
-            self.trace.bytes(change.new.as_ref().map_or(&[], |object| object.body()));
+            self.trace
+                .bytes(change.new.as_ref().map_or(&[], |object| object.body()));
             self.timelines.changed(self.now.mono, change);
         }
         self.note_for_followers(self.seen.time(), &changes);
         if missed {
-            self.followers.iter_mut().for_each(|follower| follower.topic.missed(view.revision()));
+            self.followers
+                .iter_mut()
+                .for_each(|follower| follower.topic.missed(view.revision()));
         }
         self.seen = view;
-        let checked = self.invariants.changed(self.now, before, &self.seen, &changes);
+        let checked = self
+            .invariants
+            .changed(self.now, before, &self.seen, &changes);
         if let Err(broken) = checked {
             panic!("{broken}");
         }
@@ -534,14 +739,21 @@ impl World {
         let Some(plane) = member.plane() else { return };
         let id = member.id;
         let view = plane.view();
-        let mut checked = plane.lead_term().map_or(Ok(()), |term| self.agreement.leads(id, term));
+        let mut checked = plane
+            .lead_term()
+            .map_or(Ok(()), |term| self.agreement.leads(id, term));
         let moved = match &member.checked {
             // After a start, and after a snapshot, the whole state is checked.
             None => Some(self.agreement.whole(id, view)),
             Some(before) if before.revision() != view.revision() => {
                 let (changes, missed) = changes_since(view, before);
-                // Without the changes of one resource, a transaction over several would look like another one.
-                Some(if missed { self.agreement.whole(id, view) } else { self.agreement.changed(id, view, &changes) })
+                // Without the changes of one resource, a transaction over several would look like
+                // another one.
+                Some(if missed {
+                    self.agreement.whole(id, view)
+                } else {
+                    self.agreement.changed(id, view, &changes)
+                })
             }
             Some(_) => None,
         };
@@ -563,8 +775,9 @@ impl World {
     }
 }
 
-/// The changes between two views in revision order, and whether some are already gone. An entry that commits late can leave the window
-/// in the step that applies it, if a much newer entry follows.
+/// The changes between two views in revision order, and whether some are already gone. An entry
+/// that commits late can leave the window in the step that applies it, if a much newer entry
+/// follows.
 fn changes_since(view: &View, before: &View) -> (Vec<Change>, bool) {
     let after = before.revision();
     let mut changes = Vec::new();

@@ -5,17 +5,28 @@
 use std::process::{Command, Output};
 
 fn run(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_coracle-sim")).args(arguments).output().expect("the program runs")
+    Command::new(env!("CARGO_BIN_EXE_coracle-sim"))
+        .args(arguments)
+        .output()
+        .expect("the program runs")
 }
 
-/// The digest in it is that of every event, of every byte that was stored, and of all container output.
+/// The digest in it is that of every event, of every byte that was stored, and of all container
+/// output.
 #[test]
 fn a_seed_is_the_same_run_in_two_processes() {
     for seed in ["5", "8"] {
         let first = run(&["--seed", seed]);
         let second = run(&["--seed", seed]);
-        assert!(first.status.success(), "{}", String::from_utf8_lossy(&first.stderr));
-        assert_eq!(String::from_utf8_lossy(&first.stdout), String::from_utf8_lossy(&second.stdout));
+        assert!(
+            first.status.success(),
+            "{}",
+            String::from_utf8_lossy(&first.stderr)
+        );
+        assert_eq!(
+            String::from_utf8_lossy(&first.stdout),
+            String::from_utf8_lossy(&second.stdout)
+        );
     }
 }
 
@@ -23,7 +34,10 @@ fn a_seed_is_the_same_run_in_two_processes() {
 fn seeds_are_counted_and_their_rate_is_told() {
     let output = run(&["--seeds", "2", "--steady"]);
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains("2 seeds,") && text.contains("virtual seconds"), "{text}");
+    assert!(
+        output.status.success() && text.contains("2 seeds,") && text.contains("virtual seconds"),
+        "{text}"
+    );
 }
 
 #[test]

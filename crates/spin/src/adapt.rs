@@ -6,34 +6,45 @@ use wasi_preview1_component_adapter_provider::{
 use wasmparser::{Parser, Payload};
 use wit_component::ComponentEncoder;
 
-/// The last prerelease of WASI 0.3, which the SDKs of Spin 4.0 use. The release has the same types and functions.
+/// The last prerelease of WASI 0.3, which the SDKs of Spin 4.0 use. The release has the same types
+/// and functions.
 const PRERELEASE: &str = "@0.3.0-rc-2026-03-15";
 
 /// The program for the runtime; `None`: it needs no change, or is malformed.
 pub(crate) fn adapt(program: &[u8]) -> Option<Vec<u8>> {
-    if Parser::is_component(program) { released(program) } else { None }
+    if Parser::is_component(program) {
+        released(program)
+    } else {
+        None
+    }
 }
 
-/// Makes a component of a core module, as Spin does before a push. The SDKs write the module's WIT into a custom section.
+/// Makes a component of a core module, as Spin does before a push. The SDKs write the module's WIT
+/// into a custom section.
 pub(crate) fn componentized(program: Vec<u8>) -> Result<Vec<u8>, String> {
     if !Parser::is_core_wasm(&program) {
         return Ok(program);
     }
     let is_wit = |payload| matches!(payload, Ok(Payload::CustomSection(section)) if section.name().starts_with("component-type"));
     if !Parser::new(0).parse_all(&program).any(is_wit) {
-        return Err("it is a core module without a WIT world; build it with a current SDK of Spin".into());
+        return Err(
+            "it is a core module without a WIT world; build it with a current SDK of Spin".into(),
+        );
     }
     let encoder = ComponentEncoder::default().validate(true).module(&program);
     let encoder = encoder.and_then(|encoder| {
-        encoder.adapter(WASI_SNAPSHOT_PREVIEW1_ADAPTER_NAME, WASI_SNAPSHOT_PREVIEW1_REACTOR_ADAPTER)
+        encoder.adapter(
+            WASI_SNAPSHOT_PREVIEW1_ADAPTER_NAME,
+            WASI_SNAPSHOT_PREVIEW1_REACTOR_ADAPTER,
+        )
     });
     encoder
         .and_then(|mut encoder| encoder.encode())
         .map_err(|error| format!("cannot make a component of it: {error:#}"))
 }
 
-/// Turns the prerelease in a component's own imports and exports into build metadata, which no comparison of versions reads.
-/// Every name keeps its length, so nothing else in the binary moves.
+/// Turns the prerelease in a component's own imports and exports into build metadata, which no
+/// comparison of versions reads. Every name keeps its length, so nothing else in the binary moves.
 fn released(component: &[u8]) -> Option<Vec<u8>> {
     let mut depth = 0_u32;
     let mut names = Vec::new();
@@ -73,15 +84,24 @@ mod tests {
         let module = r#"(module (import "wasi_snapshot_preview1" "random_get" (func (param i32 i32) (result i32)))
             (memory (export "memory") 1) (func (export "run")))"#;
         let mut module = wat::parse_str(module).unwrap();
-        assert!(componentized(module.clone()).unwrap_err().contains("without a WIT world"));
+        assert!(
+            componentized(module.clone())
+                .unwrap_err()
+                .contains("without a WIT world")
+        );
         let world = r#"(component (@custom "wit-component-encoding" "\04\00")
             (type (component (type (component (export "run" (func)))) (export "a:b/c" (component (type 0)))))
             (export "c" (type 0)))"#;
         let section = [b"\x0ecomponent-type", &wat::parse_str(world).unwrap()[..]].concat();
-        module.extend([0, section.len() as u8 | 0x80, (section.len() >> 7) as u8].into_iter().chain(section));
+        module.extend(
+            [0, section.len() as u8 | 0x80, (section.len() >> 7) as u8]
+                .into_iter()
+                .chain(section),
+        );
         let component = componentized(module).unwrap();
         assert!(
-            Parser::is_component(&component) && String::from_utf8_lossy(&component).contains("wasi:random/random@0.2")
+            Parser::is_component(&component)
+                && String::from_utf8_lossy(&component).contains("wasi:random/random@0.2")
         );
         assert!(componentized(component.clone()) == Ok(component));
     }

@@ -1,4 +1,5 @@
-//! The format of Spin's applications: from a locked application and its container to components and a router.
+//! The format of Spin's applications: from a locked application and its container to components and
+//! a router.
 
 use std::fs::{
     File, {self},
@@ -24,18 +25,24 @@ use crate::router::{
 };
 use crate::settings::{RUNTIME_CONFIG, Settings, Variables};
 
-/// The most bytes of all components' files. Each level of each path counts as a block, which bounds the number of folders.
+/// The most bytes of all components' files. Each level of each path counts as a block, which bounds
+/// the number of folders.
 const FILES_BYTES_MAX: u64 = 4 << 30;
 const BLOCK_BYTES: u64 = 4_096;
 /// The most levels of a file's path.
 const LEVELS_MAX: usize = 64;
 /// The mounts that Spin's operator and Kubernetes add to a pod unasked.
-const EXPECTED_MOUNTS: [&str; 3] =
-    [RUNTIME_CONFIG, "/etc/ssl/certs/ca-certificates.crt", "/var/run/secrets/kubernetes.io/serviceaccount"];
+const EXPECTED_MOUNTS: [&str; 3] = [
+    RUNTIME_CONFIG,
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/var/run/secrets/kubernetes.io/serviceaccount",
+];
 
-/// Spin's applications, for `ClusterBuilder::application_format`: the artifacts of `spin registry push` and the images of [`crate::pack`].
+/// Spin's applications, for `ClusterBuilder::application_format`: the artifacts of
+/// `spin registry push` and the images of [`crate::pack`].
 ///
-/// Nodes with this format take the RuntimeClass handler `spin`. Most components also need [`crate::interfaces`].
+/// Nodes with this format take the RuntimeClass handler `spin`. Most components also need
+/// [`crate::interfaces`].
 #[derive(Clone, Copy, Debug)]
 pub struct Spin;
 
@@ -56,23 +63,41 @@ impl ApplicationFormat for Spin {
             read => read.map_err(|error| format!("{RUNTIME_CONFIG}: {error}"))?,
         };
         let settings = Settings::new(source.env, &runtime_config, &mut ignored)?;
-        let unseen = source.mounts.iter().filter(|path| !EXPECTED_MOUNTS.contains(&path.as_str()));
-        ignored
-            .extend(unseen.map(|path| format!("No component sees the volume at {path}; each has only its own files")));
+        let unseen = source
+            .mounts
+            .iter()
+            .filter(|path| !EXPECTED_MOUNTS.contains(&path.as_str()));
+        ignored.extend(unseen.map(|path| {
+            format!("No component sees the volume at {path}; each has only its own files")
+        }));
         let served = locked.served(settings.retained().as_deref(), &mut ignored)?;
         let routes = Routes::new(&served, &mut ignored)?;
         let ports = settings.ports(source.ports)?;
-        let mut router =
-            SpinRouter { routes, components: Vec::new(), info: router::info(&locked.metadata), port: ports[0] };
-        let mut loader = Loader { source, variables: settings.variables(&locked.variables)?, room: FILES_BYTES_MAX };
+        let mut router = SpinRouter {
+            routes,
+            components: Vec::new(),
+            info: router::info(&locked.metadata),
+            port: ports[0],
+        };
+        let mut loader = Loader {
+            source,
+            variables: settings.variables(&locked.variables)?,
+            room: FILES_BYTES_MAX,
+        };
         let mut components = Vec::new();
         for (index, locked) in served.components.iter().enumerate() {
-            let (component, hosts) =
-                loader.component(index, locked).map_err(|why| format!("the component {}: {why}", locked.id))?;
+            let (component, hosts) = loader
+                .component(index, locked)
+                .map_err(|why| format!("the component {}: {why}", locked.id))?;
             components.push(component);
             router.components.push((locked.id.clone(), hosts));
         }
-        Ok(Application { components, router: Arc::new(router), ports, ignored })
+        Ok(Application {
+            components,
+            router: Arc::new(router),
+            ports,
+            ignored,
+        })
     }
 
     fn adapt(&self, program: &[u8]) -> Option<Vec<u8>> {
@@ -88,16 +113,29 @@ struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    fn component(&mut self, index: usize, locked: &locked::Component) -> Result<(Component, Hosts), String> {
-        let hosts = locked.metadata.allowed_outbound_hosts.iter().map(|entry| self.variables.fill(entry));
+    fn component(
+        &mut self,
+        index: usize,
+        locked: &locked::Component,
+    ) -> Result<(Component, Hosts), String> {
+        let hosts = locked
+            .metadata
+            .allowed_outbound_hosts
+            .iter()
+            .map(|entry| self.variables.fill(entry));
         let hosts = Hosts::parse(&hosts.collect::<Result<Vec<_>, _>>()?)?;
-        let variables = locked.config.iter().map(|(name, template)| Ok((name.clone(), self.variables.fill(template)?)));
+        let variables = locked
+            .config
+            .iter()
+            .map(|(name, template)| Ok((name.clone(), self.variables.fill(template)?)));
         let variables = variables.collect::<Result<_, String>>()?;
         // The runtime reports a program that it cannot read.
         let mut head = [0; 8];
-        if (self.source.content)(&locked.source.digest)
-            .is_some_and(|path| File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok())
-            && wasmparser::Parser::is_core_wasm(&head)
+        if (self.source.content)(&locked.source.digest).is_some_and(|path| {
+            File::open(path)
+                .and_then(|mut file| file.read_exact(&mut head))
+                .is_ok()
+        }) && wasmparser::Parser::is_core_wasm(&head)
         {
             return Err(
                 "a core module is not supported in an image; `spin registry push` and `coracle run` convert it".into(),
@@ -105,7 +143,8 @@ impl Loader<'_> {
         }
         let root = self.source.folder.join(index.to_string());
         for file in &locked.files {
-            self.place(&root, file).map_err(|error| format!("its file {:?}: {error}", file.path))?;
+            self.place(&root, file)
+                .map_err(|error| format!("its file {:?}: {error}", file.path))?;
         }
         let component = Component {
             name: locked.id.clone(),
@@ -118,40 +157,63 @@ impl Loader<'_> {
         Ok((component, hosts))
     }
 
-    /// Makes a file below a root. It never opens an existing one, which may be a link to the image's own.
+    /// Makes a file below a root. It never opens an existing one, which may be a link to the
+    /// image's own.
     fn place(&mut self, root: &Path, file: &Content) -> io::Result<()> {
         let path = inside(&file.path)?;
         let levels = file.path.split('/').count() as u64;
-        let inline = file.inline.as_deref().map(|text| BASE64_STANDARD_NO_PAD.decode(text.trim_end_matches('=')));
+        let inline = file
+            .inline
+            .as_deref()
+            .map(|text| BASE64_STANDARD_NO_PAD.decode(text.trim_end_matches('=')));
         let inline = inline.transpose().map_err(io::Error::other)?;
-        let stored =
-            || (self.source.content)(&file.digest).ok_or_else(|| io::Error::other("the image lacks its contents"));
+        let stored = || {
+            (self.source.content)(&file.digest)
+                .ok_or_else(|| io::Error::other("the image lacks its contents"))
+        };
         let size = match &inline {
             Some(bytes) => bytes.len() as u64,
             None => stored()?.metadata()?.len(),
         };
-        let full = || io::Error::other(format!("the components' files may have at most {FILES_BYTES_MAX} bytes"));
-        self.room = self.room.checked_sub(size + levels * BLOCK_BYTES).ok_or_else(full)?;
+        let full = || {
+            io::Error::other(format!(
+                "the components' files may have at most {FILES_BYTES_MAX} bytes"
+            ))
+        };
+        self.room = self
+            .room
+            .checked_sub(size + levels * BLOCK_BYTES)
+            .ok_or_else(full)?;
         let place = root.join(path);
         fs::create_dir_all(place.parent().unwrap_or(root))?;
         match inline {
             Some(bytes) => File::create_new(place)?.write_all(&bytes),
             // Guests only read their files, so a link will do where the file system has them.
-            None => fs::hard_link(stored()?, &place)
-                .or_else(|_| io::copy(&mut File::open(stored()?)?, &mut File::create_new(&place)?).map(drop)),
+            None => fs::hard_link(stored()?, &place).or_else(|_| {
+                io::copy(&mut File::open(stored()?)?, &mut File::create_new(&place)?).map(drop)
+            }),
         }
     }
 }
 
 /// A file's path, if it stays below its root.
 pub(crate) fn inside(path: &str) -> io::Result<PathBuf> {
-    Path::new(path).iter().try_for_each(coracle_os::names::check)?;
-    let path: PathBuf = Path::new(path).components().filter(|part| *part != path::Component::CurDir).collect();
-    let is_plain = path.components().all(|part| matches!(part, path::Component::Normal(_)));
+    Path::new(path)
+        .iter()
+        .try_for_each(coracle_os::names::check)?;
+    let path: PathBuf = Path::new(path)
+        .components()
+        .filter(|part| *part != path::Component::CurDir)
+        .collect();
+    let is_plain = path
+        .components()
+        .all(|part| matches!(part, path::Component::Normal(_)));
     if is_plain && (1..=LEVELS_MAX).contains(&path.components().count()) {
         return Ok(path);
     }
-    Err(io::Error::other(format!("a path must be relative, without \"..\", and have from 1 to {LEVELS_MAX} levels")))
+    Err(io::Error::other(format!(
+        "a path must be relative, without \"..\", and have from 1 to {LEVELS_MAX} levels"
+    )))
 }
 
 #[cfg(test)]
@@ -161,7 +223,14 @@ mod tests {
     #[test]
     fn a_files_path_stays_below_its_root() {
         assert_eq!(inside("./a//b").unwrap(), Path::new("a/b"));
-        for path in ["", ".", "/etc/passwd", "../a", "a/../../b", &"a/".repeat(LEVELS_MAX + 1)] {
+        for path in [
+            "",
+            ".",
+            "/etc/passwd",
+            "../a",
+            "a/../../b",
+            &"a/".repeat(LEVELS_MAX + 1),
+        ] {
             assert!(inside(path).is_err(), "{path}");
         }
     }

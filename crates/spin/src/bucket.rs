@@ -7,9 +7,12 @@ use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
 use coracle_runtime_wasm::{Caller, ContainerHandle, Getter, Guest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::StoreContextMut;
-use wasmtime::component::{ComponentNamedList, Lift, LinkerInstance, Lower, Resource, ResourceType};
+use wasmtime::component::{
+    ComponentNamedList, Lift, LinkerInstance, Lower, Resource, ResourceType,
+};
 
-/// The bytes of keys and values that the host holds for a container's handles and concurrent calls. A guest may have thousands of each.
+/// The bytes of keys and values that the host holds for a container's handles and concurrent calls.
+/// A guest may have thousands of each.
 const HELD_BYTES_MAX: usize = 16 << 20;
 /// The pages that one list of all keys reads. A server decides when its pages end.
 const PAGES_MAX: usize = 10_000;
@@ -44,15 +47,22 @@ pub(crate) struct Keys {
 impl Bucket {
     /// The bucket may not exist until [`Self::open`] has succeeded.
     pub(crate) fn new<const C: bool>(caller: &Caller<'_, Budget<C>>, name: String) -> Self {
-        Self { container: caller.container.clone(), name: name.into(), budget: Arc::clone(&caller.state.0) }
+        Self {
+            container: caller.container.clone(),
+            name: name.into(),
+            budget: Arc::clone(&caller.state.0),
+        }
     }
 
     /// Takes room for bytes that the host keeps, until the result is dropped.
     pub(crate) fn hold(&self, bytes: usize) -> Outcome<OwnedSemaphorePermit> {
-        let room =
-            u32::try_from(bytes).ok().and_then(|bytes| Arc::clone(&self.budget).try_acquire_many_owned(bytes).ok());
+        let room = u32::try_from(bytes)
+            .ok()
+            .and_then(|bytes| Arc::clone(&self.budget).try_acquire_many_owned(bytes).ok());
         let full = || {
-            format!("a container's open calls and handles may hold at most {HELD_BYTES_MAX} bytes of keys and values")
+            format!(
+                "a container's open calls and handles may hold at most {HELD_BYTES_MAX} bytes of keys and values"
+            )
         };
         room.ok_or_else(|| KeyValueError::Other(full()))
     }
@@ -68,7 +78,11 @@ impl Bucket {
 
     pub(crate) async fn get(self, key: String) -> Outcome<Option<Vec<u8>>> {
         let _room = self.hold(key.len())?;
-        Ok(self.call(KeyValueCall::Get(vec![key])).await?.value()?.map(Vec::from))
+        Ok(self
+            .call(KeyValueCall::Get(vec![key]))
+            .await?
+            .value()?
+            .map(Vec::from))
     }
 
     pub(crate) async fn exists(self, key: String) -> Outcome<bool> {
@@ -77,7 +91,9 @@ impl Bucket {
 
     pub(crate) async fn set(self, (key, value): (String, Vec<u8>)) -> Outcome<()> {
         let _room = self.hold(key.len() + value.len())?;
-        self.call(KeyValueCall::Set(vec![(key, value.into())])).await?.done()
+        self.call(KeyValueCall::Set(vec![(key, value.into())]))
+            .await?
+            .done()
     }
 
     pub(crate) async fn delete(self, key: String) -> Outcome<()> {
@@ -99,7 +115,9 @@ impl Bucket {
                 return Ok(Keys { keys, _room: room });
             }
         }
-        Err(KeyValueError::Other(format!("the list of keys has more than {PAGES_MAX} pages")))
+        Err(KeyValueError::Other(format!(
+            "the list of keys has more than {PAGES_MAX} pages"
+        )))
     }
 }
 
@@ -113,10 +131,13 @@ pub(crate) struct Functions<'a, const C: bool, E> {
 impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
     pub(crate) fn resource<R: 'static>(&mut self, name: &str) -> wasmtime::Result<()> {
         let caller = self.caller;
-        self.instance.resource(name, ResourceType::host::<R>(), move |mut guest, handle| {
-            caller(guest.data_mut()).table.delete(Resource::<R>::new_own(handle))?;
-            Ok(())
-        })
+        self.instance
+            .resource(name, ResourceType::host::<R>(), move |mut guest, handle| {
+                caller(guest.data_mut())
+                    .table
+                    .delete(Resource::<R>::new_own(handle))?;
+                Ok(())
+            })
     }
 
     /// Links the function that opens a bucket.
@@ -129,20 +150,29 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
                 .map_or_else(|why| Ok(Err(error(why))), |pushed| pushed.map(Ok))?,))
         };
         if C {
-            return self.instance.func_wrap_concurrent(name, move |accessor, (label,): (String,)| {
-                Box::pin(async move {
-                    let opened = accessor.with(|mut guest| Bucket::new(&caller(guest.data_mut()), label)).open().await;
-                    accessor.with(|mut guest| handle(guest.data_mut(), opened))
-                })
-            });
+            return self.instance.func_wrap_concurrent(
+                name,
+                move |accessor, (label,): (String,)| {
+                    Box::pin(async move {
+                        let opened = accessor
+                            .with(|mut guest| Bucket::new(&caller(guest.data_mut()), label))
+                            .open()
+                            .await;
+                        accessor.with(|mut guest| handle(guest.data_mut(), opened))
+                    })
+                },
+            );
         }
-        self.instance.func_wrap_async(name, move |mut guest: StoreContextMut<'_, Guest>, (label,): (String,)| {
-            Box::new(async move {
-                let bucket = Bucket::new(&caller(guest.data_mut()), label);
-                let opened = bucket.open().await;
-                handle(guest.data_mut(), opened)
-            })
-        })
+        self.instance.func_wrap_async(
+            name,
+            move |mut guest: StoreContextMut<'_, Guest>, (label,): (String,)| {
+                Box::new(async move {
+                    let bucket = Bucket::new(&caller(guest.data_mut()), label);
+                    let opened = bucket.open().await;
+                    handle(guest.data_mut(), opened)
+                })
+            },
+        )
     }
 
     /// Links a function whose first parameter is a bucket. `split` parts that from the others.
@@ -162,15 +192,23 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
         let error = self.error;
         let call = move |guest: &mut Guest, parameters: P| {
             let (bucket, arguments) = split(parameters);
-            let running = caller(guest).table.get(&bucket).map(|bucket| run(bucket.clone(), arguments));
+            let running = caller(guest)
+                .table
+                .get(&bucket)
+                .map(|bucket| run(bucket.clone(), arguments));
             async move { wasmtime::Result::<_>::Ok((running?.await.map_err(error),)) }
         };
         if C {
-            return self.instance.func_wrap_concurrent(name, move |accessor, parameters| {
-                Box::pin(accessor.with(|mut guest| call(guest.data_mut(), parameters)))
-            });
+            return self
+                .instance
+                .func_wrap_concurrent(name, move |accessor, parameters| {
+                    Box::pin(accessor.with(|mut guest| call(guest.data_mut(), parameters)))
+                });
         }
-        self.instance.func_wrap_async(name, move |mut guest, parameters| Box::new(call(guest.data_mut(), parameters)))
+        self.instance
+            .func_wrap_async(name, move |mut guest, parameters| {
+                Box::new(call(guest.data_mut(), parameters))
+            })
     }
 
     /// Links a bucket's resource with the four methods that every version has.
@@ -178,7 +216,11 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
         self.resource::<Bucket>(resource)?;
         let name = |method: &str| format!("[method]{resource}.{method}");
         self.method(&name("get"), |pair| pair, Bucket::get)?;
-        self.method(&name("set"), |(bucket, key, value)| (bucket, (key, value)), Bucket::set)?;
+        self.method(
+            &name("set"),
+            |(bucket, key, value)| (bucket, (key, value)),
+            Bucket::set,
+        )?;
         self.method(&name("delete"), |pair| pair, Bucket::delete)?;
         self.method(&name("exists"), |pair| pair, Bucket::exists)
     }

@@ -32,23 +32,30 @@ enum Host {
 }
 
 impl Hosts {
-    /// Reads entries whose templates are filled in. As in Spin, an empty variable leaves its entry out.
+    /// Reads entries whose templates are filled in. As in Spin, an empty variable leaves its entry
+    /// out.
     ///
     /// The error has the index of a malformed entry and not its text, which may hold a secret.
     pub(crate) fn parse(entries: &[String]) -> Result<Self, String> {
         if entries.len() > HOSTS_MAX {
-            return Err(format!("allowed_outbound_hosts may have at most {HOSTS_MAX} entries"));
+            return Err(format!(
+                "allowed_outbound_hosts may have at most {HOSTS_MAX} entries"
+            ));
         }
         let form = "SCHEME://HOST[:PORT], with a port unless the scheme is a known one";
-        let entries =
-            entries.iter().enumerate().filter(|(_, text)| !matches!(text.as_str(), "" | "http://" | "https://"));
+        let entries = entries
+            .iter()
+            .enumerate()
+            .filter(|(_, text)| !matches!(text.as_str(), "" | "http://" | "https://"));
         let parse = |(index, text): (usize, &String)| {
-            Entry::parse(text).ok_or_else(|| format!("allowed_outbound_hosts[{index}] must have the form {form}"))
+            Entry::parse(text)
+                .ok_or_else(|| format!("allowed_outbound_hosts[{index}] must have the form {form}"))
         };
         entries.map(parse).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Whether a component may reach a name or an address. The scheme of a socket is `tcp` or `udp`.
+    /// Whether a component may reach a name or an address. The scheme of a socket is `tcp` or
+    /// `udp`.
     pub(crate) fn allow(&self, scheme: &str, host: &str, port: u16) -> bool {
         let address = address(host);
         let name = host.to_ascii_lowercase();
@@ -59,17 +66,21 @@ impl Hosts {
 
     /// Whether it may send requests to its own application.
     pub(crate) fn allow_own(&self) -> bool {
-        self.with(&["http", "https"]).any(|entry| matches!(entry.host, Host::Any | Host::Own))
+        self.with(&["http", "https"])
+            .any(|entry| matches!(entry.host, Host::Any | Host::Own))
     }
 
     /// Whether it may look a name up for a socket. Any name may lead into an allowed network.
     pub(crate) fn allow_lookup(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
-        self.with(&["tcp", "udp"]).any(|entry| matches!(entry.host, Host::Network(_)) || entry.host.has(&name, None))
+        self.with(&["tcp", "udp"])
+            .any(|entry| matches!(entry.host, Host::Network(_)) || entry.host.has(&name, None))
     }
 
     fn with(&self, schemes: &[&str]) -> impl Iterator<Item = &Entry> {
-        self.0.iter().filter(|entry| entry.scheme == "*" || schemes.contains(&entry.scheme.as_str()))
+        self.0
+            .iter()
+            .filter(|entry| entry.scheme == "*" || schemes.contains(&entry.scheme.as_str()))
     }
 }
 
@@ -81,25 +92,41 @@ impl Entry {
         // An IPv6 address has colons of its own.
         let (host, port) = match Host::parse(rest) {
             Some(host) => (host, ""),
-            None => rest.rsplit_once(':').and_then(|(host, port)| Some((Host::parse(host)?, port)))?,
+            None => rest
+                .rsplit_once(':')
+                .and_then(|(host, port)| Some((Host::parse(host)?, port)))?,
         };
         let number = |text: &str| text.parse::<u16>().ok().map(u32::from);
         let ports = match (port, port.split_once("..")) {
             ("*", _) => 0..1 << 16,
-            ("", _) => default_port(scheme).map(u32::from).map(|port| port..port + 1)?,
+            ("", _) => default_port(scheme)
+                .map(u32::from)
+                .map(|port| port..port + 1)?,
             (_, Some((first, end))) => number(first)?..number(end)?,
             (_, None) => number(port).map(|port| port..port + 1)?,
         };
         let is_scheme = scheme == "*" || scheme.bytes().all(|letter| letter.is_ascii_lowercase());
-        is_scheme.then(|| Self { scheme: scheme.to_owned(), host, ports })
+        is_scheme.then(|| Self {
+            scheme: scheme.to_owned(),
+            host,
+            ports,
+        })
     }
 }
 
 impl Host {
     fn parse(text: &str) -> Option<Self> {
-        let is_name =
-            |name: &str| !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || b"-._".contains(&c));
-        match (text, text.parse().ok().or_else(|| address(text).map(IpNet::from)), text.strip_prefix("*.")) {
+        let is_name = |name: &str| {
+            !name.is_empty()
+                && name
+                    .bytes()
+                    .all(|c| c.is_ascii_alphanumeric() || b"-._".contains(&c))
+        };
+        match (
+            text,
+            text.parse().ok().or_else(|| address(text).map(IpNet::from)),
+            text.strip_prefix("*."),
+        ) {
             ("*", ..) => Some(Self::Any),
             ("self" | "self.alt", ..) => Some(Self::Own),
             (_, Some(network), _) => Some(Self::Network(network)),
@@ -120,13 +147,28 @@ impl Host {
 }
 
 pub(crate) fn default_port(scheme: &str) -> Option<u16> {
-    let known = [("http", 80), ("https", 443), ("mqtt", 1883), ("mysql", 3306), ("postgres", 5432), ("redis", 6379)];
-    known.into_iter().find(|(name, _)| *name == scheme).map(|(_, port)| port)
+    let known = [
+        ("http", 80),
+        ("https", 443),
+        ("mqtt", 1883),
+        ("mysql", 3306),
+        ("postgres", 5432),
+        ("redis", 6379),
+    ];
+    known
+        .into_iter()
+        .find(|(name, _)| *name == scheme)
+        .map(|(_, port)| port)
 }
 
 fn address(host: &str) -> Option<IpAddr> {
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-    bare.parse().ok().map(|address: IpAddr| address.to_canonical())
+    let bare = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
+    bare.parse()
+        .ok()
+        .map(|address: IpAddr| address.to_canonical())
 }
 
 #[cfg(test)]
@@ -143,13 +185,37 @@ mod tests {
             ("https://example.com/", "https", "EXAMPLE.com", 443, true),
             ("https://example.com", "https", "example.com", 8443, false),
             ("https://example.com", "http", "example.com", 443, false),
-            ("https://example.com", "https", "www.example.com", 443, false),
-            ("http://*.example.com:*", "http", "a.b.example.com", 65_535, true),
+            (
+                "https://example.com",
+                "https",
+                "www.example.com",
+                443,
+                false,
+            ),
+            (
+                "http://*.example.com:*",
+                "http",
+                "a.b.example.com",
+                65_535,
+                true,
+            ),
             ("http://*.example.com", "http", "badexample.com", 80, false),
             ("*://*:*", "udp", "10.0.0.1", 53, true),
             ("http://*:*", "tcp", "10.0.0.1", 80, false),
-            ("tcp://10.0.0.0/24:5000..5002", "tcp", "10.0.0.9", 5001, true),
-            ("tcp://10.0.0.0/24:5000..5002", "tcp", "10.0.0.9", 5002, false),
+            (
+                "tcp://10.0.0.0/24:5000..5002",
+                "tcp",
+                "10.0.0.9",
+                5001,
+                true,
+            ),
+            (
+                "tcp://10.0.0.0/24:5000..5002",
+                "tcp",
+                "10.0.0.9",
+                5002,
+                false,
+            ),
             ("tcp://10.0.0.0/24:*", "tcp", "10.0.1.9", 1, false),
             ("*://fd00::/8:*", "tcp", "fd00::1", 1, true),
             ("http://[::1]", "http", "[::1]", 80, true),
@@ -167,10 +233,28 @@ mod tests {
 
     #[test]
     fn the_own_application_and_lookups_need_entries_of_their_kind() {
-        let entries = ["http://self", "https://*:*", "tcp://db:1", "tcp://10.0.0.0/8:*", "https://db"];
-        let allowed =
-            entries.map(|entry| hosts(entry).map(|hosts| (hosts.allow_own(), hosts.allow_lookup("db"))).unwrap());
-        assert_eq!(allowed, [(true, false), (true, false), (false, true), (false, true), (false, false)]);
+        let entries = [
+            "http://self",
+            "https://*:*",
+            "tcp://db:1",
+            "tcp://10.0.0.0/8:*",
+            "https://db",
+        ];
+        let allowed = entries.map(|entry| {
+            hosts(entry)
+                .map(|hosts| (hosts.allow_own(), hosts.allow_lookup("db")))
+                .unwrap()
+        });
+        assert_eq!(
+            allowed,
+            [
+                (true, false),
+                (true, false),
+                (false, true),
+                (false, true),
+                (false, false)
+            ]
+        );
     }
 
     #[test]
@@ -184,7 +268,12 @@ mod tests {
             "http://a*.b",
             "{a}://b:1",
         ] {
-            assert!(hosts(entry).unwrap_err().starts_with("allowed_outbound_hosts[0] must"), "{entry}");
+            assert!(
+                hosts(entry)
+                    .unwrap_err()
+                    .starts_with("allowed_outbound_hosts[0] must"),
+                "{entry}"
+            );
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Spin's applications, and the key-value store and the configuration under the names that the SDKs of Spin and wasmCloud import.
+//! Spin's applications, and the key-value store and the configuration under the names that the SDKs
+//! of Spin and wasmCloud import.
 //!
-//! The interfaces are adapters on Coracle's public mechanism: they keep no data, and reach only the calling container's buckets and
-//! environment. The binary has all of this. A program that embeds Coracle gives each of [`interfaces`] to `ClusterBuilder::interface`,
-//! and [`Spin`] to `ClusterBuilder::application_format`. [`pack`] makes an image of a `spin.toml`.
+//! The interfaces are adapters on Coracle's public mechanism: they keep no data, and reach only the
+//! calling container's buckets and environment. The binary has all of this. A program that embeds
+//! Coracle gives each of [`interfaces`] to `ClusterBuilder::interface`, and [`Spin`] to
+//! `ClusterBuilder::application_format`. [`pack`] makes an image of a `spin.toml`.
 
 mod adapt;
 mod application;
@@ -25,7 +27,8 @@ pub use manifest::{Packed, pack};
 
 /// The state of the interfaces that any engine supports.
 type Single = Budget<false>;
-/// The state of the interfaces with asynchronous functions, which need the engine for concurrent calls.
+/// The state of the interfaces with asynchronous functions, which need the engine for concurrent
+/// calls.
 type Concurrent = Budget<true>;
 
 /// The interfaces, which every pod may import.
@@ -35,10 +38,14 @@ type Concurrent = Budget<true>;
 /// - `wasi:keyvalue/store`, `atomics` and `batch@0.2.0-draft2`
 /// - `wasi:config/store@0.2.0-draft-2024-09-27`
 pub fn interfaces() -> [Interface; 2] {
-    let single = [spin_key_value::V2, variables::V2, variables::WASI].into_iter().chain(wasi_key_value::NAMES);
+    let single = [spin_key_value::V2, variables::V2, variables::WASI]
+        .into_iter()
+        .chain(wasi_key_value::NAMES);
     let all = [
         Interface::new(single, link_single, |_| Single::new()),
-        Interface::new([spin_key_value::V3, variables::V3], link_concurrent, |_| Concurrent::new()),
+        Interface::new([spin_key_value::V3, variables::V3], link_concurrent, |_| {
+            Concurrent::new()
+        }),
     ];
     all.map(|interface| interface.unrestricted().non_blocking())
 }

@@ -1,4 +1,5 @@
-//! A locked application: the description that `spin registry push` publishes, and the parts of it that Coracle runs.
+//! A locked application: the description that `spin registry push` publishes, and the parts of it
+//! that Coracle runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -111,42 +112,80 @@ impl Locked {
         let locked: Self = serde_json::from_slice(description)
             .map_err(|error| format!("its description is no locked Spin application: {error}"))?;
         if locked.spin_lock_version > 1 {
-            return Err(format!("its spin_lock_version {} is not supported", locked.spin_lock_version));
+            return Err(format!(
+                "its spin_lock_version {} is not supported",
+                locked.spin_lock_version
+            ));
         }
-        let is_known = |name: &&String| matches!(name.as_str(), "host_requirements" | "component_host_requirements");
+        let is_known = |name: &&String| {
+            matches!(
+                name.as_str(),
+                "host_requirements" | "component_host_requirements"
+            )
+        };
         if let Some(name) = locked.must_understand.iter().find(|name| !is_known(name)) {
             return Err(lacking(name));
         }
         check_requirements(&locked.host_requirements)?;
-        let bases = [&locked.metadata["trigger"]["base"], &locked.metadata["triggers"]["http"]["base"]];
+        let bases = [
+            &locked.metadata["trigger"]["base"],
+            &locked.metadata["triggers"]["http"]["base"],
+        ];
         if bases.iter().any(|base| !base.is_null() && *base != "/") {
             return Err("its HTTP trigger has a base, which Spin 3 has removed; put the base before each route".into());
         }
         Ok(locked)
     }
 
-    /// What runs of the application, or of its `retained` components. Adds a sentence to `ignored` for each other part.
-    pub(crate) fn served(&self, retained: Option<&[&str]>, ignored: &mut Vec<String>) -> Result<Served<'_>, String> {
-        let by_id: BTreeMap<&str, &Component> = self.components.iter().map(|one| (one.id.as_str(), one)).collect();
-        let find = |id: &str| by_id.get(id).copied().ok_or_else(|| format!("it has no component {id:?}"));
+    /// What runs of the application, or of its `retained` components. Adds a sentence to `ignored`
+    /// for each other part.
+    pub(crate) fn served(
+        &self,
+        retained: Option<&[&str]>,
+        ignored: &mut Vec<String>,
+    ) -> Result<Served<'_>, String> {
+        let by_id: BTreeMap<&str, &Component> = self
+            .components
+            .iter()
+            .map(|one| (one.id.as_str(), one))
+            .collect();
+        let find = |id: &str| {
+            by_id
+                .get(id)
+                .copied()
+                .ok_or_else(|| format!("it has no component {id:?}"))
+        };
         let retained: Option<BTreeSet<&str>> = retained.map(|ids| ids.iter().copied().collect());
-        retained.iter().flatten().try_for_each(|id| find(id).map(drop))?;
+        retained
+            .iter()
+            .flatten()
+            .try_for_each(|id| find(id).map(drop))?;
         let mut triggers = Vec::new();
         let mut components = BTreeMap::new();
         let mut other_kinds = BTreeSet::new();
         for trigger in &self.triggers {
             let component = trigger.config["component"].as_str();
-            if retained.as_ref().is_some_and(|ids| component.is_none_or(|id| !ids.contains(id))) {
+            if retained
+                .as_ref()
+                .is_some_and(|ids| component.is_none_or(|id| !ids.contains(id)))
+            {
                 continue;
             }
             if trigger.kind != "http" {
                 other_kinds.insert(trigger.kind.as_str());
                 continue;
             }
-            let http =
-                HttpTrigger::deserialize(&trigger.config).map_err(|error| format!("an HTTP trigger: {error}"))?;
-            if http.executor.as_ref().is_some_and(|executor| executor["type"] != "http" && executor["type"] != "spin") {
-                return Err(format!("the executor of the route {} is not supported: Coracle has no WAGI", http.route));
+            let http = HttpTrigger::deserialize(&trigger.config)
+                .map_err(|error| format!("an HTTP trigger: {error}"))?;
+            if http
+                .executor
+                .as_ref()
+                .is_some_and(|executor| executor["type"] != "http" && executor["type"] != "spin")
+            {
+                return Err(format!(
+                    "the executor of the route {} is not supported: Coracle has no WAGI",
+                    http.route
+                ));
             }
             if !trigger.dependencies.is_empty() {
                 return Err(uncomposed(&format!("the route {}", http.route)));
@@ -160,10 +199,13 @@ impl Locked {
         match (components.is_empty(), other_kinds.is_empty()) {
             (true, true) => return Err("it has no component with an HTTP trigger".into()),
             (true, false) => {
-                return Err(format!("its triggers are not supported ({other_kinds}): Coracle runs only http"));
+                return Err(format!(
+                    "its triggers are not supported ({other_kinds}): Coracle runs only http"
+                ));
             }
-            (false, false) => ignored
-                .push(format!("Triggers of these types never fire, because Coracle runs only http: {other_kinds}")),
+            (false, false) => ignored.push(format!(
+                "Triggers of these types never fire, because Coracle runs only http: {other_kinds}"
+            )),
             (false, true) => {}
         }
         for component in components.values() {
@@ -172,23 +214,36 @@ impl Locked {
             if !component.dependencies.is_empty() || !component.trigger_dependencies.is_empty() {
                 return Err(uncomposed(&format!("the component {id}")));
             }
-            let Metadata { databases, ai_models, .. } = &component.metadata;
+            let Metadata {
+                databases,
+                ai_models,
+                ..
+            } = &component.metadata;
             for (field, _) in [("sqlite_databases", databases), ("ai_models", ai_models)]
                 .iter()
                 .filter(|(_, names)| !names.is_empty())
             {
-                ignored.push(format!("Coracle has no {field}, so the component {id} fails when it uses one"));
+                ignored.push(format!(
+                    "Coracle has no {field}, so the component {id} fails when it uses one"
+                ));
             }
         }
-        Ok(Served { triggers, components: components.into_values().collect() })
+        Ok(Served {
+            triggers,
+            components: components.into_values().collect(),
+        })
     }
 }
 
 /// Middleware needs nothing of the host once it is composed into its component.
 fn check_requirements(requirements: &Requirements) -> Result<(), String> {
-    let is_met =
-        |name: &str, need: &Value| matches!(name, "local_service_chaining" | "middleware") || need == "optional";
-    requirements.iter().find(|(name, need)| !is_met(name, need)).map_or(Ok(()), |(name, _)| Err(lacking(name)))
+    let is_met = |name: &str, need: &Value| {
+        matches!(name, "local_service_chaining" | "middleware") || need == "optional"
+    };
+    requirements
+        .iter()
+        .find(|(name, need)| !is_met(name, need))
+        .map_or(Ok(()), |(name, _)| Err(lacking(name)))
 }
 
 fn lacking(feature: &str) -> String {
@@ -196,5 +251,7 @@ fn lacking(feature: &str) -> String {
 }
 
 fn uncomposed(what: &str) -> String {
-    format!("{what} has dependencies, which are not supported until `spin registry push` has composed them")
+    format!(
+        "{what} has dependencies, which are not supported until `spin registry push` has composed them"
+    )
 }

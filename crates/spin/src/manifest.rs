@@ -1,4 +1,5 @@
-//! Makes an image of a `spin.toml`, as `spin registry push` does. It builds, composes and downloads nothing.
+//! Makes an image of a `spin.toml`, as `spin registry push` does. It builds, composes and downloads
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,8 @@ const PACKED_BYTES_MAX: u64 = 256 << 20;
 pub struct Packed {
     /// The application's name.
     pub name: String,
-    /// A tar archive in the OCI image layout, for an import. The same manifest and files give the same bytes.
+    /// A tar archive in the OCI image layout, for an import. The same manifest and files give the
+    /// same bytes.
     pub archive: Vec<u8>,
     /// A sentence for each part of the application that has no effect.
     pub ignored: Vec<String>,
@@ -63,11 +65,20 @@ struct Component {
 }
 
 /// The keys of a component that matter only to Spin's tools, or only beside dependencies.
-const FOR_TOOLS: [&str; 6] =
-    ["build", "dependencies_inherit_configuration", "description", "profile", "targets", "tool"];
+const FOR_TOOLS: [&str; 6] = [
+    "build",
+    "dependencies_inherit_configuration",
+    "description",
+    "profile",
+    "targets",
+    "tool",
+];
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "a pattern, or a table with source and destination")]
+#[serde(
+    untagged,
+    expecting = "a pattern, or a table with source and destination"
+)]
 enum Files {
     Pattern(String),
     Placed { source: String, destination: String },
@@ -77,39 +88,75 @@ enum Files {
 ///
 /// # Errors
 ///
-/// A sentence, when a file cannot be read, the manifest is malformed, or Coracle cannot run the application.
+/// A sentence, when a file cannot be read, the manifest is malformed, or Coracle cannot run the
+/// application.
 pub fn pack(manifest: &Path) -> Result<Packed, String> {
     let text = fs::read_to_string(manifest).map_err(|error| error.to_string())?;
-    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| error.to_string())?;
-    if table.get("spin_manifest_version").and_then(toml::Value::as_integer) != Some(2) {
-        return Err("only spin_manifest_version 2 is supported; `spin doctor` upgrades an older manifest".into());
+    let table: toml::Table = text
+        .parse()
+        .map_err(|error: toml::de::Error| error.to_string())?;
+    if table
+        .get("spin_manifest_version")
+        .and_then(toml::Value::as_integer)
+        != Some(2)
+    {
+        return Err(
+            "only spin_manifest_version 2 is supported; `spin doctor` upgrades an older manifest"
+                .into(),
+        );
     }
-    let Manifest { application, variables, trigger, mut component, .. } =
-        toml::from_str(&text).map_err(|error| error.to_string())?;
-    let name = application["name"].as_str().ok_or("[application] has no name")?.to_owned();
+    let Manifest {
+        application,
+        variables,
+        trigger,
+        mut component,
+        ..
+    } = toml::from_str(&text).map_err(|error| error.to_string())?;
+    let name = application["name"]
+        .as_str()
+        .ok_or("[application] has no name")?
+        .to_owned();
     let mut triggers = Vec::new();
-    for (kind, mut config) in
-        trigger.into_iter().flat_map(|(kind, all)| all.into_iter().map(move |one| (kind.clone(), one)))
+    for (kind, mut config) in trigger
+        .into_iter()
+        .flat_map(|(kind, all)| all.into_iter().map(move |one| (kind.clone(), one)))
     {
         let id = config.remove("id");
         let dependencies = config.remove("dependencies").unwrap_or_else(|| json!({}));
-        if let Some(inline) = config.get_mut("component").filter(|component| component.is_object()) {
-            let id = id
-                .as_ref()
-                .and_then(Value::as_str)
-                .map_or_else(|| format!("{kind}-trigger{}", triggers.len() + 1), str::to_owned);
+        if let Some(inline) = config
+            .get_mut("component")
+            .filter(|component| component.is_object())
+        {
+            let id = id.as_ref().and_then(Value::as_str).map_or_else(
+                || format!("{kind}-trigger{}", triggers.len() + 1),
+                str::to_owned,
+            );
             let id = format!("{id}-component");
             let read = Component::deserialize(std::mem::replace(inline, id.clone().into()));
-            if component.insert(id.clone(), read.map_err(|error| format!("the component {id}: {error}"))?).is_some() {
+            if component
+                .insert(
+                    id.clone(),
+                    read.map_err(|error| format!("the component {id}: {error}"))?,
+                )
+                .is_some()
+            {
                 return Err(format!("two components have the name {id}"));
             }
         }
         triggers.push(json!({"trigger_type": kind, "trigger_config": config, "trigger_dependencies": dependencies}));
     }
     let root = path_of_folder(manifest).map_err(|error| error.to_string())?;
-    let mut packer = Packer { root, programs: BTreeMap::new(), files: BTreeMap::new(), room: PACKED_BYTES_MAX };
-    let components =
-        component.iter().map(|(id, one)| packer.component(id, one).map_err(|why| format!("the component {id}: {why}")));
+    let mut packer = Packer {
+        root,
+        programs: BTreeMap::new(),
+        files: BTreeMap::new(),
+        room: PACKED_BYTES_MAX,
+    };
+    let components = component.iter().map(|(id, one)| {
+        packer
+            .component(id, one)
+            .map_err(|why| format!("the component {id}: {why}"))
+    });
     let description = json!({
         "spin_lock_version": 0,
         "metadata": {"name": name, "version": application["version"], "triggers": application["trigger"]},
@@ -119,11 +166,22 @@ pub fn pack(manifest: &Path) -> Result<Packed, String> {
     });
     let description = description.to_string().into_bytes();
     let mut ignored = Vec::new();
-    Routes::new(&Locked::parse(&description)?.served(None, &mut ignored)?, &mut ignored)?;
+    Routes::new(
+        &Locked::parse(&description)?.served(None, &mut ignored)?,
+        &mut ignored,
+    )?;
     if packer.root.join(".env").exists() {
-        ignored.push("Coracle does not read .env; put its variables into the container's environment".into());
+        ignored.push(
+            "Coracle does not read .env; put its variables into the container's environment".into(),
+        );
     }
-    Ok(Packed { name, archive: packer.archive(&description).map_err(|error| error.to_string())?, ignored })
+    Ok(Packed {
+        name,
+        archive: packer
+            .archive(&description)
+            .map_err(|error| error.to_string())?,
+        ignored,
+    })
 }
 
 fn path_of_folder(manifest: &Path) -> io::Result<PathBuf> {
@@ -143,22 +201,34 @@ struct Packer {
 impl Packer {
     /// A component as a locked application has it.
     fn component(&mut self, id: &str, component: &Component) -> Result<Value, String> {
-        let is_unknown = |(key, value): &(&String, &Value)| !FOR_TOOLS.contains(&key.as_str()) && **value != json!([]);
+        let is_unknown = |(key, value): &(&String, &Value)| {
+            !FOR_TOOLS.contains(&key.as_str()) && **value != json!([])
+        };
         if let Some((key, _)) = component.others.iter().find(is_unknown) {
             return Err(format!("its key {key} is not supported"));
         }
-        let remote =
-            "a source that is no local file is not supported; publish the application with `spin registry push`";
+        let remote = "a source that is no local file is not supported; publish the application with `spin registry push`";
         let source = self.root.join(component.source.as_str().ok_or(remote)?);
-        let program =
-            self.read(&source, true).map_err(|why| format!("{why}; `spin build` makes a component's source"))?;
-        let pattern = |text: &String| Pattern::new(text).map_err(|error| format!("exclude_files {text:?}: {error}"));
-        let excluded = component.exclude_files.iter().map(pattern).collect::<Result<Vec<_>, _>>()?;
+        let program = self
+            .read(&source, true)
+            .map_err(|why| format!("{why}; `spin build` makes a component's source"))?;
+        let pattern = |text: &String| {
+            Pattern::new(text).map_err(|error| format!("exclude_files {text:?}: {error}"))
+        };
+        let excluded = component
+            .exclude_files
+            .iter()
+            .map(pattern)
+            .collect::<Result<Vec<_>, _>>()?;
         let mut files = BTreeMap::new();
         for entry in &component.files {
             for (from, to) in self.matches(entry, &excluded)? {
-                let to = inside(&to.to_string_lossy()).map_err(|error| format!("{}: {error}", to.display()))?;
-                files.insert(to.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/"), self.read(&from, false)?);
+                let to = inside(&to.to_string_lossy())
+                    .map_err(|error| format!("{}: {error}", to.display()))?;
+                files.insert(
+                    to.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/"),
+                    self.read(&from, false)?,
+                );
             }
         }
         Ok(json!({
@@ -178,10 +248,17 @@ impl Packer {
     }
 
     /// The files of one entry, each with its path below the component's root.
-    fn matches(&self, entry: &Files, excluded: &[Pattern]) -> Result<Vec<(PathBuf, PathBuf)>, String> {
+    fn matches(
+        &self,
+        entry: &Files,
+        excluded: &[Pattern],
+    ) -> Result<Vec<(PathBuf, PathBuf)>, String> {
         let (source, destination) = match entry {
             Files::Pattern(pattern) => (pattern, pattern.as_str()),
-            Files::Placed { source, destination } => (source, destination.trim_start_matches('/')),
+            Files::Placed {
+                source,
+                destination,
+            } => (source, destination.trim_start_matches('/')),
         };
         let path = self.root.join(source);
         let (folder, pattern, destination) = match entry {
@@ -192,12 +269,19 @@ impl Packer {
             }
             _ => return Err(format!("its files {source:?} do not exist")),
         };
-        let found = glob::glob(&format!("{}/{pattern}", Pattern::escape(&folder.to_string_lossy())));
+        let found = glob::glob(&format!(
+            "{}/{pattern}",
+            Pattern::escape(&folder.to_string_lossy())
+        ));
         let mut files = Vec::new();
         for file in found.map_err(|error| format!("files {source:?}: {error}"))? {
             let file = file.map_err(|error| error.to_string())?;
             let below = |folder| file.strip_prefix(folder).unwrap_or(&file);
-            if file.is_file() && !excluded.iter().any(|pattern| pattern.matches_path(below(&self.root))) {
+            if file.is_file()
+                && !excluded
+                    .iter()
+                    .any(|pattern| pattern.matches_path(below(&self.root)))
+            {
                 files.push((file.clone(), destination.join(below(&folder))));
             }
         }
@@ -208,13 +292,20 @@ impl Packer {
     fn read(&mut self, path: &Path, is_program: bool) -> Result<String, String> {
         let failed = |error: io::Error| format!("cannot read {}: {error}", path.display());
         let full = || format!("the programs and files may have at most {PACKED_BYTES_MAX} bytes");
-        let room = self.room.checked_sub(path.metadata().map_err(failed)?.len()).ok_or_else(full)?;
+        let room = self
+            .room
+            .checked_sub(path.metadata().map_err(failed)?.len())
+            .ok_or_else(full)?;
         let mut bytes = fs::read(path).map_err(failed)?;
         if is_program {
             bytes = componentized(bytes).map_err(|why| format!("{}: {why}", path.display()))?;
         }
         let digest = digest(&bytes);
-        let kept = if is_program { &mut self.programs } else { &mut self.files };
+        let kept = if is_program {
+            &mut self.programs
+        } else {
+            &mut self.files
+        };
         if kept.insert(digest.clone(), bytes).is_none() {
             self.room = room;
         }
@@ -224,25 +315,49 @@ impl Packer {
     /// The files are one layer, so that their number does not matter.
     fn archive(self, description: &[u8]) -> io::Result<Vec<u8>> {
         let mut files = tar::Builder::new(Vec::new());
-        self.files.into_iter().try_for_each(|(digest, bytes)| append(&mut files, &digest.replace(':', "-"), &bytes))?;
+        self.files.into_iter().try_for_each(|(digest, bytes)| {
+            append(&mut files, &digest.replace(':', "-"), &bytes)
+        })?;
         let mut archive = tar::Builder::new(Vec::new());
-        append(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
+        append(
+            &mut archive,
+            "oci-layout",
+            br#"{"imageLayoutVersion":"1.0.0"}"#,
+        )?;
         let mut blob = |media_type: &str, bytes: &[u8]| {
             let digest = digest(bytes);
-            append(&mut archive, &format!("blobs/{}", digest.replace(':', "/")), bytes)?;
+            append(
+                &mut archive,
+                &format!("blobs/{}", digest.replace(':', "/")),
+                bytes,
+            )?;
             io::Result::Ok(json!({"mediaType": media_type, "digest": digest, "size": bytes.len()}))
         };
-        let programs = self.programs.values().map(|bytes| blob("application/vnd.wasm.content.layer.v1+wasm", bytes));
+        let programs = self
+            .programs
+            .values()
+            .map(|bytes| blob("application/vnd.wasm.content.layer.v1+wasm", bytes));
         let mut layers = programs.collect::<io::Result<Vec<_>>>()?;
-        layers.push(blob("application/vnd.oci.image.layer.v1.tar", &files.into_inner()?)?);
+        layers.push(blob(
+            "application/vnd.oci.image.layer.v1.tar",
+            &files.into_inner()?,
+        )?);
         layers.push(blob(locked::MEDIA_TYPE, description)?);
-        let config = blob("application/vnd.oci.image.config.v1+json", br#"{"architecture":"wasm","os":"wasip1"}"#)?;
+        let config = blob(
+            "application/vnd.oci.image.config.v1+json",
+            br#"{"architecture":"wasm","os":"wasip1"}"#,
+        )?;
         let manifest = json!({"schemaVersion": 2, "config": config, "layers": layers});
-        let manifest = blob("application/vnd.oci.image.manifest.v1+json", manifest.to_string().as_bytes())?;
+        let manifest = blob(
+            "application/vnd.oci.image.manifest.v1+json",
+            manifest.to_string().as_bytes(),
+        )?;
         append(
             &mut archive,
             "index.json",
-            json!({"schemaVersion": 2, "manifests": [manifest]}).to_string().as_bytes(),
+            json!({"schemaVersion": 2, "manifests": [manifest]})
+                .to_string()
+                .as_bytes(),
         )?;
         archive.into_inner()
     }
@@ -263,12 +378,15 @@ fn append(archive: &mut tar::Builder<Vec<u8>>, name: &str, bytes: &[u8]) -> io::
 mod tests {
     use super::*;
 
-    /// Packs an application with the component `a` behind one route. `more` continues the component's table.
+    /// Packs an application with the component `a` behind one route. `more` continues the
+    /// component's table.
     fn packed(more: &str) -> Result<Packed, String> {
         let folder = tempfile::tempdir().unwrap();
         for file in ["a.wasm", "web/index.html", "web/css/a.css", "web/css/a.map"] {
             let path = folder.path().join(file);
-            fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, file)).unwrap();
+            fs::create_dir_all(path.parent().unwrap())
+                .and_then(|()| fs::write(path, file))
+                .unwrap();
         }
         let manifest = format!(
             "spin_manifest_version = 2\napplication.name = 'shop'\n\
@@ -284,27 +402,54 @@ mod tests {
             files = ['web/css/*', {source = './web/', destination = '/'}, {source = 'web/index.html', destination = '/x/y'}]";
         let archive = packed(files).unwrap().archive;
         let text = String::from_utf8_lossy(&archive);
-        let paths: Vec<_> = text.split(r#""path":""#).skip(1).filter_map(|rest| rest.split('"').next()).collect();
+        let paths: Vec<_> = text
+            .split(r#""path":""#)
+            .skip(1)
+            .filter_map(|rest| rest.split('"').next())
+            .collect();
         assert_eq!(paths, ["css/a.css", "index.html", "web/css/a.css", "x/y"]);
-        assert!(archive == packed(files).unwrap().archive, "the same application in another folder is the same image");
+        assert!(
+            archive == packed(files).unwrap().archive,
+            "the same application in another folder is the same image"
+        );
     }
 
     #[test]
     fn what_cannot_run_is_refused_and_what_has_no_effect_is_named() {
         for (more, wanted) in [
             ("files = ['absent']", "do not exist"),
-            ("files = [{source = 'web', destination = '../up'}]", "without \"..\""),
-            ("allowed_http_hosts = ['a']", "key allowed_http_hosts is not supported"),
+            (
+                "files = [{source = 'web', destination = '../up'}]",
+                "without \"..\"",
+            ),
+            (
+                "allowed_http_hosts = ['a']",
+                "key allowed_http_hosts is not supported",
+            ),
             ("dependencies = {'a:b/c' = '1.0'}", "has dependencies"),
-            ("[component.b]\nsource = {url = 'https://example.com/b.wasm'}", "no local file"),
+            (
+                "[component.b]\nsource = {url = 'https://example.com/b.wasm'}",
+                "no local file",
+            ),
             ("[component.b]\nsource = 'unbuilt.wasm'", "`spin build`"),
-            ("[[trigger.http]]\nroute = '/b'\ncomponent = 'b'", "no component \"b\""),
-            ("[[trigger.http]]\nroute = '/b'\ncomponent = {source = 'a.wasm'}\nexecutor.type = 'wagi'", "WAGI"),
+            (
+                "[[trigger.http]]\nroute = '/b'\ncomponent = 'b'",
+                "no component \"b\"",
+            ),
+            (
+                "[[trigger.http]]\nroute = '/b'\ncomponent = {source = 'a.wasm'}\nexecutor.type = 'wagi'",
+                "WAGI",
+            ),
         ] {
             let why = packed(more).unwrap_err();
             assert!(why.contains(wanted), "{more}: {why}");
         }
-        let ignored = packed("sqlite_databases = ['default']\n[[trigger.redis]]\ncomponent = 'a'").unwrap().ignored;
-        assert!(ignored.len() == 2 && ignored[0].ends_with("redis") && ignored[1].contains("sqlite"), "{ignored:?}");
+        let ignored = packed("sqlite_databases = ['default']\n[[trigger.redis]]\ncomponent = 'a'")
+            .unwrap()
+            .ignored;
+        assert!(
+            ignored.len() == 2 && ignored[0].ends_with("redis") && ignored[1].contains("sqlite"),
+            "{ignored:?}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Routes requests as Spin's HTTP trigger does: those of clients, and those of components to their own application.
+//! Routes requests as Spin's HTTP trigger does: those of clients, and those of components to their
+//! own application.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -75,10 +76,18 @@ impl Routes {
             return Err(format!("it may have at most {ROUTES_MAX} routes"));
         }
         let mut rules: Vec<Rule> = Vec::new();
-        for trigger in served.triggers.iter().filter(|trigger| trigger.route != json!({"private": true})) {
-            let rule = Rule::new(trigger, served).map_err(|why| format!("the route {} {why}", trigger.route))?;
+        for trigger in served
+            .triggers
+            .iter()
+            .filter(|trigger| trigger.route != json!({"private": true}))
+        {
+            let rule = Rule::new(trigger, served)
+                .map_err(|why| format!("the route {} {why}", trigger.route))?;
             if rule.normal.starts_with(WELL_KNOWN) {
-                ignored.push(format!("The route {} gets no request, because {WELL_KNOWN} is reserved", trigger.route));
+                ignored.push(format!(
+                    "The route {} gets no request, because {WELL_KNOWN} is reserved",
+                    trigger.route
+                ));
             }
             if let Some(earlier) = rules.iter_mut().find(|earlier| earlier.raw == rule.raw) {
                 ignored.push(format!(
@@ -90,8 +99,10 @@ impl Routes {
                 rules.push(rule);
             }
         }
-        // The first segment that differs in its kind decides. A route comes before its own continuation by a wildcard.
-        rules.sort_by_cached_key(|rule| rule.segments.iter().map(Segment::rank).collect::<Vec<_>>());
+        // The first segment that differs in its kind decides. A route comes before its own
+        // continuation by a wildcard.
+        rules
+            .sort_by_cached_key(|rule| rule.segments.iter().map(Segment::rank).collect::<Vec<_>>());
         Ok(Self(rules))
     }
 }
@@ -109,17 +120,28 @@ impl Segment {
 impl Rule {
     /// The error continues a sentence about the route.
     fn new(trigger: &HttpTrigger, served: &Served<'_>) -> Result<Self, String> {
-        let raw = trigger.route.as_str().ok_or("must be a pattern or { private = true }")?;
+        let raw = trigger
+            .route
+            .as_str()
+            .ok_or("must be a pattern or { private = true }")?;
         if raw.len() > ROUTE_BYTES_MAX {
             return Err(format!("may have at most {ROUTE_BYTES_MAX} bytes"));
         }
-        let absolute = if raw.starts_with('/') { raw.to_owned() } else { format!("/{raw}") };
+        let absolute = if raw.starts_with('/') {
+            raw.to_owned()
+        } else {
+            format!("/{raw}")
+        };
         let normal = absolute.strip_suffix('/').unwrap_or(&absolute).to_owned();
         let mut texts = normal.split('/').filter(|text| !text.is_empty()).peekable();
         let mut segments = Vec::new();
         while let Some(text) = texts.next() {
-            let header = |name: &str| HeaderName::try_from(format!("spin-path-match-{}", name.replace('_', "-"))).ok();
-            let name = text.strip_prefix(':').filter(|name| !name.is_empty() && !name.contains('.'));
+            let header = |name: &str| {
+                HeaderName::try_from(format!("spin-path-match-{}", name.replace('_', "-"))).ok()
+            };
+            let name = text
+                .strip_prefix(':')
+                .filter(|name| !name.is_empty() && !name.contains('.'));
             segments.push(match name.and_then(header) {
                 Some(header) => Segment::Named(header),
                 None if matches!(text, "..." | "*") && texts.peek().is_none() => Segment::Rest,
@@ -132,14 +154,25 @@ impl Rule {
             });
         }
         let target = match (&trigger.component, &trigger.static_response) {
-            (Some(id), None) => served.components.iter().position(|one| one.id == *id).map(Target::Component),
-            (None, Some(response)) => Some(Target::Answer(
-                prepared(response).map_err(|why| format!("has an invalid static_response: {why}"))?,
-            )),
+            (Some(id), None) => served
+                .components
+                .iter()
+                .position(|one| one.id == *id)
+                .map(Target::Component),
+            (None, Some(response)) => {
+                Some(Target::Answer(prepared(response).map_err(|why| {
+                    format!("has an invalid static_response: {why}")
+                })?))
+            }
             _ => None,
         };
         let target = target.ok_or("must have either a component or a static_response")?;
-        Ok(Self { raw: raw.to_owned(), normal, segments, target })
+        Ok(Self {
+            raw: raw.to_owned(),
+            normal,
+            segments,
+            target,
+        })
     }
 
     fn matches<'a>(&'a self, path: &'a str) -> Option<Found<'a>> {
@@ -148,7 +181,12 @@ impl Rule {
         for segment in &self.segments {
             let (first, after) = left.split_once('/').unwrap_or((left, ""));
             match segment {
-                Segment::Rest => return Some(Found { named, rest: Some(left) }),
+                Segment::Rest => {
+                    return Some(Found {
+                        named,
+                        rest: Some(left),
+                    });
+                }
                 Segment::Named(header) if !left.is_empty() => named.push((header, first)),
                 Segment::Exact(text) if text == first => {}
                 _ => return None,
@@ -161,21 +199,35 @@ impl Rule {
 
 fn prepared(response: &StaticResponse) -> http::Result<Response<Bytes>> {
     let builder = Response::builder().status(response.status_code.unwrap_or(200));
-    let builder = response.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, value));
+    let builder = response
+        .headers
+        .iter()
+        .fold(builder, |builder, (name, value)| {
+            builder.header(name, value)
+        });
     builder.body(response.body.clone().unwrap_or_default().into())
 }
 
 /// The answer of `/.well-known/spin/info`.
 pub(crate) fn info(metadata: &Value) -> Bytes {
-    json!({"name": metadata["name"], "version": metadata["version"]}).to_string().into()
+    json!({"name": metadata["name"], "version": metadata["version"]})
+        .to_string()
+        .into()
 }
 
 impl Router for SpinRouter {
     fn incoming(&self, request: &mut Parts, client: SocketAddr) -> Route {
-        let of_header = request.headers.get(HOST).map(|host| Authority::try_from(host.as_bytes()).ok());
+        let of_header = request
+            .headers
+            .get(HOST)
+            .map(|host| Authority::try_from(host.as_bytes()).ok());
         let named = of_header.iter().flatten().chain(request.uri.authority());
         // A component may trust that only its own application calls it under such a name.
-        if of_header == Some(None) || named.clone().any(|host| internal_name(host.host()).is_some()) {
+        if of_header == Some(None)
+            || named
+                .clone()
+                .any(|host| internal_name(host.host()).is_some())
+        {
             return answer(StatusCode::BAD_REQUEST, "invalid Host header\n".into());
         }
         let path = request.uri.path().to_owned();
@@ -183,14 +235,22 @@ impl Router for SpinRouter {
             Some("health") => return answer(StatusCode::OK, "OK".into()),
             Some("info") => {
                 let mut response = Response::new(self.info.clone());
-                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                response
+                    .headers_mut()
+                    .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
                 return Route::Answer(response);
             }
             Some(_) => return answer(StatusCode::NOT_FOUND, Bytes::new()),
             None => {}
         }
-        let found = self.routes.0.iter().find_map(|rule| Some((rule, rule.matches(&path)?)));
-        let Some((rule, Found { named, rest })) = found else { return answer(StatusCode::NOT_FOUND, Bytes::new()) };
+        let found = self
+            .routes
+            .0
+            .iter()
+            .find_map(|rule| Some((rule, rule.matches(&path)?)));
+        let Some((rule, Found { named, rest })) = found else {
+            return answer(StatusCode::NOT_FOUND, Bytes::new());
+        };
         let component = match &rule.target {
             Target::Component(index) => *index,
             Target::Answer(response) => return Route::Answer(response.clone()),
@@ -218,23 +278,47 @@ impl Router for SpinRouter {
             }
             let authority = format!("localhost:{}", self.port);
             let path = path_and_query(&request.uri);
-            let uri = Uri::builder().scheme("http").authority(authority.as_str()).path_and_query(path).build();
-            request.uri = uri.map_err(|error| format!("the component {own} asked for an invalid path: {error}"))?;
+            let uri = Uri::builder()
+                .scheme("http")
+                .authority(authority.as_str())
+                .path_and_query(path)
+                .build();
+            request.uri = uri.map_err(|error| {
+                format!("the component {own} asked for an invalid path: {error}")
+            })?;
             set(request, HOST, &authority);
-            return Ok(Some(self.incoming(request, (Ipv4Addr::LOCALHOST, 0).into())));
+            return Ok(Some(
+                self.incoming(request, (Ipv4Addr::LOCALHOST, 0).into()),
+            ));
         }
-        let port = request.uri.port_u16().or_else(|| default_port(scheme)).unwrap_or_default();
+        let port = request
+            .uri
+            .port_u16()
+            .or_else(|| default_port(scheme))
+            .unwrap_or_default();
         if !hosts.allow(scheme, host, port) {
             return Err(refusal(own, &format!("{scheme}://{host:.255}:{port}")));
         }
-        let Some(name) = internal_name(host) else { return Ok(None) };
-        let index = self.components.iter().position(|(other, _)| other.eq_ignore_ascii_case(&name));
+        let Some(name) = internal_name(host) else {
+            return Ok(None);
+        };
+        let index = self
+            .components
+            .iter()
+            .position(|(other, _)| other.eq_ignore_ascii_case(&name));
         let absent = || {
-            format!("the component {own} called {name:.255}{INTERNAL}, but no such component has an HTTP trigger here")
+            format!(
+                "the component {own} called {name:.255}{INTERNAL}, but no such component has an HTTP trigger here"
+            )
         };
         let index = index.ok_or_else(absent)?;
         let path = request.uri.path().to_owned();
-        describe(request, ("/...", "/..."), &path, (Ipv4Addr::UNSPECIFIED, 0).into());
+        describe(
+            request,
+            ("/...", "/..."),
+            &path,
+            (Ipv4Addr::UNSPECIFIED, 0).into(),
+        );
         Ok(Some(Route::Component(index)))
     }
 
@@ -246,7 +330,10 @@ impl Router for SpinRouter {
             SocketUse::Lookup(name) if hosts.allow_lookup(name) => return Ok(()),
             SocketUse::Lookup(name) => return Err(refusal(own, &format!("a socket to {name:?}"))),
         };
-        hosts.allow(scheme, host, port).then_some(()).ok_or_else(|| refusal(own, &format!("{scheme}://{host}:{port}")))
+        hosts
+            .allow(scheme, host, port)
+            .then_some(())
+            .ok_or_else(|| refusal(own, &format!("{scheme}://{host}:{port}")))
     }
 }
 
@@ -256,7 +343,10 @@ fn refusal(component: &str, what: &str) -> String {
 
 /// The component that a host names.
 fn internal_name(host: &str) -> Option<String> {
-    host.to_ascii_lowercase().trim_end_matches('.').strip_suffix(INTERNAL).map(str::to_owned)
+    host.to_ascii_lowercase()
+        .trim_end_matches('.')
+        .strip_suffix(INTERNAL)
+        .map(str::to_owned)
 }
 
 fn path_and_query(uri: &Uri) -> &str {
@@ -269,10 +359,16 @@ fn answer(status: StatusCode, body: Bytes) -> Route {
     Route::Answer(response)
 }
 
-/// Adds the headers that tell a component about its route. `rest` is the part of the path that a final wildcard matched.
+/// Adds the headers that tell a component about its route. `rest` is the part of the path that a
+/// final wildcard matched.
 fn describe(request: &mut Parts, (raw, normal): (&str, &str), rest: &str, client: SocketAddr) {
     let of_header = || request.headers.get(HOST)?.to_str().ok();
-    let host = request.uri.authority().map(Authority::as_str).or_else(of_header).unwrap_or("localhost");
+    let host = request
+        .uri
+        .authority()
+        .map(Authority::as_str)
+        .or_else(of_header)
+        .unwrap_or("localhost");
     let url = format!("http://{host}{}", path_and_query(&request.uri));
     for (name, value) in [
         ("spin-full-url", url.as_str()),
@@ -280,7 +376,10 @@ fn describe(request: &mut Parts, (raw, normal): (&str, &str), rest: &str, client
         ("spin-matched-route", normal),
         ("spin-base-path", "/"),
         ("spin-raw-component-route", raw),
-        ("spin-component-route", raw.strip_suffix("/...").unwrap_or(raw)),
+        (
+            "spin-component-route",
+            raw.strip_suffix("/...").unwrap_or(raw),
+        ),
         ("spin-client-addr", &client.to_string()),
     ] {
         set(request, HeaderName::from_static(name), value);

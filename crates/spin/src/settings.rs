@@ -1,4 +1,5 @@
-//! The settings that a container gives to its application: the environment and the runtime configuration, as SpinKube writes them.
+//! The settings that a container gives to its application: the environment and the runtime
+//! configuration, as SpinKube writes them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,7 +19,8 @@ const PROVIDERS_MAX: usize = 16;
 /// A container's settings. It has no `Debug`, because the values may be of Secrets.
 pub(crate) struct Settings<'a> {
     env: BTreeMap<&'a str, &'a str>,
-    /// The starts of the names of variables in the environment. The first one that has a value counts.
+    /// The starts of the names of variables in the environment. The first one that has a value
+    /// counts.
     prefixes: Vec<String>,
 }
 
@@ -29,26 +31,36 @@ pub(crate) struct Variables {
 }
 
 impl<'a> Settings<'a> {
-    /// Adds a sentence to `ignored` for each setting without an effect. No sentence or error quotes a value.
+    /// Adds a sentence to `ignored` for each setting without an effect. No sentence or error quotes
+    /// a value.
     pub(crate) fn new(
         env: &'a [(String, String)],
         runtime_config: &[u8],
         ignored: &mut Vec<String>,
     ) -> Result<Self, String> {
-        let env: BTreeMap<&str, &str> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        let env: BTreeMap<&str, &str> = env
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()))
+            .collect();
         if env.contains_key("SPIN_MAX_INSTANCE_MEMORY") {
             ignored.push(
                 "SPIN_MAX_INSTANCE_MEMORY has no effect; the container's memory limit holds for all instances together"
                     .into(),
             );
         }
-        if env.keys().any(|name| name.starts_with("OTEL_EXPORTER_OTLP_")) {
+        if env
+            .keys()
+            .any(|name| name.starts_with("OTEL_EXPORTER_OTLP_"))
+        {
             ignored.push(
                 "OTEL_EXPORTER_OTLP_* has no effect, because Coracle exports no telemetry of applications".into(),
             );
         }
         let config: toml::Table = toml::from_slice(runtime_config).map_err(|error| {
-            format!("{RUNTIME_CONFIG} is no TOML at byte {}", error.span().unwrap_or_default().start)
+            format!(
+                "{RUNTIME_CONFIG} is no TOML at byte {}",
+                error.span().unwrap_or_default().start
+            )
         })?;
         let mut prefixes = Vec::new();
         for (section, value) in &config {
@@ -71,7 +83,9 @@ impl<'a> Settings<'a> {
             }
         }
         if prefixes.len() > PROVIDERS_MAX {
-            return Err(format!("{RUNTIME_CONFIG} may have at most {PROVIDERS_MAX} providers of variables"));
+            return Err(format!(
+                "{RUNTIME_CONFIG} may have at most {PROVIDERS_MAX} providers of variables"
+            ));
         }
         // The shim copies a variable's bare name over its prefixed one.
         prefixes.extend([String::new(), PREFIX.to_owned()]);
@@ -80,29 +94,58 @@ impl<'a> Settings<'a> {
 
     /// The only components to run, if the container names some.
     pub(crate) fn retained(&self) -> Option<Vec<&'a str>> {
-        let list = self.env.get("SPIN_COMPONENTS_TO_RETAIN").filter(|list| !list.is_empty())?;
-        Some(list.split(',').map(str::trim).filter(|id| !id.is_empty()).collect())
+        let list = self
+            .env
+            .get("SPIN_COMPONENTS_TO_RETAIN")
+            .filter(|list| !list.is_empty())?;
+        Some(
+            list.split(',')
+                .map(str::trim)
+                .filter(|id| !id.is_empty())
+                .collect(),
+        )
     }
 
     /// The ports to serve, at least one.
     pub(crate) fn ports(&self, of_container: &[u16]) -> Result<Vec<u16>, String> {
         let Some(address) = self.env.get("SPIN_HTTP_LISTEN_ADDR") else {
-            return Ok(if of_container.is_empty() { vec![DEFAULT_PORT] } else { of_container.to_vec() });
+            return Ok(if of_container.is_empty() {
+                vec![DEFAULT_PORT]
+            } else {
+                of_container.to_vec()
+            });
         };
-        // The node serves on all of a pod's addresses, which would open an application that asks for loopback.
-        let address = address.parse::<SocketAddr>().ok().filter(|at| at.ip().is_unspecified() && at.port() != 0);
-        address.map(|at| vec![at.port()]).ok_or_else(|| "SPIN_HTTP_LISTEN_ADDR must have the form 0.0.0.0:PORT".into())
+        // The node serves on all of a pod's addresses, which would open an application that asks
+        // for loopback.
+        let address = address
+            .parse::<SocketAddr>()
+            .ok()
+            .filter(|at| at.ip().is_unspecified() && at.port() != 0);
+        address
+            .map(|at| vec![at.port()])
+            .ok_or_else(|| "SPIN_HTTP_LISTEN_ADDR must have the form 0.0.0.0:PORT".into())
     }
 
     /// Fails if a required variable has no value.
-    pub(crate) fn variables(&self, declared: &BTreeMap<String, Variable>) -> Result<Variables, String> {
-        let mut variables = Variables { values: BTreeMap::new(), room: FILLED_BYTES_MAX };
+    pub(crate) fn variables(
+        &self,
+        declared: &BTreeMap<String, Variable>,
+    ) -> Result<Variables, String> {
+        let mut variables = Variables {
+            values: BTreeMap::new(),
+            room: FILLED_BYTES_MAX,
+        };
         for (name, variable) in declared {
             let upper = name.to_ascii_uppercase();
-            let given =
-                self.prefixes.iter().find_map(|prefix| self.env.get(format!("{prefix}{upper}").as_str()).copied());
-            let missing =
-                || format!("its variable {name} is required; set {PREFIX}{upper} in the container's environment");
+            let given = self
+                .prefixes
+                .iter()
+                .find_map(|prefix| self.env.get(format!("{prefix}{upper}").as_str()).copied());
+            let missing = || {
+                format!(
+                    "its variable {name} is required; set {PREFIX}{upper} in the container's environment"
+                )
+            };
             let value = given.or(variable.default.as_deref()).ok_or_else(missing)?;
             take(&mut variables.room, value)?;
             variables.values.insert(name.clone(), value.to_owned());
@@ -117,8 +160,15 @@ impl Variables {
         let mut filled = String::new();
         let mut rest = template;
         while let Some((before, after)) = rest.split_once("{{") {
-            let (name, after) = after.split_once("}}").ok_or("a template has {{ without }}")?;
-            let unknown = || format!("a template names the variable {:?}, which the application lacks", name.trim());
+            let (name, after) = after
+                .split_once("}}")
+                .ok_or("a template has {{ without }}")?;
+            let unknown = || {
+                format!(
+                    "a template names the variable {:?}, which the application lacks",
+                    name.trim()
+                )
+            };
             let value = self.values.get(name.trim()).ok_or_else(unknown)?;
             take(&mut self.room, value)?;
             filled.extend([before, value]);
@@ -129,7 +179,11 @@ impl Variables {
 }
 
 fn take(room: &mut usize, value: &str) -> Result<(), String> {
-    let full = || format!("its variables may have at most {FILLED_BYTES_MAX} bytes, with each use in a template");
+    let full = || {
+        format!(
+            "its variables may have at most {FILLED_BYTES_MAX} bytes, with each use in a template"
+        )
+    };
     *room = room.checked_sub(value.len()).ok_or_else(full)?;
     Ok(())
 }
@@ -139,23 +193,58 @@ mod tests {
     use super::*;
 
     fn env(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     fn declared(names: &[&str]) -> BTreeMap<String, Variable> {
-        names.iter().map(|name| ((*name).to_owned(), Variable { default: Some("default".into()) })).collect()
+        names
+            .iter()
+            .map(|name| {
+                (
+                    (*name).to_owned(),
+                    Variable {
+                        default: Some("default".into()),
+                    },
+                )
+            })
+            .collect()
     }
 
     #[test]
     fn a_variable_comes_from_a_provider_its_bare_name_its_prefixed_name_or_its_default() {
-        let env =
-            env(&[("MY_A", "own"), ("A", "-"), ("B", "bare"), ("SPIN_VARIABLE_B", "-"), ("SPIN_VARIABLE_C", "{{a}}")]);
-        let settings =
-            Settings::new(&env, b"[[config_provider]]\ntype = 'env'\nprefix = 'MY'", &mut Vec::new()).unwrap();
-        let mut variables = settings.variables(&declared(&["a", "b", "c", "d"])).unwrap();
-        assert_eq!(variables.fill("{{a}} {{ b }} {{c}} {{d}}.").unwrap(), "own bare {{a}} default.");
-        assert!(variables.fill("{{e}}").unwrap_err().contains("\"e\"") && variables.fill("{{a").is_err());
-        assert!(variables.fill(&"{{d}}".repeat(1 << 20)).unwrap_err().contains("at most"));
+        let env = env(&[
+            ("MY_A", "own"),
+            ("A", "-"),
+            ("B", "bare"),
+            ("SPIN_VARIABLE_B", "-"),
+            ("SPIN_VARIABLE_C", "{{a}}"),
+        ]);
+        let settings = Settings::new(
+            &env,
+            b"[[config_provider]]\ntype = 'env'\nprefix = 'MY'",
+            &mut Vec::new(),
+        )
+        .unwrap();
+        let mut variables = settings
+            .variables(&declared(&["a", "b", "c", "d"]))
+            .unwrap();
+        assert_eq!(
+            variables.fill("{{a}} {{ b }} {{c}} {{d}}.").unwrap(),
+            "own bare {{a}} default."
+        );
+        assert!(
+            variables.fill("{{e}}").unwrap_err().contains("\"e\"")
+                && variables.fill("{{a").is_err()
+        );
+        assert!(
+            variables
+                .fill(&"{{d}}".repeat(1 << 20))
+                .unwrap_err()
+                .contains("at most")
+        );
     }
 
     #[test]
@@ -166,18 +255,42 @@ mod tests {
         let mut ignored = Vec::new();
         Settings::new(&env, config, &mut ignored).unwrap();
         assert_eq!(ignored.len(), 4);
-        for (sentence, name) in ignored.iter().zip(["INSTANCE_MEMORY", "vault", "key_value_store", "sqlite_database"]) {
-            assert!(sentence.contains(name) && !sentence.contains("hush"), "{sentence}");
+        for (sentence, name) in ignored.iter().zip([
+            "INSTANCE_MEMORY",
+            "vault",
+            "key_value_store",
+            "sqlite_database",
+        ]) {
+            assert!(
+                sentence.contains(name) && !sentence.contains("hush"),
+                "{sentence}"
+            );
         }
-        let refused = Settings::new(&env, b"token = hush", &mut ignored).err().unwrap();
+        let refused = Settings::new(&env, b"token = hush", &mut ignored)
+            .err()
+            .unwrap();
         assert_eq!(refused, "/runtime-config.toml is no TOML at byte 8");
     }
 
     #[test]
     fn the_port_is_that_of_the_listen_address_or_of_the_container_or_80() {
-        let ports = |pairs, own| Settings::new(&env(pairs), b"", &mut Vec::new()).unwrap().ports(own).ok();
-        assert_eq!(ports(&[("SPIN_HTTP_LISTEN_ADDR", "0.0.0.0:3000")], &[1]), Some(vec![3000]));
-        assert_eq!([ports(&[], &[1]), ports(&[], &[])], [Some(vec![1]), Some(vec![80])]);
-        assert_eq!(ports(&[("SPIN_HTTP_LISTEN_ADDR", "127.0.0.1:80")], &[]), None);
+        let ports = |pairs, own| {
+            Settings::new(&env(pairs), b"", &mut Vec::new())
+                .unwrap()
+                .ports(own)
+                .ok()
+        };
+        assert_eq!(
+            ports(&[("SPIN_HTTP_LISTEN_ADDR", "0.0.0.0:3000")], &[1]),
+            Some(vec![3000])
+        );
+        assert_eq!(
+            [ports(&[], &[1]), ports(&[], &[])],
+            [Some(vec![1]), Some(vec![80])]
+        );
+        assert_eq!(
+            ports(&[("SPIN_HTTP_LISTEN_ADDR", "127.0.0.1:80")], &[]),
+            None
+        );
     }
 }

@@ -7,7 +7,8 @@ use coracle_runtime::KeyValueError;
 use coracle_runtime_wasm::{Getter, Guest};
 use wasmtime::StoreContextMut;
 use wasmtime::component::{
-    ComponentType, Destination, FutureReader, Lift, Linker, Lower, Resource, StreamProducer, StreamReader, StreamResult,
+    ComponentType, Destination, FutureReader, Lift, Linker, Lower, Resource, StreamProducer,
+    StreamReader, StreamResult,
 };
 
 use crate::bucket::{Bucket, Functions, Keys};
@@ -38,7 +39,11 @@ fn error(error: KeyValueError) -> Error {
 }
 
 pub(crate) fn link_v2(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmtime::Result<()> {
-    let mut store = Functions { instance: linker.instance(V2)?, caller, error };
+    let mut store = Functions {
+        instance: linker.instance(V2)?,
+        caller,
+        error,
+    };
     store.bucket("store")?;
     store.open("[static]store.open")?;
     store.method(
@@ -48,24 +53,38 @@ pub(crate) fn link_v2(linker: &mut Linker<Guest>, caller: Getter<Single>) -> was
     )
 }
 
-pub(crate) fn link_v3(linker: &mut Linker<Guest>, caller: Getter<Concurrent>) -> wasmtime::Result<()> {
-    let mut store = Functions { instance: linker.instance(V3)?, caller, error };
+pub(crate) fn link_v3(
+    linker: &mut Linker<Guest>,
+    caller: Getter<Concurrent>,
+) -> wasmtime::Result<()> {
+    let mut store = Functions {
+        instance: linker.instance(V3)?,
+        caller,
+        error,
+    };
     store.bucket("store")?;
     store.open("[static]store.open")?;
-    store.instance.func_wrap_concurrent("[method]store.get-keys", move |accessor, (bucket,): (Resource<Bucket>,)| {
-        Box::pin(async move {
-            let bucket = accessor.with(|mut guest| caller(guest.data_mut()).table.get(&bucket).cloned())?;
-            let (keys, outcome) = match bucket.keys().await {
-                Ok(keys) => (Some(keys), Ok(())),
-                Err(why) => (None, Err(error(why))),
-            };
-            accessor.with(|mut guest| {
-                let stream = StreamReader::new(&mut guest, KeyStream(keys))?;
-                let outcome = FutureReader::new(&mut guest, std::future::ready(wasmtime::Result::<_>::Ok(outcome)))?;
-                Ok(((stream, outcome),))
+    store.instance.func_wrap_concurrent(
+        "[method]store.get-keys",
+        move |accessor, (bucket,): (Resource<Bucket>,)| {
+            Box::pin(async move {
+                let bucket = accessor
+                    .with(|mut guest| caller(guest.data_mut()).table.get(&bucket).cloned())?;
+                let (keys, outcome) = match bucket.keys().await {
+                    Ok(keys) => (Some(keys), Ok(())),
+                    Err(why) => (None, Err(error(why))),
+                };
+                accessor.with(|mut guest| {
+                    let stream = StreamReader::new(&mut guest, KeyStream(keys))?;
+                    let outcome = FutureReader::new(
+                        &mut guest,
+                        std::future::ready(wasmtime::Result::<_>::Ok(outcome)),
+                    )?;
+                    Ok(((stream, outcome),))
+                })
             })
-        })
-    })
+        },
+    )
 }
 
 /// Gives one key at a time, so that the unread keys keep their room.
@@ -82,8 +101,16 @@ impl StreamProducer<Guest> for KeyStream {
         mut destination: Destination<'a, String, Option<String>>,
         _: bool,
     ) -> Poll<wasmtime::Result<StreamResult>> {
-        let key = self.get_mut().0.as_mut().and_then(|unread| unread.keys.pop_first());
-        let result = if key.is_some() { StreamResult::Completed } else { StreamResult::Dropped };
+        let key = self
+            .get_mut()
+            .0
+            .as_mut()
+            .and_then(|unread| unread.keys.pop_first());
+        let result = if key.is_some() {
+            StreamResult::Completed
+        } else {
+            StreamResult::Dropped
+        };
         destination.set_buffer(key);
         Poll::Ready(Ok(result))
     }

@@ -45,12 +45,21 @@ impl Cas {
     fn new(bucket: Bucket, key: String, answer: KeyValueAnswer) -> Outcome<Self> {
         let current = answer.value()?;
         let room = bucket.hold(key.len() + current.as_ref().map_or(0, Bytes::len))?;
-        Ok(Self { bucket, key, current, _room: room })
+        Ok(Self {
+            bucket,
+            key,
+            current,
+            _room: room,
+        })
     }
 
     /// `Some`: the key has another value, and the result expects that one.
     async fn swap(self, value: Vec<u8>) -> Outcome<Option<Self>> {
-        let call = KeyValueCall::Swap { key: self.key.clone(), expected: self.current, value: value.into() };
+        let call = KeyValueCall::Swap {
+            key: self.key.clone(),
+            expected: self.current,
+            value: value.into(),
+        };
         match self.bucket.call(call).await? {
             KeyValueAnswer::Done => Ok(None),
             found => Self::new(self.bucket, self.key, found).map(Some),
@@ -60,18 +69,38 @@ impl Cas {
 
 async fn list_keys(bucket: Bucket, cursor: Option<String>) -> Outcome<KeyResponse> {
     let unknown = |_| KeyValueError::Other("the cursor is not one that list-keys gave".into());
-    let after = cursor.map(|cursor| cursor.parse()).transpose().map_err(unknown)?;
+    let after = cursor
+        .map(|cursor| cursor.parse())
+        .transpose()
+        .map_err(unknown)?;
     let (keys, next) = bucket.call(KeyValueCall::Keys { after }).await?.page()?;
-    Ok(KeyResponse { keys, cursor: next.map(|next| next.to_string()) })
+    Ok(KeyResponse {
+        keys,
+        cursor: next.map(|next| next.to_string()),
+    })
 }
 
 async fn read_many(bucket: Bucket, keys: Vec<String>) -> Outcome<Vec<(String, Option<Vec<u8>>)>> {
-    let values = bucket.call(KeyValueCall::Get(keys.clone())).await?.values()?;
-    Ok(keys.into_iter().zip(values.into_iter().map(|value| value.map(Vec::from))).collect())
+    let values = bucket
+        .call(KeyValueCall::Get(keys.clone()))
+        .await?
+        .values()?;
+    Ok(keys
+        .into_iter()
+        .zip(values.into_iter().map(|value| value.map(Vec::from)))
+        .collect())
 }
 
 async fn write_many(bucket: Bucket, pairs: Vec<(String, Vec<u8>)>) -> Outcome<()> {
-    bucket.call(KeyValueCall::Set(pairs.into_iter().map(|(key, value)| (key, value.into())).collect())).await?.done()
+    bucket
+        .call(KeyValueCall::Set(
+            pairs
+                .into_iter()
+                .map(|(key, value)| (key, value.into()))
+                .collect(),
+        ))
+        .await?
+        .done()
 }
 
 async fn delete_many(bucket: Bucket, keys: Vec<String>) -> Outcome<()> {
@@ -79,22 +108,41 @@ async fn delete_many(bucket: Bucket, keys: Vec<String>) -> Outcome<()> {
 }
 
 async fn increment(bucket: Bucket, (key, delta): (String, i64)) -> Outcome<i64> {
-    bucket.call(KeyValueCall::Increment { key, delta }).await?.number()
+    bucket
+        .call(KeyValueCall::Increment { key, delta })
+        .await?
+        .number()
 }
 
 pub(crate) fn link(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmtime::Result<()> {
-    let mut store = Functions { instance: linker.instance(STORE)?, caller, error: Error::from };
+    let mut store = Functions {
+        instance: linker.instance(STORE)?,
+        caller,
+        error: Error::from,
+    };
     store.bucket("bucket")?;
     store.open("open")?;
     store.method("[method]bucket.list-keys", |pair| pair, list_keys)?;
 
-    let mut batch = Functions { instance: linker.instance(BATCH)?, caller, error: Error::from };
+    let mut batch = Functions {
+        instance: linker.instance(BATCH)?,
+        caller,
+        error: Error::from,
+    };
     batch.method("get-many", |pair| pair, read_many)?;
     batch.method("set-many", |pair| pair, write_many)?;
     batch.method("delete-many", |pair| pair, delete_many)?;
 
-    let mut atomics = Functions { instance: linker.instance(ATOMICS)?, caller, error: Error::from };
-    atomics.method("increment", |(bucket, key, delta)| (bucket, (key, delta)), increment)?;
+    let mut atomics = Functions {
+        instance: linker.instance(ATOMICS)?,
+        caller,
+        error: Error::from,
+    };
+    atomics.method(
+        "increment",
+        |(bucket, key, delta)| (bucket, (key, delta)),
+        increment,
+    )?;
     atomics.resource::<Cas>("cas")?;
     let atomics = &mut atomics.instance;
     atomics.func_wrap_async(
@@ -103,24 +151,41 @@ pub(crate) fn link(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmti
             Box::new(async move {
                 let bucket = caller(guest.data_mut()).table.get(&bucket)?.clone();
                 let found = bucket.call(KeyValueCall::Get(vec![key.clone()])).await;
-                Ok((match found.and_then(|found| Cas::new(bucket, key, found)) {
-                    Ok(cas) => Ok(caller(guest.data_mut()).table.push(cas)?),
-                    Err(why) => Err(Error::from(why)),
-                },))
+                Ok(
+                    (match found.and_then(|found| Cas::new(bucket, key, found)) {
+                        Ok(cas) => Ok(caller(guest.data_mut()).table.push(cas)?),
+                        Err(why) => Err(Error::from(why)),
+                    },),
+                )
             })
         },
     )?;
-    atomics.func_wrap("[method]cas.current", move |mut guest: Context<'_>, (cas,): (Resource<Cas>,)| {
-        Ok((Ok::<_, Error>(caller(guest.data_mut()).table.get(&cas)?.current.clone().map(Vec::from)),))
-    })?;
-    atomics.func_wrap_async("swap", move |mut guest: Context<'_>, (cas, value): (Resource<Cas>, Vec<u8>)| {
-        Box::new(async move {
-            let cas = caller(guest.data_mut()).table.delete(cas)?;
-            Ok((match cas.swap(value).await {
-                Ok(None) => Ok(()),
-                Ok(Some(next)) => Err(CasError::Failed(caller(guest.data_mut()).table.push(next)?)),
-                Err(why) => Err(CasError::Store(why.into())),
-            },))
-        })
-    })
+    atomics.func_wrap(
+        "[method]cas.current",
+        move |mut guest: Context<'_>, (cas,): (Resource<Cas>,)| {
+            Ok((Ok::<_, Error>(
+                caller(guest.data_mut())
+                    .table
+                    .get(&cas)?
+                    .current
+                    .clone()
+                    .map(Vec::from),
+            ),))
+        },
+    )?;
+    atomics.func_wrap_async(
+        "swap",
+        move |mut guest: Context<'_>, (cas, value): (Resource<Cas>, Vec<u8>)| {
+            Box::new(async move {
+                let cas = caller(guest.data_mut()).table.delete(cas)?;
+                Ok((match cas.swap(value).await {
+                    Ok(None) => Ok(()),
+                    Ok(Some(next)) => {
+                        Err(CasError::Failed(caller(guest.data_mut()).table.push(next)?))
+                    }
+                    Err(why) => Err(CasError::Store(why.into())),
+                },))
+            })
+        },
+    )
 }

@@ -29,18 +29,28 @@ pub(crate) struct Edits {
 }
 
 /// Tries a transaction; the root given is not touched.
-pub(crate) fn attempt(root: &Root, term: u64, transaction: &Transaction) -> Result<Outcome, Refused> {
+pub(crate) fn attempt(
+    root: &Root,
+    term: u64,
+    transaction: &Transaction,
+) -> Result<Outcome, Refused> {
     if let Some(made) = transaction.term
         && made != term
     {
-        return Err(Refused::Term { made, applied: term });
+        return Err(Refused::Term {
+            made,
+            applied: term,
+        });
     }
     check_preconditions(root, &transaction.preconditions)?;
     check_keys(&transaction.writes)?;
     let mut draft = Draft {
         revision: Revision(root.revision.0 + 1),
         root,
-        edits: Edits { pools: root.pools.clone(), objects: Vec::new() },
+        edits: Edits {
+            pools: root.pools.clone(),
+            objects: Vec::new(),
+        },
         pools_changed: false,
         allocated: BTreeMap::new(),
     };
@@ -57,11 +67,15 @@ pub(crate) fn attempt(root: &Root, term: u64, transaction: &Transaction) -> Resu
 fn check_preconditions(root: &Root, preconditions: &[Precondition]) -> Result<(), Refused> {
     for precondition in preconditions {
         match precondition {
-            Precondition::Absent(key) if root.object(key).is_some() => return Err(Refused::Exists(key.clone())),
+            Precondition::Absent(key) if root.object(key).is_some() => {
+                return Err(Refused::Exists(key.clone()));
+            }
             Precondition::Absent(_) => {}
             Precondition::At(key, revision) => match root.object(key) {
                 None => return Err(Refused::Gone(key.clone())),
-                Some(object) if object.revision() != *revision => return Err(Refused::Modified(key.clone())),
+                Some(object) if object.revision() != *revision => {
+                    return Err(Refused::Modified(key.clone()));
+                }
                 Some(_) => {}
             },
         }
@@ -107,7 +121,15 @@ impl Draft<'_> {
                 }
                 Some(_) => Ok(()),
             },
-            DeferredOp::Allocate { pool, owner, want, write, pointers, render, attribute } => {
+            DeferredOp::Allocate {
+                pool,
+                owner,
+                want,
+                write,
+                pointers,
+                render,
+                attribute,
+            } => {
                 let malformed = || Refused::Malformed(owner.clone());
                 if !matches!(writes.get(*write), Some(Write::Put { .. })) {
                     return Err(malformed());
@@ -116,19 +138,33 @@ impl Draft<'_> {
                 let chosen = self.edits.pools.allocate(pool, step, owner, *want)?;
                 self.pools_changed |= chosen.is_new;
                 let value = render.value(chosen.value).ok_or_else(malformed)?;
-                let allocated = Allocated { pointers: pointers.clone(), attribute: attribute.clone(), value };
+                let allocated = Allocated {
+                    pointers: pointers.clone(),
+                    attribute: attribute.clone(),
+                    value,
+                };
                 self.allocated.entry(*write).or_default().push(allocated);
                 Ok(())
             }
             DeferredOp::Charge { key, amounts } => {
-                let object = self.root.object(key).cloned().ok_or_else(|| Refused::Gone(key.clone()))?;
+                let object = self
+                    .root
+                    .object(key)
+                    .cloned()
+                    .ok_or_else(|| Refused::Gone(key.clone()))?;
                 if self.edits.objects.iter().any(|(charged, _)| charged == key)
                     || writes.iter().any(|write| write.key() == key)
                 {
                     return Err(Refused::Malformed(key.clone()));
                 }
-                let value = charged(object.body(), amounts).ok_or_else(|| Refused::Modified(key.clone()))?;
-                self.put(key, canonical_json(&value).into(), object.attributes().clone()).map(drop)
+                let value = charged(object.body(), amounts)
+                    .ok_or_else(|| Refused::Modified(key.clone()))?;
+                self.put(
+                    key,
+                    canonical_json(&value).into(),
+                    object.attributes().clone(),
+                )
+                .map(drop)
             }
             DeferredOp::Release { pool, owner, value } => {
                 self.pools_changed |= self.edits.pools.release(pool, owner, *value);
@@ -139,11 +175,15 @@ impl Draft<'_> {
 
     fn write(&mut self, index: usize, write: &Write) -> Result<Option<Arc<Object>>, Refused> {
         match write {
-            Write::Put { key, body, attributes } => match self.allocated.remove(&index) {
+            Write::Put {
+                key,
+                body,
+                attributes,
+            } => match self.allocated.remove(&index) {
                 None => self.put(key, body.clone(), attributes.clone()).map(Some),
                 Some(allocated) => {
-                    let (body, attributes) =
-                        fill_in(body, attributes, allocated).ok_or_else(|| Refused::Malformed(key.clone()))?;
+                    let (body, attributes) = fill_in(body, attributes, allocated)
+                        .ok_or_else(|| Refused::Malformed(key.clone()))?;
                     self.put(key, body, attributes).map(Some)
                 }
             },
@@ -151,7 +191,12 @@ impl Draft<'_> {
         }
     }
 
-    fn put(&mut self, key: &ObjectKey, body: Bytes, attributes: Attributes) -> Result<Arc<Object>, Refused> {
+    fn put(
+        &mut self,
+        key: &ObjectKey,
+        body: Bytes,
+        attributes: Attributes,
+    ) -> Result<Arc<Object>, Refused> {
         let old = self.root.object(key);
         if let Some(old) = old
             && *old.body() == body
@@ -179,22 +224,48 @@ impl Draft<'_> {
 
     fn finish(self, objects: Vec<Option<Arc<Object>>>) -> Outcome {
         if self.edits.objects.is_empty() && !self.pools_changed {
-            return Outcome { applied: Applied { revision: self.root.revision, objects }, edits: None };
+            return Outcome {
+                applied: Applied {
+                    revision: self.root.revision,
+                    objects,
+                },
+                edits: None,
+            };
         }
-        Outcome { applied: Applied { revision: self.revision, objects }, edits: Some(self.edits) }
+        Outcome {
+            applied: Applied {
+                revision: self.revision,
+                objects,
+            },
+            edits: Some(self.edits),
+        }
     }
 }
 
 /// A body and attributes with the allocated values filled in.
-fn fill_in(body: &[u8], attributes: &Attributes, allocated: Vec<Allocated>) -> Option<(Bytes, Attributes)> {
+fn fill_in(
+    body: &[u8],
+    attributes: &Attributes,
+    allocated: Vec<Allocated>,
+) -> Option<(Bytes, Attributes)> {
     let mut object: Value = serde_json::from_slice(body).ok()?;
     let mut attributes = attributes.clone();
-    for Allocated { pointers, attribute, value } in allocated {
+    for Allocated {
+        pointers,
+        attribute,
+        value,
+    } in allocated
+    {
         for pointer in &pointers {
             write_at(&mut object, pointer, value.clone())?;
         }
         if let Some(attribute) = attribute {
-            attributes.insert(attribute, value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+            attributes.insert(
+                attribute,
+                value
+                    .as_str()
+                    .map_or_else(|| value.to_string(), str::to_owned),
+            );
         }
     }
     Some((canonical_json(&object).into(), attributes))
@@ -203,6 +274,10 @@ fn fill_in(body: &[u8], attributes: &Attributes, allocated: Vec<Allocated>) -> O
 impl Change {
     /// A deletion; watchers are told of the last state at the revision that took it away.
     pub(crate) fn deletion(last: &Object, revision: Revision) -> Self {
-        Self { revision, old: Some(Arc::new(last.clone().at(revision))), new: None }
+        Self {
+            revision,
+            old: Some(Arc::new(last.clone().at(revision))),
+            new: None,
+        }
     }
 }

@@ -16,12 +16,15 @@ use serde_json::Value;
 
 use crate::registries::Registries;
 
-/// The rough size of a decoded object with its entry, as a multiple of its body: for a whole object, and for a partial type.
+/// The rough size of a decoded object with its entry, as a multiple of its body: for a whole
+/// object, and for a partial type.
 const WHOLE_FACTOR: usize = 4;
 const READ_FACTOR: usize = 1;
-/// How long a value stays without a reader. Most values belong to replaced objects, and would fill the cache over hours.
+/// How long a value stays without a reader. Most values belong to replaced objects, and would fill
+/// the cache over hours.
 const UNREAD_MAX: Duration = Duration::from_mins(1);
-/// The values that one call of [`TypedCache::expire`] examines, because a step of the brain must stay short.
+/// The values that one call of [`TypedCache::expire`] examines, because a step of the brain must
+/// stay short.
 const EXAMINED_MAX: usize = 32;
 
 /// A bounded cache; the oldest entry leaves first.
@@ -41,7 +44,8 @@ struct Entries {
     now: Timestamp,
 }
 
-/// The body's address stands for its bytes: the entry holds the body, so no other body gets the address meanwhile.
+/// The body's address stands for its bytes: the entry holds the body, so no other body gets the
+/// address meanwhile.
 type Key = (usize, Revision, TypeId);
 
 struct Typed {
@@ -55,30 +59,60 @@ struct Typed {
 
 impl TypedCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, entries: Mutex::default(), registries: Registries::default() }
+        Self {
+            bytes_max,
+            entries: Mutex::default(),
+            registries: Registries::default(),
+        }
     }
 
     /// The typed view of an object; `None` when it does not decode.
-    pub(crate) fn decode<T: DeserializeOwned + Send + Sync + 'static>(&self, object: &Object) -> Option<Arc<T>> {
-        let key = (object.body().as_ptr().addr(), object.revision(), TypeId::of::<T>());
+    pub(crate) fn decode<T: DeserializeOwned + Send + Sync + 'static>(
+        &self,
+        object: &Object,
+    ) -> Option<Arc<T>> {
+        let key = (
+            object.body().as_ptr().addr(),
+            object.revision(),
+            TypeId::of::<T>(),
+        );
         let same_body = |typed: &&mut Typed| typed.body.len() == object.body().len();
-        let cached = self.lock().typed.get_mut(&key).filter(same_body).map(|typed| {
-            typed.was_read = true;
-            typed.value.clone()
-        });
+        let cached = self
+            .lock()
+            .typed
+            .get_mut(&key)
+            .filter(same_body)
+            .map(|typed| {
+                typed.was_read = true;
+                typed.value.clone()
+            });
         if let Some(value) = cached {
             return value.downcast().ok();
         }
         match object.decode::<T>() {
             Ok(value) => {
                 let value = Arc::new(value);
-                let factor = if TypeId::of::<T>() == TypeId::of::<Value>() { WHOLE_FACTOR } else { READ_FACTOR };
+                let factor = if TypeId::of::<T>() == TypeId::of::<Value>() {
+                    WHOLE_FACTOR
+                } else {
+                    READ_FACTOR
+                };
                 let body = object.body().clone();
-                self.insert(key, Typed { cost: body.len() * factor, body, was_read: false, value: value.clone() });
+                self.insert(
+                    key,
+                    Typed {
+                        cost: body.len() * factor,
+                        body,
+                        was_read: false,
+                        value: value.clone(),
+                    },
+                );
                 Some(value)
             }
             Err(error) => {
-                let source = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+                let source = std::error::Error::source(&error)
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
                 tracing::error!(key = %object.key(), source, "{error}");
                 None
             }
@@ -90,8 +124,17 @@ impl TypedCache {
         let mut entries = self.lock();
         entries.now = now;
         for _ in 0..EXAMINED_MAX {
-            let Some((key, _)) = entries.order.pop_front_if(|(_, since)| *since + UNREAD_MAX < now) else { break };
-            if entries.typed.get_mut(&key).is_some_and(|typed| std::mem::take(&mut typed.was_read)) {
+            let Some((key, _)) = entries
+                .order
+                .pop_front_if(|(_, since)| *since + UNREAD_MAX < now)
+            else {
+                break;
+            };
+            if entries
+                .typed
+                .get_mut(&key)
+                .is_some_and(|typed| std::mem::take(&mut typed.was_read))
+            {
                 entries.order.push_back((key, now));
             } else if let Some(typed) = entries.typed.remove(&key) {
                 entries.bytes -= typed.cost;
@@ -131,7 +174,10 @@ impl TypedCache {
 impl fmt::Debug for TypedCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let entries = self.lock();
-        f.debug_struct("TypedCache").field("entries", &entries.typed.len()).field("bytes", &entries.bytes).finish()
+        f.debug_struct("TypedCache")
+            .field("entries", &entries.typed.len())
+            .field("bytes", &entries.bytes)
+            .finish()
     }
 }
 
@@ -145,7 +191,12 @@ mod tests {
 
     fn object(name: &str, revision: u64) -> Object {
         let key = ObjectKey::new(CONFIG_MAPS, "default", name);
-        Object::new(key, Revision(revision), json!({"metadata": {"name": name}}), Attributes::new())
+        Object::new(
+            key,
+            Revision(revision),
+            json!({"metadata": {"name": name}}),
+            Attributes::new(),
+        )
     }
 
     #[test]
@@ -164,9 +215,18 @@ mod tests {
     fn the_oldest_leaves_when_the_cache_is_full() {
         let objects: Vec<Object> = (0..10).map(|n| object(&n.to_string(), 1)).collect();
         let cache = TypedCache::new(objects[0].body().len() * WHOLE_FACTOR * 2);
-        let decoded: Vec<_> = objects.iter().map(|o| cache.decode::<Value>(o).unwrap()).collect();
+        let decoded: Vec<_> = objects
+            .iter()
+            .map(|o| cache.decode::<Value>(o).unwrap())
+            .collect();
         assert_eq!(cache.lock().order.len(), 2);
-        assert!(Arc::ptr_eq(&decoded[9], &cache.decode::<Value>(&objects[9]).unwrap()));
-        assert!(!Arc::ptr_eq(&decoded[0], &cache.decode::<Value>(&objects[0]).unwrap()));
+        assert!(Arc::ptr_eq(
+            &decoded[9],
+            &cache.decode::<Value>(&objects[9]).unwrap()
+        ));
+        assert!(!Arc::ptr_eq(
+            &decoded[0],
+            &cache.decode::<Value>(&objects[0]).unwrap()
+        ));
     }
 }

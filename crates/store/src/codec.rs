@@ -11,28 +11,37 @@ use crate::{CodecError, Entry};
 
 pub(crate) use snapshot::{decode_snapshot, digest, encode_snapshot};
 
-/// The version of [`Entry`] with all types in it. Forwarded transactions use these types too, under the version of peer messages.
+/// The version of [`Entry`] with all types in it. Forwarded transactions use these types too, under
+/// the version of peer messages.
 const ENTRY_FORMAT: u8 = 2;
 
 impl Entry {
-    /// The bytes of the log, with a format version. The log has checksums of its own, so an entry has none.
+    /// The bytes of the log, with a format version. The log has checksums of its own, so an entry
+    /// has none.
     pub fn encode(&self) -> Bytes {
         wire::encode(&(ENTRY_FORMAT, self)).into()
     }
 
     /// Decodes the output of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        wire::strip_version(ENTRY_FORMAT, bytes).and_then(wire::decode).map_err(error("entry"))
+        wire::strip_version(ENTRY_FORMAT, bytes)
+            .and_then(wire::decode)
+            .map_err(error("entry"))
     }
 
     /// Whether these bytes are of a version that [`Self::decode`] reads.
     pub fn check_version(bytes: &[u8]) -> Result<(), CodecError> {
-        wire::strip_version(ENTRY_FORMAT, bytes).map(drop).map_err(error("entry"))
+        wire::strip_version(ENTRY_FORMAT, bytes)
+            .map(drop)
+            .map_err(error("entry"))
     }
 }
 
 fn error(what: &'static str) -> impl FnOnce(Damage) -> CodecError {
-    move |why| CodecError { what, why: why.to_string() }
+    move |why| CodecError {
+        what,
+        why: why.to_string(),
+    }
 }
 
 #[cfg(test)]

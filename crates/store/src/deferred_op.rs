@@ -1,4 +1,5 @@
-//! Small pure decisions made at apply, in log order, on replicated integers and sets that the store keeps without knowing a kind.
+//! Small pure decisions made at apply, in log order, on replicated integers and sets that the store
+//! keeps without knowing a kind.
 
 use std::net::Ipv4Addr;
 
@@ -6,9 +7,9 @@ use coracle_api::{ObjectKey, Quantity};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// A named set of integers that owners hold exclusively: service addresses, node ports, pod ranges of nodes. Values are
-/// `low..=high`; a pool comes into being with its first deferred operation. Each deferred operation states the range, and values
-/// outside a narrowed range stay held.
+/// A named set of integers that owners hold exclusively: service addresses, node ports, pod ranges
+/// of nodes. Values are `low..=high`; a pool comes into being with its first deferred operation.
+/// Each deferred operation states the range, and values outside a narrowed range stay held.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
     /// The name, as in `service-addresses`.
@@ -40,10 +41,12 @@ pub enum Render {
     Ipv4Range(u8),
 }
 
-/// An operation that the store executes when it applies a transaction, because its result depends on the log's order.
+/// An operation that the store executes when it applies a transaction, because its result depends
+/// on the log's order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeferredOp {
-    /// The object (mostly a Namespace) is there and not being deleted, before the transaction's own writes.
+    /// The object (mostly a Namespace) is there and not being deleted, before the transaction's own
+    /// writes.
     NotTerminating(ObjectKey),
     /// Takes a value of a pool for an owner and writes it into one of the transaction's objects.
     Allocate {
@@ -55,16 +58,17 @@ pub enum DeferredOp {
         want: Want,
         /// The index of the `Put` in the transaction whose body gets the value.
         write: usize,
-        /// Where in the body: JSON pointers (RFC 6901); `/-` appends to an array. Missing parents are made as objects,
-        /// the parent of a `/-` as an array.
+        /// Where in the body: JSON pointers (RFC 6901); `/-` appends to an array. Missing parents
+        /// are made as objects, the parent of a `/-` as an array.
         pointers: Vec<String>,
         /// In which form.
         render: Render,
         /// Also recorded as this attribute of the object (its rendered text).
         attribute: Option<String>,
     },
-    /// Adds amounts to `status.used` of an object that the transaction does not write. Where a sum would pass `status.hard`, or
-    /// either figure is missing, the transaction is refused as [`crate::Refused::Modified`].
+    /// Adds amounts to `status.used` of an object that the transaction does not write. Where a sum
+    /// would pass `status.hard`, or either figure is missing, the transaction is refused as
+    /// [`crate::Refused::Modified`].
     Charge {
         /// The object: a ResourceQuota.
         key: ObjectKey,
@@ -116,18 +120,27 @@ pub(crate) fn charged(body: &[u8], amounts: &[(String, String)]) -> Option<Value
     Some(object)
 }
 
-/// Writes a value at a JSON pointer, making missing parents; `None` when the pointer leads through something else.
+/// Writes a value at a JSON pointer, making missing parents; `None` when the pointer leads through
+/// something else.
 pub(crate) fn write_at(target: &mut Value, pointer: &str, value: Value) -> Option<()> {
     let mut target = target;
     for token in pointer.strip_prefix('/')?.split('/') {
         let token = token.replace("~1", "/").replace("~0", "~");
         if target.is_null() {
-            *target = if token == "-" { Value::Array(Vec::new()) } else { Value::Object(Map::new()) };
+            *target = if token == "-" {
+                Value::Array(Vec::new())
+            } else {
+                Value::Object(Map::new())
+            };
         }
         target = match target {
             Value::Object(map) => map.entry(token).or_insert(Value::Null),
             Value::Array(items) => {
-                let index = if token == "-" { items.len() } else { token.parse().ok()? };
+                let index = if token == "-" {
+                    items.len()
+                } else {
+                    token.parse().ok()?
+                };
                 if index == items.len() {
                     items.push(Value::Null);
                 }
@@ -154,22 +167,35 @@ mod tests {
 
     #[test]
     fn a_value_is_written_at_a_pointer_and_missing_parents_are_made() {
-        assert_eq!(written(json!({"a": {}}), "/a/b/c"), Some(json!({"a": {"b": {"c": 7}}})));
+        assert_eq!(
+            written(json!({"a": {}}), "/a/b/c"),
+            Some(json!({"a": {"b": {"c": 7}}}))
+        );
         assert_eq!(written(json!({"a": 1}), "/a"), Some(json!({"a": 7})));
         assert_eq!(written(json!({}), "/a~1b~01"), Some(json!({"a/b~1": 7})));
-        assert_eq!(written(json!({"p": [{"x": 1}]}), "/p/0/n"), Some(json!({"p": [{"x": 1, "n": 7}]})));
+        assert_eq!(
+            written(json!({"p": [{"x": 1}]}), "/p/0/n"),
+            Some(json!({"p": [{"x": 1, "n": 7}]}))
+        );
     }
 
     #[test]
     fn a_dash_appends_to_an_array() {
-        assert_eq!(written(json!({"a": [1]}), "/a/-"), Some(json!({"a": [1, 7]})));
+        assert_eq!(
+            written(json!({"a": [1]}), "/a/-"),
+            Some(json!({"a": [1, 7]}))
+        );
         assert_eq!(written(json!({}), "/a/-"), Some(json!({"a": [7]})));
     }
 
     #[test]
     fn a_pointer_that_leads_nowhere_is_refused() {
         for pointer in ["", "a", "/a/b", "/l/5", "/l/x"] {
-            assert_eq!(written(json!({"a": "text", "l": [1]}), pointer), None, "{pointer}");
+            assert_eq!(
+                written(json!({"a": "text", "l": [1]}), pointer),
+                None,
+                "{pointer}"
+            );
         }
     }
 
@@ -178,7 +204,10 @@ mod tests {
         let address = u64::from(u32::from(Ipv4Addr::new(10, 42, 3, 0)));
         assert_eq!(Render::Number.value(30_000), Some(json!(30_000)));
         assert_eq!(Render::Ipv4.value(address), Some(json!("10.42.3.0")));
-        assert_eq!(Render::Ipv4Range(24).value(address), Some(json!("10.42.3.0/24")));
+        assert_eq!(
+            Render::Ipv4Range(24).value(address),
+            Some(json!("10.42.3.0/24"))
+        );
         assert_eq!(Render::Ipv4Range(24).step(), Some(256));
         assert_eq!(Render::Ipv4Range(33).step(), None);
         assert_eq!(Render::Ipv4.value(1 << 32), None);

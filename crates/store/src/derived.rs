@@ -11,8 +11,14 @@ use crate::View;
 pub struct Derived<T, const N: usize>(Mutex<Option<([Revision; N], Arc<T>)>>);
 
 impl<T, const N: usize> Derived<T, N> {
-    /// The value for a view. `compute` runs only if one of `sources` has changed, and must read no other resource.
-    pub fn of(&self, view: &View, sources: [&GroupResource; N], compute: impl FnOnce() -> T) -> Arc<T> {
+    /// The value for a view. `compute` runs only if one of `sources` has changed, and must read no
+    /// other resource.
+    pub fn of(
+        &self,
+        view: &View,
+        sources: [&GroupResource; N],
+        compute: impl FnOnce() -> T,
+    ) -> Arc<T> {
         let changes = sources.map(|resource| view.last_change(resource));
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, value)) = cached.as_ref().filter(|(known, _)| *known == changes) {
@@ -20,7 +26,10 @@ impl<T, const N: usize> Derived<T, N> {
         }
         let value = Arc::new(compute());
         // A request that began on an older view leaves the newer value to the others.
-        if cached.as_ref().is_none_or(|(known, _)| known.iter().max() <= changes.iter().max()) {
+        if cached
+            .as_ref()
+            .is_none_or(|(known, _)| known.iter().max() <= changes.iter().max())
+        {
             *cached = Some((changes, Arc::clone(&value)));
         }
         value

@@ -1,6 +1,7 @@
 //! The replicated pools of integers, with the owner of each value.
 //!
-//! Choosing is deterministic: a cursor behind the last value given out, so that a value that was given back is used again late.
+//! Choosing is deterministic: a cursor behind the last value given out, so that a value that was
+//! given back is used again late.
 
 use std::sync::Arc;
 
@@ -45,26 +46,54 @@ impl Pools {
         let state = self.pools.get(&*pool.name).cloned().unwrap_or_default();
         let value = match want {
             Want::Exactly(value) => {
-                if value < pool.low || value > pool.high || !(value - pool.low).is_multiple_of(step) {
-                    return Err(Refused::OutOfRange { pool: pool.name.clone(), value });
+                if value < pool.low || value > pool.high || !(value - pool.low).is_multiple_of(step)
+                {
+                    return Err(Refused::OutOfRange {
+                        pool: pool.name.clone(),
+                        value,
+                    });
                 }
                 match state.values.get(&value) {
-                    Some(holder) if **holder == *owner => return Ok(Chosen { value, is_new: false }),
-                    Some(_) => return Err(Refused::Taken { pool: pool.name.clone(), value }),
+                    Some(holder) if **holder == *owner => {
+                        return Ok(Chosen {
+                            value,
+                            is_new: false,
+                        });
+                    }
+                    Some(_) => {
+                        return Err(Refused::Taken {
+                            pool: pool.name.clone(),
+                            value,
+                        });
+                    }
                     None => value,
                 }
             }
-            Want::Any => state.free(pool, step).ok_or_else(|| Refused::Exhausted(pool.name.clone()))?,
+            Want::Any => state
+                .free(pool, step)
+                .ok_or_else(|| Refused::Exhausted(pool.name.clone()))?,
         };
-        // A requested value does not move the cursor, because it says nothing about free values nearby.
-        let cursor = if want == Want::Any { value.saturating_add(step) } else { state.cursor };
+        // A requested value does not move the cursor, because it says nothing about free values
+        // nearby.
+        let cursor = if want == Want::Any {
+            value.saturating_add(step)
+        } else {
+            state.cursor
+        };
         self.hold(&pool.name, cursor, value, Arc::new(owner.clone()));
-        Ok(Chosen { value, is_new: true })
+        Ok(Chosen {
+            value,
+            is_new: true,
+        })
     }
 
     /// Gives back a value if this owner holds it; whether it did.
     pub(crate) fn release(&mut self, pool: &str, owner: &ObjectKey, value: u64) -> bool {
-        let holds = self.pools.get(pool).and_then(|state| state.values.get(&value)).is_some_and(|h| **h == *owner);
+        let holds = self
+            .pools
+            .get(pool)
+            .and_then(|state| state.values.get(&value))
+            .is_some_and(|h| **h == *owner);
         if holds {
             if let Some(state) = self.pools.get_mut(pool) {
                 state.values.remove(&value);
@@ -81,7 +110,9 @@ impl Pools {
 
     /// Gives back everything that an owner holds; whether it held anything.
     pub(crate) fn release_all(&mut self, owner: &ObjectKey) -> bool {
-        let Some(values) = self.held.remove(owner) else { return false };
+        let Some(values) = self.held.remove(owner) else {
+            return false;
+        };
         for (pool, value) in values {
             if let Some(state) = self.pools.get_mut(&pool) {
                 state.values.remove(&value);
@@ -92,7 +123,10 @@ impl Pools {
 
     /// The values of a pool and their owners, in order.
     pub(crate) fn values(&self, pool: &str) -> impl Iterator<Item = (u64, &Arc<ObjectKey>)> {
-        self.pools.get(pool).into_iter().flat_map(|state| state.values.iter().map(|(value, owner)| (*value, owner)))
+        self.pools
+            .get(pool)
+            .into_iter()
+            .flat_map(|state| state.values.iter().map(|(value, owner)| (*value, owner)))
     }
 
     /// Every pool by name.
@@ -130,7 +164,8 @@ impl PoolState {
             .and_then(|offset| pool.low.checked_add(offset.checked_next_multiple_of(step)?))
             .filter(|start| *start <= pool.high)
             .unwrap_or(pool.low);
-        self.first_gap(start, pool.high, step).or_else(|| self.first_gap(pool.low, start.checked_sub(1)?, step))
+        self.first_gap(start, pool.high, step)
+            .or_else(|| self.first_gap(pool.low, start.checked_sub(1)?, step))
     }
 
     fn first_gap(&self, from: u64, to: u64, step: u64) -> Option<u64> {
@@ -161,11 +196,23 @@ mod tests {
     }
 
     fn pool(low: u64, high: u64) -> Pool {
-        Pool { name: "p".into(), low, high }
+        Pool {
+            name: "p".into(),
+            low,
+            high,
+        }
     }
 
-    fn take(pools: &mut Pools, p: &Pool, step: u64, name: &str, want: Want) -> Result<u64, Refused> {
-        pools.allocate(p, step, &owner(name), want).map(|chosen| chosen.value)
+    fn take(
+        pools: &mut Pools,
+        p: &Pool,
+        step: u64,
+        name: &str,
+        want: Want,
+    ) -> Result<u64, Refused> {
+        pools
+            .allocate(p, step, &owner(name), want)
+            .map(|chosen| chosen.value)
     }
 
     #[test]
@@ -189,10 +236,19 @@ mod tests {
         let p = pool(10, 12);
         assert_eq!(take(&mut pools, &p, 1, "a", Want::Exactly(11)), Ok(11));
         assert_eq!(take(&mut pools, &p, 1, "a", Want::Exactly(11)), Ok(11));
-        let taken = Refused::Taken { pool: "p".into(), value: 11 };
+        let taken = Refused::Taken {
+            pool: "p".into(),
+            value: 11,
+        };
         assert_eq!(take(&mut pools, &p, 1, "b", Want::Exactly(11)), Err(taken));
-        let outside = Refused::OutOfRange { pool: "p".into(), value: 13 };
-        assert_eq!(take(&mut pools, &p, 1, "b", Want::Exactly(13)), Err(outside));
+        let outside = Refused::OutOfRange {
+            pool: "p".into(),
+            value: 13,
+        };
+        assert_eq!(
+            take(&mut pools, &p, 1, "b", Want::Exactly(13)),
+            Err(outside)
+        );
         assert!(!pools.release("p", &owner("b"), 11));
     }
 
@@ -204,7 +260,13 @@ mod tests {
         assert_eq!(take("a", Want::Any), Ok(0));
         assert_eq!(take("b", Want::Exactly(256)), Ok(256));
         assert_eq!(take("c", Want::Any), Ok(512));
-        assert_eq!(take("d", Want::Exactly(700)), Err(Refused::OutOfRange { pool: "p".into(), value: 700 }));
+        assert_eq!(
+            take("d", Want::Exactly(700)),
+            Err(Refused::OutOfRange {
+                pool: "p".into(),
+                value: 700
+            })
+        );
         assert_eq!(take("d", Want::Any), Ok(768));
         assert_eq!(take("e", Want::Any), Err(Refused::Exhausted("p".into())));
     }
@@ -215,6 +277,9 @@ mod tests {
         let p = pool(u64::MAX - 1, u64::MAX);
         assert_eq!(take(&mut pools, &p, 1, "a", Want::Any), Ok(u64::MAX - 1));
         assert_eq!(take(&mut pools, &p, 1, "a", Want::Any), Ok(u64::MAX));
-        assert_eq!(take(&mut pools, &p, 1, "a", Want::Any), Err(Refused::Exhausted("p".into())));
+        assert_eq!(
+            take(&mut pools, &p, 1, "a", Want::Any),
+            Err(Refused::Exhausted("p".into()))
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! The registry of a view, cached by the last change of the CustomResourceDefinitions.
 //!
-//! The cache changes no result. A new registry shares all unchanged definitions with an earlier one.
+//! The cache changes no result. A new registry shares all unchanged definitions with an earlier
+//! one.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,7 +11,8 @@ use coracle_api::{Registry, Revision};
 
 use crate::View;
 
-/// How many registries stay cached. Requests read views that are a few revisions behind the leader's.
+/// How many registries stay cached. Requests read views that are a few revisions behind the
+/// leader's.
 const KEPT_MAX: usize = 4;
 
 /// The newest registries of one store.
@@ -26,16 +28,25 @@ impl Registries {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let nearest = {
             let kept = lock();
-            let nearest = kept.range(..=changed).next_back().or_else(|| kept.first_key_value());
+            let nearest = kept
+                .range(..=changed)
+                .next_back()
+                .or_else(|| kept.first_key_value());
             nearest.map(|(revision, registry)| (*revision, registry.clone()))
         };
-        let (revision, mut registry) = nearest.unwrap_or_else(|| (Revision(u64::MAX), Registry::builtin()));
+        let (revision, mut registry) =
+            nearest.unwrap_or_else(|| (Revision(u64::MAX), Registry::builtin()));
         if revision == changed {
             return registry;
         }
-        match (revision < changed).then(|| view.changes_after(&CUSTOM_RESOURCE_DEFINITIONS, revision)) {
+        match (revision < changed)
+            .then(|| view.changes_after(&CUSTOM_RESOURCE_DEFINITIONS, revision))
+        {
             Some(Ok(changes)) => {
-                for object in changes.iter().filter_map(|change| change.new.as_ref().or(change.old.as_ref())) {
+                for object in changes
+                    .iter()
+                    .filter_map(|change| change.new.as_ref().or(change.old.as_ref()))
+                {
                     registry.define(&object.key().name, view.object(object.key()));
                 }
             }

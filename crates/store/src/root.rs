@@ -1,4 +1,5 @@
-//! The state at one revision: objects by resource, their indexes, and the pools, in persistent maps that revisions share.
+//! The state at one revision: objects by resource, their indexes, and the pools, in persistent maps
+//! that revisions share.
 //!
 //! Copying a root is constant in time; changing a copy leaves the original as it was.
 
@@ -13,15 +14,18 @@ use crate::{NameKey, SortKey};
 
 /// The name prefix of an index over a label instead of an attribute.
 const LABELS: &str = "metadata.labels.";
-/// The estimated memory of an object beside its body: its key, parsed metadata, attributes and entries in the indexes.
+/// The estimated memory of an object beside its body: its key, parsed metadata, attributes and
+/// entries in the indexes.
 const OBJECT_OVERHEAD: usize = 1024;
 /// The same for each label, finalizer and owner reference, which the store also keeps parsed.
 const ENTRY_OVERHEAD: usize = 128;
 
-/// The estimated bytes of memory that a stored object takes. Quotas count these, so that small objects have a bound, too.
+/// The estimated bytes of memory that a stored object takes. Quotas count these, so that small
+/// objects have a bound, too.
 pub fn stored_size(object: &Object) -> usize {
     let metadata = object.metadata();
-    let entries = metadata.labels.len() + metadata.finalizers.len() + metadata.owner_references.len();
+    let entries =
+        metadata.labels.len() + metadata.finalizers.len() + metadata.owner_references.len();
     object.body().len() + OBJECT_OVERHEAD + entries * ENTRY_OVERHEAD
 }
 
@@ -38,9 +42,11 @@ pub(crate) struct Root {
     pub(crate) size: usize,
     /// The same for each namespace that has objects.
     pub(crate) namespace_sizes: OrdMap<Arc<str>, usize>,
-    /// Resource (its `Display` form) and attribute of every attribute index, as the options name them.
+    /// Resource (its `Display` form) and attribute of every attribute index, as the options name
+    /// them.
     indexed: Arc<[(String, String)]>,
-    /// A resource stays here when its last object is gone, for its last change: there are as many as kinds were ever stored.
+    /// A resource stays here when its last object is gone, for its last change: there are as many
+    /// as kinds were ever stored.
     tables: OrdMap<Arc<GroupResource>, Arc<Table>>,
     /// The names of the dependents of each owner.
     owned: OrdMap<Arc<Dependents>, OrdSet<NameKey>>,
@@ -74,7 +80,8 @@ struct AttributeIndex {
     keys: OrdMap<ValueKey, Holders>,
 }
 
-/// The objects with one value of an attribute. An address has one holder, and a set would allocate a whole node for it.
+/// The objects with one value of an attribute. An address has one holder, and a set would allocate
+/// a whole node for it.
 #[derive(Clone, Debug, PartialEq)]
 enum Holders {
     One(Arc<NamespacedName>),
@@ -112,14 +119,19 @@ impl Root {
     }
 
     pub(crate) fn object(&self, key: &ObjectKey) -> Option<&Arc<Object>> {
-        self.table(&key.resource)?.namespaces.get(&*key.namespace)?.get(&NameKey::of(&key.name))
+        self.table(&key.resource)?
+            .namespaces
+            .get(&*key.namespace)?
+            .get(&NameKey::of(&key.name))
     }
 
     pub(crate) fn table(&self, resource: &GroupResource) -> Option<&Table> {
         self.tables.get(resource).map(|table| &**table)
     }
 
-    pub(crate) fn tables(&self) -> impl ExactSizeIterator<Item = (&Arc<GroupResource>, &Arc<Table>)> {
+    pub(crate) fn tables(
+        &self,
+    ) -> impl ExactSizeIterator<Item = (&Arc<GroupResource>, &Arc<Table>)> {
         self.tables.iter()
     }
 
@@ -127,13 +139,25 @@ impl Root {
         self.object(self.uids.get(&UidKey::of(&uid.0))?)
     }
 
-    pub(crate) fn owned_by<'a>(&'a self, owner: &Uid) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+    pub(crate) fn owned_by<'a>(
+        &'a self,
+        owner: &Uid,
+    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         let owner = owner.clone();
-        let first: Dependents = (owner.clone(), GroupResource::builtin("", ""), Arc::default());
-        let groups = self.owned.range::<_, Dependents>(first..).take_while(move |(group, _)| group.0 == owner);
+        let first: Dependents = (
+            owner.clone(),
+            GroupResource::builtin("", ""),
+            Arc::default(),
+        );
+        let groups = self
+            .owned
+            .range::<_, Dependents>(first..)
+            .take_while(move |(group, _)| group.0 == owner);
         groups.flat_map(move |(group, names)| {
             let (_, resource, namespace) = &**group;
-            let objects = self.table(resource).and_then(|table| table.namespaces.get(namespace));
+            let objects = self
+                .table(resource)
+                .and_then(|table| table.namespaces.get(namespace));
             names.iter().filter_map(move |name| objects?.get(name))
         })
     }
@@ -141,7 +165,9 @@ impl Root {
     /// Whether the options ask for an index.
     pub(crate) fn is_indexed(&self, resource: &GroupResource, attribute: &str) -> bool {
         let name = resource.to_string();
-        self.indexed.iter().any(|(r, a)| *r == name && a == attribute)
+        self.indexed
+            .iter()
+            .any(|(r, a)| *r == name && a == attribute)
     }
 
     /// Puts an object in place; `revision` is the change's. Returns the old object.
@@ -175,10 +201,20 @@ impl Root {
         }
     }
 
-    /// Takes a change back. A resource's first change takes its table along, because the digest covers empty tables.
-    pub(crate) fn undo(&mut self, key: &ObjectKey, old: Option<Arc<Object>>, last_change: Revision) {
+    /// Takes a change back. A resource's first change takes its table along, because the digest
+    /// covers empty tables.
+    pub(crate) fn undo(
+        &mut self,
+        key: &ObjectKey,
+        old: Option<Arc<Object>>,
+        last_change: Revision,
+    ) {
         self.replace(key, old, last_change);
-        if last_change == Revision(0) && self.table(&key.resource).is_some_and(|table| table.count == 0) {
+        if last_change == Revision(0)
+            && self
+                .table(&key.resource)
+                .is_some_and(|table| table.count == 0)
+        {
             self.tables.remove(&key.resource);
         }
     }
@@ -201,7 +237,9 @@ impl Root {
 
     /// The last change of a resource. A forgotten revision may have changed any resource.
     pub(crate) fn last_change(&self, resource: &GroupResource) -> Revision {
-        self.table(resource).map_or(self.compacted, |table| table.last_change.max(self.compacted))
+        self.table(resource).map_or(self.compacted, |table| {
+            table.last_change.max(self.compacted)
+        })
     }
 
     fn table_mut(&mut self, resource: &GroupResource) -> &mut Table {
@@ -209,21 +247,34 @@ impl Root {
             let name = resource.to_string();
             let of_resource = self.indexed.iter().filter(|(indexed, _)| *indexed == name);
             let attributes = of_resource
-                .map(|(_, attribute)| AttributeIndex { attribute: attribute.as_str().into(), keys: OrdMap::new() })
+                .map(|(_, attribute)| AttributeIndex {
+                    attribute: attribute.as_str().into(),
+                    keys: OrdMap::new(),
+                })
                 .collect();
-            let table = Table { last_change: Revision(0), count: 0, namespaces: OrdMap::new(), attributes };
-            self.tables.insert(Arc::new(resource.clone()), Arc::new(table));
+            let table = Table {
+                last_change: Revision(0),
+                count: 0,
+                namespaces: OrdMap::new(),
+                attributes,
+            };
+            self.tables
+                .insert(Arc::new(resource.clone()), Arc::new(table));
         }
         Arc::make_mut(self.tables.get_mut(resource).expect("the table is there"))
     }
 
     /// Updates the counters of bytes after a change of one object.
     fn account(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
-        let [removed, added] = [old, new].map(|object| object.map_or(0, |object| object.body().len()));
+        let [removed, added] =
+            [old, new].map(|object| object.map_or(0, |object| object.body().len()));
         self.bytes = self.bytes + added - removed;
         let [removed, added] = [old, new].map(|object| object.map_or(0, stored_size));
         self.size = self.size + added - removed;
-        let size = self.namespace_sizes.entry(key.namespace.clone()).or_default();
+        let size = self
+            .namespace_sizes
+            .entry(key.namespace.clone())
+            .or_default();
         *size = *size + added - removed;
         if *size == 0 {
             self.namespace_sizes.remove(&*key.namespace);
@@ -234,7 +285,10 @@ impl Root {
         let meta = object.metadata();
         let key = object.key();
         for owner in &meta.owner_references {
-            self.owned.entry(Arc::new(dependents(&owner.uid, key))).or_default().insert(NameKey::of(&key.name));
+            self.owned
+                .entry(Arc::new(dependents(&owner.uid, key)))
+                .or_default()
+                .insert(NameKey::of(&key.name));
         }
         if let Some(uid) = &meta.uid {
             self.uids.insert(UidKey::of(&uid.0), Arc::new(key.clone()));
@@ -265,7 +319,11 @@ fn dependents(owner: &Uid, key: &ObjectKey) -> Dependents {
 fn same_references(a: &Object, b: &Object) -> bool {
     let a = a.metadata();
     let b = b.metadata();
-    a.uid == b.uid && a.owner_references.iter().map(|o| &o.uid).eq(b.owner_references.iter().map(|o| &o.uid))
+    a.uid == b.uid
+        && a.owner_references
+            .iter()
+            .map(|o| &o.uid)
+            .eq(b.owner_references.iter().map(|o| &o.uid))
 }
 
 impl Table {
@@ -286,12 +344,26 @@ impl Table {
         match (namespace, after) {
             (None, None) => Box::new(self.namespaces.values().flat_map(OrdMap::values)),
             (None, Some((namespace, name))) => {
-                let rest = self.namespaces.range::<_, str>((Bound::Excluded(namespace), Bound::Unbounded));
-                Box::new(self.behind(namespace, name).chain(rest.flat_map(|(_, objects)| objects.values())))
+                let rest = self
+                    .namespaces
+                    .range::<_, str>((Bound::Excluded(namespace), Bound::Unbounded));
+                Box::new(
+                    self.behind(namespace, name)
+                        .chain(rest.flat_map(|(_, objects)| objects.values())),
+                )
             }
-            (Some(namespace), Some((after, name))) if namespace == after => Box::new(self.behind(namespace, name)),
-            (Some(namespace), Some((after, _))) if namespace < after => Box::new(std::iter::empty()),
-            (Some(namespace), _) => Box::new(self.namespaces.get(namespace).into_iter().flat_map(OrdMap::values)),
+            (Some(namespace), Some((after, name))) if namespace == after => {
+                Box::new(self.behind(namespace, name))
+            }
+            (Some(namespace), Some((after, _))) if namespace < after => {
+                Box::new(std::iter::empty())
+            }
+            (Some(namespace), _) => Box::new(
+                self.namespaces
+                    .get(namespace)
+                    .into_iter()
+                    .flat_map(OrdMap::values),
+            ),
         }
     }
 
@@ -301,12 +373,25 @@ impl Table {
         attribute: &str,
         value: &str,
     ) -> Option<impl Iterator<Item = &'a Arc<Object>> + use<'a>> {
-        let index = self.attributes.iter().find(|index| *index.attribute == *attribute)?;
-        let keys = index.keys.get(&ValueKey::copied(value)).into_iter().flat_map(Holders::names);
-        Some(keys.filter_map(|(namespace, name)| self.namespaces.get(namespace)?.get(&NameKey::of(name))))
+        let index = self
+            .attributes
+            .iter()
+            .find(|index| *index.attribute == *attribute)?;
+        let keys = index
+            .keys
+            .get(&ValueKey::copied(value))
+            .into_iter()
+            .flat_map(Holders::names);
+        Some(keys.filter_map(|(namespace, name)| {
+            self.namespaces.get(namespace)?.get(&NameKey::of(name))
+        }))
     }
 
-    fn behind<'a>(&'a self, namespace: &str, name: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+    fn behind<'a>(
+        &'a self,
+        namespace: &str,
+        name: &str,
+    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         let objects = self.namespaces.get(namespace);
         let bounds = (Bound::Excluded(NameKey::copied(name)), Bound::Unbounded);
         let range = objects.map(|objects| objects.range::<_, NameKey>(bounds));
@@ -315,8 +400,11 @@ impl Table {
 
     fn put(&mut self, object: &Arc<Object>) -> Option<Arc<Object>> {
         let key = object.key();
-        let old =
-            self.namespaces.entry(key.namespace.clone()).or_default().insert(NameKey::of(&key.name), object.clone());
+        let old = self
+            .namespaces
+            .entry(key.namespace.clone())
+            .or_default()
+            .insert(NameKey::of(&key.name), object.clone());
         if old.is_none() {
             self.count += 1;
         }
@@ -349,7 +437,11 @@ impl Table {
 /// An object's value in an index: an attribute, or a label by `metadata.labels.` and its key.
 fn value_of<'a>(object: &'a Object, attribute: &str) -> &'a str {
     match attribute.strip_prefix(LABELS) {
-        Some(label) => object.metadata().labels.get(label).map_or("", String::as_str),
+        Some(label) => object
+            .metadata()
+            .labels
+            .get(label)
+            .map_or("", String::as_str),
         None => object.attribute(attribute),
     }
 }

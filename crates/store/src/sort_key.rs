@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 /// Orders as its text does, and holds the first `WORDS` times eight bytes inline.
 ///
-/// A search then follows no pointer, and the copy of a persistent map's node changes no reference count.
+/// A search then follows no pointer, and the copy of a persistent map's node changes no reference
+/// count.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SortKey<const WORDS: usize> {
     /// Big-endian, padded with zeros.
@@ -32,7 +33,10 @@ impl<const WORDS: usize> SortKey<WORDS> {
         let length = text.len().min(WORDS * 8);
         head.as_flattened_mut()[..length].copy_from_slice(&text.as_bytes()[..length]);
         let is_ambiguous = length < text.len() || text.as_bytes().last() == Some(&0);
-        Self { head: head.map(u64::from_be_bytes), whole: is_ambiguous.then(whole) }
+        Self {
+            head: head.map(u64::from_be_bytes),
+            whole: is_ambiguous.then(whole),
+        }
     }
 }
 
@@ -42,12 +46,32 @@ mod tests {
 
     #[test]
     fn keys_order_as_their_texts_do() {
-        let texts =
-            ["", "\0", "a", "a\0", "a\0\0", "a\0b", "b", "1234567", "12345678", "123456789", "1234567é", "1234567ü"];
+        let texts = [
+            "",
+            "\0",
+            "a",
+            "a\0",
+            "a\0\0",
+            "a\0b",
+            "b",
+            "1234567",
+            "12345678",
+            "123456789",
+            "1234567é",
+            "1234567ü",
+        ];
         for a in texts {
             for b in texts {
-                assert_eq!(SortKey::<1>::copied(a).cmp(&SortKey::copied(b)), a.cmp(b), "{a:?} {b:?}");
-                assert_eq!(NameKey::copied(a).cmp(&NameKey::copied(b)), a.cmp(b), "{a:?} {b:?}");
+                assert_eq!(
+                    SortKey::<1>::copied(a).cmp(&SortKey::copied(b)),
+                    a.cmp(b),
+                    "{a:?} {b:?}"
+                );
+                assert_eq!(
+                    NameKey::copied(a).cmp(&NameKey::copied(b)),
+                    a.cmp(b),
+                    "{a:?} {b:?}"
+                );
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Visits every object of some resources, one slice at a time. A new leader starts with such a sweep.
+//! Visits every object of some resources, one slice at a time. A new leader starts with such a
+//! sweep.
 //!
-//! A sweep keeps only a position, and reads each slice from the given view. The caller observes concurrent changes as usual,
-//! so it misses nothing.
+//! A sweep keeps only a position, and reads each slice from the given view. The caller observes
+//! concurrent changes as usual, so it misses nothing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +22,10 @@ pub struct Sweep {
 impl Sweep {
     /// Every object of these resources, one resource after the other.
     pub fn of(resources: impl IntoIterator<Item = GroupResource>) -> Self {
-        Self { resources: resources.into_iter().collect(), after: None }
+        Self {
+            resources: resources.into_iter().collect(),
+            after: None,
+        }
     }
 
     /// Whether there is nothing left to look at.
@@ -38,7 +42,10 @@ impl Sweep {
                 None => view.list(resource, None),
             };
             slice.extend(left.take(budget - slice.len()));
-            let last = slice.last().filter(|_| slice.len() == budget).map(|last| last.key());
+            let last = slice
+                .last()
+                .filter(|_| slice.len() == budget)
+                .map(|last| last.key());
             self.after = last.map(|key| (Arc::clone(&key.namespace), Arc::clone(&key.name)));
             if self.after.is_none() {
                 self.resources.pop_front();

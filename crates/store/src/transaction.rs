@@ -1,4 +1,5 @@
-//! A transaction: the reads a write depends on, the writes, and the deferred operations that run when it is applied.
+//! A transaction: the reads a write depends on, the writes, and the deferred operations that run
+//! when it is applied.
 
 use std::sync::Arc;
 
@@ -46,16 +47,19 @@ impl Write {
     }
 }
 
-/// All or nothing: either every precondition and deferred operation holds and every write is done, or nothing happens.
+/// All or nothing: either every precondition and deferred operation holds and every write is done,
+/// or nothing happens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     /// The conditions that must hold.
     pub preconditions: Vec<Precondition>,
-    /// The writes, each key once. A `Put` of the same bytes and attributes that are there changes nothing and makes no revision.
+    /// The writes, each key once. A `Put` of the same bytes and attributes that are there changes
+    /// nothing and makes no revision.
     pub writes: Vec<Write>,
     /// The deferred operations to execute at apply, in order.
     pub deferred_ops: Vec<DeferredOp>,
-    /// A controller's transaction carries the term of the leader that made it and is refused in any other.
+    /// A controller's transaction carries the term of the leader that made it and is refused in any
+    /// other.
     pub term: Option<u64>,
 }
 
@@ -66,7 +70,8 @@ impl Transaction {
             Write::Put { body, .. } => body.len() + 128,
             Write::Delete { .. } => 128,
         };
-        64 * (1 + self.preconditions.len() + self.deferred_ops.len()) + self.writes.iter().map(put).sum::<usize>()
+        64 * (1 + self.preconditions.len() + self.deferred_ops.len())
+            + self.writes.iter().map(put).sum::<usize>()
     }
 }
 
@@ -84,7 +89,8 @@ pub struct Entry {
 pub struct Applied {
     /// The store's revision after it. When nothing changed it is the revision before.
     pub revision: Revision,
-    /// For each write, the object after it (`Put`, deferred operations' results included) or before it (`Delete`; `None`: it was not there).
+    /// For each write, the object after it (`Put`, deferred operations' results included) or before
+    /// it (`Delete`; `None`: it was not there).
     pub objects: Vec<Option<Arc<Object>>>,
 }
 
@@ -122,8 +128,9 @@ pub enum Refused {
         /// The value.
         value: u64,
     },
-    /// The transaction is invalid: it writes a key twice, a body is no object, or a deferred operation names an unwritable
-    /// place. The preparing code has a defect, and every member refuses it alike.
+    /// The transaction is invalid: it writes a key twice, a body is no object, or a deferred
+    /// operation names an unwritable place. The preparing code has a defect, and every member
+    /// refuses it alike.
     #[error("the write of {0} is malformed")]
     Malformed(ObjectKey),
     /// The transaction was made in another term.
@@ -137,8 +144,12 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// Whether the state has changed since the transaction was prepared. Preparing it again then succeeds or finds the real problem.
+    /// Whether the state has changed since the transaction was prepared. Preparing it again then
+    /// succeeds or finds the real problem.
     pub fn moved_on(&self) -> bool {
-        matches!(self, Self::Exists(_) | Self::Gone(_) | Self::Modified(_) | Self::Taken { .. })
+        matches!(
+            self,
+            Self::Exists(_) | Self::Gone(_) | Self::Modified(_) | Self::Taken { .. }
+        )
     }
 }

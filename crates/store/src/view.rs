@@ -1,4 +1,5 @@
-//! The view for readers: an immutable state at a revision, cheap to clone, with its indexes and the watch window behind it.
+//! The view for readers: an immutable state at a revision, cheap to clone, with its indexes and the
+//! watch window behind it.
 
 use std::sync::Arc;
 use std::{fmt, iter};
@@ -29,7 +30,8 @@ pub struct Expired {
 pub struct Change {
     /// The revision that made it.
     pub revision: Revision,
-    /// The object before; `None` when it was created. For a deletion it carries the deletion's revision, as watchers see it.
+    /// The object before; `None` when it was created. For a deletion it carries the deletion's
+    /// revision, as watchers see it.
     pub old: Option<Arc<Object>>,
     /// The object after; `None` when it was deleted.
     pub new: Option<Arc<Object>>,
@@ -46,13 +48,26 @@ pub struct View {
 
 impl fmt::Debug for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("View").field("revision", &self.root.revision).field("time", &self.time).finish_non_exhaustive()
+        f.debug_struct("View")
+            .field("revision", &self.root.revision)
+            .field("time", &self.time)
+            .finish_non_exhaustive()
     }
 }
 
 impl View {
-    pub(crate) fn new(root: Arc<Root>, time: Timestamp, window: Arc<Window>, cache: Arc<TypedCache>) -> Self {
-        Self { root, time, window, cache }
+    pub(crate) fn new(
+        root: Arc<Root>,
+        time: Timestamp,
+        window: Arc<Window>,
+        cache: Arc<TypedCache>,
+    ) -> Self {
+        Self {
+            root,
+            time,
+            window,
+            cache,
+        }
     }
 
     pub(crate) fn root(&self) -> &Root {
@@ -116,12 +131,21 @@ impl View {
 
     /// How many objects of a resource there are, in one namespace or in all.
     pub fn count(&self, resource: &GroupResource, namespace: Option<&str>) -> usize {
-        self.root.table(resource).map_or(0, |table| table.count(namespace))
+        self.root
+            .table(resource)
+            .map_or(0, |table| table.count(namespace))
     }
 
-    /// The [`stored_size`](crate::stored_size) of the objects of all resources, in one namespace or in all. It reads a counter.
+    /// The [`stored_size`](crate::stored_size) of the objects of all resources, in one namespace or
+    /// in all. It reads a counter.
     pub fn size(&self, namespace: Option<&str>) -> usize {
-        namespace.map_or(self.root.size, |namespace| self.root.namespace_sizes.get(namespace).copied().unwrap_or(0))
+        namespace.map_or(self.root.size, |namespace| {
+            self.root
+                .namespace_sizes
+                .get(namespace)
+                .copied()
+                .unwrap_or(0)
+        })
     }
 
     /// The bytes of all stored bodies.
@@ -141,13 +165,20 @@ impl View {
 
     /// The resources that have objects.
     pub fn resources(&self) -> Vec<GroupResource> {
-        let used = self.root.tables().filter(|(_, table)| table.count(None) > 0);
-        used.map(|(resource, _)| GroupResource::clone(resource)).collect()
+        let used = self
+            .root
+            .tables()
+            .filter(|(_, table)| table.count(None) > 0);
+        used.map(|(resource, _)| GroupResource::clone(resource))
+            .collect()
     }
 
     /// The resources with a change after a revision, also those whose last object went.
     pub fn changed_after(&self, after: Revision) -> impl Iterator<Item = &GroupResource> {
-        self.root.tables().filter(move |(_, table)| table.last_change > after).map(|(resource, _)| &**resource)
+        self.root
+            .tables()
+            .filter(move |(_, table)| table.last_change > after)
+            .map(|(resource, _)| &**resource)
     }
 
     /// The objects that name `owner` in their owner references, of any resource.
@@ -160,8 +191,9 @@ impl View {
         self.root.by_uid(uid)
     }
 
-    /// The objects with this value of an indexed attribute, such as pods by `spec.nodeName`. Name a label as `metadata.labels.` and its key. The
-    /// empty value also matches an absent one. `None` when the attribute is not indexed: then list and filter.
+    /// The objects with this value of an indexed attribute, such as pods by `spec.nodeName`. Name a
+    /// label as `metadata.labels.` and its key. The empty value also matches an absent one. `None`
+    /// when the attribute is not indexed: then list and filter.
     pub fn by_attribute<'a>(
         &'a self,
         resource: &GroupResource,
@@ -170,7 +202,10 @@ impl View {
     ) -> Option<Box<dyn Iterator<Item = &'a Arc<Object>> + 'a>> {
         match self.root.table(resource) {
             Some(table) => Some(Box::new(table.by_attribute(attribute, value)?)),
-            None => self.root.is_indexed(resource, attribute).then(|| Box::new(iter::empty()) as Box<_>),
+            None => self
+                .root
+                .is_indexed(resource, attribute)
+                .then(|| Box::new(iter::empty()) as Box<_>),
         }
     }
 
@@ -181,7 +216,9 @@ impl View {
         attribute: &str,
         value: &str,
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        self.by_attribute(resource, attribute, value).into_iter().flatten()
+        self.by_attribute(resource, attribute, value)
+            .into_iter()
+            .flatten()
     }
 
     /// The state at an earlier revision, as long as the window keeps it (its own window is empty).
@@ -192,37 +229,58 @@ impl View {
         }
         let (root, time) = self.window.at(revision, &self.root)?;
         let window = Window::starting_at(&root, time, revision);
-        Ok(Self::new(Arc::new(root), time, Arc::new(window), self.cache.clone()))
+        Ok(Self::new(
+            Arc::new(root),
+            time,
+            Arc::new(window),
+            self.cache.clone(),
+        ))
     }
 
-    /// The changes of a resource after a revision, oldest first, up to this view's revision. Each transaction's changes
-    /// have its revision; a resource without changes gives an empty list. Only trimmed changes of this resource expire a
-    /// revision, so a watch of a quiet resource never expires.
-    pub fn changes_after(&self, resource: &GroupResource, after: Revision) -> Result<Vec<Change>, Expired> {
+    /// The changes of a resource after a revision, oldest first, up to this view's revision. Each
+    /// transaction's changes have its revision; a resource without changes gives an empty list.
+    /// Only trimmed changes of this resource expire a revision, so a watch of a quiet resource
+    /// never expires.
+    pub fn changes_after(
+        &self,
+        resource: &GroupResource,
+        after: Revision,
+    ) -> Result<Vec<Change>, Expired> {
         self.window.changes_after(resource, after)
     }
 
-    /// The revision of a resource's last change or of a later bump; zero if it never changed. Watchers compare it to skip needless polls.
+    /// The revision of a resource's last change or of a later bump; zero if it never changed.
+    /// Watchers compare it to skip needless polls.
     pub fn last_change(&self, resource: &GroupResource) -> Revision {
         self.root.last_change(resource)
     }
 
-    /// A typed, read-only view of an object, out of a cache that is bounded in bytes and shared by all views of a store.
-    /// An object that does not decode is a defect of its writer; it is logged and `None`.
-    pub fn decode<T: DeserializeOwned + Send + Sync + 'static>(&self, object: &Arc<Object>) -> Option<Arc<T>> {
+    /// A typed, read-only view of an object, out of a cache that is bounded in bytes and shared by
+    /// all views of a store. An object that does not decode is a defect of its writer; it is logged
+    /// and `None`.
+    pub fn decode<T: DeserializeOwned + Send + Sync + 'static>(
+        &self,
+        object: &Arc<Object>,
+    ) -> Option<Arc<T>> {
         self.cache.decode(object)
     }
 
     /// [`Self::object`] and [`Self::decode`] in one.
-    pub fn typed<T: DeserializeOwned + Send + Sync + 'static>(&self, key: &ObjectKey) -> Option<Arc<T>> {
+    pub fn typed<T: DeserializeOwned + Send + Sync + 'static>(
+        &self,
+        key: &ObjectKey,
+    ) -> Option<Arc<T>> {
         self.decode(self.object(key)?)
     }
 
     /// The cluster's settings, or their defaults while none are stored.
     ///
-    /// If the stored ones cannot be decoded, those about security have their strictest values, because the defaults allow the most.
+    /// If the stored ones cannot be decoded, those about security have their strictest values,
+    /// because the defaults allow the most.
     pub fn settings(&self) -> ClusterSettings {
-        let Some(stored) = self.object(&ClusterSettings::key()) else { return ClusterSettings::default() };
+        let Some(stored) = self.object(&ClusterSettings::key()) else {
+            return ClusterSettings::default();
+        };
         match self.decode::<SettingsObject>(stored) {
             Some(object) => object.spec,
             None => ClusterSettings {
@@ -241,6 +299,10 @@ impl View {
 
     /// The held values of a pool, with their owners.
     pub fn allocations(&self, pool: &str) -> Vec<(u64, ObjectKey)> {
-        self.root.pools.values(pool).map(|(value, owner)| (value, ObjectKey::clone(owner))).collect()
+        self.root
+            .pools
+            .values(pool)
+            .map(|(value, owner)| (value, ObjectKey::clone(owner)))
+            .collect()
     }
 }

@@ -1,7 +1,8 @@
-//! The watch window: the latest changes of every resource, and the way back to the root of every revision that made them.
+//! The watch window: the latest changes of every resource, and the way back to the root of every
+//! revision that made them.
 //!
-//! It is bounded by bytes and by the time of entries, and is trimmed from the oldest revision on. Every member trims alike,
-//! because it looks at nothing but entries and options.
+//! It is bounded by bytes and by the time of entries, and is trimmed from the oldest revision on.
+//! Every member trims alike, because it looks at nothing but entries and options.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +16,12 @@ use crate::pools::Pools;
 use crate::root::Root;
 use crate::{Change, Expired};
 
-/// The estimated overhead of a step, and that of each change: the data parsed from the object. Without them a window of small objects
-/// would take many times its bound.
+/// The estimated overhead of a step, and that of each change: the data parsed from the object.
+/// Without them a window of small objects would take many times its bound.
 const STEP_OVERHEAD: usize = 512;
 const CHANGE_OVERHEAD: usize = 3072;
-/// The revisions between two kept roots. A kept root makes the next write copy its path through every map, so most steps keep none.
+/// The revisions between two kept roots. A kept root makes the next write copy its path through
+/// every map, so most steps keep none.
 const ROOT_EVERY: u64 = 256;
 
 /// The kept past of a store.
@@ -67,8 +69,20 @@ impl Window {
     pub(crate) fn starting_at(root: &Root, time: Timestamp, compacted: Revision) -> Self {
         let revision = root.revision;
         let pools = root.pools.clone();
-        let step = Step { revision, time, root: None, pools, replaced: Vec::new(), bytes: 0 };
-        Self { steps: Vector::unit(Arc::new(step)), changes: OrdMap::new(), compacted, bytes: 0 }
+        let step = Step {
+            revision,
+            time,
+            root: None,
+            pools,
+            replaced: Vec::new(),
+            bytes: 0,
+        };
+        Self {
+            steps: Vector::unit(Arc::new(step)),
+            changes: OrdMap::new(),
+            compacted,
+            bytes: 0,
+        }
     }
 
     /// Takes the latest root to its next revision, and keeps the changes.
@@ -79,27 +93,59 @@ impl Window {
         let mut replaced = Vec::with_capacity(edits.objects.len());
         let mut bytes = STEP_OVERHEAD;
         for (key, new) in edits.objects {
-            let last_change = root.table(&key.resource).map_or(Revision(0), |table| table.last_change);
+            let last_change = root
+                .table(&key.resource)
+                .map_or(Revision(0), |table| table.last_change);
             let old = root.replace(&key, new.clone(), revision);
-            let Some(object) = new.as_ref().or(old.as_ref()) else { continue };
+            let Some(object) = new.as_ref().or(old.as_ref()) else {
+                continue;
+            };
             // The window keeps the old object alive, which may be the larger one.
-            bytes += object.body().len().max(old.as_ref().map_or(0, |old| old.body().len())) + CHANGE_OVERHEAD;
+            bytes += object
+                .body()
+                .len()
+                .max(old.as_ref().map_or(0, |old| old.body().len()))
+                + CHANGE_OVERHEAD;
             let change = if new.is_some() {
-                Change { revision, old: old.clone(), new }
+                Change {
+                    revision,
+                    old: old.clone(),
+                    new,
+                }
             } else {
                 Change::deletion(object, revision)
             };
             let resource = self.resource(&key.resource);
-            Arc::make_mut(self.changes.entry(resource).or_default()).changes.push_back(change);
-            replaced.push(Replaced { key, object: old, last_change });
+            Arc::make_mut(self.changes.entry(resource).or_default())
+                .changes
+                .push_back(change);
+            replaced.push(Replaced {
+                key,
+                object: old,
+                last_change,
+            });
         }
         self.bytes += bytes;
         let root = revision.0.is_multiple_of(ROOT_EVERY).then(|| root.clone());
-        self.steps.push_back(Arc::new(Step { revision, time, root, pools: edits.pools, replaced, bytes }));
+        self.steps.push_back(Arc::new(Step {
+            revision,
+            time,
+            root,
+            pools: edits.pools,
+            replaced,
+            bytes,
+        }));
     }
 
-    /// Drops the steps beyond the bounds, up to revision `through` at most. The latest state always stays.
-    pub(crate) fn trim(&mut self, now: Timestamp, kept: Duration, bytes_max: usize, through: Revision) {
+    /// Drops the steps beyond the bounds, up to revision `through` at most. The latest state always
+    /// stays.
+    pub(crate) fn trim(
+        &mut self,
+        now: Timestamp,
+        kept: Duration,
+        bytes_max: usize,
+        through: Revision,
+    ) {
         while let Some(next) = self.steps.get(1).cloned()
             && next.revision <= through
             && (self.bytes > bytes_max || next.time + kept < now)
@@ -108,10 +154,16 @@ impl Window {
             let revision = next.revision;
             self.steps.pop_front();
             for Replaced { key, .. } in &next.replaced {
-                let Some(window) = self.changes.get_mut(&key.resource) else { continue };
+                let Some(window) = self.changes.get_mut(&key.resource) else {
+                    continue;
+                };
                 let window = Arc::make_mut(window);
                 window.floor = revision;
-                while window.changes.front().is_some_and(|change| change.revision <= revision) {
+                while window
+                    .changes
+                    .front()
+                    .is_some_and(|change| change.revision <= revision)
+                {
                     window.changes.pop_front();
                 }
             }
@@ -128,15 +180,29 @@ impl Window {
         &self.steps
     }
 
-    /// The state at a revision, and its time. The window undoes the steps from the next kept root, or from `latest`.
-    pub(crate) fn at(&self, revision: Revision, latest: &Root) -> Result<(Root, Timestamp), Expired> {
+    /// The state at a revision, and its time. The window undoes the steps from the next kept root,
+    /// or from `latest`.
+    pub(crate) fn at(
+        &self,
+        revision: Revision,
+        latest: &Root,
+    ) -> Result<(Root, Timestamp), Expired> {
         let oldest = self.steps.front().map_or(revision, |step| step.revision);
-        let found = self.steps.binary_search_by_key(&revision, |step| step.revision);
-        let wanted = found.map_err(|_| Expired { asked: revision, oldest })?;
-        let kept = (wanted..self.steps.len()).find_map(|index| Some((index, self.steps[index].root.as_ref()?)));
+        let found = self
+            .steps
+            .binary_search_by_key(&revision, |step| step.revision);
+        let wanted = found.map_err(|_| Expired {
+            asked: revision,
+            oldest,
+        })?;
+        let kept = (wanted..self.steps.len())
+            .find_map(|index| Some((index, self.steps[index].root.as_ref()?)));
         let (from, root) = kept.unwrap_or((self.steps.len() - 1, latest));
         let mut root = root.clone();
-        for replaced in (wanted + 1..=from).flat_map(|index| &self.steps[index].replaced).rev() {
+        for replaced in (wanted + 1..=from)
+            .flat_map(|index| &self.steps[index].replaced)
+            .rev()
+        {
             root.undo(&replaced.key, replaced.object.clone(), replaced.last_change);
         }
         let step = &self.steps[wanted];
@@ -146,27 +212,50 @@ impl Window {
     }
 
     /// The changes of a resource after a revision.
-    pub(crate) fn changes_after(&self, resource: &GroupResource, after: Revision) -> Result<Vec<Change>, Expired> {
+    pub(crate) fn changes_after(
+        &self,
+        resource: &GroupResource,
+        after: Revision,
+    ) -> Result<Vec<Change>, Expired> {
         let oldest = self.floor(resource);
         if after < oldest {
-            return Err(Expired { asked: after, oldest });
+            return Err(Expired {
+                asked: after,
+                oldest,
+            });
         }
-        let Some(window) = self.changes.get(resource) else { return Ok(Vec::new()) };
-        if window.changes.back().is_none_or(|last| last.revision <= after) {
+        let Some(window) = self.changes.get(resource) else {
+            return Ok(Vec::new());
+        };
+        if window
+            .changes
+            .back()
+            .is_none_or(|last| last.revision <= after)
+        {
             return Ok(Vec::new());
         }
         let first = window.partition(after);
-        Ok(window.changes.focus().narrow(first..).into_iter().cloned().collect())
+        Ok(window
+            .changes
+            .focus()
+            .narrow(first..)
+            .into_iter()
+            .cloned()
+            .collect())
     }
 
     /// The revision of the last trimmed change of every resource that is in the window.
     pub(crate) fn floors(&self) -> impl Iterator<Item = (&Arc<GroupResource>, Revision)> {
-        self.changes.iter().map(|(resource, window)| (resource, window.floor))
+        self.changes
+            .iter()
+            .map(|(resource, window)| (resource, window.floor))
     }
 
     /// The oldest revision after which every change of a resource is kept.
     fn floor(&self, resource: &GroupResource) -> Revision {
-        self.changes.get(resource).map_or(self.compacted, |window| window.floor.max(self.compacted))
+        self.changes
+            .get(resource)
+            .map_or(self.compacted, |window| window.floor.max(self.compacted))
     }
 
     /// Says that changes of a resource up to a revision are not kept, as a snapshot does.
@@ -177,7 +266,9 @@ impl Window {
 
     /// The key of a resource, shared with the map where it is there.
     fn resource(&self, resource: &GroupResource) -> Arc<GroupResource> {
-        self.changes.get_key_value(resource).map_or_else(|| Arc::new(resource.clone()), |(shared, _)| shared.clone())
+        self.changes
+            .get_key_value(resource)
+            .map_or_else(|| Arc::new(resource.clone()), |(shared, _)| shared.clone())
     }
 }
 
@@ -185,9 +276,15 @@ impl ResourceWindow {
     /// The index of the first change after a revision.
     fn partition(&self, after: Revision) -> usize {
         let order = |change: &Change| {
-            if change.revision <= after { std::cmp::Ordering::Less } else { std::cmp::Ordering::Greater }
+            if change.revision <= after {
+                std::cmp::Ordering::Less
+            } else {
+                std::cmp::Ordering::Greater
+            }
         };
-        self.changes.binary_search_by(order).unwrap_or_else(|index| index)
+        self.changes
+            .binary_search_by(order)
+            .unwrap_or_else(|index| index)
     }
 }
 

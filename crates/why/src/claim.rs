@@ -14,12 +14,17 @@ pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Findi
     if claim.metadata().deletion_timestamp().is_some()
         && let Some(user) = user(sight, claim)
     {
-        return Finding::waiting(format!("The deletion of claim {name} waits for pod {user}, which uses it."))
-            .run("The claim's files may go with it. To keep them, save a backup first.", "coracle snapshot save BACKUP")
-            .run(
-                "Delete the pod, if its data may go.",
-                format!("kubectl delete pod/{}{}", word(&user), scope(claim.json())),
-            );
+        return Finding::waiting(format!(
+            "The deletion of claim {name} waits for pod {user}, which uses it."
+        ))
+        .run(
+            "The claim's files may go with it. To keep them, save a backup first.",
+            "coracle snapshot save BACKUP",
+        )
+        .run(
+            "Delete the pod, if its data may go.",
+            format!("kubectl delete pod/{}{}", word(&user), scope(claim.json())),
+        );
     }
     Finding::of_finalizers(claim.json()).unwrap_or_else(|| match claim.status().phase() {
         "Bound" => out_of_reach(sight, claim)
@@ -36,14 +41,19 @@ pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Findi
     })
 }
 
-/// A local volume whose node is lost or removed. The advice begins with the way that loses nothing, and ends with the one that loses all.
+/// A local volume whose node is lost or removed. The advice begins with the way that loses nothing,
+/// and ends with the one that loses all.
 fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
-    let volume = sight.object(PERSISTENT_VOLUMES, "", claim.spec().volume_name()).ok()??;
+    let volume = sight
+        .object(PERSISTENT_VOLUMES, "", claim.spec().volume_name())
+        .ok()??;
     let name = claim.metadata().name();
     let node = PersistentVolume(&volume).local_node()?;
     let failing = |state| {
-        Finding::failing(format!("The only copy of claim {name} is on node {node}, which is {state}."))
-            .detail("Coracle does not replicate volumes.")
+        Finding::failing(format!(
+            "The only copy of claim {name} is on node {node}, which is {state}."
+        ))
+        .detail("Coracle does not replicate volumes.")
     };
     let mut finding = match sight.object(NODES, "", node).ok()? {
         None => failing("no longer in the cluster").advise(format!(
@@ -72,32 +82,54 @@ fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<F
             "Only if you have no backup: delete the claim and its pod, and create the claim anew, empty. A StatefulSet does the last step itself.",
             format!("kubectl delete pvc/{}{scope} --wait=false", word(name)),
         );
-    Some(Finding { is_advice_complete: true, ..finding })
+    Some(Finding {
+        is_advice_complete: true,
+        ..finding
+    })
 }
 
-/// A volume that was created for a restore, which has failed or still runs. Its pods wait until one succeeds.
+/// A volume that was created for a restore, which has failed or still runs. Its pods wait until one
+/// succeeds.
 fn unfinished_restore(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
-    let object = sight.object(PERSISTENT_VOLUMES, "", claim.spec().volume_name()).ok()??;
+    let object = sight
+        .object(PERSISTENT_VOLUMES, "", claim.spec().volume_name())
+        .ok()??;
     let volume = PersistentVolume(&object);
     if !volume.awaits_restore() {
         return None;
     }
     let name = claim.metadata().name();
     if volume.pending_move().is_some() {
-        return Some(Finding::waiting(format!("Claim {name} is being restored from a backup.")));
+        return Some(Finding::waiting(format!(
+            "Claim {name} is being restored from a backup."
+        )));
     }
-    let finding = Finding::failing(format!("Claim {name} is empty, because its restore has not succeeded."));
-    Some(finding.run("Restore it again. Its pods wait until then.", restore_command(claim, volume.local_node()?)))
+    let finding = Finding::failing(format!(
+        "Claim {name} is empty, because its restore has not succeeded."
+    ));
+    Some(finding.run(
+        "Restore it again. Its pods wait until then.",
+        restore_command(claim, volume.local_node()?),
+    ))
 }
 
 fn restore_command(claim: PersistentVolumeClaim<'_>, node: &str) -> String {
     let name = word(claim.metadata().name());
-    format!("coracle volume restore {name}{} --from BACKUP --to {}", scope(claim.json()), word(node))
+    format!(
+        "coracle volume restore {name}{} --from BACKUP --to {}",
+        scope(claim.json()),
+        word(node)
+    )
 }
 
-/// The node of a full member that can take a restored claim. Only the user can decide to trust a worker with the files.
+/// The node of a full member that can take a restored claim. Only the user can decide to trust a
+/// worker with the files.
 fn spare_node(sight: &Sight<'_>) -> Option<String> {
-    let full = sight.members?.items.iter().filter(|member| !matches!(member.role, Role::Away | Role::Worker));
+    let full = sight
+        .members?
+        .items
+        .iter()
+        .filter(|member| !matches!(member.role, Role::Away | Role::Worker));
     let takes_pods = |name: &&String| {
         let node = sight.object(NODES, "", name).ok().flatten();
         node.is_some_and(|node| Node(&node).is_ready() && !Node(&node).spec().unschedulable())
@@ -108,18 +140,34 @@ fn spare_node(sight: &Sight<'_>) -> Option<String> {
 fn pending(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
     let name = claim.metadata().name();
     let class_name = claim.spec().storage_class_name().unwrap_or_default();
-    match (sight.object(STORAGE_CLASSES, "", class_name), sight.warning(claim.json())) {
+    match (
+        sight.object(STORAGE_CLASSES, "", class_name),
+        sight.warning(claim.json()),
+    ) {
         (Ok(None), _) if !class_name.is_empty() => Finding::failing(format!(
             "Claim {name} needs the StorageClass {class_name}, which does not exist."
         ))
-        .run("Create the claim anew with an existing class, or with none for the default.", "kubectl get storageclass"),
-        (_, Some(event)) => Finding::failing(format!("Claim {name} gets no volume: {}.", Event(&event).said())),
-        (Ok(None), None) => {
-            Finding::failing(format!("Claim {name} has no StorageClass, and no PersistentVolume fits it."))
-                .run("Create a volume of its size and access modes, or name a class.", "kubectl get pv,storageclass")
-        }
+        .run(
+            "Create the claim anew with an existing class, or with none for the default.",
+            "kubectl get storageclass",
+        ),
+        (_, Some(event)) => Finding::failing(format!(
+            "Claim {name} gets no volume: {}.",
+            Event(&event).said()
+        )),
+        (Ok(None), None) => Finding::failing(format!(
+            "Claim {name} has no StorageClass, and no PersistentVolume fits it."
+        ))
+        .run(
+            "Create a volume of its size and access modes, or name a class.",
+            "kubectl get pv,storageclass",
+        ),
         (Ok(Some(class)), None) => {
-            let has_node = claim.metadata().annotations().get(storage::SELECTED_NODE).is_some();
+            let has_node = claim
+                .metadata()
+                .annotations()
+                .get(storage::SELECTED_NODE)
+                .is_some();
             if !StorageClass(&class).waits_for_consumer() || has_node {
                 return Finding::waiting(format!(
                     "Claim {name} waits for the provisioner {}.",
@@ -127,21 +175,28 @@ fn pending(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
                 ))
                 .advise("Check that this provisioner runs in the cluster.");
             }
-            let finding =
-                Finding::waiting(format!("Claim {name} gets its volume when the scheduler places a pod that uses it."));
+            let finding = Finding::waiting(format!(
+                "Claim {name} gets its volume when the scheduler places a pod that uses it."
+            ));
             match user(sight, claim) {
-                Some(user) => finding
-                    .run("Ask about that pod.", format!("coracle why pod/{}{}", word(&user), scope(claim.json()))),
+                Some(user) => finding.run(
+                    "Ask about that pod.",
+                    format!("coracle why pod/{}{}", word(&user), scope(claim.json())),
+                ),
                 None => finding,
             }
         }
-        (Err(_), None) => Finding::unknown(format!("claim {name} is pending, and you may not read its StorageClass")),
+        (Err(_), None) => Finding::unknown(format!(
+            "claim {name} is pending, and you may not read its StorageClass"
+        )),
     }
 }
 
 /// The name of a pod that mounts the claim.
 fn user(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<String> {
     let pods = sight.list(PODS, claim.metadata().namespace()).ok()?;
-    let user = pods.iter().find(|pod| storage::claims_of(pod).any(|used| *used.name == *claim.metadata().name()))?;
+    let user = pods
+        .iter()
+        .find(|pod| storage::claims_of(pod).any(|used| *used.name == *claim.metadata().name()))?;
     Some(user.key().name.to_string())
 }

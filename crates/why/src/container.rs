@@ -1,11 +1,13 @@
-//! Why a container is not ready: its image, its configuration, its probes, or the way that it ended.
+//! Why a container is not ready: its image, its configuration, its probes, or the way that it
+//! ended.
 
 use std::time::Duration;
 
 use coracle_api::json::items;
 use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::typed::{
-    Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, Event, Pod, StringMap,
+    Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, Event, Pod,
+    StringMap,
 };
 use coracle_base::Timestamp;
 use serde_json::Value;
@@ -30,7 +32,8 @@ const PULL_ERRORS_MAX: usize = 4;
 const RESTARTING_ALL: &str = "RestartingAllContainers";
 /// The reason of the Event about a guest that trapped in a request or a call.
 pub(crate) const HANDLER_FAILED: &str = "HandlerFailed";
-/// For this long that Event counts. A node repeats it after five minutes if the guest goes on trapping.
+/// For this long that Event counts. A node repeats it after five minutes if the guest goes on
+/// trapping.
 const HANDLER_FAILURE_COUNTS_FOR: Duration = Duration::from_mins(10);
 /// The exit code of a guest that trapped.
 const TRAPPED: i64 = 134;
@@ -41,14 +44,24 @@ pub(crate) fn events_of<'a>(
     events: &'a [Value],
 ) -> impl Iterator<Item = Event<'a>> + use<'a> {
     let path = format!("{{{}}}", status.name());
-    events.iter().map(Event).filter(move |event| event.involved_object().field_path().ends_with(&path))
+    events
+        .iter()
+        .map(Event)
+        .filter(move |event| event.involved_object().field_path().ends_with(&path))
 }
 
-/// Whether a container has crashed repeatedly and has not yet outlived its last instance. It may be ready meanwhile.
+/// Whether a container has crashed repeatedly and has not yet outlived its last instance. It may be
+/// ready meanwhile.
 pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: ContainerStatus<'_>) -> bool {
     let last = status.last_state().terminated();
-    let times = [last.started_at(), last.finished_at(), status.state().running().started_at()];
-    let [Some(began), Some(ended), Some(running)] = times else { return false };
+    let times = [
+        last.started_at(),
+        last.finished_at(),
+        status.state().running().started_at(),
+    ];
+    let [Some(began), Some(ended), Some(running)] = times else {
+        return false;
+    };
     let lasted = ended.saturating_since(began);
     status.restart_count() > 1
         && last.reason() != "ContainerStatusUnknown"
@@ -58,11 +71,17 @@ pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: ContainerStatus<'_>)
 
 /// Whether an Event with the reason [`HANDLER_FAILED`] is new enough to count.
 pub(crate) fn still_counts(sight: &Sight<'_>, failure: Event<'_>) -> bool {
-    failure.last_timestamp().is_some_and(|at| sight.now.saturating_since(at) < HANDLER_FAILURE_COUNTS_FOR)
+    failure
+        .last_timestamp()
+        .is_some_and(|at| sight.now.saturating_since(at) < HANDLER_FAILURE_COUNTS_FOR)
 }
 
 /// The Event about a recent trap in a request or a call of the container's running instance.
-fn handler_failure<'a>(sight: &Sight<'_>, status: ContainerStatus<'_>, events: &'a [Value]) -> Option<Event<'a>> {
+fn handler_failure<'a>(
+    sight: &Sight<'_>,
+    status: ContainerStatus<'_>,
+    events: &'a [Value],
+) -> Option<Event<'a>> {
     let started = status.state().running().started_at()?;
     let newest = events_of(status, events).find(|event| event.reason() == HANDLER_FAILED)?;
     (newest.last_timestamp() >= Some(started) && still_counts(sight, newest)).then_some(newest)
@@ -75,16 +94,34 @@ pub(crate) fn is_recent(sight: &Sight<'_>, start: Option<Timestamp>) -> bool {
 
 /// The first container that fails, or else the first one that is on its way.
 pub(crate) fn worst(sight: &Sight<'_>, pod: Pod<'_>, events: &[Value]) -> Option<Finding> {
-    let is_done =
-        |status: ContainerStatus<'_>| status.state().terminated().present().is_some_and(|end| end.exit_code() == 0);
+    let is_done = |status: ContainerStatus<'_>| {
+        status
+            .state()
+            .terminated()
+            .present()
+            .is_some_and(|end| end.exit_code() == 0)
+    };
     let troubled = pod.status().init_and_main_statuses().filter(|status| {
         (!status.ready() && !is_done(*status))
             || is_between_crashes(sight, *status)
             || handler_failure(sight, *status, events).is_some()
     });
     let findings = troubled.take(EXAMINED_MAX).filter_map(|status| {
-        let spec = pod.spec().init_and_main_containers().find(|spec| spec.name() == status.name())?;
-        Some(Examined { sight, pod, spec, status, events, name: word(spec.name()) }.find())
+        let spec = pod
+            .spec()
+            .init_and_main_containers()
+            .find(|spec| spec.name() == status.name())?;
+        Some(
+            Examined {
+                sight,
+                pod,
+                spec,
+                status,
+                events,
+                name: word(spec.name()),
+            }
+            .find(),
+        )
     });
     findings.min_by_key(|finding| std::cmp::Reverse(finding.weight))
 }
@@ -103,8 +140,10 @@ impl Examined<'_> {
         let state = self.status.state();
         let finding = if state.terminated().exists() {
             self.ended(state.terminated())
-        } else if matches!(state.waiting().reason(), "CrashLoopBackOff" | RESTARTING_ALL)
-            || is_between_crashes(self.sight, self.status)
+        } else if matches!(
+            state.waiting().reason(),
+            "CrashLoopBackOff" | RESTARTING_ALL
+        ) || is_between_crashes(self.sight, self.status)
         {
             self.ended(self.status.last_state().terminated())
         } else if let Some(failure) = handler_failure(self.sight, self.status, self.events) {
@@ -116,26 +155,48 @@ impl Examined<'_> {
         };
         let finding = match self.status.restart_count() {
             0 => finding,
-            restarts => finding.detail(format!("The node has restarted it {}.", counted(restarts, "time"))),
+            restarts => finding.detail(format!(
+                "The node has restarted it {}.",
+                counted(restarts, "time")
+            )),
         };
-        Finding { logs: self.logs(), ..finding }
+        Finding {
+            logs: self.logs(),
+            ..finding
+        }
     }
 
     fn waiting(&self, waiting: ContainerStateWaiting<'_>) -> Finding {
         let name = self.name;
         let said = waiting.said();
         match waiting.reason() {
-            "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => self.without_image(said),
-            "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" | "PostStartHookError" => {
-                self.cannot_start(said)
+            "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => {
+                self.without_image(said)
             }
-            "Compiling" | "ContainerCreating" | "PodInitializing" if !waiting.message().is_empty() => {
+            "CreateContainerConfigError"
+            | "CreateContainerError"
+            | "RunContainerError"
+            | "PostStartHookError" => self.cannot_start(said),
+            "Compiling" | "ContainerCreating" | "PodInitializing"
+                if !waiting.message().is_empty() =>
+            {
                 Finding::waiting(format!("Container {name} is starting: {said}."))
             }
             "ContainerCreating" | "PodInitializing" | "" => {
                 // A later step shows that an earlier failure is over.
-                let steps = ["FailedMount", "FailedCreatePodSandBox", "Pulling", "Pulled", "Started"];
-                match self.events.iter().map(Event).find(|event| steps.contains(&event.reason())) {
+                let steps = [
+                    "FailedMount",
+                    "FailedCreatePodSandBox",
+                    "Pulling",
+                    "Pulled",
+                    "Started",
+                ];
+                match self
+                    .events
+                    .iter()
+                    .map(Event)
+                    .find(|event| steps.contains(&event.reason()))
+                {
                     Some(event) if event.r#type() == "Warning" => self.cannot_start(event.said()),
                     Some(event) if event.reason() == "Pulling" => {
                         Finding::waiting(format!("Container {name} is starting: {}.", event.said()))
@@ -143,34 +204,62 @@ impl Examined<'_> {
                     _ => Finding::waiting(format!("Container {name} is starting.")),
                 }
             }
-            reason => Finding::unknown(format!("container {name} waits with the reason {reason}")).detail(said),
+            reason => Finding::unknown(format!("container {name} waits with the reason {reason}"))
+                .detail(said),
         }
     }
 
     fn without_image(&self, said: &str) -> Finding {
         // The node reports the failed pull of an image volume in each container that mounts it.
-        let of_volume = said.strip_prefix("volume \"").and_then(|rest| rest.split_once("\": "));
+        let of_volume = said
+            .strip_prefix("volume \"")
+            .and_then(|rest| rest.split_once("\": "));
         let (image, owner, said) = match of_volume {
             Some((name, cause)) => {
-                let volume = self.pod.spec().volumes().find(|volume| volume.name() == name);
-                (volume.map_or("", |volume| volume.image().reference()), format!("volume {name}"), cause)
+                let volume = self
+                    .pod
+                    .spec()
+                    .volumes()
+                    .find(|volume| volume.name() == name);
+                (
+                    volume.map_or("", |volume| volume.image().reference()),
+                    format!("volume {name}"),
+                    cause,
+                )
             }
             None => (self.spec.image(), format!("container {}", self.name), said),
         };
-        let said = said.split_once("ErrImagePull: ").map_or(said, |(_, cause)| cause);
+        let said = said
+            .split_once("ErrImagePull: ")
+            .map_or(said, |(_, cause)| cause);
         // The image's own name must not decide.
-        let rest = said.split(' ').filter(|part| !part.contains(image) || !part.contains(['/', ':', '"']));
+        let rest = said
+            .split(' ')
+            .filter(|part| !part.contains(image) || !part.contains(['/', ':', '"']));
         let rest = rest.collect::<Vec<_>>().join(" ");
         let says = |parts: &[&str]| parts.iter().any(|part| rest.contains(part));
         let (fault, remedy) = if says(&["policy of Never"]) {
-            ("is not on the node, and imagePullPolicy is Never", "Check the image's name and imagePullPolicy.")
+            (
+                "is not on the node, and imagePullPolicy is Never",
+                "Check the image's name and imagePullPolicy.",
+            )
         } else if says(&["invalid reference"]) {
             ("has an invalid name", "Correct the image's name.")
         } else if says(&["import the image again"]) {
-            ("is damaged on the node, which found no other copy", "Import the image again.")
+            (
+                "is damaged on the node, which found no other copy",
+                "Import the image again.",
+            )
         } else if says(&["no node sent it"]) {
-            ("was imported or built on another node, which cannot send it", "Start a node that has the image.")
-        } else if says(&["another architecture", "no matching manifest", "no match for platform"]) {
+            (
+                "was imported or built on another node, which cannot send it",
+                "Start a node that has the image.",
+            )
+        } else if says(&[
+            "another architecture",
+            "no matching manifest",
+            "no match for platform",
+        ]) {
             (
                 "is not built for the node's architecture",
                 "Build it for that architecture, or run the pod on another node.",
@@ -181,15 +270,26 @@ impl Examined<'_> {
                 "Start Docker Engine on the node, or use a WebAssembly image.",
             )
         } else if says(&["denied", "unauthorized"]) {
-            ("does not exist or needs a login", "Check the image's name, and the pod's imagePullSecrets.")
+            (
+                "does not exist or needs a login",
+                "Check the image's name, and the pod's imagePullSecrets.",
+            )
         } else if says(&["not found", "manifest unknown"]) {
             ("does not exist", "Correct the image's name or tag.")
         } else {
-            ("cannot be pulled", "Check the image's name, and that the node reaches the registry.")
+            (
+                "cannot be pulled",
+                "Check the image's name, and that the node reaches the registry.",
+            )
         };
         // Each runtime adds its own error, and one line would cut them off.
-        let errors = said.splitn(PULL_ERRORS_MAX, "; ").map(|error| format!("The node says: {error}."));
-        let finding = errors.fold(Finding::failing(format!("The image {image} of {owner} {fault}.")), Finding::detail);
+        let errors = said
+            .splitn(PULL_ERRORS_MAX, "; ")
+            .map(|error| format!("The node says: {error}."));
+        let finding = errors.fold(
+            Finding::failing(format!("The image {image} of {owner} {fault}.")),
+            Finding::detail,
+        );
         if says(&["denied", "unauthorized"]) && self.lacks_accounts_secrets() {
             return finding.detail("Its ServiceAccount has imagePullSecrets that the pod lacks. A pod gets them only at its creation.").run(
                 "Restart the workload, or create the pod again. A pod that names its own imagePullSecrets gets no others.",
@@ -201,16 +301,24 @@ impl Examined<'_> {
         if of_volume.is_some() {
             return finding;
         }
-        finding.run("Or import the image on any member.", format!("coracle image import {} FILE", word(image)))
+        finding.run(
+            "Or import the image on any member.",
+            format!("coracle image import {} FILE", word(image)),
+        )
     }
 
     fn lacks_accounts_secrets(&self) -> bool {
         let namespace = self.pod.metadata().namespace();
         let spec = self.pod.spec();
-        let Ok(Some(account)) = self.sight.object(SERVICE_ACCOUNTS, namespace, spec.service_account_name()) else {
+        let Ok(Some(account)) =
+            self.sight
+                .object(SERVICE_ACCOUNTS, namespace, spec.service_account_name())
+        else {
             return false;
         };
-        items(&account, "imagePullSecrets").iter().any(|secret| !spec.image_pull_secrets().json().contains(secret))
+        items(&account, "imagePullSecrets")
+            .iter()
+            .any(|secret| !spec.image_pull_secrets().json().contains(secret))
     }
 
     /// The node's message names a missing object, so this rule reads no Secret.
@@ -219,16 +327,26 @@ impl Examined<'_> {
         let scope = scope(self.pod.json());
         for (kind, create) in [("Secret", "secret generic"), ("ConfigMap", "configmap")] {
             let lower = kind.to_lowercase();
-            let missing =
-                said.split_once(&format!("{lower} \"")).and_then(|(_, rest)| rest.strip_suffix("\" not found"));
+            let missing = said
+                .split_once(&format!("{lower} \""))
+                .and_then(|(_, rest)| rest.strip_suffix("\" not found"));
             if let Some(missing) = missing {
-                return Finding::failing(format!("Container {name} needs the {kind} {missing}, which does not exist."))
-                    .run(
-                        format!("Correct the name, or create the {kind}: the pod then starts by itself."),
-                        format!("kubectl create {create} {}{scope} --from-literal=KEY=VALUE", word(missing)),
-                    );
+                return Finding::failing(format!(
+                    "Container {name} needs the {kind} {missing}, which does not exist."
+                ))
+                .run(
+                    format!(
+                        "Correct the name, or create the {kind}: the pod then starts by itself."
+                    ),
+                    format!(
+                        "kubectl create {create} {}{scope} --from-literal=KEY=VALUE",
+                        word(missing)
+                    ),
+                );
             }
-            let key = said.strip_prefix("couldn't find key ").and_then(|rest| rest.split_once(&format!(" in {kind} ")));
+            let key = said
+                .strip_prefix("couldn't find key ")
+                .and_then(|rest| rest.split_once(&format!(" in {kind} ")));
             if let Some((key, path)) = key {
                 let source = path.rsplit('/').next().unwrap_or(path);
                 return Finding::failing(format!(
@@ -245,16 +363,33 @@ impl Examined<'_> {
     }
 
     fn running(&self) -> Finding {
-        let probe = if self.status.started() == Some(true) { "readiness" } else { "startup" };
+        let probe = if self.status.started() == Some(true) {
+            "readiness"
+        } else {
+            "startup"
+        };
         let is_new = is_recent(self.sight, self.status.state().running().started_at());
         let Some(failure) = self.probe_failure(probe).filter(|_| !is_new) else {
-            let finding = Finding::waiting(format!("Container {} runs and is not ready yet.", self.name));
-            return if is_new { finding.weighs(Weight::Starting) } else { finding };
+            let finding = Finding::waiting(format!(
+                "Container {} runs and is not ready yet.",
+                self.name
+            ));
+            return if is_new {
+                finding.weighs(Weight::Starting)
+            } else {
+                finding
+            };
         };
         let cause = format!("Container {} fails its {}.", self.name, self.probe(probe));
         // A startup probe is expected to fail for a while.
-        let finding = if probe == "startup" { Finding::waiting(cause) } else { Finding::failing(cause) };
-        finding.detail(failure).advise("Check that the probe names the port and path that the program serves.")
+        let finding = if probe == "startup" {
+            Finding::waiting(cause)
+        } else {
+            Finding::failing(cause)
+        };
+        finding
+            .detail(failure)
+            .advise("Check that the probe names the port and path that the program serves.")
     }
 
     /// The container runs, and may be ready, but its guest traps in requests or calls.
@@ -265,29 +400,45 @@ impl Examined<'_> {
         let fails = format!("The handler of container {name} fails");
         // A handler prints for other requests too, so an ordinary line explains nothing.
         let cause = match quote.filter(|quote| quote.is_error) {
-            Some(quote) if quote.explains(trap) => format!("{fails} after it prints: {}", quote.text),
+            Some(quote) if quote.explains(trap) => {
+                format!("{fails} after it prints: {}", quote.text)
+            }
             Some(quote) => format!("{fails} ({trap}) after it prints: {}", quote.text),
             None => format!("{fails}: {trap}."),
         };
         Finding::failing(cause)
             .detail("The container keeps running, and other requests may succeed.")
-            .run("Read the log: it has each failure with its backtrace.", self.logs_command())
+            .run(
+                "Read the log: it has each failure with its backtrace.",
+                self.logs_command(),
+            )
     }
 
     /// The log that the driver has read for this value of the parameter `instance`.
     fn log(&self, parameter: &str) -> Option<&Log> {
         let pod = self.pod.metadata().name();
-        self.sight.logs.iter().find(|log| log.pod == pod && log.container == self.name && log.parameter == parameter)
+        self.sight
+            .logs
+            .iter()
+            .find(|log| log.pod == pod && log.container == self.name && log.parameter == parameter)
     }
 
     fn logs_command(&self) -> String {
-        format!("coracle logs {}{} -c {}", word(self.pod.metadata().name()), scope(self.pod.json()), self.name)
+        format!(
+            "coracle logs {}{} -c {}",
+            word(self.pod.metadata().name()),
+            scope(self.pod.json()),
+            self.name
+        )
     }
 
     fn probe_failure(&self, kind: &str) -> Option<String> {
-        let mut failures =
-            events_of(self.status, self.events).filter(|event| event.reason() == "Unhealthy").map(Event::said);
-        failures.find(|said| said.to_lowercase().contains(&format!("{kind} probe"))).map(|said| format!("{said}."))
+        let mut failures = events_of(self.status, self.events)
+            .filter(|event| event.reason() == "Unhealthy")
+            .map(Event::said);
+        failures
+            .find(|said| said.to_lowercase().contains(&format!("{kind} probe")))
+            .map(|said| format!("{said}."))
     }
 
     /// `readiness probe (GET /healthz on port 80)`
@@ -297,7 +448,11 @@ impl Examined<'_> {
             "liveness" => self.spec.liveness_probe(),
             _ => self.spec.readiness_probe(),
         };
-        let action = match (probe.http_get().present(), probe.tcp_socket().present(), probe.grpc().present()) {
+        let action = match (
+            probe.http_get().present(),
+            probe.tcp_socket().present(),
+            probe.grpc().present(),
+        ) {
             (Some(get), ..) => format!("GET {} on port {}", get.path(), get.port()),
             (_, Some(socket), _) => format!("port {}", socket.port()),
             (.., Some(grpc)) => format!("port {}", grpc.port()),
@@ -329,24 +484,40 @@ impl Examined<'_> {
         }
     }
 
-    /// One container's exit restarts the pod, and the node kills the others. The Event names that container; without it, the rules do.
+    /// One container's exit restarts the pod, and the node kills the others. The Event names that
+    /// container; without it, the rules do.
     fn restarted_with_all(&self, end: ContainerStateTerminated<'_>) -> Finding {
         let name = self.name;
         let code = end.exit_code();
-        let is_cause = match self.events.iter().map(Event).find(|event| event.reason() == RESTARTING_ALL) {
-            Some(event) => events_of(self.status, std::slice::from_ref(event.json())).next().is_some(),
-            None => self.spec.restart_policy_rules().any(|rule| rule.action() == "RestartAllContainers"),
+        let is_cause = match self
+            .events
+            .iter()
+            .map(Event)
+            .find(|event| event.reason() == RESTARTING_ALL)
+        {
+            Some(event) => events_of(self.status, std::slice::from_ref(event.json()))
+                .next()
+                .is_some(),
+            None => self
+                .spec
+                .restart_policy_rules()
+                .any(|rule| rule.action() == "RestartAllContainers"),
         };
         if !is_cause {
-            return Finding::waiting(format!("Container {name} restarts because of another container's restart rule."));
+            return Finding::waiting(format!(
+                "Container {name} restarts because of another container's restart rule."
+            ));
         }
-        Finding::failing(format!("Container {name} exits with code {code}, and its rule restarts all containers."))
-            .advise("Remove the cause of the exit, or change restartPolicyRules.")
+        Finding::failing(format!(
+            "Container {name} exits with code {code}, and its rule restarts all containers."
+        ))
+        .advise("Remove the cause of the exit, or change restartPolicyRules.")
     }
 
     /// The node ended the instance because of a probe or a hook.
     fn killed(&self, end: ContainerStateTerminated<'_>) -> Option<Finding> {
-        // A node limits the rate of a pod's Events, so the last kill may have none. Then the exit code must fit a stop.
+        // A node limits the rate of a pod's Events, so the last kill may have none. Then the exit
+        // code must fit a stop.
         let was_stopped = matches!(end.exit_code(), 0 | 137 | 143);
         let kill = events_of(self.status, self.events)
             .find(|event| event.reason() == "Killing")
@@ -354,15 +525,20 @@ impl Examined<'_> {
         if kill.said().contains("PostStartHook") {
             return Some(self.cannot_start("its postStart hook fails"));
         }
-        let kind =
-            ["liveness", "startup"].into_iter().find(|kind| kill.said().contains(&format!("failed {kind} probe")))?;
+        let kind = ["liveness", "startup"]
+            .into_iter()
+            .find(|kind| kill.said().contains(&format!("failed {kind} probe")))?;
         let finding = Finding::failing(format!(
             "Container {} fails its {}, so the node kills it.",
             self.name,
             self.probe(kind)
         ))
         .advise("Check the probe's port and path. A slow program needs a startupProbe with a higher failureThreshold.");
-        Some(self.probe_failure(kind).into_iter().fold(finding, Finding::detail))
+        Some(
+            self.probe_failure(kind)
+                .into_iter()
+                .fold(finding, Finding::detail),
+        )
     }
 
     fn exited(&self, end: ContainerStateTerminated<'_>) -> Finding {
@@ -377,15 +553,24 @@ impl Examined<'_> {
         let log = self.log("1");
         let lines = log.map_or(&[][..], |log| &log.lines);
         let has_trapped = code == TRAPPED && crash::has_trap(lines);
-        let quote = if has_trapped { crash::before_trap(lines) } else { crash::before_exit(lines) };
+        let quote = if has_trapped {
+            crash::before_trap(lines)
+        } else {
+            crash::before_exit(lines)
+        };
         let exits = format!("{container} exits with code {code}");
         let has_message = !end.message().is_empty();
         let finding = match quote {
             Some(quote) if has_trapped && has_message && !quote.explains(end.message()) => {
-                Finding::failing(format!("Container {exits} ({}) after it prints: {}", end.said(), quote.text))
+                Finding::failing(format!(
+                    "Container {exits} ({}) after it prints: {}",
+                    end.said(),
+                    quote.text
+                ))
             }
             Some(quote) => {
-                let finding = Finding::failing(format!("Container {exits} after it prints: {}", quote.text));
+                let finding =
+                    Finding::failing(format!("Container {exits} after it prints: {}", quote.text));
                 if has_message {
                     finding.detail(format!("Its termination message is: {}", end.message()))
                 } else {
@@ -399,7 +584,10 @@ impl Examined<'_> {
             }
             None => Finding::failing(format!("Container {exits}.")),
         };
-        finding.run("Read the whole log of the first failure.", format!("{} --instance first", self.logs_command()))
+        finding.run(
+            "Read the whole log of the first failure.",
+            format!("{} --instance first", self.logs_command()),
+        )
     }
 
     /// The instances whose logs the node may have, the oldest first.
@@ -413,8 +601,9 @@ impl Examined<'_> {
             parameter: parameter.into(),
             lines: Vec::new(),
         };
-        let kept =
-            (1..=ended.min(ENDED_KEPT)).rev().map(|back| log(&back.to_string(), &format!("run {}", ended - back + 1)));
+        let kept = (1..=ended.min(ENDED_KEPT))
+            .rev()
+            .map(|back| log(&back.to_string(), &format!("run {}", ended - back + 1)));
         (ended > 0)
             .then(|| log("first", "first failure"))
             .into_iter()

@@ -1,11 +1,13 @@
 //! Finds the line of a log that explains a crash.
 //!
-//! That line is rarely the last: most languages print a stack after it, and the node appends its own backtrace to a trap.
-//! The rules know the formats of Rust, C, Go and Python. For other programs they look for words such as "error".
+//! That line is rarely the last: most languages print a stack after it, and the node appends its
+//! own backtrace to a trap. The rules know the formats of Rust, C, Go and Python. For other
+//! programs they look for words such as "error".
 
 use crate::value::line;
 
-/// How many lines at the end of a program's output may explain its crash, without counting stacks. Older errors were survived.
+/// How many lines at the end of a program's output may explain its crash, without counting stacks.
+/// Older errors were survived.
 const RECENT_MAX: usize = 15;
 /// How many lines of a log an explanation shows.
 const SHOWN_MAX: usize = 15;
@@ -13,10 +15,19 @@ const SHOWN_MAX: usize = 15;
 const PANIC_LINES_MAX: usize = 3;
 
 /// The first line of the node's report about a trap contains one of these.
-const TRAP_REPORTS: [&str; 3] = ["a request failed: ", "a call failed: ", "error while executing at wasm backtrace:"];
-/// The node's line about a request that a trap has ended contains one of these, after the method and the path.
-const FAILED_REQUESTS: [&str; 2] = [": the guest ended without an answer", ": the answer broke off: "];
-/// componentize-py prints a Python exception, and then panics with this message in its own Rust code.
+const TRAP_REPORTS: [&str; 3] = [
+    "a request failed: ",
+    "a call failed: ",
+    "error while executing at wasm backtrace:",
+];
+/// The node's line about a request that a trap has ended contains one of these, after the method
+/// and the path.
+const FAILED_REQUESTS: [&str; 2] = [
+    ": the guest ended without an answer",
+    ": the answer broke off: ",
+];
+/// componentize-py prints a Python exception, and then panics with this message in its own Rust
+/// code.
 const PYTHON_GLUE_PANIC: &str = "Python function threw an unexpected exception";
 
 /// The words of a program about its failure.
@@ -32,7 +43,8 @@ pub(crate) struct Quote {
 impl Quote {
     /// Whether the words say more than the message of the trap after them.
     ///
-    /// A program that has reported an error aborts with the instruction `unreachable`. Any other trap took it by surprise.
+    /// A program that has reported an error aborts with the instruction `unreachable`. Any other
+    /// trap took it by surprise.
     pub(crate) fn explains(&self, trap: &str) -> bool {
         self.is_error && trap.contains("`unreachable`")
     }
@@ -45,7 +57,10 @@ pub(crate) fn before_exit(log: &[String]) -> Option<Quote> {
 
 /// The column at which the node's report about a trap begins in a line.
 fn report_at(line: &str) -> Option<usize> {
-    TRAP_REPORTS.iter().filter_map(|report| line.find(report)).min()
+    TRAP_REPORTS
+        .iter()
+        .filter_map(|report| line.find(report))
+        .min()
 }
 
 /// Whether a log has the node's report about a trap.
@@ -55,14 +70,19 @@ pub(crate) fn has_trap(log: &[String]) -> bool {
 
 /// The quote from before the last trap in a log. `None` also where the log has no report of a trap.
 pub(crate) fn before_trap(log: &[String]) -> Option<Quote> {
-    let (index, column) = log.iter().enumerate().rev().find_map(|(index, line)| Some((index, report_at(line)?)))?;
+    let (index, column) = log
+        .iter()
+        .enumerate()
+        .rev()
+        .find_map(|(index, line)| Some((index, report_at(line)?)))?;
     let mut output: Vec<&str> = log[..index].iter().map(String::as_str).collect();
     // The report continues the program's last line, if that has no line feed.
     output.push(&log[index][..column]);
     quote(&output)
 }
 
-/// The lines of a log that an explanation shows: the last ones, and those around the quote if a stack has pushed it further up.
+/// The lines of a log that an explanation shows: the last ones, and those around the quote if a
+/// stack has pushed it further up.
 pub(crate) fn excerpt(log: &[String]) -> Vec<String> {
     const BEFORE_QUOTE: usize = 2;
     const AROUND_QUOTE: usize = 7;
@@ -71,22 +91,40 @@ pub(crate) fn excerpt(log: &[String]) -> Vec<String> {
     let Some(quote) = quote.filter(|quote| quote.index < tail_start) else {
         return log[tail_start..].iter().map(|text| line(text)).collect();
     };
-    let around = log[quote.index.saturating_sub(BEFORE_QUOTE)..].iter().take(AROUND_QUOTE).map(|text| line(text));
-    let tail = log[tail_start + AROUND_QUOTE + 1..].iter().map(|text| line(text));
+    let around = log[quote.index.saturating_sub(BEFORE_QUOTE)..]
+        .iter()
+        .take(AROUND_QUOTE)
+        .map(|text| line(text));
+    let tail = log[tail_start + AROUND_QUOTE + 1..]
+        .iter()
+        .map(|text| line(text));
     around.chain(["...".to_owned()]).chain(tail).collect()
 }
 
 /// The last recent line that names an error, or else the last line.
 fn quote(output: &[&str]) -> Option<Quote> {
-    let newest_first = || (0..output.len()).rev().filter(|index| is_message(output, *index));
-    let candidates = newest_first().filter(|index| !is_indented(output[*index]) && !is_in_panic(output, *index));
+    let newest_first = || {
+        (0..output.len())
+            .rev()
+            .filter(|index| is_message(output, *index))
+    };
+    let candidates =
+        newest_first().filter(|index| !is_indented(output[*index]) && !is_in_panic(output, *index));
     let error = candidates.take(RECENT_MAX).find_map(|index| {
         let text = error_at(output, index)?;
-        Some(Quote { index, text, is_error: true })
+        Some(Quote {
+            index,
+            text,
+            is_error: true,
+        })
     });
     error.or_else(|| {
         let index = newest_first().next()?;
-        Some(Quote { index, text: output[index].trim().to_owned(), is_error: false })
+        Some(Quote {
+            index,
+            text: output[index].trim().to_owned(),
+            is_error: false,
+        })
     })
 }
 
@@ -94,14 +132,16 @@ fn is_indented(line: &str) -> bool {
     line.starts_with([' ', '\t'])
 }
 
-/// Whether a line may be quoted: it is no hint, no frame of Go's stacks, and nothing that the node wrote.
+/// Whether a line may be quoted: it is no hint, no frame of Go's stacks, and nothing that the node
+/// wrote.
 fn is_message(output: &[&str], index: usize) -> bool {
     let line = output[index];
     let next = output.get(index + 1).copied().unwrap_or_default();
     // Go does not indent the function of a frame, only its file in the next line.
     let is_go_frame = next.starts_with('\t') && (next.contains(".go:") || next.contains(".s:"));
-    let is_of_node =
-        line == "Caused by:" || report_at(line) == Some(0) || FAILED_REQUESTS.iter().any(|part| line.contains(part));
+    let is_of_node = line == "Caused by:"
+        || report_at(line) == Some(0)
+        || FAILED_REQUESTS.iter().any(|part| line.contains(part));
     !(line.trim().is_empty() || is_hint(line) || is_go_frame || is_of_node)
 }
 
@@ -117,39 +157,60 @@ fn error_at(output: &[&str], index: usize) -> Option<String> {
         return None;
     }
     if let Some(place) = place_of_rust_panic(line) {
-        let lines = panic_message(output, index).iter().map(|line| line.trim()).filter(|line| !line.is_empty());
+        let lines = panic_message(output, index)
+            .iter()
+            .map(|line| line.trim())
+            .filter(|line| !line.is_empty());
         let message = lines.take(PANIC_LINES_MAX).collect::<Vec<_>>().join(" ");
-        return (!message.starts_with(PYTHON_GLUE_PANIC)).then(|| format!("{message} (a panic at {place})"));
+        return (!message.starts_with(PYTHON_GLUE_PANIC))
+            .then(|| format!("{message} (a panic at {place})"));
     }
     let lower = line.to_lowercase();
-    let names_an_error = ["error", "fatal", "exception", "panic:", "failed"].iter().any(|sign| lower.contains(sign));
+    let names_an_error = ["error", "fatal", "exception", "panic:", "failed"]
+        .iter()
+        .any(|sign| lower.contains(sign));
     (names_an_error || ends_python_traceback(output, index)).then(|| line.trim().to_owned())
 }
 
-/// The lines of the message after a panic's first line. Rust's hint ends them. Without one, only the next few lines count.
+/// The lines of the message after a panic's first line. Rust's hint ends them. Without one, only
+/// the next few lines count.
 fn panic_message<'a>(output: &'a [&'a str], first: usize) -> &'a [&'a str] {
     let rest = &output[first + 1..];
-    let before_next_panic = rest.iter().take_while(|line| place_of_rust_panic(line).is_none());
+    let before_next_panic = rest
+        .iter()
+        .take_while(|line| place_of_rust_panic(line).is_none());
     let hint = before_next_panic.clone().position(|line| is_hint(line));
-    let end =
-        hint.unwrap_or_else(|| before_next_panic.take(PANIC_LINES_MAX).take_while(|line| !line.is_empty()).count());
+    let end = hint.unwrap_or_else(|| {
+        before_next_panic
+            .take(PANIC_LINES_MAX)
+            .take_while(|line| !line.is_empty())
+            .count()
+    });
     &rest[..end]
 }
 
-/// Whether a line is part of a panic's message. The panic's first line yields the whole quote, with its place.
+/// Whether a line is part of a panic's message. The panic's first line yields the whole quote, with
+/// its place.
 fn is_in_panic(output: &[&str], index: usize) -> bool {
-    let first = output[..index].iter().rposition(|line| place_of_rust_panic(line).is_some());
+    let first = output[..index]
+        .iter()
+        .rposition(|line| place_of_rust_panic(line).is_some());
     first.is_some_and(|first| index <= first + panic_message(output, first).len())
 }
 
 /// `src/main.rs:4:5` of `thread 'main' (1) panicked at src/main.rs:4:5:`.
 fn place_of_rust_panic(line: &str) -> Option<&str> {
-    line.strip_prefix("thread '")?.split_once(" panicked at ")?.1.strip_suffix(':')
+    line.strip_prefix("thread '")?
+        .split_once(" panicked at ")?
+        .1
+        .strip_suffix(':')
 }
 
-/// Python names the exception in the first unindented line of a traceback, and its class may have any name.
+/// Python names the exception in the first unindented line of a traceback, and its class may have
+/// any name.
 fn ends_python_traceback(output: &[&str], index: usize) -> bool {
-    output[..index].iter().rfind(|line| !is_indented(line)) == Some(&"Traceback (most recent call last):")
+    output[..index].iter().rfind(|line| !is_indented(line))
+        == Some(&"Traceback (most recent call last):")
 }
 
 #[cfg(test)]

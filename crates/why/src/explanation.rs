@@ -1,6 +1,8 @@
 //! The answer to "why?": the cause that the rules of a kind find, with its history and logs.
 
-use coracle_api::typed::{AnyObject, CronJob, Job, Node, PersistentVolumeClaim, Pod, Service, Workload};
+use coracle_api::typed::{
+    AnyObject, CronJob, Job, Node, PersistentVolumeClaim, Pod, Service, Workload,
+};
 use coracle_api::{ObjectKey, Status};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -39,7 +41,8 @@ pub enum Verdict {
     Unknown,
 }
 
-/// The cause of an object's state. Each text is one bounded line without control characters; times are RFC 3339.
+/// The cause of an object's state. Each text is one bounded line without control characters; times
+/// are RFC 3339.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Explanation {
     /// `pod/web`
@@ -60,7 +63,8 @@ pub struct Explanation {
     pub changes: Vec<Moment>,
     /// Status and Events, the oldest first.
     pub timeline: Vec<Moment>,
-    /// The last lines of the failing container's instances, the oldest first. Instances with equal lines appear once.
+    /// The last lines of the failing container's instances, the oldest first. Instances with equal
+    /// lines appear once.
     pub logs: Vec<Log>,
     /// The logs that the driver should read before it asks again.
     #[serde(skip)]
@@ -117,16 +121,30 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
         .object(key.resource.clone(), &key.namespace, &key.name)
         .map_err(|_| Status::forbidden(&key.resource, &key.name, "the caller may not get it"))?
         .ok_or_else(|| Status::not_found(&key.resource, &key.name))?;
-    let Finding { verdict, cause, details, mut advice, is_advice_complete, mut involved, logs: wanted, .. } =
-        find(sight, &object);
+    let Finding {
+        verdict,
+        cause,
+        details,
+        mut advice,
+        is_advice_complete,
+        mut involved,
+        logs: wanted,
+        ..
+    } = find(sight, &object);
     let subject = title(&object);
     involved.insert(0, object);
     let mut changes = Vec::new();
-    let pod = involved.iter().find(|object| AnyObject(object).kind() == "Pod");
+    let pod = involved
+        .iter()
+        .find(|object| AnyObject(object).kind() == "Pod");
     if let (Verdict::Failing | Verdict::Unknown, Some(pod)) = (verdict, pod) {
         let found = history::changes(sight, Pod(pod));
         // A configuration can only explain the failure of a program that has run.
-        let suspects = found.review.filter(|_| !wanted.is_empty()).into_iter().chain(found.undo);
+        let suspects = found
+            .review
+            .filter(|_| !wanted.is_empty())
+            .into_iter()
+            .chain(found.undo);
         if !is_advice_complete {
             let place = advice.len().min(1);
             advice.splice(place..place, suspects);
@@ -140,7 +158,10 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
     for log in sight.logs.iter().filter(|log| !log.lines.is_empty()) {
         let lines = crash::excerpt(&log.lines);
         if logs.iter().all(|earlier| earlier.lines != lines) {
-            logs.push(Log { lines, ..log.clone() });
+            logs.push(Log {
+                lines,
+                ..log.clone()
+            });
         }
     }
     let timeline = history::timeline(sight, &involved);

@@ -12,7 +12,8 @@ pub(crate) struct Finding {
     pub(crate) cause: String,
     pub(crate) details: Vec<String>,
     pub(crate) advice: Vec<Advice>,
-    /// Whether the advice lists all ways out of a loss of data, the safest first. The explanation then neither shortens nor extends it.
+    /// Whether the advice lists all ways out of a loss of data, the safest first. The explanation
+    /// then neither shortens nor extends it.
     pub(crate) is_advice_complete: bool,
     /// The other objects on the way to the cause. Their history belongs to the explanation.
     pub(crate) involved: Vec<Value>,
@@ -30,7 +31,8 @@ pub(crate) enum Weight {
     Coming,
     /// The pod waits for room, which another pod in trouble may hold.
     Crowded,
-    /// The pod has just got its room. A crash in the next seconds would explain the wait of the others.
+    /// The pod has just got its room. A crash in the next seconds would explain the wait of the
+    /// others.
     Starting,
     /// The pod holds its room after its stop signal.
     Lingering,
@@ -40,7 +42,16 @@ pub(crate) enum Weight {
 impl Finding {
     fn new(verdict: Verdict, weight: Weight, cause: &str) -> Self {
         let (details, advice, involved, logs) = Default::default();
-        Self { verdict, cause: line(cause), details, advice, is_advice_complete: false, involved, logs, weight }
+        Self {
+            verdict,
+            cause: line(cause),
+            details,
+            advice,
+            is_advice_complete: false,
+            involved,
+            logs,
+            weight,
+        }
     }
 
     pub(crate) fn healthy(cause: impl AsRef<str>) -> Self {
@@ -57,7 +68,11 @@ impl Finding {
 
     /// `seen` is the symptom, as the second half of a sentence.
     pub(crate) fn unknown(seen: impl AsRef<str>) -> Self {
-        Self::new(Verdict::Unknown, Weight::Broken, &format!("The cause is unknown: {}.", seen.as_ref()))
+        Self::new(
+            Verdict::Unknown,
+            Weight::Broken,
+            &format!("The cause is unknown: {}.", seen.as_ref()),
+        )
     }
 
     /// The finalizers that hold a deleted object.
@@ -65,12 +80,15 @@ impl Finding {
         let metadata = AnyObject(object).metadata();
         let finalizers: Vec<&str> = metadata.finalizers().collect();
         (metadata.deletion_timestamp().is_some() && !finalizers.is_empty()).then(|| {
-            Self::waiting(format!("The deletion waits for the finalizers {}.", finalizers.join(", ")))
-                .run(
-                    "Remove a finalizer only if its controller is gone for good.",
-                    format!("kubectl edit {}", target(object)),
-                )
-                .weighs(Weight::Leaving)
+            Self::waiting(format!(
+                "The deletion waits for the finalizers {}.",
+                finalizers.join(", ")
+            ))
+            .run(
+                "Remove a finalizer only if its controller is gone for good.",
+                format!("kubectl edit {}", target(object)),
+            )
+            .weighs(Weight::Leaving)
         })
     }
 
@@ -80,13 +98,19 @@ impl Finding {
     }
 
     pub(crate) fn advise(mut self, text: impl AsRef<str>) -> Self {
-        self.advice.push(Advice { text: line(text.as_ref()), command: None });
+        self.advice.push(Advice {
+            text: line(text.as_ref()),
+            command: None,
+        });
         self
     }
 
     /// Advice with a command, whose names must have passed [`crate::value::word`].
     pub(crate) fn run(mut self, text: impl AsRef<str>, command: impl Into<String>) -> Self {
-        self.advice.push(Advice { text: line(text.as_ref()), command: Some(command.into()) });
+        self.advice.push(Advice {
+            text: line(text.as_ref()),
+            command: Some(command.into()),
+        });
         self
     }
 

@@ -1,12 +1,14 @@
 //! The past of a failure: the timeline of status and Events, and the changes around its beginning.
 //!
-//! The store keeps no old objects. The times come from managed fields, conditions and the revisions of workloads.
+//! The store keeps no old objects. The times come from managed fields, conditions and the revisions
+//! of workloads.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_api::resources::{
-    CONFIG_MAPS, CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, NODES, REPLICA_SETS, SECRETS, STATEFUL_SETS,
+    CONFIG_MAPS, CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, NODES, REPLICA_SETS, SECRETS,
+    STATEFUL_SETS,
 };
 use coracle_api::typed::{
     AnyObject, ControllerRevision, Event, ManagedFieldsEntry, Node, Pod, PodSpec, READY, Workload,
@@ -28,47 +30,83 @@ const SUSPECT_FOR: Duration = Duration::from_hours(1);
 const NODE_START: Duration = Duration::from_secs(10);
 
 fn moment(at: Timestamp, object: &Value, text: &str, warning: bool) -> Moment {
-    Moment { time: at.rfc3339(), object: title(object), text: line(text), warning }
+    Moment {
+        time: at.rfc3339(),
+        object: title(object),
+        text: line(text),
+        warning,
+    }
 }
 
 fn first_seen(event: Event<'_>) -> Option<Timestamp> {
-    event.first_timestamp().or_else(|| event.metadata().creation_timestamp())
+    event
+        .first_timestamp()
+        .or_else(|| event.metadata().creation_timestamp())
 }
 
 pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
     let mut moments = Vec::new();
     for object in objects {
-        let mut add =
-            |at: Option<Timestamp>, text: &str, warning| moments.extend(at.map(|at| moment(at, object, text, warning)));
-        add(AnyObject(object).metadata().creation_timestamp(), "created", false);
+        let mut add = |at: Option<Timestamp>, text: &str, warning| {
+            moments.extend(at.map(|at| moment(at, object, text, warning)))
+        };
+        add(
+            AnyObject(object).metadata().creation_timestamp(),
+            "created",
+            false,
+        );
         let mut events = sight.events(object);
         // The name of an Event ends in the nanoseconds of its first occurrence.
         events.sort_by(|one, other| name(one).cmp(name(other)));
         for event in events.iter().map(Event) {
             let count = event.count();
-            let repeats = if count > 1 { format!(" (x{count})") } else { String::new() };
+            let repeats = if count > 1 {
+                format!(" (x{count})")
+            } else {
+                String::new()
+            };
             add(
                 first_seen(event),
                 &format!("{}{repeats}: {}", event.reason(), event.said()),
                 event.r#type() == "Warning",
             );
         }
-        for status in Pod(object).status().init_and_main_statuses().take(EXAMINED_MAX) {
-            for end in [status.last_state().terminated(), status.state().terminated()] {
-                let said =
-                    format!("container {} ended with code {} ({})", status.name(), end.exit_code(), end.reason());
+        for status in Pod(object)
+            .status()
+            .init_and_main_statuses()
+            .take(EXAMINED_MAX)
+        {
+            for end in [
+                status.last_state().terminated(),
+                status.state().terminated(),
+            ] {
+                let said = format!(
+                    "container {} ended with code {} ({})",
+                    status.name(),
+                    end.exit_code(),
+                    end.reason()
+                );
                 add(end.finished_at(), &said, end.exit_code() != 0);
             }
         }
         for kind in [READY, "Available", "Complete"] {
             let found = AnyObject(object).conditions().of_type(kind);
-            add(found.last_transition_time(), &format!("{kind} became {}", found.status()), !found.is_true());
+            add(
+                found.last_transition_time(),
+                &format!("{kind} became {}", found.status()),
+                !found.is_true(),
+            );
         }
     }
     moments.sort_by(|one, other| one.time.cmp(&other.time));
     // Old routine goes first, then the middle.
     while moments.len() > TIMELINE_MAX {
-        moments.remove(moments.iter().position(|moment| !moment.warning).unwrap_or(TIMELINE_MAX / 2));
+        moments.remove(
+            moments
+                .iter()
+                .position(|moment| !moment.warning)
+                .unwrap_or(TIMELINE_MAX / 2),
+        );
     }
     moments
 }
@@ -97,9 +135,14 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
     let mut changes = Changes::default();
     // Returns whether the change is suspect.
     let mut add = |at: Option<Timestamp>, object: &Value, change: &str| {
-        let Some(at) = at.filter(|at| *at + SUSPECT_FOR >= began) else { return false };
-        let (gap, side) =
-            if at <= began { (began.saturating_since(at), "before") } else { (at.saturating_since(began), "after") };
+        let Some(at) = at.filter(|at| *at + SUSPECT_FOR >= began) else {
+            return false;
+        };
+        let (gap, side) = if at <= began {
+            (began.saturating_since(at), "before")
+        } else {
+            (at.saturating_since(began), "after")
+        };
         changes.moments.push(moment(
             at,
             object,
@@ -108,39 +151,76 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
         ));
         at <= began
     };
-    let names: [BTreeSet<_>; 2] = [pod.spec().config_map_names().collect(), pod.spec().secret_names().collect()];
+    let names: [BTreeSet<_>; 2] = [
+        pod.spec().config_map_names().collect(),
+        pod.spec().secret_names().collect(),
+    ];
     for (resource, names) in [CONFIG_MAPS, SECRETS].into_iter().zip(names) {
         for source in names.into_iter().take(EXAMINED_MAX) {
-            let Ok(Some(source)) = sight.object(resource.clone(), pod.metadata().namespace(), source) else { continue };
+            let Ok(Some(source)) =
+                sight.object(resource.clone(), pod.metadata().namespace(), source)
+            else {
+                continue;
+            };
             let writes = AnyObject(&source).metadata().managed_fields();
-            let last = writes.max_by_key(|write| write.time()).unwrap_or(ManagedFieldsEntry(&Value::Null));
-            let at = last.time().filter(|at| Some(*at) > AnyObject(&source).metadata().creation_timestamp());
+            let last = writes
+                .max_by_key(|write| write.time())
+                .unwrap_or(ManagedFieldsEntry(&Value::Null));
+            let at = last
+                .time()
+                .filter(|at| Some(*at) > AnyObject(&source).metadata().creation_timestamp());
             if add(at, &source, &format!("changed by {}", last.manager())) {
                 let text = format!("Check the last change of {}.", title(&source));
-                changes.review = Some(Advice { text, command: Some(format!("kubectl edit {}", target(&source))) });
+                changes.review = Some(Advice {
+                    text,
+                    command: Some(format!("kubectl edit {}", target(&source))),
+                });
             }
         }
     }
     if let Some((workload, before, own)) = revisions(sight, pod) {
         let difference = difference(template(&before), template(&own));
-        let change = format!("revision {} {}", revision(&own), difference.as_deref().unwrap_or("restarted the pods"));
-        if add(AnyObject(&own).metadata().creation_timestamp(), &workload, &change) && difference.is_some() {
-            let command = format!("kubectl rollout undo {} --to-revision={}", target(&workload), revision(&before));
-            changes.undo = Some(Advice { text: "Or go back to the revision before.".into(), command: Some(command) });
+        let change = format!(
+            "revision {} {}",
+            revision(&own),
+            difference.as_deref().unwrap_or("restarted the pods")
+        );
+        if add(
+            AnyObject(&own).metadata().creation_timestamp(),
+            &workload,
+            &change,
+        ) && difference.is_some()
+        {
+            let command = format!(
+                "kubectl rollout undo {} --to-revision={}",
+                target(&workload),
+                revision(&before)
+            );
+            changes.undo = Some(Advice {
+                text: "Or go back to the revision before.".into(),
+                command: Some(command),
+            });
         }
     }
     if let Ok(Some(node)) = sight.object(NODES, "", pod.spec().node_name()) {
         let ready = Node(&node).ready();
         let created = Node(&node).metadata().creation_timestamp();
-        let at = ready.last_transition_time().filter(|at| Some(*at - NODE_START) > created);
+        let at = ready
+            .last_transition_time()
+            .filter(|at| Some(*at - NODE_START) > created);
         add(at, &node, &format!("Ready became {}", ready.status()));
     }
-    changes.moments.sort_by(|one, other| one.time.cmp(&other.time));
+    changes
+        .moments
+        .sort_by(|one, other| one.time.cmp(&other.time));
     changes
 }
 
 fn controller(sight: &Sight<'_>, object: &Value) -> Option<Value> {
-    let owner = AnyObject(object).metadata().owner_references().find(|owner| owner.controller() == Some(true))?;
+    let owner = AnyObject(object)
+        .metadata()
+        .owner_references()
+        .find(|owner| owner.controller() == Some(true))?;
     let resource = match owner.kind() {
         "ReplicaSet" => REPLICA_SETS,
         "Deployment" => DEPLOYMENTS,
@@ -148,20 +228,32 @@ fn controller(sight: &Sight<'_>, object: &Value) -> Option<Value> {
         "DaemonSet" => DAEMON_SETS,
         _ => return None,
     };
-    sight.object(resource, namespace(object), owner.name()).ok()?
+    sight
+        .object(resource, namespace(object), owner.name())
+        .ok()?
 }
 
-/// A pod's workload, the revision before the pod's, and the pod's own. Revisions are ReplicaSets or ControllerRevisions.
+/// A pod's workload, the revision before the pod's, and the pod's own. Revisions are ReplicaSets or
+/// ControllerRevisions.
 fn revisions(sight: &Sight<'_>, pod: Pod<'_>) -> Option<(Value, Value, Value)> {
     let owner = controller(sight, pod.json())?;
     let (workload, resource, label) = if AnyObject(&owner).kind() == "ReplicaSet" {
-        (controller(sight, &owner)?, REPLICA_SETS, "pod-template-hash")
+        (
+            controller(sight, &owner)?,
+            REPLICA_SETS,
+            "pod-template-hash",
+        )
     } else {
         (owner, CONTROLLER_REVISIONS, "controller-revision-hash")
     };
     let hash = pod.metadata().labels().get(label)?;
-    let mut all: Vec<Value> =
-        sight.owned(resource, &workload).iter().rev().take(EXAMINED_MAX).map(|one| whole(one)).collect();
+    let mut all: Vec<Value> = sight
+        .owned(resource, &workload)
+        .iter()
+        .rev()
+        .take(EXAMINED_MAX)
+        .map(|one| whole(one))
+        .collect();
     all.sort_by_key(revision);
     all.truncate(all.iter().position(|one| name(one).ends_with(hash))? + 1);
     let own = all.pop()?;
@@ -169,7 +261,10 @@ fn revisions(sight: &Sight<'_>, pod: Pod<'_>) -> Option<(Value, Value, Value)> {
 }
 
 fn revision(object: &Value) -> i64 {
-    let annotation = AnyObject(object).metadata().annotations().get("deployment.kubernetes.io/revision");
+    let annotation = AnyObject(object)
+        .metadata()
+        .annotations()
+        .get("deployment.kubernetes.io/revision");
     let revision = ControllerRevision(object);
     if revision.data().is_null() {
         annotation.and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -180,22 +275,38 @@ fn revision(object: &Value) -> i64 {
 
 fn template(revision: &Value) -> PodSpec<'_> {
     let data = ControllerRevision(revision).data();
-    Workload(if data.is_null() { revision } else { data }).spec().template().spec()
+    Workload(if data.is_null() { revision } else { data })
+        .spec()
+        .template()
+        .spec()
 }
 
 /// The first difference between the specs of two templates. It shows no value but an image.
 fn difference(before: PodSpec<'_>, after: PodSpec<'_>) -> Option<String> {
     let fields = |old: &Value, new: &Value| {
-        let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys().map(String::as_str));
+        let keys = [old, new]
+            .into_iter()
+            .filter_map(Value::as_object)
+            .flat_map(|map| map.keys().map(String::as_str));
         let changed: BTreeSet<&str> = keys.filter(|key| old[key] != new[key]).collect();
         Vec::from_iter(changed).join(", ")
     };
-    let mut pairs = before.init_and_main_containers().zip(after.init_and_main_containers());
+    let mut pairs = before
+        .init_and_main_containers()
+        .zip(after.init_and_main_containers());
     match pairs.find(|(old, new)| old.name() == new.name() && old != new) {
-        Some((old, new)) if old.image() != new.image() => {
-            Some(format!("changed the image from {} to {}", old.image(), new.image()))
+        Some((old, new)) if old.image() != new.image() => Some(format!(
+            "changed the image from {} to {}",
+            old.image(),
+            new.image()
+        )),
+        Some((old, new)) => Some(format!(
+            "changed {} of container {}",
+            fields(old.json(), new.json()),
+            new.name()
+        )),
+        None => {
+            (before != after).then(|| format!("changed {}", fields(before.json(), after.json())))
         }
-        Some((old, new)) => Some(format!("changed {} of container {}", fields(old.json(), new.json()), new.name())),
-        None => (before != after).then(|| format!("changed {}", fields(before.json(), after.json()))),
     }
 }

@@ -1,7 +1,9 @@
-//! Explains a cluster in plain words: why an object is unhealthy, and the health of members, nodes and pods.
+//! Explains a cluster in plain words: why an object is unhealthy, and the health of members, nodes
+//! and pods.
 //!
-//! Every answer is a function of a [`Sight`]: a state, a time, and the caller's permissions. The crate reads objects through it only.
-//! It reads no log itself. An [`Explanation`] names the logs that it needs, and the driver asks again with their lines.
+//! Every answer is a function of a [`Sight`]: a state, a time, and the caller's permissions. The
+//! crate reads objects through it only. It reads no log itself. An [`Explanation`] names the logs
+//! that it needs, and the driver asks again with their lines.
 
 mod claim;
 mod container;

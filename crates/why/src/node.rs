@@ -9,40 +9,70 @@ use crate::{Sight, relative};
 
 /// The conditions that are a fault while they are true, each with its remedy.
 const FAULTS: [(&str, &str); 4] = [
-    ("MemoryPressure", "Give the pods memory requests and limits, stop other programs, or add memory."),
+    (
+        "MemoryPressure",
+        "Give the pods memory requests and limits, stop other programs, or add memory.",
+    ),
     (
         "DiskPressure",
         "Free space on the disks of the data directory and of Docker Engine: unused claims, images, other files.",
     ),
-    ("PIDPressure", "Stop the programs with the most processes, or raise the limit of the kernel or the cgroup."),
-    ("NetworkUnavailable", "Check the program that sets this condition."),
+    (
+        "PIDPressure",
+        "Stop the programs with the most processes, or raise the limit of the kernel or the cgroup.",
+    ),
+    (
+        "NetworkUnavailable",
+        "Check the program that sets this condition.",
+    ),
 ];
 
 /// The faults of a node that keep new pods away.
 pub(crate) fn fault(node: Node<'_>) -> Option<Finding> {
-    let faults: Vec<_> =
-        FAULTS.into_iter().filter(|(fault, _)| node.status().conditions().of_type(fault).is_true()).collect();
+    let faults: Vec<_> = FAULTS
+        .into_iter()
+        .filter(|(fault, _)| node.status().conditions().of_type(fault).is_true())
+        .collect();
     let told: Vec<_> = faults
         .iter()
-        .map(|(fault, _)| format!("{fault}: {}", node.status().conditions().of_type(fault).said()))
+        .map(|(fault, _)| {
+            format!(
+                "{fault}: {}",
+                node.status().conditions().of_type(fault).said()
+            )
+        })
         .collect();
-    let mut finding = Finding::failing(format!("Node {} reports {}.", node.metadata().name(), told.join("; and ")));
+    let mut finding = Finding::failing(format!(
+        "Node {} reports {}.",
+        node.metadata().name(),
+        told.join("; and ")
+    ));
     if faults.first()?.0.ends_with("Pressure") {
         finding = finding
             .detail("The node evicts pods, and its taint keeps new ones away until five minutes after the shortage.")
             .detail("The option --eviction-hard of `coracle up` sets the thresholds.");
     }
-    Some(faults.into_iter().fold(finding, |finding, (_, remedy)| finding.advise(remedy)))
+    Some(
+        faults
+            .into_iter()
+            .fold(finding, |finding, (_, remedy)| finding.advise(remedy)),
+    )
 }
 
 /// The fault that stops all pods of a node. `node` is null where the caller may not read it.
 pub(crate) fn outage(sight: &Sight<'_>, name: &str, node: Node<'_>) -> Option<Finding> {
     let ready = node.ready();
-    let transition = ready.last_transition_time().filter(|_| !ready.is_true()).map(Timestamp::rfc3339);
+    let transition = ready
+        .last_transition_time()
+        .filter(|_| !ready.is_true())
+        .map(Timestamp::rfc3339);
     // The members notice a loss long before the node's grace period ends.
     let (finding, since) = if let Some(member) = sight.away(name) {
         let finding = Finding::failing(format!("Node {name} is lost: its member does not answer."))
-            .run(format!("Check the power and network of {name}, and start the member there."), "coracle up")
+            .run(
+                format!("Check the power and network of {name}, and start the member there."),
+                "coracle up",
+            )
             .run(
                 "If the machine is gone for good, remove the member.",
                 format!("coracle members remove {}", member.id),
@@ -50,13 +80,24 @@ pub(crate) fn outage(sight: &Sight<'_>, name: &str, node: Node<'_>) -> Option<Fi
         (finding, member.away_since.clone().or(transition))
     } else if ready.status() == "Unknown" {
         let finding = Finding::failing(format!("Node {name} is lost: it sends no heartbeats."));
-        (finding.run("Check its machine and its member.", "coracle status"), transition)
+        (
+            finding.run("Check its machine and its member.", "coracle status"),
+            transition,
+        )
     } else if ready.status() == "False" {
-        (Finding::failing(format!("Node {name} is not ready: {}.", ready.said())), transition)
+        (
+            Finding::failing(format!("Node {name} is not ready: {}.", ready.said())),
+            transition,
+        )
     } else {
         return None;
     };
-    let since = since.map(|since| format!("The cluster noticed it {}.", relative(&since, &sight.now.rfc3339())));
+    let since = since.map(|since| {
+        format!(
+            "The cluster noticed it {}.",
+            relative(&since, &sight.now.rfc3339())
+        )
+    });
     let finding = since.into_iter().fold(finding, Finding::detail);
     Some(finding.detail("The cluster evicts its pods when their tolerations end; `coracle settings` shows the times."))
 }
@@ -75,10 +116,17 @@ pub(crate) fn find(sight: &Sight<'_>, node: Node<'_>) -> Finding {
     }
     let mut finding = Finding::healthy(format!("Node {name} is ready."));
     // A machine without Docker Engine is a usual node.
-    let runtime = node.status().conditions().of_type("ContainerRuntimeUnhealthy");
+    let runtime = node
+        .status()
+        .conditions()
+        .of_type("ContainerRuntimeUnhealthy");
     if runtime.is_true() {
         finding = finding.detail(format!("It runs WebAssembly only: {}.", runtime.said()));
     }
     let taints: Vec<String> = node.spec().taints().map(|taint| taint.key).collect();
-    if taints.is_empty() { finding } else { finding.detail(format!("It has the taints {}.", taints.join(", "))) }
+    if taints.is_empty() {
+        finding
+    } else {
+        finding.detail(format!("It has the taints {}.", taints.join(", ")))
+    }
 }

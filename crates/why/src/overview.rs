@@ -18,7 +18,8 @@ const UNWELL_MAX: usize = 10;
 /// How many node ports it lists.
 const PORTS_MAX: usize = 100;
 
-/// A summary of a cluster's health. A part is `None` where the caller may not read it; times are RFC 3339.
+/// A summary of a cluster's health. A part is `None` where the caller may not read it; times are
+/// RFC 3339.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Overview {
     /// The time of the overview.
@@ -124,33 +125,63 @@ pub struct NodePort {
 
 /// The overview, with the pods and Services of one namespace, or of all where it is empty.
 pub fn overview(sight: &Sight<'_>, namespace: &str, machine: Option<Machine>) -> Overview {
-    let system = sight.object(NAMESPACES, "", "kube-system").unwrap_or_default().unwrap_or_default();
+    let system = sight
+        .object(NAMESPACES, "", "kube-system")
+        .unwrap_or_default()
+        .unwrap_or_default();
     let is_healthy = |node: &Object| find(sight, &whole(node)).verdict == Verdict::Healthy;
     let services = sight.list(SERVICES, namespace).unwrap_or_default();
     Overview {
         now: sight.now.rfc3339(),
         version: env!("CARGO_PKG_VERSION").into(),
-        created: AnyObject(&system).metadata().creation_timestamp().map(Timestamp::rfc3339),
+        created: AnyObject(&system)
+            .metadata()
+            .creation_timestamp()
+            .map(Timestamp::rfc3339),
         members: sight.members.cloned(),
         machine,
-        nodes: sight.list(NODES, "").ok().map(|nodes| tally(sight, nodes, is_healthy)),
-        pods: sight.list(PODS, namespace).ok().map(|pods| tally(sight, pods, |pod| pod::is_well(sight, pod))),
-        services: services.iter().flat_map(|service| node_ports(service)).take(PORTS_MAX).collect(),
+        nodes: sight
+            .list(NODES, "")
+            .ok()
+            .map(|nodes| tally(sight, nodes, is_healthy)),
+        pods: sight
+            .list(PODS, namespace)
+            .ok()
+            .map(|pods| tally(sight, pods, |pod| pod::is_well(sight, pod))),
+        services: services
+            .iter()
+            .flat_map(|service| node_ports(service))
+            .take(PORTS_MAX)
+            .collect(),
         unread: sight.unread(),
     }
 }
 
-fn tally(sight: &Sight<'_>, mut objects: Vec<&Arc<Object>>, is_well: impl Fn(&Object) -> bool) -> Tally {
+fn tally(
+    sight: &Sight<'_>,
+    mut objects: Vec<&Arc<Object>>,
+    is_well: impl Fn(&Object) -> bool,
+) -> Tally {
     let total = objects.len();
     objects.retain(|object| !is_well(object));
     let unwell = objects.iter().take(UNWELL_MAX).map(|object| {
         let object = whole(object);
-        let namespace = Some(namespace(&object).to_owned()).filter(|namespace| !namespace.is_empty());
+        let namespace =
+            Some(namespace(&object).to_owned()).filter(|namespace| !namespace.is_empty());
         let finding = find(sight, &object);
         let wanted = finding.logs.into_iter().find(|log| log.parameter == "1");
-        Unwell { subject: title(&object), namespace, cause: finding.cause, wanted }
+        Unwell {
+            subject: title(&object),
+            namespace,
+            cause: finding.cause,
+            wanted,
+        }
     });
-    Tally { total, well: total - objects.len(), unwell: unwell.collect() }
+    Tally {
+        total,
+        well: total - objects.len(),
+        unwell: unwell.collect(),
+    }
 }
 
 fn node_ports(service: &Object) -> Vec<NodePort> {

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use coracle_api::LabelSelector;
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, PODS};
-use coracle_api::typed::{Container, EndpointSlice, Event, Pod, SERVICE_NAME_LABEL, Service, ServicePort, Workload};
+use coracle_api::typed::{
+    Container, EndpointSlice, Event, Pod, SERVICE_NAME_LABEL, Service, ServicePort, Workload,
+};
 use serde_json::{Value, json};
 
 use crate::finding::Finding;
@@ -18,7 +20,10 @@ const SAMPLE_MAX: usize = 16;
 pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
     let spec = service.spec();
     if spec.r#type() == "ExternalName" {
-        return Finding::healthy(format!("The Service is another name for {}.", spec.external_name()));
+        return Finding::healthy(format!(
+            "The Service is another name for {}.",
+            spec.external_name()
+        ));
     }
     let selector = LabelSelector::from_map(spec.selector().json());
     if selector.is_everything() {
@@ -27,25 +32,43 @@ pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
     let Ok(mut pods) = sight.list(PODS, service.metadata().namespace()) else {
         return Finding::unknown("you may not list the pods behind the Service");
     };
-    pods.retain(|pod| selector.matches(&pod.metadata().labels) && pod.attribute("status.phase") != "Succeeded");
-    let ready: Vec<_> = pods.iter().copied().filter(|pod| pod::is_well(sight, pod)).collect();
+    pods.retain(|pod| {
+        selector.matches(&pod.metadata().labels) && pod.attribute("status.phase") != "Succeeded"
+    });
+    let ready: Vec<_> = pods
+        .iter()
+        .copied()
+        .filter(|pod| pod::is_well(sight, pod))
+        .collect();
     let worst = pod::worst(sight, &pods);
     if ready.is_empty() {
         return match worst {
-            Some(finding) => {
-                finding.detail(format!("The Service selects {}, and none is well.", counted(pods.len(), "pod")))
-            }
+            Some(finding) => finding.detail(format!(
+                "The Service selects {}, and none is well.",
+                counted(pods.len(), "pod")
+            )),
             None => without_pods(sight, service),
         };
     }
-    let sample: Vec<Value> = ready.iter().take(SAMPLE_MAX).map(|pod| whole(pod)).collect();
+    let sample: Vec<Value> = ready
+        .iter()
+        .take(SAMPLE_MAX)
+        .map(|pod| whole(pod))
+        .collect();
     let fault = wrong_port(service, &sample).or_else(|| pod::with_failing_handler(sight, &ready));
     fault.unwrap_or_else(|| {
-        let finding = Finding::healthy(format!("The Service leads to {}.", counted(ready.len(), "ready pod")));
+        let finding = Finding::healthy(format!(
+            "The Service leads to {}.",
+            counted(ready.len(), "ready pod")
+        ));
         let other = worst.map(|other| format!("Another of its pods is not well: {}", other.cause));
-        let warning =
-            sight.warning(service.json()).map(|event| format!("Its last warning was: {}.", Event(&event).said()));
-        other.into_iter().chain(warning).fold(finding, Finding::detail)
+        let warning = sight
+            .warning(service.json())
+            .map(|event| format!("Its last warning was: {}.", Event(&event).said()));
+        other
+            .into_iter()
+            .chain(warning)
+            .fold(finding, Finding::detail)
     })
 }
 
@@ -54,32 +77,61 @@ fn without_pods(sight: &Sight<'_>, service: Service<'_>) -> Finding {
     let selector = service.spec().selector();
     let is_selected = |deployment: &Value| {
         let labels = Workload(deployment).spec().template().metadata().labels();
-        selector.entries().all(|(key, value)| labels.get(key) == Some(value))
+        selector
+            .entries()
+            .all(|(key, value)| labels.get(key) == Some(value))
     };
     // A client of a headless Service starts no pod.
     if !service.is_headless() {
-        let deployments = sight.list(DEPLOYMENTS, service.metadata().namespace()).unwrap_or_default();
-        let mut fitting = deployments.iter().map(|deployment| whole(deployment)).filter(is_selected);
-        if let Some(finding) = fitting.find_map(|deployment| workload::scaled_to_zero(Workload(&deployment))) {
+        let deployments = sight
+            .list(DEPLOYMENTS, service.metadata().namespace())
+            .unwrap_or_default();
+        let mut fitting = deployments
+            .iter()
+            .map(|deployment| whole(deployment))
+            .filter(is_selected);
+        if let Some(finding) =
+            fitting.find_map(|deployment| workload::scaled_to_zero(Workload(&deployment)))
+        {
             return finding;
         }
     }
-    Finding::failing(format!("No pod has the labels {} that the Service selects.", pairs(selector))).run(
+    Finding::failing(format!(
+        "No pod has the labels {} that the Service selects.",
+        pairs(selector)
+    ))
+    .run(
         "Compare the selector with the labels of the pods.",
         format!("kubectl get pods{} --show-labels", scope(service.json())),
     )
 }
 
-/// A program may listen on a port that its pod does not declare. So a number is suspect only where the pods declare others and no port fits.
+/// A program may listen on a port that its pod does not declare. So a number is suspect only where
+/// the pods declare others and no port fits.
 fn wrong_port(service: Service<'_>, pods: &[Value]) -> Option<Finding> {
-    let ports = pods.iter().flat_map(|pod| Pod(pod).spec().init_and_main_containers()).flat_map(Container::ports);
+    let ports = pods
+        .iter()
+        .flat_map(|pod| Pod(pod).spec().init_and_main_containers())
+        .flat_map(Container::ports);
     let declared = ports.flat_map(|port| [json!(port.container_port()), json!(port.name())]);
-    let declared: BTreeSet<String> = declared.filter(|port| port != "").map(|port| port.to_string()).collect();
+    let declared: BTreeSet<String> = declared
+        .filter(|port| port != "")
+        .map(|port| port.to_string())
+        .collect();
     let targets = service.spec().ports().map(ServicePort::target_port);
-    let (fitting, others): (Vec<&Value>, Vec<&Value>) = targets.partition(|port| declared.contains(&port.to_string()));
-    let port = others.into_iter().find(|port| port.is_string() || (fitting.is_empty() && !declared.is_empty()))?;
-    let declared = if declared.is_empty() { "no port".into() } else { Vec::from_iter(declared).join(", ") };
-    let finding = Finding::failing(format!("The Service sends to port {port}, but its pods declare {declared}."));
+    let (fitting, others): (Vec<&Value>, Vec<&Value>) =
+        targets.partition(|port| declared.contains(&port.to_string()));
+    let port = others
+        .into_iter()
+        .find(|port| port.is_string() || (fitting.is_empty() && !declared.is_empty()))?;
+    let declared = if declared.is_empty() {
+        "no port".into()
+    } else {
+        Vec::from_iter(declared).join(", ")
+    };
+    let finding = Finding::failing(format!(
+        "The Service sends to port {port}, but its pods declare {declared}."
+    ));
     Some(finding.run(
         "Set targetPort to the port that the program listens on.",
         format!("kubectl edit {}", target(service.json())),
@@ -91,16 +143,28 @@ fn without_selector(sight: &Sight<'_>, service: Service<'_>) -> Finding {
         return Finding::unknown("you may not list the EndpointSlices of the Service");
     };
     slices.retain(|slice| {
-        slice.metadata().labels.get(SERVICE_NAME_LABEL).is_some_and(|of| of == service.metadata().name())
+        slice
+            .metadata()
+            .labels
+            .get(SERVICE_NAME_LABEL)
+            .is_some_and(|of| of == service.metadata().name())
     });
 
     match slices
         .iter()
-        .map(|slice| EndpointSlice(&whole(slice)).endpoints().filter(|one| one.is_ready()).count())
+        .map(|slice| {
+            EndpointSlice(&whole(slice))
+                .endpoints()
+                .filter(|one| one.is_ready())
+                .count()
+        })
         .sum::<usize>()
     {
         0 => Finding::failing("The Service has no selector and no ready endpoint.")
             .advise("Add spec.selector, or create an EndpointSlice for the Service."),
-        ready => Finding::healthy(format!("The Service leads to {}.", counted(ready, "ready endpoint"))),
+        ready => Finding::healthy(format!(
+            "The Service leads to {}.",
+            counted(ready, "ready endpoint")
+        )),
     }
 }

@@ -1,4 +1,5 @@
-//! The part of a cluster that one caller may read. No other module holds the view, so no explanation can skip a permission.
+//! The part of a cluster that one caller may read. No other module holds the view, so no
+//! explanation can skip a permission.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -17,7 +18,8 @@ use crate::{Log, Member, Members, Role};
 /// How many of an object's Events count, the newest first.
 const EVENTS_MAX: usize = 30;
 
-/// Whether the caller may get the object of a key. A key without a name asks for `list`, without a namespace in all of them.
+/// Whether the caller may get the object of a key. A key without a name asks for `list`, without a
+/// namespace in all of them.
 pub type Permission<'a> = &'a dyn Fn(&ObjectKey) -> bool;
 
 /// Everything that an explanation depends on.
@@ -32,7 +34,9 @@ pub struct Sight<'a> {
 
 impl std::fmt::Debug for Sight<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sight").field("view", self.view).finish_non_exhaustive()
+        f.debug_struct("Sight")
+            .field("view", self.view)
+            .finish_non_exhaustive()
     }
 }
 
@@ -41,7 +45,8 @@ impl std::fmt::Debug for Sight<'_> {
 pub(crate) struct Forbidden;
 
 impl<'a> Sight<'a> {
-    /// `members` is `None` where the caller may not read them. `logs` has the logs that the driver could read as the caller.
+    /// `members` is `None` where the caller may not read them. `logs` has the logs that the driver
+    /// could read as the caller.
     pub fn new(
         view: &'a View,
         now: Timestamp,
@@ -49,7 +54,14 @@ impl<'a> Sight<'a> {
         members: Option<&'a Members>,
         logs: &'a [Log],
     ) -> Self {
-        Self { view, may, unread: RefCell::default(), now, members, logs }
+        Self {
+            view,
+            may,
+            unread: RefCell::default(),
+            now,
+            members,
+            logs,
+        }
     }
 
     fn check(&self, key: &ObjectKey) -> Result<(), Forbidden> {
@@ -57,7 +69,10 @@ impl<'a> Sight<'a> {
             return Ok(());
         }
         let slash = if key.name.is_empty() { "" } else { "/" };
-        self.unread.borrow_mut().insert(line(&format!("{}{slash}{}: forbidden", key.resource.resource, key.name)));
+        self.unread.borrow_mut().insert(line(&format!(
+            "{}{slash}{}: forbidden",
+            key.resource.resource, key.name
+        )));
         Err(Forbidden)
     }
 
@@ -73,7 +88,8 @@ impl<'a> Sight<'a> {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Value>, Forbidden> {
-        const FIELDS: Fields = Fields::Except(&[("data", Fields::Nothing), ("binaryData", Fields::Nothing)]);
+        const FIELDS: Fields =
+            Fields::Except(&[("data", Fields::Nothing), ("binaryData", Fields::Nothing)]);
         if name.is_empty() {
             return Ok(None);
         }
@@ -83,10 +99,20 @@ impl<'a> Sight<'a> {
     }
 
     /// The objects of a namespace, or of all namespaces where it is empty.
-    pub(crate) fn list(&self, resource: GroupResource, namespace: &str) -> Result<Vec<&'a Arc<Object>>, Forbidden> {
+    pub(crate) fn list(
+        &self,
+        resource: GroupResource,
+        namespace: &str,
+    ) -> Result<Vec<&'a Arc<Object>>, Forbidden> {
         let key = ObjectKey::new(resource, namespace, "");
         self.check(&key)?;
-        Ok(self.view.list(&key.resource, Some(namespace).filter(|namespace| !namespace.is_empty())).collect())
+        Ok(self
+            .view
+            .list(
+                &key.resource,
+                Some(namespace).filter(|namespace| !namespace.is_empty()),
+            )
+            .collect())
     }
 
     /// The dependents of an object, the oldest first.
@@ -95,15 +121,22 @@ impl<'a> Sight<'a> {
         if self.check(&key).is_err() {
             return Vec::new();
         }
-        let mut owned: Vec<_> = self.view.owned_by(&Uid::from(AnyObject(owner).metadata().uid())).collect();
-        owned.retain(|object| object.key().resource == key.resource && object.key().namespace == key.namespace);
+        let mut owned: Vec<_> = self
+            .view
+            .owned_by(&Uid::from(AnyObject(owner).metadata().uid()))
+            .collect();
+        owned.retain(|object| {
+            object.key().resource == key.resource && object.key().namespace == key.namespace
+        });
         owned.sort_by_key(|object| object.metadata().creation_timestamp);
         owned
     }
 
     /// The Events about an object, the newest first.
     pub(crate) fn events(&self, object: &Value) -> Vec<Value> {
-        let place = Some(namespace(object)).filter(|namespace| !namespace.is_empty()).unwrap_or("default");
+        let place = Some(namespace(object))
+            .filter(|namespace| !namespace.is_empty())
+            .unwrap_or("default");
         // A kubelet writes its node's name in place of the uid.
         let uids = [AnyObject(object).metadata().uid(), name(object), ""];
         let mut events = self.list(EVENTS, place).unwrap_or_default();
@@ -113,23 +146,40 @@ impl<'a> Sight<'a> {
                 && uids.contains(&event.attribute("involvedObject.uid"))
         });
         events.sort_by_key(|event| event.revision());
-        events.iter().rev().take(EVENTS_MAX).map(|event| whole(event)).collect()
+        events
+            .iter()
+            .rev()
+            .take(EVENTS_MAX)
+            .map(|event| whole(event))
+            .collect()
     }
 
     /// The Events of a namespace that have this reason.
-    pub(crate) fn events_with_reason(&self, namespace: &str, reason: &str) -> impl Iterator<Item = Value> {
+    pub(crate) fn events_with_reason(
+        &self,
+        namespace: &str,
+        reason: &str,
+    ) -> impl Iterator<Item = Value> {
         let events = self.list(EVENTS, namespace).unwrap_or_default();
-        events.into_iter().filter(move |event| event.attribute("reason") == reason).map(|event| whole(event))
+        events
+            .into_iter()
+            .filter(move |event| event.attribute("reason") == reason)
+            .map(|event| whole(event))
     }
 
     /// The newest warning about an object.
     pub(crate) fn warning(&self, object: &Value) -> Option<Value> {
-        self.events(object).into_iter().find(|event| Event(event).r#type() == "Warning")
+        self.events(object)
+            .into_iter()
+            .find(|event| Event(event).r#type() == "Warning")
     }
 
     /// The member of a node, while it is away.
     pub(crate) fn away(&self, node: &str) -> Option<&'a Member> {
-        self.members?.items.iter().find(|member| member.role == Role::Away && member.name == node)
+        self.members?
+            .items
+            .iter()
+            .find(|member| member.role == Role::Away && member.name == node)
     }
 }
 

@@ -19,7 +19,11 @@ pub(crate) fn namespace(object: &Value) -> &str {
 
 /// `pod/web`
 pub(crate) fn title(object: &Value) -> String {
-    format!("{}/{}", AnyObject(object).kind().to_lowercase(), name(object))
+    format!(
+        "{}/{}",
+        AnyObject(object).kind().to_lowercase(),
+        name(object)
+    )
 }
 
 /// The arguments that name an object for kubectl: `pod/web -n shop`.
@@ -35,11 +39,14 @@ pub(crate) fn scope(object: &Value) -> String {
     }
 }
 
-/// A name inside a command. The reader pastes the command into a shell, and the author of a pod chooses the name.
+/// A name inside a command. The reader pastes the command into a shell, and the author of a pod
+/// chooses the name.
 pub(crate) fn word(name: &str) -> &str {
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.len() <= LINE_MAX
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._/:@".contains(c));
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-._/:@".contains(c));
     if is_plain { name } else { "NAME" }
 }
 
@@ -64,7 +71,10 @@ reported!(Condition ContainerStateTerminated ContainerStateWaiting Event PodStat
 
 /// `a=1,b=2`
 pub(crate) fn pairs(map: StringMap<'_>) -> String {
-    map.entries().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
+    map.entries()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// `1 pod`, `2 pods`
@@ -84,7 +94,9 @@ pub(crate) fn line(text: &str) -> String {
 /// `5m ago` or `in 364d`, from two times in RFC 3339. An invalid time stays as it is.
 pub fn relative(time: &str, now: &str) -> String {
     match (Timestamp::parse(time), Timestamp::parse(now)) {
-        (Ok(time), Ok(now)) if time > now => format!("in {}", human_duration(time.saturating_since(now))),
+        (Ok(time), Ok(now)) if time > now => {
+            format!("in {}", human_duration(time.saturating_since(now)))
+        }
         (Ok(time), Ok(now)) => format!("{} ago", human_duration(now.saturating_since(time))),
         _ => line(time),
     }

@@ -22,21 +22,33 @@ fn counts(kind: &str, workload: Workload<'_>) -> [i64; 4] {
             status.number_available(),
             status.updated_number_scheduled(),
         ],
-        "Deployment" | "StatefulSet" => {
-            [replicas, status.replicas(), status.available_replicas(), status.updated_replicas()]
-        }
-        _ => [replicas, status.replicas(), status.available_replicas(), status.replicas()],
+        "Deployment" | "StatefulSet" => [
+            replicas,
+            status.replicas(),
+            status.available_replicas(),
+            status.updated_replicas(),
+        ],
+        _ => [
+            replicas,
+            status.replicas(),
+            status.available_replicas(),
+            status.replicas(),
+        ],
     }
 }
 
 fn is_complete(workload: Workload<'_>, [wanted, present, available, updated]: [i64; 4]) -> bool {
     let strategy = workload.spec().update_strategy();
-    let held_back =
-        if strategy.r#type() == "OnDelete" { wanted } else { strategy.rolling_update().partition().unwrap_or(0) };
+    let held_back = if strategy.r#type() == "OnDelete" {
+        wanted
+    } else {
+        strategy.rolling_update().partition().unwrap_or(0)
+    };
     available >= wanted && present == wanted && updated.saturating_add(held_back) >= wanted
 }
 
-/// Whether a workload of this kind has acted on its last change, and has exactly the available pods that it wants.
+/// Whether a workload of this kind has acted on its last change, and has exactly the available pods
+/// that it wants.
 pub fn is_rolled_out(kind: &str, object: &Value) -> bool {
     let workload = Workload(object);
     workload.status().observed_generation() >= workload.metadata().generation()
@@ -49,8 +61,11 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
     let spec = workload.spec();
     let status = workload.status();
     if status.observed_generation() < workload.metadata().generation() {
-        let waiting =
-            || Finding::waiting(format!("The controller has not acted on the last change of the {kind} yet."));
+        let waiting = || {
+            Finding::waiting(format!(
+                "The controller has not acted on the last change of the {kind} yet."
+            ))
+        };
         return refusal(sight, workload.json()).unwrap_or_else(waiting);
     }
     let counts @ [wanted, present, available, updated] = counts(kind, workload);
@@ -58,18 +73,32 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
     let mut pods = sight.owned(PODS, workload.json());
     if kind == "Deployment" {
         for set in sight.owned(REPLICA_SETS, workload.json()) {
-            pods.extend(sight.owned(PODS, &set.fields(Fields::Only(&[("metadata", Fields::All)]))));
+            pods.extend(sight.owned(
+                PODS,
+                &set.fields(Fields::Only(&[("metadata", Fields::All)])),
+            ));
         }
     }
     // The status counts the pods of a lost machine until its node's grace period ends.
     let lost = pods.iter().filter(|pod| {
-        sight.away(pod.attribute("spec.nodeName")).is_some() && !pod.is_terminating() && Pod(&whole(pod)).is_ready()
+        sight.away(pod.attribute("spec.nodeName")).is_some()
+            && !pod.is_terminating()
+            && Pod(&whole(pod)).is_ready()
     });
-    let available = available.saturating_sub_unsigned(lost.count() as u64).max(0);
-    let tally = format!("The {kind} wants {}: {available} available, {updated} up to date.", counted(wanted, "pod"));
+    let available = available
+        .saturating_sub_unsigned(lost.count() as u64)
+        .max(0);
+    let tally = format!(
+        "The {kind} wants {}: {available} available, {updated} up to date.",
+        counted(wanted, "pod")
+    );
     // An evicted pod stays beside its replacement.
     pods.retain(|pod| !is_complete || pod.attribute("status.phase") != "Failed");
-    let refused = if present < wanted || updated < wanted { refusal(sight, workload.json()) } else { None };
+    let refused = if present < wanted || updated < wanted {
+        refusal(sight, workload.json())
+    } else {
+        None
+    };
     let finding = match (pod::worst(sight, &pods), refused) {
         (Some(finding), _) if finding.weight == Weight::Broken => finding,
         (worst, _) if is_complete => {
@@ -77,15 +106,22 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
                 return finding.detail(tally);
             }
             let leaving = worst.filter(|finding| finding.weight == Weight::Lingering);
-            let leaving = leaving.map(|finding| format!("An old pod is still there: {}", finding.cause));
+            let leaving =
+                leaving.map(|finding| format!("An old pod is still there: {}", finding.cause));
             let healthy = scaled_to_zero(workload).unwrap_or_else(|| Finding::healthy(tally));
             return leaving.into_iter().fold(healthy, Finding::detail);
         }
         (_, Some(finding)) | (Some(finding), None) => finding,
-        _ if spec.paused() => Finding::waiting("The rollout is paused.")
-            .run("Resume it.", format!("kubectl rollout resume {}", target(workload.json()))),
-        _ if !sight.unread().is_empty() || status.conditions().of_type("Progressing").status() == "False" => {
-            Finding::unknown("the rollout is incomplete, and no pod that you may read shows a fault")
+        _ if spec.paused() => Finding::waiting("The rollout is paused.").run(
+            "Resume it.",
+            format!("kubectl rollout resume {}", target(workload.json())),
+        ),
+        _ if !sight.unread().is_empty()
+            || status.conditions().of_type("Progressing").status() == "False" =>
+        {
+            Finding::unknown(
+                "the rollout is incomplete, and no pod that you may read shows a fault",
+            )
         }
         _ => Finding::waiting("The rollout is under way."),
     };
@@ -104,19 +140,33 @@ pub(crate) fn scaled_to_zero(workload: Workload<'_>) -> Option<Finding> {
     })
 }
 
-/// The API server refuses the pods or Jobs of a workload: a quota, a policy, a missing ServiceAccount.
+/// The API server refuses the pods or Jobs of a workload: a quota, a policy, a missing
+/// ServiceAccount.
 fn refusal(sight: &Sight<'_>, object: &Value) -> Option<Finding> {
     let failure = AnyObject(object).conditions().of_type("ReplicaFailure");
-    let events = if failure.is_true() { Vec::new() } else { sight.events(object) };
-    let event = events.first().map(Event).filter(|event| event.reason() == "FailedCreate");
-    let said = if failure.is_true() { failure.said() } else { event?.said() };
+    let events = if failure.is_true() {
+        Vec::new()
+    } else {
+        sight.events(object)
+    };
+    let event = events
+        .first()
+        .map(Event)
+        .filter(|event| event.reason() == "FailedCreate");
+    let said = if failure.is_true() {
+        failure.said()
+    } else {
+        event?.said()
+    };
     // A StatefulSet reports its own wait under the same reason, and has sent no request then.
     if said.starts_with("Pod ") && said.split(' ').nth(2) == Some("waits:") {
         let finding = Finding::waiting(format!("{said}."));
         return Some(finding.advise("The StatefulSet creates the pod when that object is gone."));
     }
-    let finding =
-        Finding::failing(format!("The API server refuses the pods of the {}: {said}.", AnyObject(object).kind()));
+    let finding = Finding::failing(format!(
+        "The API server refuses the pods of the {}: {said}.",
+        AnyObject(object).kind()
+    ));
     Some(finding.advise("Correct the template, or the object that this message names."))
 }
 
@@ -128,42 +178,64 @@ pub(crate) fn job(sight: &Sight<'_>, job: Job<'_>) -> Finding {
     let worst = pod::worst(sight, &sight.owned(PODS, job.json()));
     if failed.is_true() {
         let end = format!("The Job has failed for good: {}.", failed.said());
-        return match worst.filter(|finding| finding.weight == Weight::Broken && failed.reason() != "DeadlineExceeded") {
+        return match worst.filter(|finding| {
+            finding.weight == Weight::Broken && failed.reason() != "DeadlineExceeded"
+        }) {
             Some(finding) => finding.detail(end),
             None => Finding::failing(end).advise("Remove the cause and create the Job anew."),
         };
     }
-    suspension(job.json(), job.spec().suspend()).or(worst).or_else(|| refusal(sight, job.json())).unwrap_or_else(|| {
-        match job.status().ready().unwrap_or(0) {
+    suspension(job.json(), job.spec().suspend())
+        .or(worst)
+        .or_else(|| refusal(sight, job.json()))
+        .unwrap_or_else(|| match job.status().ready().unwrap_or(0) {
             0 => Finding::waiting("The Job has no ready pod yet."),
             ready => Finding::healthy(format!("The Job runs {}.", counted(ready, "pod"))),
-        }
-    })
+        })
 }
 
 pub(crate) fn cron_job(sight: &Sight<'_>, cron_job: CronJob<'_>) -> Finding {
-    if let Some(finding) =
-        suspension(cron_job.json(), cron_job.spec().suspend()).or_else(|| refusal(sight, cron_job.json()))
+    if let Some(finding) = suspension(cron_job.json(), cron_job.spec().suspend())
+        .or_else(|| refusal(sight, cron_job.json()))
     {
         return finding;
     }
-    if let Some(newest) = sight.owned(JOBS, cron_job.json()).last().map(|job| whole(job)) {
-        return job(sight, Job(&newest)).detail(format!("The newest Job is {}.", name(&newest))).involving(newest);
+    if let Some(newest) = sight
+        .owned(JOBS, cron_job.json())
+        .last()
+        .map(|job| whole(job))
+    {
+        return job(sight, Job(&newest))
+            .detail(format!("The newest Job is {}.", name(&newest)))
+            .involving(newest);
     }
     let status = cron_job.status();
     match (status.last_schedule_time(), sight.warning(cron_job.json())) {
-        (None, Some(event)) => Finding::failing(format!("The CronJob starts no Job: {}.", Event(&event).said())),
-        (None, None) => {
-            Finding::waiting(format!("The schedule {:?} has not been due yet.", cron_job.spec().schedule()))
+        (None, Some(event)) => Finding::failing(format!(
+            "The CronJob starts no Job: {}.",
+            Event(&event).said()
+        )),
+        (None, None) => Finding::waiting(format!(
+            "The schedule {:?} has not been due yet.",
+            cron_job.spec().schedule()
+        )),
+        (last, _) if status.last_successful_time() >= last => {
+            Finding::healthy("The last Job has completed.")
         }
-        (last, _) if status.last_successful_time() >= last => Finding::healthy("The last Job has completed."),
-        _ => Finding::unknown("the last Job has not completed, and it is gone or you may not read it"),
+        _ => Finding::unknown(
+            "the last Job has not completed, and it is gone or you may not read it",
+        ),
     }
 }
 
 fn suspension(object: &Value, suspend: Option<bool>) -> Option<Finding> {
     (suspend == Some(true)).then(|| {
-        Finding::waiting(format!("The {} is suspended.", AnyObject(object).kind()))
-            .run("Resume it.", format!(r#"kubectl patch {} -p '{{"spec":{{"suspend":false}}}}'"#, target(object)))
+        Finding::waiting(format!("The {} is suspended.", AnyObject(object).kind())).run(
+            "Resume it.",
+            format!(
+                r#"kubectl patch {} -p '{{"spec":{{"suspend":false}}}}'"#,
+                target(object)
+            ),
+        )
     })
 }

@@ -53,7 +53,8 @@ enum Fault {
     FollowerKilled,
     /// A member sleeps: its connections stay, and it does not answer.
     Asleep,
-    /// The same, and another member is killed meanwhile: the third is alone, and nothing can be written.
+    /// The same, and another member is killed meanwhile: the third is alone, and nothing can be
+    /// written.
     Alone,
     /// A member is killed, and its disk forgets all unsynced writes.
     PowerCut,
@@ -89,7 +90,10 @@ impl Faults<'_> {
                 round = ROUND.to_vec();
                 self.rng.shuffle(&mut round);
             }
-            if let Some(fault) = round.pop().filter(|fault| self.goes_on() && self.suits(*fault)) {
+            if let Some(fault) = round
+                .pop()
+                .filter(|fault| self.goes_on() && self.suits(*fault))
+            {
                 self.let_happen(fault)?;
             }
         }
@@ -100,7 +104,8 @@ impl Faults<'_> {
         self.shared.phase() == Phase::Load && self.shared.elapsed() < self.time
     }
 
-    /// A node under disk pressure refuses pods for five minutes. So disks fill only in the middle of a run.
+    /// A node under disk pressure refuses pods for five minutes. So disks fill only in the middle
+    /// of a run.
     fn suits(&self, fault: Fault) -> bool {
         let is_middle = (self.time / 3..self.time * 2 / 3).contains(&self.shared.elapsed());
         match fault {
@@ -116,10 +121,18 @@ impl Faults<'_> {
 
     fn let_happen(&mut self, fault: Fault) -> Result<(), String> {
         // The first of three is never killed.
-        let other = if self.is_single() { 0 } else { self.rng.usize(1..3) };
+        let other = if self.is_single() {
+            0
+        } else {
+            self.rng.usize(1..3)
+        };
         match fault {
             Fault::LeaderKilled => {
-                let leader = if self.is_single() { 0 } else { self.leader_to_kill()? };
+                let leader = if self.is_single() {
+                    0
+                } else {
+                    self.leader_to_kill()?
+                };
                 self.tell(leader, "which leads, is killed");
                 self.shared.count("leaders killed");
                 self.members.kill(leader)?;
@@ -175,25 +188,44 @@ impl Faults<'_> {
 
     /// Runs a DaemonSet of greedy guests, restarts a member under it, and deletes it.
     fn greedy(&mut self, index: usize, greed: Greed) -> Result<(), String> {
-        self.tell(index, &format!("restarts while guests take all {}", greed.name()));
+        self.tell(
+            index,
+            &format!("restarts while guests take all {}", greed.name()),
+        );
         self.members.figures().pause(true);
-        self.until("POST", greedy::DAEMON_SETS, &greed.daemon_set(), |code, _| matches!(code, 201 | 409))?;
+        self.until(
+            "POST",
+            greedy::DAEMON_SETS,
+            &greed.daemon_set(),
+            |code, _| matches!(code, 201 | 409),
+        )?;
         self.rest(SHORTAGE)?;
-        let has_run = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].is_string();
+        let has_run =
+            |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].is_string();
         let pods = self.until("GET", greedy::PODS, &Value::Null, |code, _| code == 200)?;
-        let ran = pods["items"].as_array().into_iter().flatten().filter(|pod| has_run(pod)).count();
+        let ran = pods["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|pod| has_run(pod))
+            .count();
         self.shared.add("greedy guests seen running", ran as u64);
         self.members.kill(index)?;
         self.back(index)?;
         self.rest(SHORTAGE)?;
         let path = format!("{}/{}", greedy::DAEMON_SETS, greed.name());
-        self.until("DELETE", &path, &Value::Null, |code, _| matches!(code, 200 | 404))?;
-        self.until("GET", greedy::PODS, &Value::Null, |_, list| list["items"].as_array().is_some_and(Vec::is_empty))?;
+        self.until("DELETE", &path, &Value::Null, |code, _| {
+            matches!(code, 200 | 404)
+        })?;
+        self.until("GET", greedy::PODS, &Value::Null, |_, list| {
+            list["items"].as_array().is_some_and(Vec::is_empty)
+        })?;
         self.members.figures().pause(false);
         Ok(())
     }
 
-    /// Repeats a request to the first member until its status and body are right, and returns the body.
+    /// Repeats a request to the first member until its status and body are right, and returns the
+    /// body.
     fn until(
         &mut self,
         method: &str,
@@ -201,10 +233,16 @@ impl Faults<'_> {
         body: &Value,
         is_right: fn(u16, &Value) -> bool,
     ) -> Result<Value, String> {
-        let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
+        let body = if body.is_null() {
+            Vec::new()
+        } else {
+            body.to_string().into_bytes()
+        };
         let deadline = Instant::now() + CHANGE;
         loop {
-            let answer = self.runtime.block_on(self.shared.servers[0].ask(method, path, JSON, body.clone()));
+            let answer =
+                self.runtime
+                    .block_on(self.shared.servers[0].ask(method, path, JSON, body.clone()));
             if let Ok(answer) = &answer {
                 let value = serde_json::from_str(&answer.text).unwrap_or_default();
                 if is_right(answer.code, &value) {
@@ -213,7 +251,9 @@ impl Faults<'_> {
             }
             self.members.check()?;
             if Instant::now() > deadline {
-                return Err(format!("{method} {path} has not succeeded within {CHANGE:?}: {answer:?}"));
+                return Err(format!(
+                    "{method} {path} has not succeeded within {CHANGE:?}: {answer:?}"
+                ));
             }
             sleep(LOOK);
         }
@@ -245,7 +285,12 @@ impl Faults<'_> {
                 Some(0) => {
                     let next = self.rng.usize(1..3);
                     let path = format!("/coracle/v1/members/transfer-leader?id={}", next + 1);
-                    let _ = self.runtime.block_on(self.shared.servers[0].ask("POST", &path, "", Vec::new()));
+                    let _ = self.runtime.block_on(self.shared.servers[0].ask(
+                        "POST",
+                        &path,
+                        "",
+                        Vec::new(),
+                    ));
                 }
                 Some(leader) => return Ok(leader),
                 None => {}
@@ -261,9 +306,15 @@ impl Faults<'_> {
     }
 
     fn leader(&self) -> Option<usize> {
-        let answer = self.runtime.block_on(self.shared.servers[0].get("/coracle/v1/members")).ok()?;
+        let answer = self
+            .runtime
+            .block_on(self.shared.servers[0].get("/coracle/v1/members"))
+            .ok()?;
         let list: Value = serde_json::from_str(&answer.text).ok()?;
-        let leader = list["members"].as_array()?.iter().find(|member| member["status"]["role"] == "Leader")?;
+        let leader = list["members"]
+            .as_array()?
+            .iter()
+            .find(|member| member["status"]["role"] == "Leader")?;
         NAMES.iter().position(|name| leader["name"] == *name)
     }
 
@@ -278,6 +329,10 @@ impl Faults<'_> {
     }
 
     fn tell(&self, index: usize, what: &str) {
-        say(&format!("{}  {} {what}", clock(self.shared.elapsed()), NAMES[index]));
+        say(&format!(
+            "{}  {} {what}",
+            clock(self.shared.elapsed()),
+            NAMES[index]
+        ));
     }
 }

@@ -13,12 +13,17 @@ use super::NAMES;
 
 /// The interval between samples of the processes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The time to fill the watch window, a member's largest structure. Before that every process grows.
+/// The time to fill the watch window, a member's largest structure. Before that every process
+/// grows.
 const FILLING: Duration = Duration::from_mins(5);
 /// By how much the last quarter of a run may exceed the second.
 const PART: f64 = 0.1;
 /// The measured resources, each with its allowed fluctuation from clients.
-const TAKEN: [(&str, f64); 3] = [("resident MiB", 0.0), ("open files", 16.0), ("threads", 4.0)];
+const TAKEN: [(&str, f64); 3] = [
+    ("resident MiB", 0.0),
+    ("open files", 16.0),
+    ("threads", 4.0),
+];
 
 /// A process at a moment.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -59,7 +64,11 @@ impl Figures {
                 thread::sleep(INTERVAL);
             }
         });
-        Self { kept, began, thread: Some(thread) }
+        Self {
+            kept,
+            began,
+            thread: Some(thread),
+        }
     }
 
     /// A member has this process from now on; zero for none.
@@ -73,14 +82,19 @@ impl Figures {
         move || kept.processes[member].load(Ordering::Relaxed)
     }
 
-    /// Takes no samples while `is_paused`. A greedy guest's memory and files are no growth of its member.
+    /// Takes no samples while `is_paused`. A greedy guest's memory and files are no growth of its
+    /// member.
     pub(super) fn pause(&self, is_paused: bool) {
         self.kept.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
     /// A line a member, and the resources that have grown.
     pub(super) fn table(&self) -> (String, Vec<String>) {
-        let samples = self.kept.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self
+            .kept
+            .samples
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let quarter = self.began.elapsed() / 4;
         let mut table = format!("{:8} {:>9}", "member", "processes");
         for (what, _) in TAKEN {
@@ -89,20 +103,35 @@ impl Figures {
         table += " (mean of the second quarter, of the last, and the most)\n";
         let mut grown = Vec::new();
         for (member, name) in NAMES.iter().enumerate() {
-            let own: Vec<&Sample> = samples.iter().filter(|sample| sample.member == member).collect();
+            let own: Vec<&Sample> = samples
+                .iter()
+                .filter(|sample| sample.member == member)
+                .collect();
             if own.is_empty() {
                 continue;
             }
             let mut processes: Vec<u32> = own.iter().map(|sample| sample.process).collect();
             processes.dedup();
             let _ = write!(table, "{name:8} {:>9}", processes.len());
-            let later: Vec<&Sample> = own.iter().copied().filter(|sample| sample.at >= quarter).collect();
+            let later: Vec<&Sample> = own
+                .iter()
+                .copied()
+                .filter(|sample| sample.at >= quarter)
+                .collect();
             // A process that began later was not full in the second quarter.
-            let is_one = later.windows(2).all(|pair| pair[0].process == pair[1].process);
+            let is_one = later
+                .windows(2)
+                .all(|pair| pair[0].process == pair[1].process);
             for (index, (what, slack)) in TAKEN.into_iter().enumerate() {
                 let second = mean(later.iter().filter(|sample| sample.at < quarter * 2), index);
-                let last = mean(later.iter().filter(|sample| sample.at >= quarter * 3), index);
-                let most = own.iter().map(|sample| sample.taken[index]).fold(0.0, f64::max);
+                let last = mean(
+                    later.iter().filter(|sample| sample.at >= quarter * 3),
+                    index,
+                );
+                let most = own
+                    .iter()
+                    .map(|sample| sample.taken[index])
+                    .fold(0.0, f64::max);
                 let _ = write!(table, " {:>24}", format!("{second:.1} {last:.1} {most:.0}"));
                 if is_one && quarter >= FILLING && last > second * (1.0 + PART) + slack {
                     grown
@@ -116,7 +145,9 @@ impl Figures {
 }
 
 fn mean<'a>(samples: impl Iterator<Item = &'a &'a Sample>, index: usize) -> f64 {
-    let (sum, count) = samples.fold((0.0, 0.0), |(sum, count), sample| (sum + sample.taken[index], count + 1.0));
+    let (sum, count) = samples.fold((0.0, 0.0), |(sum, count), sample| {
+        (sum + sample.taken[index], count + 1.0)
+    });
     if count > 0.0 { sum / count } else { 0.0 }
 }
 
@@ -135,8 +166,16 @@ impl Kept {
             let process = process.load(Ordering::Relaxed);
             // A process that has ended takes nothing any more.
             if let Some(taken) = taken(process) {
-                let sample = Sample { member, process, at, taken };
-                self.samples.lock().unwrap_or_else(PoisonError::into_inner).push(sample);
+                let sample = Sample {
+                    member,
+                    process,
+                    at,
+                    taken,
+                };
+                self.samples
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push(sample);
             }
         }
     }
@@ -146,7 +185,11 @@ impl Kept {
 fn taken(process: u32) -> Option<[f64; TAKEN.len()]> {
     let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let files = fs::read_dir(format!("/proc/{process}/fd")).ok()?.count();
-    Some([number(&status, "VmRSS:")? / 1024.0, files as f64, number(&status, "Threads:")?])
+    Some([
+        number(&status, "VmRSS:")? / 1024.0,
+        files as f64,
+        number(&status, "Threads:")?,
+    ])
 }
 
 /// The number after `field` in the first line that begins with it.

@@ -31,7 +31,8 @@ impl Greed {
     pub(super) fn module(self) -> String {
         let open = "(call $open (i32.const 4) (i32.const 0) (i32.const 8) (i32.const 1) (i32.const 1) \
                     (i64.const 64) (i64.const 64) (i32.const 0) (i32.const 20))";
-        let write = "(call $write (i32.load (i32.const 20)) (i32.const 0) (i32.const 1) (i32.const 16))";
+        let write =
+            "(call $write (i32.load (i32.const 20)) (i32.const 0) (i32.const 1) (i32.const 16))";
         let (first, again) = match self {
             Self::Memory => return Guest::new().grow_and_touch(16).for_ever().wat(),
             Self::Disk => (open, write),
@@ -59,7 +60,8 @@ impl Greed {
         let name = self.name();
         let labels = json!({"app": "greedy", "takes": self.name()});
         let mount = json!({"name": "scratch", "mountPath": "/scratch"});
-        let container = json!({"name": "main", "image": super::pods::image(name), "volumeMounts": [mount]});
+        let container =
+            json!({"name": "main", "image": super::pods::image(name), "volumeMounts": [mount]});
         let spec = json!({"containers": [container], "volumes": [{"name": "scratch", "emptyDir": {}}],
             "terminationGracePeriodSeconds": 1});
         json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": name},

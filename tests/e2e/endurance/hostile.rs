@@ -1,7 +1,8 @@
-//! Hostile clients: patches that double or wrap values, deeply nested bodies, huge managed fields, and floods of idle connections.
+//! Hostile clients: patches that double or wrap values, deeply nested bodies, huge managed fields,
+//! and floods of idle connections.
 //!
-//! A server that keeps its bounds refuses such requests and goes on. One that does not would need a few GiB for a patch that doubles, and not
-//! all of the machine.
+//! A server that keeps its bounds refuses such requests and goes on. One that does not would need a
+//! few GiB for a patch that doubles, and not all of the machine.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,16 +37,26 @@ fn collection() -> String {
 /// Sends excessive requests in a loop.
 pub(super) async fn ask(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String> {
     while shared.phase() == Phase::Load {
-        shared.rest(Duration::from_millis(rng.u64(200..4_000))).await;
+        shared
+            .rest(Duration::from_millis(rng.u64(200..4_000)))
+            .await;
         let server = shared.server(&mut rng);
         let name = format!("victim-{}", rng.u8(..OBJECTS));
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"a": "b"}});
         // It may be there already, or the member may be down.
-        let _ = server.ask("POST", &collection(), JSON, object.to_string().into_bytes()).await;
+        let _ = server
+            .ask("POST", &collection(), JSON, object.to_string().into_bytes())
+            .await;
         let (what, method, kind, body) = request(&mut rng, &name);
-        let path = if method == "POST" { collection() } else { format!("{}/{name}", collection()) };
+        let path = if method == "POST" {
+            collection()
+        } else {
+            format!("{}/{name}", collection())
+        };
         match server.ask(method, &path, kind, body).await {
-            Ok(answer) if answer.code == 500 => return Err(format!("{what} was answered with a defect: {answer:?}")),
+            Ok(answer) if answer.code == 500 => {
+                return Err(format!("{what} was answered with a defect: {answer:?}"));
+            }
             Ok(answer) if answer.code > 500 => shared.count("hostile requests without an answer"),
             Ok(answer) if answer.code >= 400 => shared.count("hostile requests refused"),
             Ok(_) => shared.count("hostile requests within the bounds"),
@@ -69,43 +80,87 @@ fn request(rng: &mut Rng, name: &str) -> (&'static str, &'static str, &'static s
     let nested = |levels: usize| (0..levels).fold(json!({}), |value, _| json!({ "f:x": value }));
     match rng.u8(..7) {
         0 => {
-            let mut operations =
-                vec![json!({"op": "add", "path": "/metadata/annotations", "value": {"a": "0123456789"}})];
+            let mut operations = vec![
+                json!({"op": "add", "path": "/metadata/annotations", "value": {"a": "0123456789"}}),
+            ];
             operations.extend((0..DOUBLINGS).map(|round| {
                 json!({"op": "copy", "from": "/metadata/annotations", "path": format!("/metadata/annotations/{round}")})
             }));
-            ("a patch that doubles", "PATCH", patch, Value::from(operations).to_string().into_bytes())
+            (
+                "a patch that doubles",
+                "PATCH",
+                patch,
+                Value::from(operations).to_string().into_bytes(),
+            )
         }
         1 => {
             let fields = "/metadata/managedFields/0/fieldsV1";
             let inner = format!("{fields}{}", "/f:x".repeat(60));
             let first = json!({"op": "add", "path": "/metadata/managedFields", "value": managed(nested(60))["metadata"]["managedFields"]});
             let operations = json!([first, {"op": "copy", "from": fields, "path": inner}, {"op": "copy", "from": fields, "path": inner}]);
-            ("a patch that wraps", "PATCH", patch, operations.to_string().into_bytes())
+            (
+                "a patch that wraps",
+                "PATCH",
+                patch,
+                operations.to_string().into_bytes(),
+            )
         }
         2 => {
-            let body =
-                format!(r#"{{"kind":"ConfigMap","metadata":{{"name":"{name}","annotations":{}"#, "[".repeat(LEVELS));
+            let body = format!(
+                r#"{{"kind":"ConfigMap","metadata":{{"name":"{name}","annotations":{}"#,
+                "[".repeat(LEVELS)
+            );
             ("a body that nests", "POST", JSON, body.into_bytes())
         }
         3 => {
-            let body = format!("kind: ConfigMap\nmetadata: {{name: {name}, annotations: {}", "{a: ".repeat(LEVELS));
-            ("YAML that nests", "POST", "application/yaml", body.into_bytes())
+            let body = format!(
+                "kind: ConfigMap\nmetadata: {{name: {name}, annotations: {}",
+                "{a: ".repeat(LEVELS)
+            );
+            (
+                "YAML that nests",
+                "POST",
+                "application/yaml",
+                body.into_bytes(),
+            )
         }
         4 => {
-            let aliases = (1..30).map(|level| format!("a{level}: &a{level} [*a{0}, *a{0}, *a{0}]\n", level - 1));
-            let body = format!("kind: ConfigMap\na0: &a0 [x, x]\n{}", aliases.collect::<String>());
-            ("YAML whose aliases double", "POST", "application/yaml", body.into_bytes())
+            let aliases = (1..30)
+                .map(|level| format!("a{level}: &a{level} [*a{0}, *a{0}, *a{0}]\n", level - 1));
+            let body = format!(
+                "kind: ConfigMap\na0: &a0 [x, x]\n{}",
+                aliases.collect::<String>()
+            );
+            (
+                "YAML whose aliases double",
+                "POST",
+                "application/yaml",
+                body.into_bytes(),
+            )
         }
         5 => {
             let body = managed(nested(rng.usize(80..120)));
-            ("managed fields that nest", "PATCH", "application/merge-patch+json", body.to_string().into_bytes())
+            (
+                "managed fields that nest",
+                "PATCH",
+                "application/merge-patch+json",
+                body.to_string().into_bytes(),
+            )
         }
         _ => {
             let one = 24;
             let count = FIELDS_BYTES / one * rng.usize(50..105) / 100;
-            let fields: Map<String, Value> = (0..count).map(|field| (format!("f:{field:015}"), json!({}))).collect();
-            ("managed fields without end", "PUT", JSON, managed(json!({ "f:data": fields })).to_string().into_bytes())
+            let fields: Map<String, Value> = (0..count)
+                .map(|field| (format!("f:{field:015}"), json!({})))
+                .collect();
+            (
+                "managed fields without end",
+                "PUT",
+                JSON,
+                managed(json!({ "f:data": fields }))
+                    .to_string()
+                    .into_bytes(),
+            )
         }
     }
 }
@@ -118,12 +173,18 @@ pub(super) async fn connect(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Str
         let server = shared.server(&mut rng);
         kept.retain(|(end, _): &(Instant, TcpStream)| *end > Instant::now());
         for _ in 0..CROWD {
-            let Ok(Ok(mut stream)) = timeout(Duration::from_secs(1), TcpStream::connect(&server.address)).await else {
+            let Ok(Ok(mut stream)) =
+                timeout(Duration::from_secs(1), TcpStream::connect(&server.address)).await
+            else {
                 break;
             };
             shared.count("connections that said nothing of use");
             // The begin of a handshake, or of a request that this port does not take, or nothing.
-            let begin: &[u8] = [&b"\x16\x03\x01\x02\x00\x01"[..], b"GET / HTTP/1.1\r\nhost: ", b""][rng.usize(..3)];
+            let begin: &[u8] = [
+                &b"\x16\x03\x01\x02\x00\x01"[..],
+                b"GET / HTTP/1.1\r\nhost: ",
+                b"",
+            ][rng.usize(..3)];
             let is_sent = stream.write_all(begin).await.is_ok();
             if is_sent && rng.u8(..10) == 0 {
                 kept.push((Instant::now() + SLOW_MAX.mul_f64(rng.f64()), stream));
@@ -136,7 +197,10 @@ pub(super) async fn connect(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Str
 
 /// Asks for everything that there is, and takes little of it.
 async fn read_slowly(shared: &Shared, server: &Server, rng: &mut Rng) {
-    let path = format!("/api/v1/namespaces/{}/configmaps?watch=true", super::writers::NAMESPACE);
+    let path = format!(
+        "/api/v1/namespaces/{}/configmaps?watch=true",
+        super::writers::NAMESPACE
+    );
     if let Ok(response) = server.stream(&path).await {
         shared.count("watches that were not read");
         let mut body = response.into_body();

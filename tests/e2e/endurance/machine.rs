@@ -1,4 +1,5 @@
-//! The small machine of a member: a memory cgroup, few descriptors, and a file system that can fill up and lose its power.
+//! The small machine of a member: a memory cgroup, few descriptors, and a file system that can fill
+//! up and lose its power.
 
 use std::fs::{
     File, {self},
@@ -17,9 +18,9 @@ const DISK_BYTES: u64 = 512 << 20;
 const DESCRIPTORS: &str = "--nofile=1024:1024";
 /// The file that fills the disk.
 const FILLER: &str = "videos";
-/// Linux's `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`: nothing that is not on the device yet gets there.
-const SHUTDOWN: &str =
-    "import fcntl, os, struct, sys; fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587D, struct.pack('I', 2))";
+/// Linux's `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`: nothing that is not on the
+/// device yet gets there.
+const SHUTDOWN: &str = "import fcntl, os, struct, sys; fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587D, struct.pack('I', 2))";
 /// How long a client's open file may delay the unmount.
 const UNMOUNT: Duration = Duration::from_secs(40);
 
@@ -34,16 +35,26 @@ pub(crate) struct Machine {
 impl Machine {
     /// Mounts a new file system at `home`.
     pub(crate) fn new(home: &Path) -> Result<Self, String> {
-        let outside = tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
+        let outside =
+            tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
         let cgroup = MemoryCgroup::new(MEMORY_BYTES).ok_or("no memory cgroup can be made")?;
-        let machine = Self { home: home.to_owned(), outside, cgroup };
+        let machine = Self {
+            home: home.to_owned(),
+            outside,
+            cgroup,
+        };
         let failed = |error| format!("the disk cannot be made: {error}");
-        File::create(machine.image()).and_then(|image| image.set_len(DISK_BYTES)).map_err(failed)?;
+        File::create(machine.image())
+            .and_then(|image| image.set_len(DISK_BYTES))
+            .map_err(failed)?;
         // The member runs as root, which may use reserved blocks.
-        run(Command::new("mkfs.ext4").args(["-q", "-m", "0", "-b", "4096"]).arg(machine.image()))?;
+        run(Command::new("mkfs.ext4")
+            .args(["-q", "-m", "0", "-b", "4096"])
+            .arg(machine.image()))?;
         machine.mount()?;
         for name in ["stdout", "stderr"] {
-            std::os::unix::fs::symlink(machine.outside.path().join(name), home.join(name)).map_err(failed)?;
+            std::os::unix::fs::symlink(machine.outside.path().join(name), home.join(name))
+                .map_err(failed)?;
         }
         run(Command::new("sync").arg("--file-system").arg(home))?;
         Ok(machine)
@@ -53,13 +64,18 @@ impl Machine {
     pub(super) fn command(&self, program: &Path) -> Command {
         let mut command = self.cgroup.around(&Command::new("prlimit"));
         command.arg(DESCRIPTORS).arg(program);
-        command.env("HOME", &self.home).env_remove("KUBECONFIG").env_remove("XDG_DATA_HOME");
+        command
+            .env("HOME", &self.home)
+            .env_remove("KUBECONFIG")
+            .env_remove("XDG_DATA_HOME");
         command
     }
 
     /// Drops all unsynced writes. The member's process must have ended.
     pub(crate) fn cut_power(&self) -> Result<(), String> {
-        run(Command::new("python3").args(["-c", SHUTDOWN]).arg(&self.home))?;
+        run(Command::new("python3")
+            .args(["-c", SHUTDOWN])
+            .arg(&self.home))?;
         let deadline = Instant::now() + UNMOUNT;
         while let Err(why) = run(Command::new("umount").arg(&self.home)) {
             if Instant::now() > deadline {
@@ -67,18 +83,27 @@ impl Machine {
             }
             std::thread::sleep(Duration::from_millis(100));
         }
-        // Another mount namespace may still hold the old file system. A mount of the same image would get it back, shut down.
+        // Another mount namespace may still hold the old file system. A mount of the same image
+        // would get it back, shut down.
         let copy = self.outside.path().join("copy");
-        run(Command::new("cp").arg("--sparse=always").arg(self.image()).arg(&copy))?;
-        fs::rename(copy, self.image()).map_err(|error| format!("the disk cannot be replaced: {error}"))?;
+        run(Command::new("cp")
+            .arg("--sparse=always")
+            .arg(self.image())
+            .arg(&copy))?;
+        fs::rename(copy, self.image())
+            .map_err(|error| format!("the disk cannot be replaced: {error}"))?;
         self.mount()
     }
 
     /// Takes the disk's free bytes, as another program would.
     pub(super) fn fill_disk(&self) -> Result<(), String> {
-        let filler = File::options().create(true).append(true).open(self.home.join(FILLER));
-        let written =
-            filler.and_then(|mut filler| (0..DISK_BYTES >> 12).try_for_each(|_| filler.write_all(&[0; 1 << 12])));
+        let filler = File::options()
+            .create(true)
+            .append(true)
+            .open(self.home.join(FILLER));
+        let written = filler.and_then(|mut filler| {
+            (0..DISK_BYTES >> 12).try_for_each(|_| filler.write_all(&[0; 1 << 12]))
+        });
         match written {
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
             other => Err(format!("the disk does not fill: {other:?}")),
@@ -86,7 +111,8 @@ impl Machine {
     }
 
     pub(super) fn free_disk(&self) -> Result<(), String> {
-        fs::remove_file(self.home.join(FILLER)).map_err(|error| format!("the disk stays full: {error}"))
+        fs::remove_file(self.home.join(FILLER))
+            .map_err(|error| format!("the disk stays full: {error}"))
     }
 
     /// Leaves the image and the output for a diagnosis, and returns their folder.
@@ -100,7 +126,10 @@ impl Machine {
     }
 
     fn mount(&self) -> Result<(), String> {
-        run(Command::new("mount").args(["-o", "loop"]).arg(self.image()).arg(&self.home))
+        run(Command::new("mount")
+            .args(["-o", "loop"])
+            .arg(self.image())
+            .arg(&self.home))
     }
 }
 
@@ -113,7 +142,10 @@ impl Drop for Machine {
 fn run(command: &mut Command) -> Result<(), String> {
     match command.output() {
         Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => Err(format!("{command:?} failed: {}", String::from_utf8_lossy(&output.stderr))),
+        Ok(output) => Err(format!(
+            "{command:?} failed: {}",
+            String::from_utf8_lossy(&output.stderr)
+        )),
         Err(error) => Err(format!("{command:?} cannot be run: {error}")),
     }
 }

@@ -1,6 +1,7 @@
 //! One or three members, each a process on a small machine, and the operations on them.
 //!
-//! A process ends when this module ends it, and at no other time. The first of three members is never killed, so that it shows any growth.
+//! A process ends when this module ends it, and at no other time. The first of three members is
+//! never killed, so that it shows any growth.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -32,26 +33,48 @@ impl Members {
     /// Starts this many members that vote.
     pub(super) fn start(program: &Path, count: usize) -> Result<Self, String> {
         let clusters: Vec<_> = (0..count).map(|_| Cluster::elsewhere()).collect();
-        let machines = clusters.iter().map(|cluster| Machine::new(cluster.directory())).collect::<Result<_, _>>()?;
-        let mut members = Self { clusters, machines, program: program.to_owned(), figures: Figures::begin() };
-        let listen: Vec<_> = members.clusters.iter().map(|cluster| format!("{}:0", cluster.ip())).collect();
+        let machines = clusters
+            .iter()
+            .map(|cluster| Machine::new(cluster.directory()))
+            .collect::<Result<_, _>>()?;
+        let mut members = Self {
+            clusters,
+            machines,
+            program: program.to_owned(),
+            figures: Figures::begin(),
+        };
+        let listen: Vec<_> = members
+            .clusters
+            .iter()
+            .map(|cluster| format!("{}:0", cluster.ip()))
+            .collect();
         members.begin(0, &["up", "--listen", &listen[0], "--name", NAMES[0]]);
         members.until_up(0)?;
         let token = done(&members.clusters[0].coracle(&["token", "create"]))?;
         let address = members.clusters[0].address();
         for index in 1..count {
             let own = ["--listen", &listen[index], "--name", NAMES[index]];
-            members.begin(index, &[&["join", &address, "--token", token.trim()][..], &own].concat());
+            members.begin(
+                index,
+                &[&["join", &address, "--token", token.trim()][..], &own].concat(),
+            );
             members.until_up(index)?;
         }
         let deadline = Instant::now() + START;
         loop {
             let table = done(&members.clusters[0].coracle(&["members"]))?;
-            if table.lines().filter(|line| line.contains(" leader ") || line.contains(" follower ")).count() == count {
+            if table
+                .lines()
+                .filter(|line| line.contains(" leader ") || line.contains(" follower "))
+                .count()
+                == count
+            {
                 return Ok(members);
             }
             if Instant::now() > deadline {
-                return Err(format!("the members do not all vote within {START:?}: {table}"));
+                return Err(format!(
+                    "the members do not all vote within {START:?}: {table}"
+                ));
             }
             sleep(LOOK);
         }
@@ -85,12 +108,18 @@ impl Members {
         let deadline = Instant::now() + START;
         loop {
             self.check()?;
-            if self.clusters[index].output().contains("Press Ctrl-C to stop.") {
+            if self.clusters[index]
+                .output()
+                .contains("Press Ctrl-C to stop.")
+            {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 let printed = self.clusters[index].output();
-                return Err(format!("{} is not up within {START:?}: {printed}", NAMES[index]));
+                return Err(format!(
+                    "{} is not up within {START:?}: {printed}",
+                    NAMES[index]
+                ));
             }
             sleep(LOOK);
         }
@@ -101,7 +130,10 @@ impl Members {
         for (cluster, name) in self.clusters.iter_mut().zip(NAMES) {
             if let Some(status) = cluster.has_ended() {
                 let output = cluster.output();
-                return Err(format!("{name} ended by itself ({status}): {}", last_lines(&output)));
+                return Err(format!(
+                    "{name} ended by itself ({status}): {}",
+                    last_lines(&output)
+                ));
             }
         }
         Ok(())
@@ -111,7 +143,10 @@ impl Members {
     fn check_output(&self, index: usize) -> Result<(), String> {
         let output = self.clusters[index].output();
         match output.lines().find(|line| line.contains(DEFECT)) {
-            Some(line) => Err(format!("{} found a defect of its own: {line}", NAMES[index])),
+            Some(line) => Err(format!(
+                "{} found a defect of its own: {line}",
+                NAMES[index]
+            )),
             None => Ok(()),
         }
     }
@@ -145,7 +180,11 @@ impl Members {
             return Ok(());
         }
         let output = self.clusters[index].output();
-        Err(format!("{} was asked to stop, and failed ({status}): {}", NAMES[index], last_lines(&output)))
+        Err(format!(
+            "{} was asked to stop, and failed ({status}): {}",
+            NAMES[index],
+            last_lines(&output)
+        ))
     }
 
     pub(super) fn sleep(&self, index: usize) {
@@ -158,12 +197,17 @@ impl Members {
 
     /// Stops all of them, one after the other.
     pub(super) fn stop_all(&mut self) -> Result<(), String> {
-        (0..self.clusters.len()).rev().try_for_each(|index| self.stop(index))
+        (0..self.clusters.len())
+            .rev()
+            .try_for_each(|index| self.stop(index))
     }
 
     /// Leaves the files of all of them for a later diagnosis; where they are.
     pub(super) fn keep_files(&mut self) -> String {
-        let paths = self.machines.iter_mut().map(|machine| machine.keep_files().display().to_string());
+        let paths = self
+            .machines
+            .iter_mut()
+            .map(|machine| machine.keep_files().display().to_string());
         paths.collect::<Vec<_>>().join(", ")
     }
 }
@@ -180,7 +224,11 @@ impl Drop for Members {
 
 /// The output of a command that must succeed.
 pub(super) fn done(ran: &Ran) -> Result<String, String> {
-    if ran.code == Some(0) { Ok(ran.stdout.clone()) } else { Err(format!("a command failed: {ran:?}")) }
+    if ran.code == Some(0) {
+        Ok(ran.stdout.clone())
+    } else {
+        Err(format!("a command failed: {ran:?}"))
+    }
 }
 
 fn last_lines(output: &str) -> String {

@@ -37,9 +37,17 @@ pub(super) fn images() -> Vec<(String, String)> {
     let ends = Guest::new().print("it begins\n").sleep(300).exit(1).wat();
     let traps = r#"(module (func (export "_start") unreachable))"#.to_owned();
     let grows = Guest::new().grow_for_ever().wat();
-    let own = [(STEADY, PROGRAM.to_owned()), (CRASHING[0], ends), (CRASHING[1], traps), (CRASHING[2], grows)];
+    let own = [
+        (STEADY, PROGRAM.to_owned()),
+        (CRASHING[0], ends),
+        (CRASHING[1], traps),
+        (CRASHING[2], grows),
+    ];
     let greedy = Greed::ALL.map(|greed| (greed.name(), greed.module()));
-    own.into_iter().chain(greedy).map(|(name, module)| (image(name), module)).collect()
+    own.into_iter()
+        .chain(greedy)
+        .map(|(name, module)| (image(name), module))
+        .collect()
 }
 
 pub(super) fn image(name: &str) -> String {
@@ -49,15 +57,23 @@ pub(super) fn image(name: &str) -> String {
 /// The manifests of these pods, as the path and the body of each creation.
 pub(super) fn manifests() -> Vec<(&'static str, Value)> {
     let deployment = |(name, replicas): (&str, u64)| {
-        let resources = json!({"requests": {"cpu": "10m", "memory": "8Mi"}, "limits": {"memory": "32Mi"}});
+        let resources =
+            json!({"requests": {"cpu": "10m", "memory": "8Mi"}, "limits": {"memory": "32Mi"}});
         let container = json!({"name": "main", "image": image(name), "resources": resources});
         let template = json!({"metadata": {"labels": {"app": name}},
             "spec": {"terminationGracePeriodSeconds": 1, "containers": [container]}});
         json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
             "spec": {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template}})
     };
-    let all = [(STEADY, 3), (CRASHING[0], 3), (CRASHING[1], 1), (CRASHING[2], 1)];
-    all.into_iter().map(|copies| (DEPLOYMENTS, deployment(copies))).collect()
+    let all = [
+        (STEADY, 3),
+        (CRASHING[0], 3),
+        (CRASHING[1], 1),
+        (CRASHING[2], 1),
+    ];
+    all.into_iter()
+        .map(|copies| (DEPLOYMENTS, deployment(copies)))
+        .collect()
 }
 
 /// Rolls out, scales and deletes, so that pods never come to rest.
@@ -72,17 +88,30 @@ pub(super) async fn change(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
         let asked = match rng.u8(..4) {
             0 => {
                 let change = json!({"spec": {"replicas": rng.u64(2..=COPIES_MAX)}}).to_string();
-                server.ask("PATCH", &format!("{DEPLOYMENTS}/{STEADY}"), merge, change.into_bytes()).await
+                server
+                    .ask(
+                        "PATCH",
+                        &format!("{DEPLOYMENTS}/{STEADY}"),
+                        merge,
+                        change.into_bytes(),
+                    )
+                    .await
             }
             // Containers that were restarted a few times wait for minutes. New pods crash at once.
             1 | 2 => {
                 let path = format!("{DEPLOYMENTS}/{}", CRASHING[rng.usize(..CRASHING.len())]);
                 let annotations = json!({"endurance.test/round": round.to_string()});
-                let change = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}).to_string();
+                let change =
+                    json!({"spec": {"template": {"metadata": {"annotations": annotations}}}})
+                        .to_string();
                 server.ask("PATCH", &path, merge, change.into_bytes()).await
             }
             _ => match any(server, &mut rng).await {
-                Some(pod) => server.ask("DELETE", &format!("{PODS}/{pod}"), JSON, Vec::new()).await,
+                Some(pod) => {
+                    server
+                        .ask("DELETE", &format!("{PODS}/{pod}"), JSON, Vec::new())
+                        .await
+                }
                 None => continue,
             },
         };
@@ -99,10 +128,14 @@ pub(super) async fn change(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
 
 /// A pod that stays and is ready.
 async fn any(server: &Server, rng: &mut Rng) -> Option<String> {
-    let list = server.get(&format!("{PODS}?labelSelector=app%3D{STEADY}")).await.ok()?;
+    let list = server
+        .get(&format!("{PODS}?labelSelector=app%3D{STEADY}"))
+        .await
+        .ok()?;
     let list: Value = serde_json::from_str(&list.text).ok()?;
     let is_ready = |pod: &&Value| {
-        pod["status"]["containerStatuses"][0]["ready"] == true && pod["metadata"]["deletionTimestamp"].is_null()
+        pod["status"]["containerStatuses"][0]["ready"] == true
+            && pod["metadata"]["deletionTimestamp"].is_null()
     };
     let ready: Vec<&Value> = list["items"].as_array()?.iter().filter(is_ready).collect();
     let pod = rng.choice(ready)?;
@@ -110,14 +143,28 @@ async fn any(server: &Server, rng: &mut Rng) -> Option<String> {
 }
 
 /// Runs commands in pods, with kubectl and its files in a folder.
-pub(super) async fn command(shared: Arc<Shared>, mut rng: Rng, home: PathBuf) -> Result<(), String> {
+pub(super) async fn command(
+    shared: Arc<Shared>,
+    mut rng: Rng,
+    home: PathBuf,
+) -> Result<(), String> {
     while shared.phase() == Phase::Load {
-        shared.rest(Duration::from_millis(rng.u64(500..5_000))).await;
+        shared
+            .rest(Duration::from_millis(rng.u64(500..5_000)))
+            .await;
         let server = shared.server(&mut rng);
-        let Some(pod) = any(server, &mut rng).await else { continue };
+        let Some(pod) = any(server, &mut rng).await else {
+            continue;
+        };
         let mut kubectl = tokio::process::Command::new("kubectl");
-        kubectl.arg(format!("--server=https://{}", server.address)).args(["exec", &pod, "--", "say", "hello"]);
-        kubectl.env("HOME", &home).env("KUBECONFIG", home.join("kubeconfig")).stdin(Stdio::null()).kill_on_drop(true);
+        kubectl
+            .arg(format!("--server=https://{}", server.address))
+            .args(["exec", &pod, "--", "say", "hello"]);
+        kubectl
+            .env("HOME", &home)
+            .env("KUBECONFIG", home.join("kubeconfig"))
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
         let Ok(ran) = timeout(COMMAND_MAX, kubectl.output()).await else {
             shared.count("commands that broke off");
             continue;
@@ -129,7 +176,10 @@ pub(super) async fn command(shared: Arc<Shared>, mut rng: Rng, home: PathBuf) ->
             shared.count("commands run");
         } else {
             let said = String::from_utf8_lossy(&ran.stdout);
-            return Err(format!("a command in {pod} succeeded through {}, and said {said:?}", server.address));
+            return Err(format!(
+                "a command in {pod} succeeded through {}, and said {said:?}",
+                server.address
+            ));
         }
     }
     Ok(())
@@ -138,25 +188,39 @@ pub(super) async fn command(shared: Arc<Shared>, mut rng: Rng, home: PathBuf) ->
 /// Follows logs of pods, each for a while.
 pub(super) async fn follow(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String> {
     while shared.phase() == Phase::Load {
-        shared.rest(Duration::from_millis(rng.u64(100..2_000))).await;
+        shared
+            .rest(Duration::from_millis(rng.u64(100..2_000)))
+            .await;
         let server = shared.server(&mut rng);
-        let Some(pod) = any(server, &mut rng).await else { continue };
-        let followed = server.stream(&format!("{PODS}/{pod}/log?follow=true&tailLines=5")).await;
-        let Some(response) = followed.ok().filter(|response| response.status() == 200) else { continue };
+        let Some(pod) = any(server, &mut rng).await else {
+            continue;
+        };
+        let followed = server
+            .stream(&format!("{PODS}/{pod}/log?follow=true&tailLines=5"))
+            .await;
+        let Some(response) = followed.ok().filter(|response| response.status() == 200) else {
+            continue;
+        };
         shared.count("logs followed");
         let mut body = response.into_body();
         let mut text = Vec::new();
         let end = Instant::now() + FOLLOWED_MAX.mul_f64(rng.f64());
         while shared.phase() == Phase::Load
-            && let Ok(Some(Ok(frame))) = timeout(end.saturating_duration_since(Instant::now()), body.frame()).await
+            && let Ok(Some(Ok(frame))) =
+                timeout(end.saturating_duration_since(Instant::now()), body.frame()).await
         {
-            let Some(data) = frame.data_ref() else { continue };
+            let Some(data) = frame.data_ref() else {
+                continue;
+            };
             text.extend_from_slice(data);
             while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = text.drain(..=end).collect();
                 if line.trim_ascii_end() != SAID {
                     let line = String::from_utf8_lossy(&line);
-                    return Err(format!("the log of {pod} through {} has the line {line:?}", server.address));
+                    return Err(format!(
+                        "the log of {pod} through {} has the line {line:?}",
+                        server.address
+                    ));
                 }
                 shared.count("lines of logs");
             }
@@ -172,11 +236,18 @@ pub(super) async fn heal(shared: &Shared) -> Result<(), String> {
     let path = format!("{DEPLOYMENTS}/{STEADY}");
     loop {
         let answer = shared.servers[0].get(&path).await;
-        let found = answer.as_ref().ok().and_then(|answer| serde_json::from_str::<Value>(&answer.text).ok());
+        let found = answer
+            .as_ref()
+            .ok()
+            .and_then(|answer| serde_json::from_str::<Value>(&answer.text).ok());
         let is_whole = found.is_some_and(|found| {
             let spec = &found["spec"];
             let status = &found["status"];
-            let copies = [&status["replicas"], &status["updatedReplicas"], &status["readyReplicas"]];
+            let copies = [
+                &status["replicas"],
+                &status["updatedReplicas"],
+                &status["readyReplicas"],
+            ];
             status["observedGeneration"] == found["metadata"]["generation"]
                 && copies.iter().all(|copies| **copies == spec["replicas"])
         });
@@ -184,7 +255,12 @@ pub(super) async fn heal(shared: &Shared) -> Result<(), String> {
             return Ok(());
         }
         let is_tainted = |nodes: Answer| nodes.text.contains("-pressure\"");
-        if began.elapsed() < PRESSURE_MAX && shared.servers[0].get("/api/v1/nodes").await.is_ok_and(is_tainted) {
+        if began.elapsed() < PRESSURE_MAX
+            && shared.servers[0]
+                .get("/api/v1/nodes")
+                .await
+                .is_ok_and(is_tainted)
+        {
             deadline = Instant::now() + HEALING;
         }
         if Instant::now() > deadline {

@@ -1,4 +1,5 @@
-//! A client that reads one object without a pause, so that it meets every member in the first moments after its start.
+//! A client that reads one object without a pause, so that it meets every member in the first
+//! moments after its start.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,11 @@ pub(super) const COLLECTION: &str = "/api/v1/namespaces/default/configmaps";
 pub(super) const NAME: &str = "always-there";
 
 pub(super) async fn read(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String> {
-    let paths = [format!("{COLLECTION}/{NAME}"), COLLECTION.to_owned(), format!("{COLLECTION}?resourceVersion=0")];
+    let paths = [
+        format!("{COLLECTION}/{NAME}"),
+        COLLECTION.to_owned(),
+        format!("{COLLECTION}?resourceVersion=0"),
+    ];
     while shared.phase() == Phase::Load {
         shared.rest(Duration::from_millis(10)).await;
         let server = shared.server(&mut rng);
@@ -20,7 +25,10 @@ pub(super) async fn read(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String
         match server.get(path).await {
             Ok(answer) if answer.code == 200 && answer.text.contains(NAME) => shared.count("reads"),
             Ok(answer) if answer.code < 500 && answer.code != 429 => {
-                return Err(format!("{} has a wrong answer for {path}: {answer:?}", server.address));
+                return Err(format!(
+                    "{} has a wrong answer for {path}: {answer:?}",
+                    server.address
+                ));
             }
             _ => shared.count("reads without an answer"),
         }

@@ -52,9 +52,19 @@ impl Server {
     }
 
     /// A request and its whole answer, or why there was none.
-    pub(super) async fn ask(&self, method: &str, path: &str, kind: &str, body: Vec<u8>) -> Result<Answer, String> {
+    pub(super) async fn ask(
+        &self,
+        method: &str,
+        path: &str,
+        kind: &str,
+        body: Vec<u8>,
+    ) -> Result<Answer, String> {
         let asked = timeout(PATIENCE, http::ask(&self.client, method, path, kind, body)).await;
-        asked.unwrap_or_else(|_| Err(format!("{method} {path} was not answered within {PATIENCE:?}")))
+        asked.unwrap_or_else(|_| {
+            Err(format!(
+                "{method} {path} was not answered within {PATIENCE:?}"
+            ))
+        })
     }
 
     /// A GET of a path.
@@ -64,7 +74,11 @@ impl Server {
 
     /// The begin of an answer whose body goes on for long.
     pub(super) async fn stream(&self, path: &str) -> Result<::http::Response<Body>, String> {
-        let begun = timeout(PATIENCE, http::begin(&self.client, "GET", path, "", Vec::new())).await;
+        let begun = timeout(
+            PATIENCE,
+            http::begin(&self.client, "GET", path, "", Vec::new()),
+        )
+        .await;
         begun.unwrap_or_else(|_| Err(format!("GET {path} did not begin within {PATIENCE:?}")))
     }
 }
@@ -109,7 +123,9 @@ impl Shared {
     /// Records a failure. The first one ends the run.
     pub(super) fn fail(&self, what: &str) {
         let line = what.split_whitespace().collect::<Vec<_>>().join(" ");
-        let _ = self.broken.set(format!("after {}: {line}", clock(self.elapsed())));
+        let _ = self
+            .broken
+            .set(format!("after {}: {line}", clock(self.elapsed())));
         self.enter(Phase::End);
     }
 
@@ -124,17 +140,31 @@ impl Shared {
     }
 
     pub(super) fn add(&self, what: &'static str, more: u64) {
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry(what).or_default() += more;
+        *self
+            .counts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(what)
+            .or_default() += more;
     }
 
     pub(super) fn counts(&self) -> BTreeMap<&'static str, u64> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.counts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// A write was acknowledged: keeps the longest time without one.
     pub(super) fn acknowledge(&self) {
         let now = Instant::now();
-        let before = std::mem::replace(&mut *self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner), now);
+        let before = std::mem::replace(
+            &mut *self
+                .acknowledged
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+            now,
+        );
         let pause = now.saturating_duration_since(before).as_millis() as u64;
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         *counts.entry("writes acknowledged").or_default() += 1;

@@ -1,4 +1,5 @@
-//! The first member's memory and its large stores by the minute, so that a short run shows which one grows.
+//! The first member's memory and its large stores by the minute, so that a short run shows which
+//! one grows.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -21,14 +22,19 @@ const FIGURES: [(&str, &str, f64); 8] = [
     ("window", "coracle_store_window_bytes ", MIB),
     ("objects", "coracle_store_object_bytes ", MIB),
     ("cache", "coracle_store_cache_bytes ", MIB),
-    ("guests", r#"coracle_node_container_memory_bytes{node="first"} "#, MIB),
+    (
+        "guests",
+        r#"coracle_node_container_memory_bytes{node="first"} "#,
+        MIB,
+    ),
     ("tasks (count)", "coracle_tasks ", 1.0),
 ];
 
 /// Prints a line a minute until the load ends. The line of a sleeping member lacks the metrics.
 pub(super) async fn report(shared: Arc<Shared>, process: impl Fn() -> u32) {
     while shared.phase() == Phase::Load {
-        let mut text = fs::read_to_string(format!("/proc/{}/status", process())).unwrap_or_default();
+        let mut text =
+            fs::read_to_string(format!("/proc/{}/status", process())).unwrap_or_default();
         if let Ok(answer) = shared.servers[0].get("/metrics").await {
             text.push_str(&answer.text);
         }

@@ -1,4 +1,5 @@
-//! Clients that watch: each goes from member to member, and must be told of every write once, in order.
+//! Clients that watch: each goes from member to member, and must be told of every write once, in
+//! order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,11 +16,14 @@ use super::writers::collection;
 
 /// The longest that a watch goes through one member, in seconds.
 const SECONDS_MAX: u64 = 60;
-/// The writers never rest for long: a watch that is silent for so long goes through a member that sleeps, or is alone.
+/// The writers never rest for long: a watch that is silent for so long goes through a member that
+/// sleeps, or is alone.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The window drops changes after five minutes. A client that heard of a revision within this time must be able to go on behind it.
+/// The window drops changes after five minutes. A client that heard of a revision within this time
+/// must be able to go on behind it.
 const KEPT: Duration = Duration::from_mins(2);
-/// How many of the last revisions are remembered: the acknowledgement of a write may come long after its event.
+/// How many of the last revisions are remembered: the acknowledgement of a write may come long
+/// after its event.
 const REMEMBERED: usize = 50_000;
 /// How long a watch may take to the last write when nothing fails any more.
 const HEALING: Duration = Duration::from_mins(1);
@@ -59,7 +63,8 @@ impl Watcher {
         }
     }
 
-    /// Watches until everything up to the revision `last` was told, which is known once the writers have ended; returns the objects that are there.
+    /// Watches until everything up to the revision `last` was told, which is known once the writers
+    /// have ended; returns the objects that are there.
     pub(super) async fn run(
         mut self,
         mut last: tokio::sync::watch::Receiver<Option<u64>>,
@@ -76,7 +81,10 @@ impl Watcher {
                 return Ok(self.objects);
             }
             if end.is_some() && Instant::now() > *deadline.get_or_insert(Instant::now() + HEALING) {
-                return Err(format!("a watch came to revision {} only, and the last write is {end:?}", self.position));
+                return Err(format!(
+                    "a watch came to revision {} only, and the last write is {end:?}",
+                    self.position
+                ));
             }
             tokio::time::sleep(AGAIN).await;
         }
@@ -87,14 +95,22 @@ impl Watcher {
     async fn list(&mut self) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         let answer = shared.server(&mut self.rng).get(&collection()).await;
-        let Some(answer) = answer.ok().filter(|answer| answer.code == 200) else { return Ok(()) };
-        let list: Value = serde_json::from_str(&answer.text).map_err(|error| format!("a list is no JSON: {error}"))?;
+        let Some(answer) = answer.ok().filter(|answer| answer.code == 200) else {
+            return Ok(());
+        };
+        let list: Value = serde_json::from_str(&answer.text)
+            .map_err(|error| format!("a list is no JSON: {error}"))?;
         let revision = revision(&list).ok_or("a list has no revision")?;
         if revision < self.position {
-            return Err(format!("a list is of revision {revision}, after a watch had told of {}", self.position));
+            return Err(format!(
+                "a list is of revision {revision}, after a watch had told of {}",
+                self.position
+            ));
         }
         let items = list["items"].as_array().into_iter().flatten();
-        self.objects = items.filter_map(|item| Some((name(item)?, self::revision(item)?))).collect();
+        self.objects = items
+            .filter_map(|item| Some((name(item)?, self::revision(item)?)))
+            .collect();
         self.begin = revision;
         self.position = revision;
         self.heard = Instant::now();
@@ -104,7 +120,10 @@ impl Watcher {
     }
 
     /// Goes on through any member until that ends.
-    async fn watch(&mut self, last: &mut tokio::sync::watch::Receiver<Option<u64>>) -> Result<(), String> {
+    async fn watch(
+        &mut self,
+        last: &mut tokio::sync::watch::Receiver<Option<u64>>,
+    ) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         let seconds = self.rng.u64(5..=SECONDS_MAX);
         let path = format!(
@@ -113,7 +132,9 @@ impl Watcher {
             self.position
         );
         let server = shared.server(&mut self.rng);
-        let Ok(response) = server.stream(&path).await else { return Ok(()) };
+        let Ok(response) = server.stream(&path).await else {
+            return Ok(());
+        };
         if response.status() == 410 {
             return self.forgotten(&server.address);
         }
@@ -129,13 +150,16 @@ impl Watcher {
                 // The last write may have been told of already.
                 _ = last.changed() => return Ok(()),
             };
-            let Ok(Some(Ok(frame))) = frame else { return Ok(()) };
+            let Ok(Some(Ok(frame))) = frame else {
+                return Ok(());
+            };
             if let Some(data) = frame.data_ref() {
                 text.extend_from_slice(data);
             }
             while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = text.drain(..=end).collect();
-                let event = serde_json::from_slice(&line).map_err(|error| format!("an event is no JSON: {error}"))?;
+                let event = serde_json::from_slice(&line)
+                    .map_err(|error| format!("an event is no JSON: {error}"))?;
                 self.take_written(&server.address)?;
                 if !self.take(&event, &server.address)? {
                     return Ok(());
@@ -153,7 +177,9 @@ impl Watcher {
         if self.heard.elapsed() < KEPT {
             let position = self.position;
             let ago = self.heard.elapsed();
-            return Err(format!("{address} has forgotten what came behind revision {position}, told {ago:?} ago"));
+            return Err(format!(
+                "{address} has forgotten what came behind revision {position}, told {ago:?} ago"
+            ));
         }
         self.shared.count("watches that had to list anew");
         self.begin = 0;
@@ -170,11 +196,15 @@ impl Watcher {
             }
             return Ok(false);
         }
-        let revision = revision(object).ok_or_else(|| format!("an event has no revision: {event}"))?;
+        let revision =
+            revision(object).ok_or_else(|| format!("an event has no revision: {event}"))?;
         let position = self.position;
         let is_bookmark = kind == "BOOKMARK";
         if revision < position || (revision == position && !is_bookmark) {
-            return Err(format!("{address} told of revision {revision} after {position}: {kind} {:?}", name(object)));
+            return Err(format!(
+                "{address} told of revision {revision} after {position}: {kind} {:?}",
+                name(object)
+            ));
         }
         if !is_bookmark {
             self.shared.count("events of watches");
@@ -199,9 +229,9 @@ impl Watcher {
         self.position = revision;
         self.heard = Instant::now();
         match self.due.first() {
-            Some(missed) if *missed <= revision => {
-                Err(format!("{address} told of revision {revision} and not of {missed} before, behind {position}"))
-            }
+            Some(missed) if *missed <= revision => Err(format!(
+                "{address} told of revision {revision} and not of {missed} before, behind {position}"
+            )),
             _ => Ok(true),
         }
     }
@@ -209,7 +239,8 @@ impl Watcher {
     /// Checks the newly acknowledged writes.
     fn take_written(&mut self, address: &str) -> Result<(), String> {
         while let Ok(revision) = self.written.try_recv() {
-            let may_be_forgotten = self.told.len() >= REMEMBERED && self.told.first() > Some(&revision);
+            let may_be_forgotten =
+                self.told.len() >= REMEMBERED && self.told.first() > Some(&revision);
             if revision > self.position {
                 self.due.insert(revision);
             } else if revision > self.begin && !self.told.contains(&revision) && !may_be_forgotten {

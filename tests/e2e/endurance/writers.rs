@@ -1,7 +1,8 @@
 //! Clients that create, change and delete, and keep account of acknowledged writes.
 //!
-//! Each object belongs to one client, and each write names the revision that it changes. So an unanswered write is resolved once a later one is
-//! acknowledged. At any moment only a few states of an object are possible.
+//! Each object belongs to one client, and each write names the revision that it changes. So an
+//! unanswered write is resolved once a later one is acknowledged. At any moment only a few states
+//! of an object are possible.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,11 +24,13 @@ const LENGTH_MAX: usize = 8 << 10;
 const LARGE: (u32, usize) = (200, 200 << 10);
 /// One in this many writes is a deletion.
 const DELETIONS: u32 = 20;
-/// How long an unanswered creation may stay in flight. A member sleeps 60 s, proposals wait 30 s, and forwarding adds 10 s.
+/// How long an unanswered creation may stay in flight. A member sleeps 60 s, proposals wait 30 s,
+/// and forwarding adds 10 s.
 const UNDER_WAY: Duration = Duration::from_mins(2);
 /// How long it may take until writes are acknowledged again when nothing fails any more.
 const HEALING: Duration = Duration::from_mins(2);
-/// The content type of an apply. It may create a missing object, so a late one must not follow a deletion.
+/// The content type of an apply. It may create a missing object, so a late one must not follow a
+/// deletion.
 const APPLY: &str = "application/apply-patch+yaml";
 /// The pause before an unanswered question is asked again.
 const AGAIN: Duration = Duration::from_millis(100);
@@ -85,11 +88,19 @@ pub(super) fn read(object: &Value) -> Option<Written> {
 
 fn read_answer(answer: &Answer) -> Result<Written, String> {
     let object = serde_json::from_str(&answer.text).ok();
-    object.as_ref().and_then(read).ok_or_else(|| format!("an answer is no object of the clients: {answer:?}"))
+    object
+        .as_ref()
+        .and_then(read)
+        .ok_or_else(|| format!("an answer is no object of the clients: {answer:?}"))
 }
 
 impl Writer {
-    pub(super) fn new(shared: Arc<Shared>, seed: u64, id: u64, watchers: Vec<UnboundedSender<u64>>) -> Self {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        seed: u64,
+        id: u64,
+        watchers: Vec<UnboundedSender<u64>>,
+    ) -> Self {
         let mut writer = Self {
             shared,
             rng: Rng::with_seed(seed),
@@ -107,11 +118,20 @@ impl Writer {
     fn item(&mut self) -> Item {
         self.names += 1;
         let name = format!("{}-{}", self.name, self.names);
-        Item { name, written: None, open: Vec::new(), kept_until: Instant::now() }
+        Item {
+            name,
+            written: None,
+            open: Vec::new(),
+            kept_until: Instant::now(),
+        }
     }
 
-    /// Writes until the load ends, then finds out the state of each object, and returns those that are there.
-    pub(super) async fn run(mut self, pause: Duration) -> Result<BTreeMap<String, Written>, String> {
+    /// Writes until the load ends, then finds out the state of each object, and returns those that
+    /// are there.
+    pub(super) async fn run(
+        mut self,
+        pause: Duration,
+    ) -> Result<BTreeMap<String, Written>, String> {
         while self.shared.phase() == Phase::Load {
             let index = self.rng.usize(..self.items.len());
             self.write(index).await?;
@@ -123,13 +143,19 @@ impl Writer {
             while self.shared.phase() == Phase::Resolve && !self.items[index].open.is_empty() {
                 if Instant::now() > deadline {
                     let name = &self.items[index].name;
-                    return Err(format!("no write of {name} was acknowledged within {HEALING:?} of the last failure"));
+                    return Err(format!(
+                        "no write of {name} was acknowledged within {HEALING:?} of the last failure"
+                    ));
                 }
                 self.write(index).await?;
                 tokio::time::sleep(AGAIN).await;
             }
         }
-        Ok(self.items.into_iter().filter_map(|item| Some((item.name, item.written?))).collect())
+        Ok(self
+            .items
+            .into_iter()
+            .filter_map(|item| Some((item.name, item.written?)))
+            .collect())
     }
 
     async fn write(&mut self, index: usize) -> Result<(), String> {
@@ -147,14 +173,18 @@ impl Writer {
                 let name = &self.items[index].name;
                 let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name},
                     "data": {"count": self.count.to_string(), "text": text}});
-                let answer = server.ask("POST", &collection(), JSON, object.to_string().into_bytes()).await;
+                let answer = server
+                    .ask("POST", &collection(), JSON, object.to_string().into_bytes())
+                    .await;
                 self.take(index, Open::Put(self.count), answer)
             }
             Some(written) if may_go && self.rng.u32(..DELETIONS) == 0 => {
                 let options = json!({"apiVersion": "v1", "kind": "DeleteOptions",
                     "preconditions": {"resourceVersion": written.revision.to_string()}});
                 let path = format!("{}/{}", collection(), item.name);
-                let answer = server.ask("DELETE", &path, JSON, options.to_string().into_bytes()).await;
+                let answer = server
+                    .ask("DELETE", &path, JSON, options.to_string().into_bytes())
+                    .await;
                 self.take(index, Open::Deletion, answer)
             }
             Some(written) => {
@@ -165,7 +195,12 @@ impl Writer {
     }
 
     /// Changes an object in one of the ways that there are.
-    async fn change(&mut self, server: &Server, index: usize, revision: u64) -> Result<Answer, String> {
+    async fn change(
+        &mut self,
+        server: &Server,
+        index: usize,
+        revision: u64,
+    ) -> Result<Answer, String> {
         let text = self.text();
         let item = &self.items[index];
         let path = format!("{}/{}", collection(), item.name);
@@ -179,11 +214,18 @@ impl Writer {
         let (method, path, kind, body) = match self.rng.u8(..5) {
             0 => ("PUT", path, JSON, change),
             1 => ("PATCH", path, "application/merge-patch+json", change),
-            2 => ("PATCH", path, "application/strategic-merge-patch+json", change),
+            2 => (
+                "PATCH",
+                path,
+                "application/strategic-merge-patch+json",
+                change,
+            ),
             3 if !item.open.contains(&Open::Deletion) => ("PATCH", applied, APPLY, change),
             _ => ("PATCH", path, "application/json-patch+json", operations),
         };
-        let answer = server.ask(method, &path, kind, body.to_string().into_bytes()).await;
+        let answer = server
+            .ask(method, &path, kind, body.to_string().into_bytes())
+            .await;
         let may_come_late = match &answer {
             Ok(answer) => answer.code >= 500,
             Err(why) => !why.contains("ConnectionRefused"),
@@ -196,12 +238,21 @@ impl Writer {
 
     fn text(&mut self) -> String {
         let (one_of, large) = LARGE;
-        let length = if self.rng.u32(..one_of) == 0 { large } else { self.rng.usize(..LENGTH_MAX) };
+        let length = if self.rng.u32(..one_of) == 0 {
+            large
+        } else {
+            self.rng.usize(..LENGTH_MAX)
+        };
         self.rng.alphanumeric().to_string().repeat(length)
     }
 
     /// Takes the answer to a write, or that there was none.
-    fn take(&mut self, index: usize, sent: Open, answer: Result<Answer, String>) -> Result<(), String> {
+    fn take(
+        &mut self,
+        index: usize,
+        sent: Open,
+        answer: Result<Answer, String>,
+    ) -> Result<(), String> {
         let item = &mut self.items[index];
         match answer {
             Ok(answer) if matches!(answer.code, 200 | 201) => match sent {
@@ -248,7 +299,12 @@ impl Writer {
         let server = shared.server(&mut self.rng);
         let item = &self.items[index];
         let answer = server.get(&format!("{}/{}", collection(), item.name)).await;
-        let Item { name, written, open, .. } = item;
+        let Item {
+            name,
+            written,
+            open,
+            ..
+        } = item;
         match answer {
             Ok(answer) if answer.code == 200 => {
                 let found = read_answer(&answer)?;
@@ -269,7 +325,9 @@ impl Writer {
                     self.items[index] = self.item();
                 } else if let Some(written) = written {
                     let address = &server.address;
-                    return Err(format!("{address} has no {name}, which was acknowledged as {written:?}"));
+                    return Err(format!(
+                        "{address} has no {name}, which was acknowledged as {written:?}"
+                    ));
                 }
                 Ok(true)
             }

@@ -1,13 +1,16 @@
-//! An address for each cluster: the loopback network has 16 million of them, so that no two tests want the same port.
+//! An address for each cluster: the loopback network has 16 million of them, so that no two tests
+//! want the same port.
 
 use std::net::{Ipv4Addr, TcpListener};
 
-/// The port that tells other tests that an address is taken: below those that systems give away, and no node port.
+/// The port that tells other tests that an address is taken: below those that systems give away,
+/// and no node port.
 const CLAIM: u16 = 29_999;
 /// How many addresses are tried.
 const TRIES: usize = 100;
 
-/// An address of this machine that no other test has, as long as this value lives. All its ports are free.
+/// An address of this machine that no other test has, as long as this value lives. All its ports
+/// are free.
 #[derive(Debug)]
 pub(crate) struct Address {
     pub(crate) ip: Ipv4Addr,
@@ -18,14 +21,27 @@ impl Address {
     #[track_caller]
     pub(crate) fn claim() -> Self {
         if !is_own_possible() {
-            return Self { ip: Ipv4Addr::LOCALHOST, _claim: None };
+            return Self {
+                ip: Ipv4Addr::LOCALHOST,
+                _claim: None,
+            };
         }
         let mut last = None;
         for _ in 0..TRIES {
             // 127.0.0.0/16 is left to the machine's own services.
-            let ip = Ipv4Addr::new(127, fastrand::u8(1..=254), fastrand::u8(..), fastrand::u8(1..=254));
+            let ip = Ipv4Addr::new(
+                127,
+                fastrand::u8(1..=254),
+                fastrand::u8(..),
+                fastrand::u8(1..=254),
+            );
             match TcpListener::bind((ip, CLAIM)) {
-                Ok(claim) => return Self { ip, _claim: Some(claim) },
+                Ok(claim) => {
+                    return Self {
+                        ip,
+                        _claim: Some(claim),
+                    };
+                }
                 Err(error) => last = Some(error),
             }
         }
@@ -40,7 +56,8 @@ impl Address {
     }
 }
 
-/// Whether programs can listen at any address of 127.0.0.0/8, as on Linux; elsewhere it is mostly 127.0.0.1 alone.
+/// Whether programs can listen at any address of 127.0.0.0/8, as on Linux; elsewhere it is mostly
+/// 127.0.0.1 alone.
 pub(crate) fn is_own_possible() -> bool {
     TcpListener::bind((Ipv4Addr::new(127, 1, 1, 1), 0)).is_ok()
 }

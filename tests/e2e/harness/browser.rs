@@ -29,18 +29,31 @@ pub(crate) struct Browser {
 impl Browser {
     pub(crate) fn start(home: &Path) -> Self {
         let mut command = Command::new("sh");
-        command.args(["-c", START]).env("HOME", home).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .args(["-c", START])
+            .env("HOME", home)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut process = command.spawn().expect("sh starts");
         let output = process.stdout.take().expect("it is piped");
         let (sender, messages) = channel();
         std::thread::spawn(move || {
-            let mut messages =
-                BufReader::new(output).split(0).map_while(|bytes| serde_json::from_slice(&bytes.ok()?).ok());
+            let mut messages = BufReader::new(output)
+                .split(0)
+                .map_while(|bytes| serde_json::from_slice(&bytes.ok()?).ok());
             messages.try_for_each(|message| sender.send(message))
         });
-        let mut browser = Self { process, messages, tab: None, exceptions: Vec::new() };
+        let mut browser = Self {
+            process,
+            messages,
+            tab: None,
+            exceptions: Vec::new(),
+        };
         let tab = browser.call("Target.createTarget", json!({"url": "about:blank"}));
-        let mut attached = browser.call("Target.attachToTarget", json!({"targetId": tab["targetId"], "flatten": true}));
+        let mut attached = browser.call(
+            "Target.attachToTarget",
+            json!({"targetId": tab["targetId"], "flatten": true}),
+        );
         browser.tab = Some(attached["sessionId"].take());
         browser.call("Runtime.enable", json!({}));
         browser
@@ -53,9 +66,14 @@ impl Browser {
             command["sessionId"] = tab.clone();
         }
         let input = self.process.stdin.as_mut().expect("it is piped");
-        input.write_all(format!("{command}\0").as_bytes()).expect("Chromium runs");
+        input
+            .write_all(format!("{command}\0").as_bytes())
+            .expect("Chromium runs");
         loop {
-            let message = self.messages.recv_timeout(ANSWER_WAIT).unwrap_or_else(|error| panic!("{command}: {error}"));
+            let message = self
+                .messages
+                .recv_timeout(ANSWER_WAIT)
+                .unwrap_or_else(|error| panic!("{command}: {error}"));
             if message["id"] == 1 {
                 return message.get("result").unwrap_or(&message).clone();
             } else if message["method"] == "Runtime.exceptionThrown" {
@@ -68,9 +86,13 @@ impl Browser {
         self.call("Page.navigate", json!({ "url": url }));
     }
 
-    /// The value of a script as text, or the description of its exception. The script may use `await`.
+    /// The value of a script as text, or the description of its exception. The script may use
+    /// `await`.
     pub(crate) fn run(&mut self, script: &str) -> String {
-        let result = &self.call("Runtime.evaluate", json!({"expression": script, "replMode": true}))["result"];
+        let result = &self.call(
+            "Runtime.evaluate",
+            json!({"expression": script, "replMode": true}),
+        )["result"];
         let text = result["value"].as_str().or(result["description"].as_str());
         text.map_or_else(|| result["value"].to_string(), str::to_owned)
     }
@@ -80,7 +102,11 @@ impl Browser {
     pub(crate) fn sees(&mut self, words: &str) {
         eventually(&format!("the page shows {words:?}"), || {
             let text = self.run("document.body.innerText");
-            if text.contains(words) { Ok(()) } else { Err((text, self.exceptions.clone())) }
+            if text.contains(words) {
+                Ok(())
+            } else {
+                Err((text, self.exceptions.clone()))
+            }
         });
     }
 

@@ -13,22 +13,34 @@ impl MemoryCgroup {
     /// A cgroup with a limit of this many bytes. `None` if this process cannot make one.
     pub(crate) fn new(bytes: u64) -> Option<Self> {
         let memberships = fs::read_to_string("/proc/self/cgroup").ok()?;
-        let (parent, limit) = match memberships.lines().find_map(|line| line.split_once(":memory:/")) {
-            Some((_, own)) => (Path::new("/sys/fs/cgroup/memory").join(own), "memory.limit_in_bytes"),
+        let (parent, limit) = match memberships
+            .lines()
+            .find_map(|line| line.split_once(":memory:/"))
+        {
+            Some((_, own)) => (
+                Path::new("/sys/fs/cgroup/memory").join(own),
+                "memory.limit_in_bytes",
+            ),
             // In version 2, a cgroup with processes cannot give its children a controller.
             None => ("/sys/fs/cgroup".into(), "memory.max"),
         };
         let cgroup = Self(parent.join(format!("coracle-test-{}", unique())));
         fs::create_dir(&cgroup.0).ok()?;
-        fs::OpenOptions::new().write(true).open(cgroup.0.join(limit)).ok()?;
+        fs::OpenOptions::new()
+            .write(true)
+            .open(cgroup.0.join(limit))
+            .ok()?;
         fs::write(cgroup.0.join(limit), bytes.to_string()).ok()?;
         Some(cgroup)
     }
 
-    /// A command that runs `program` inside, with its environment and the arguments that are added later.
+    /// A command that runs `program` inside, with its environment and the arguments that are added
+    /// later.
     pub(crate) fn around(&self, program: &Command) -> Command {
         let mut command = Command::new("sh");
-        command.args(["-c", r#"echo $$ >"$0" && exec "$@""#]).arg(self.0.join("cgroup.procs"));
+        command
+            .args(["-c", r#"echo $$ >"$0" && exec "$@""#])
+            .arg(self.0.join("cgroup.procs"));
         command.arg(program.get_program());
         for (name, value) in program.get_envs() {
             match value {

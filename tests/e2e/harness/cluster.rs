@@ -1,4 +1,5 @@
-//! A cluster in a process of its own, for tests of the program: its output, its exit, and its leftovers.
+//! A cluster in a process of its own, for tests of the program: its output, its exit, and its
+//! leftovers.
 
 use std::fs::{
     File, {self},
@@ -61,7 +62,12 @@ impl Cluster {
     /// A place for a cluster's or a member's files; its process is started by the test.
     #[track_caller]
     pub(crate) fn elsewhere() -> Self {
-        Self { user: User::new(), address: Address::claim(), process: None, memory: false }
+        Self {
+            user: User::new(),
+            address: Address::claim(),
+            process: None,
+            memory: false,
+        }
     }
 
     /// The same place for a cluster that keeps nothing.
@@ -76,19 +82,25 @@ impl Cluster {
         let mut member = Self::elsewhere();
         let address = self.address();
         let listen = member.address.any_port();
-        let all = [&["join", &address, "--token", token, "--listen", &listen], arguments].concat();
+        let all = [
+            &["join", &address, "--token", token, "--listen", &listen],
+            arguments,
+        ]
+        .concat();
         member.run_program(program(member.directory()), &all);
         member
     }
 
-    /// Starts the process (again), at the address that it had last unless the arguments name one, and waits until it says that all is up.
+    /// Starts the process (again), at the address that it had last unless the arguments name one,
+    /// and waits until it says that all is up.
     #[track_caller]
     pub(crate) fn start(&mut self, arguments: &[&str]) {
         let program = program(self.directory());
         self.run_program(program, &[&["up"], arguments].concat());
     }
 
-    /// Starts a program with these arguments and this cluster's files, and waits until it says that all is up.
+    /// Starts a program with these arguments and this cluster's files, and waits until it says that
+    /// all is up.
     #[track_caller]
     pub(crate) fn run_program(&mut self, program: Command, arguments: &[&str]) {
         self.begin(program, arguments);
@@ -104,7 +116,9 @@ impl Cluster {
         if matches!(arguments.first(), Some(&("up" | "join"))) && !arguments.contains(&"--docker") {
             command.args(["--docker", "off"]);
         }
-        if matches!(arguments.first(), Some(&("up" | "join"))) && !arguments.contains(&"--host-network") {
+        if matches!(arguments.first(), Some(&("up" | "join")))
+            && !arguments.contains(&"--host-network")
+        {
             command.args(["--host-network", "off"]);
         }
         command.arg("--kubeconfig").arg(self.kubeconfig());
@@ -113,8 +127,12 @@ impl Cluster {
         } else {
             command.arg("--data-dir").arg(self.data_dir());
         }
-        let file = |name: &str| File::create(self.path(name)).expect("a file for the output is made");
-        command.stdin(Stdio::null()).stdout(file("stdout")).stderr(file("stderr"));
+        let file =
+            |name: &str| File::create(self.path(name)).expect("a file for the output is made");
+        command
+            .stdin(Stdio::null())
+            .stdout(file("stdout"))
+            .stderr(file("stderr"));
         self.process = Some(command.spawn().expect("the program starts"));
         self.user.forget();
     }
@@ -128,13 +146,19 @@ impl Cluster {
             if let Some(status) = ended {
                 panic!("the cluster stopped at once ({status}):\n{}", self.output());
             }
-            if self.output().contains("Press Ctrl-C to stop.") { Ok(()) } else { Err(self.output()) }
+            if self.output().contains("Press Ctrl-C to stop.") {
+                Ok(())
+            } else {
+                Err(self.output())
+            }
         });
     }
 
     /// The process's output so far, standard output first.
     pub(crate) fn output(&self) -> String {
-        ["stdout", "stderr"].map(|name| fs::read_to_string(self.path(name)).unwrap_or_default()).concat()
+        ["stdout", "stderr"]
+            .map(|name| fs::read_to_string(self.path(name)).unwrap_or_default())
+            .concat()
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {
@@ -154,7 +178,9 @@ impl Cluster {
     /// Bytes of the process that are in memory, where the system says so.
     pub(crate) fn resident_memory(&self) -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))?;
         let kibibytes: u64 = line.trim().trim_end_matches(" kB").parse().ok()?;
         Some(kibibytes << 10)
     }
@@ -169,7 +195,10 @@ impl Cluster {
     /// Sends the process a signal that does not end it (`STOP`, `CONT`).
     #[track_caller]
     pub(crate) fn tell(&self, signal: &str) {
-        let sent = Command::new("kill").arg(format!("-{signal}")).arg(self.pid().to_string()).status();
+        let sent = Command::new("kill")
+            .arg(format!("-{signal}"))
+            .arg(self.pid().to_string())
+            .status();
         assert!(sent.expect("there is a program `kill`").success());
     }
 
@@ -178,13 +207,19 @@ impl Cluster {
     pub(crate) fn ended(&mut self) -> ExitStatus {
         // A process that does not end is still ours to stop.
         assert!(self.process.is_some(), "the cluster runs");
-        eventually("the process has ended", || self.has_ended().ok_or("it still runs"))
+        eventually("the process has ended", || {
+            self.has_ended().ok_or("it still runs")
+        })
     }
 
     /// How the process ended, once it has; then it can be started again.
     #[track_caller]
     pub(crate) fn has_ended(&mut self) -> Option<ExitStatus> {
-        let status = self.process.as_mut()?.try_wait().expect("a child can be waited for")?;
+        let status = self
+            .process
+            .as_mut()?
+            .try_wait()
+            .expect("a child can be waited for")?;
         self.process = None;
         Some(status)
     }
@@ -203,7 +238,11 @@ impl Drop for Cluster {
         self.kill();
         if std::thread::panicking() {
             use std::io::Write as _;
-            let _ = writeln!(std::io::stderr(), "the cluster's output:\n{}", self.output());
+            let _ = writeln!(
+                std::io::stderr(),
+                "the cluster's output:\n{}",
+                self.output()
+            );
         }
     }
 }

@@ -14,8 +14,8 @@ pub(crate) const IMAGE: &str = "coracle.test/busybox:1";
 const BUSYBOX: [&str; 3] = ["/bin/busybox", "/usr/bin/busybox", "/usr/local/bin/busybox"];
 /// The applets that tests use.
 const APPLETS: [&str; 16] = [
-    "sh", "sleep", "echo", "cat", "ls", "httpd", "tail", "id", "hostname", "wget", "kill", "nslookup", "ps", "touch",
-    "mkdir", "test",
+    "sh", "sleep", "echo", "cat", "ls", "httpd", "tail", "id", "hostname", "wget", "kill",
+    "nslookup", "ps", "touch", "mkdir", "test",
 ];
 
 /// The Engine, for the nodes of one test; their leftovers are removed with it.
@@ -39,7 +39,10 @@ impl Docker {
     /// An Engine for a node of this test alone.
     #[track_caller]
     pub(crate) fn at(host: &str) -> Self {
-        let docker = Self { node: format!("docker-{}", unique()), host: host.to_owned() };
+        let docker = Self {
+            node: format!("docker-{}", unique()),
+            host: host.to_owned(),
+        };
         docker.image(IMAGE, "exec sleep 1000000");
         docker
     }
@@ -63,27 +66,41 @@ impl Docker {
         import(&self.host, name, "exit 0", Some(Path::new(program)));
     }
 
-    /// Makes an image of a program of this machine, with the libraries that it needs, and a variable.
+    /// Makes an image of a program of this machine, with the libraries that it needs, and a
+    /// variable.
     #[track_caller]
     pub(crate) fn program(&self, name: &str, program: &str, variable: &str) {
         let folder = tempfile::tempdir().expect("there is room for a temporary directory");
         let copy = |from: &Path, to: &str| {
             let to = folder.path().join(to.trim_start_matches('/'));
-            std::fs::create_dir_all(to.parent().expect("it is in a folder")).expect("a folder is made");
+            std::fs::create_dir_all(to.parent().expect("it is in a folder"))
+                .expect("a folder is made");
             std::fs::copy(from, to).expect("a file is copied");
         };
         copy(Path::new(program), "/bin/program");
-        let needed = Command::new("ldd").arg(program).output().expect("there is a program `ldd`");
+        let needed = Command::new("ldd")
+            .arg(program)
+            .output()
+            .expect("there is a program `ldd`");
         let needed = String::from_utf8_lossy(&needed.stdout).into_owned();
         // Where each is: a program finds it by the same path in the container.
-        for library in needed.split_whitespace().filter(|word| word.starts_with('/')) {
+        for library in needed
+            .split_whitespace()
+            .filter(|word| word.starts_with('/'))
+        {
             copy(Path::new(library), library);
         }
         std::fs::create_dir_all(folder.path().join("etc")).expect("a folder is made");
-        pack(&self.host, folder.path(), name, &["CMD [\"/bin/program\"]", &format!("ENV {variable}")]);
+        pack(
+            &self.host,
+            folder.path(),
+            name,
+            &["CMD [\"/bin/program\"]", &format!("ENV {variable}")],
+        );
     }
 
-    /// Makes an image of the tests' file system that runs a script, unless there is one of this name.
+    /// Makes an image of the tests' file system that runs a script, unless there is one of this
+    /// name.
     #[track_caller]
     pub(crate) fn image(&self, name: &str, script: &str) {
         // Another test may want the same one now.
@@ -93,7 +110,8 @@ impl Docker {
         }
     }
 
-    /// Makes an image of the machine's PostgreSQL, as Debian lays it out, unless there is one of this name. Its data is in `/data`.
+    /// Makes an image of the machine's PostgreSQL, as Debian lays it out, unless there is one of
+    /// this name. Its data is in `/data`.
     #[track_caller]
     pub(crate) fn postgresql(&self, name: &str) {
         if self.run(&["image", "inspect", name]).code == Some(0) {
@@ -109,10 +127,19 @@ impl Docker {
             echo 'postgres:x:999:999::/:/bin/sh' > etc/passwd
         "#;
         let mut command = Command::new("sh");
-        command.args(["-ec", script, "sh"]).arg(folder.path()).args(busybox());
+        command
+            .args(["-ec", script, "sh"])
+            .arg(folder.path())
+            .args(busybox());
         finish(command).ok();
-        let start = r#"CMD ["/bin/sh", "-c", "[ -d $PGDATA ] || initdb --no-sync; exec postgres -k ''"]"#;
-        pack(&self.host, folder.path(), name, &[start, "USER 999", "ENV PATH=/postgresql PGDATA=/data/db"]);
+        let start =
+            r#"CMD ["/bin/sh", "-c", "[ -d $PGDATA ] || initdb --no-sync; exec postgres -k ''"]"#;
+        pack(
+            &self.host,
+            folder.path(),
+            name,
+            &[start, "USER 999", "ENV PATH=/postgresql PGDATA=/data/db"],
+        );
     }
 
     /// Runs the Docker client.
@@ -122,7 +149,8 @@ impl Docker {
         finish(command)
     }
 
-    /// The ids of the node's containers, sandboxes among them, of which each has this label, too (`coracle.dev/...=...`, or none).
+    /// The ids of the node's containers, sandboxes among them, of which each has this label, too
+    /// (`coracle.dev/...=...`, or none).
     #[track_caller]
     pub(crate) fn containers(&self, label: &str) -> Vec<String> {
         let node = format!("label=coracle.dev/node={}", self.node);
@@ -131,7 +159,11 @@ impl Docker {
         if label != "label=" {
             arguments.extend(["--filter", &label]);
         }
-        self.run(&arguments).ok().lines().map(str::to_owned).collect()
+        self.run(&arguments)
+            .ok()
+            .lines()
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Everything that the Engine has of the node.
@@ -140,7 +172,12 @@ impl Docker {
         let node = format!("label=coracle.dev/node={}", self.node);
         let mut found = self.containers("");
         for kind in ["network", "volume"] {
-            found.extend(self.run(&[kind, "ls", "-q", "--filter", &node]).ok().lines().map(str::to_owned));
+            found.extend(
+                self.run(&[kind, "ls", "-q", "--filter", &node])
+                    .ok()
+                    .lines()
+                    .map(str::to_owned),
+            );
         }
         found
     }
@@ -152,11 +189,28 @@ impl Docker {
         let node = format!("label=coracle.dev/node={}", self.node);
         let event = format!("event={kind}");
         // From now on, though the client has yet to start.
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970");
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .expect("it is later than 1970");
         let since = format!("{:.3}", now.as_secs_f64());
         let listener = Command::new("docker")
-            .args(["-H", &self.host, "events", "--since", &since, "--filter", "type=container"])
-            .args(["--filter", &node, "--filter", &event, "--format", "{{.Actor.Attributes.name}}"])
+            .args([
+                "-H",
+                &self.host,
+                "events",
+                "--since",
+                &since,
+                "--filter",
+                "type=container",
+            ])
+            .args([
+                "--filter",
+                &node,
+                "--filter",
+                &event,
+                "--format",
+                "{{.Actor.Attributes.name}}",
+            ])
             .stdout(heard.reopen().expect("the file is there"))
             .spawn()
             .expect("there is a program `docker`");
@@ -166,7 +220,10 @@ impl Docker {
     /// A field of `docker inspect`, by a Go template.
     #[track_caller]
     pub(crate) fn inspect(&self, container: &str, template: &str) -> String {
-        self.run(&["inspect", "--format", template, container]).ok().trim().to_owned()
+        self.run(&["inspect", "--format", template, container])
+            .ok()
+            .trim()
+            .to_owned()
     }
 }
 
@@ -212,14 +269,23 @@ fn import(engine: &str, name: &str, script: &str, program: Option<&Path>) {
     for made in ["bin", "tmp", "etc"] {
         std::fs::create_dir(folder.path().join(made)).expect("a folder is made");
     }
-    std::fs::copy(busybox().expect("it was looked for"), bin.join("busybox")).expect("the program is copied");
+    std::fs::copy(busybox().expect("it was looked for"), bin.join("busybox"))
+        .expect("the program is copied");
     for applet in APPLETS {
         std::os::unix::fs::symlink("busybox", bin.join(applet)).expect("a link is made");
     }
     if let Some(program) = program {
         add(folder.path(), program);
     }
-    pack(engine, folder.path(), name, &[&format!("CMD [\"/bin/sh\", \"-c\", \"{script}\"]"), "ENV PATH=/bin"]);
+    pack(
+        engine,
+        folder.path(),
+        name,
+        &[
+            &format!("CMD [\"/bin/sh\", \"-c\", \"{script}\"]"),
+            "ENV PATH=/bin",
+        ],
+    );
 }
 
 /// Has a folder taken in as the file system of an image.
@@ -238,18 +304,28 @@ fn pack(engine: &str, folder: &Path, name: &str, changes: &[&str]) {
         .stdin(archive)
         .stdout(Stdio::null())
         .status();
-    assert!(imported.is_ok_and(|status| status.success()), "the image of the tests is imported");
-    assert!(tar.wait().is_ok_and(|status| status.success()), "the image of the tests is packed");
+    assert!(
+        imported.is_ok_and(|status| status.success()),
+        "the image of the tests is imported"
+    );
+    assert!(
+        tar.wait().is_ok_and(|status| status.success()),
+        "the image of the tests is packed"
+    );
 }
 
-/// Adds a program with its libraries to a file system, away from where busybox would find them: it is linked with others.
+/// Adds a program with its libraries to a file system, away from where busybox would find them: it
+/// is linked with others.
 #[track_caller]
 fn add(root: &Path, program: &Path) {
     use std::os::unix::fs::PermissionsExt as _;
 
     let opt = root.join("opt");
     std::fs::create_dir(&opt).expect("a folder is made");
-    let name = program.file_name().expect("it has a name").to_string_lossy();
+    let name = program
+        .file_name()
+        .expect("it has a name")
+        .to_string_lossy();
     std::fs::copy(program, opt.join(&*name)).expect("the program is copied");
     let mut loader = String::new();
     for library in libraries(program) {
@@ -271,7 +347,11 @@ fn libraries(program: &Path) -> Vec<String> {
     let mut command = Command::new("ldd");
     command.arg(program);
     let printed = finish(command).ok();
-    let path = |line: &str| line.split_whitespace().find(|word| word.starts_with('/')).map(str::to_owned);
+    let path = |line: &str| {
+        line.split_whitespace()
+            .find(|word| word.starts_with('/'))
+            .map(str::to_owned)
+    };
     printed.lines().filter_map(path).collect()
 }
 
@@ -285,7 +365,11 @@ pub(crate) struct Events {
 impl Events {
     /// The containers that it happened to until now, by name.
     pub(crate) fn so_far(&self) -> Vec<String> {
-        std::fs::read_to_string(self.heard.path()).expect("the file is there").lines().map(str::to_owned).collect()
+        std::fs::read_to_string(self.heard.path())
+            .expect("the file is there")
+            .lines()
+            .map(str::to_owned)
+            .collect()
     }
 }
 

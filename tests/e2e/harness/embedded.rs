@@ -1,5 +1,5 @@
-//! A cluster in the tests' own process, with a socket for kubectl. It is for tests that ask the API, and do nothing to the program
-//! around it.
+//! A cluster in the tests' own process, with a socket for kubectl. It is for tests that ask the
+//! API, and do nothing to the program around it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Deref;
@@ -58,11 +58,21 @@ impl Embedded {
             builder = builder.image(*name, *bytes);
         }
         let name = format!("{}{}", panics::CLUSTER, unique());
-        let runtime = Builder::new_multi_thread().worker_threads(2).thread_name(name).enable_all().build();
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(2)
+            .thread_name(name)
+            .enable_all()
+            .build();
         let runtime = runtime.expect("a runtime starts");
-        let cluster = runtime.block_on(set(builder, address.ip).start()).expect("the cluster starts");
+        let cluster = runtime
+            .block_on(set(builder, address.ip).start())
+            .expect("the cluster starts");
         user.write("kubeconfig", &kubeconfig(&cluster));
-        Self { user, address, running: Some((cluster, runtime)) }
+        Self {
+            user,
+            address,
+            running: Some((cluster, runtime)),
+        }
     }
 
     /// The address that the cluster listens at, and opens node ports at: no other test has it.
@@ -72,7 +82,10 @@ impl Embedded {
 
     /// The cluster itself.
     pub(crate) fn cluster(&self) -> &coracle::Cluster {
-        let (cluster, _) = self.running.as_ref().expect("it runs as long as this value lives");
+        let (cluster, _) = self
+            .running
+            .as_ref()
+            .expect("it runs as long as this value lives");
         cluster
     }
 }

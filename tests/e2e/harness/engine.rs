@@ -1,4 +1,5 @@
-//! Private Docker Engines. A test can restart its own and count its objects without affecting other tests.
+//! Private Docker Engines. A test can restart its own and count its objects without affecting other
+//! tests.
 
 use std::process::{Child, Command, Stdio};
 
@@ -6,7 +7,8 @@ use super::docker::HOST;
 use super::eventually;
 use super::kubectl::finish;
 
-/// A Docker Engine of the test's own, apart from the machine's in all it has; it ends with the value.
+/// A Docker Engine of the test's own, apart from the machine's in all it has; it ends with the
+/// value.
 pub(crate) struct Engine {
     folder: tempfile::TempDir,
     namespace: Option<String>,
@@ -19,7 +21,11 @@ impl Engine {
     pub(crate) fn new(namespace: Option<&str>) -> Self {
         let folder = tempfile::tempdir().expect("there is room for a temporary directory");
         std::fs::write(folder.path().join("daemon.json"), "{}").expect("a file is written");
-        let mut engine = Self { folder, namespace: namespace.map(str::to_owned), process: None };
+        let mut engine = Self {
+            folder,
+            namespace: namespace.map(str::to_owned),
+            process: None,
+        };
         engine.start();
         engine
     }
@@ -40,11 +46,16 @@ impl Engine {
     /// Starts it (again), and waits until it answers.
     #[track_caller]
     pub(crate) fn start(&mut self) {
-        let driver = finish(command("docker", &["-H", HOST, "info", "--format", "{{.Driver}}"])).ok();
+        let driver = finish(command(
+            "docker",
+            &["-H", HOST, "info", "--format", "{{.Driver}}"],
+        ))
+        .ok();
         let mut dockerd = match &self.namespace {
             // Not `ip netns exec`: that hides the control groups.
             Some(name) => command("nsenter", &[&format!("--net=/run/netns/{name}"), "dockerd"]),
-            // Not this machine's: an Engine without a bridge of its own removes the one that it finds.
+            // Not this machine's: an Engine without a bridge of its own removes the one that it
+            // finds.
             None => command("unshare", &["--net", "dockerd"]),
         };
         for (option, value) in [
@@ -61,25 +72,44 @@ impl Engine {
         }
         let log = std::fs::File::create(self.path("log")).expect("a file for the log is made");
         let errors = log.try_clone().expect("a file can be shared");
-        self.process = Some(dockerd.stdin(Stdio::null()).stdout(log).stderr(errors).spawn().expect("it starts"));
+        self.process = Some(
+            dockerd
+                .stdin(Stdio::null())
+                .stdout(log)
+                .stderr(errors)
+                .spawn()
+                .expect("it starts"),
+        );
         eventually("the test's own Engine answers", || {
-            if self.answers() { Ok(()) } else { Err(std::fs::read_to_string(self.path("log")).unwrap_or_default()) }
+            if self.answers() {
+                Ok(())
+            } else {
+                Err(std::fs::read_to_string(self.path("log")).unwrap_or_default())
+            }
         });
     }
 
-    /// Ends it with this signal and waits until it has ended: `TERM` ends its containers, too, `KILL` leaves them running.
+    /// Ends it with this signal and waits until it has ended: `TERM` ends its containers, too,
+    /// `KILL` leaves them running.
     #[track_caller]
     pub(crate) fn stop(&mut self, signal: &str) {
         let mut process = self.process.take().expect("it runs");
-        finish(command("kill", &[&format!("-{signal}"), &process.id().to_string()])).ok();
-        eventually("the test's own Engine has ended", || match process.try_wait() {
-            Ok(Some(_)) => Ok(()),
-            other => Err(other),
+        finish(command(
+            "kill",
+            &[&format!("-{signal}"), &process.id().to_string()],
+        ))
+        .ok();
+        eventually("the test's own Engine has ended", || {
+            match process.try_wait() {
+                Ok(Some(_)) => Ok(()),
+                other => Err(other),
+            }
         });
         self.end_containerd();
     }
 
-    /// A killed Engine leaves its containerd, or the file that says that it is there, which the next would wait for.
+    /// A killed Engine leaves its containerd, or the file that says that it is there, which the
+    /// next would wait for.
     fn end_containerd(&self) {
         let file = self.path("exec/containerd/containerd.pid");
         if let Ok(pid) = std::fs::read_to_string(&file) {
@@ -101,7 +131,11 @@ impl Drop for Engine {
         self.end_containerd();
         let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
         let own = self.folder.path().to_string_lossy().into_owned();
-        for mounted in mounts.lines().filter_map(|line| line.split(' ').nth(1)).filter(|path| path.starts_with(&own)) {
+        for mounted in mounts
+            .lines()
+            .filter_map(|line| line.split(' ').nth(1))
+            .filter(|path| path.starts_with(&own))
+        {
             finish(command("umount", &["-l", mounted]));
         }
     }

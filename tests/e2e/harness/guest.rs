@@ -1,12 +1,14 @@
 //! Guests written as text: a few steps of a command, turned into a core WebAssembly module.
 //!
-//! Files are looked for by their name in every preopened directory, because a module does not choose their numbers.
+//! Files are looked for by their name in every preopened directory, because a module does not
+//! choose their numbers.
 
 use std::fmt::Write as _;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// A program that uses sockets as its arguments say (`crates/runtime-wasm/tests/programs/sockets.rs`), built once in each process that runs tests.
+/// A program that uses sockets as its arguments say
+/// (`crates/runtime-wasm/tests/programs/sockets.rs`), built once in each process that runs tests.
 pub(crate) fn sockets_program() -> &'static [u8] {
     static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
     PROGRAM.get_or_init(|| compile("../crates/runtime-wasm/tests/programs/sockets.rs"))
@@ -23,9 +25,26 @@ fn compile(source: &str) -> Vec<u8> {
     let source = format!("{}/{source}", env!("CARGO_MANIFEST_DIR"));
     let folder = tempfile::tempdir().expect("there is room for a temporary directory");
     let built = folder.path().join("program.wasm");
-    let flags = ["--edition", "2024", "--target", "wasm32-wasip2", "-C", "opt-level=1", "-C", "strip=symbols"];
-    let status = Command::new("rustc").args(flags).arg(source).arg("-o").arg(&built).status();
-    assert!(status.expect("rustc runs").success(), "the program does not build");
+    let flags = [
+        "--edition",
+        "2024",
+        "--target",
+        "wasm32-wasip2",
+        "-C",
+        "opt-level=1",
+        "-C",
+        "strip=symbols",
+    ];
+    let status = Command::new("rustc")
+        .args(flags)
+        .arg(source)
+        .arg("-o")
+        .arg(&built)
+        .status();
+    assert!(
+        status.expect("rustc runs").success(),
+        "the program does not build"
+    );
     std::fs::read(built).expect("it is there")
 }
 
@@ -33,22 +52,59 @@ fn compile(source: &str) -> Vec<u8> {
 pub(crate) fn test_guest(name: &str) -> Vec<u8> {
     let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-guests");
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--locked", "--release", "--bin", name, "--target", "wasm32-wasip2"]);
-    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/guests")).env("CARGO_TARGET_DIR", target);
-    let built = cargo.env_remove("CARGO_ENCODED_RUSTFLAGS").output().expect("cargo runs");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    cargo.args([
+        "build",
+        "--locked",
+        "--release",
+        "--bin",
+        name,
+        "--target",
+        "wasm32-wasip2",
+    ]);
+    cargo
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/guests"))
+        .env("CARGO_TARGET_DIR", target);
+    let built = cargo
+        .env_remove("CARGO_ENCODED_RUSTFLAGS")
+        .output()
+        .expect("cargo runs");
+    assert!(
+        built.status.success(),
+        "{}",
+        String::from_utf8_lossy(&built.stderr)
+    );
     std::fs::read(format!("{target}/wasm32-wasip2/release/{name}.wasm")).expect("it is built")
 }
 
-/// The service of `crates/runtime-wasm/tests/programs/wasi3`, in the folder where that crate's tests build it.
+/// The service of `crates/runtime-wasm/tests/programs/wasi3`, in the folder where that crate's
+/// tests build it.
 pub(crate) fn wasi3_service() -> Vec<u8> {
-    let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/runtime-wasm/tests/programs/wasi3/Cargo.toml");
+    let manifest = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../crates/runtime-wasm/tests/programs/wasi3/Cargo.toml"
+    );
     let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/wasi3");
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--quiet", "--locked", "--release", "--examples", "--target", "wasm32-wasip2"]);
-    cargo.args(["--manifest-path", manifest, "--target-dir", target]).env_remove("CARGO_ENCODED_RUSTFLAGS");
-    assert!(cargo.status().expect("cargo runs").success(), "the guest does not build");
-    std::fs::read(format!("{target}/wasm32-wasip2/release/examples/service.wasm")).expect("it is there")
+    cargo.args([
+        "build",
+        "--quiet",
+        "--locked",
+        "--release",
+        "--examples",
+        "--target",
+        "wasm32-wasip2",
+    ]);
+    cargo
+        .args(["--manifest-path", manifest, "--target-dir", target])
+        .env_remove("CARGO_ENCODED_RUSTFLAGS");
+    assert!(
+        cargo.status().expect("cargo runs").success(),
+        "the guest does not build"
+    );
+    std::fs::read(format!(
+        "{target}/wasm32-wasip2/release/examples/service.wasm"
+    ))
+    .expect("it is there")
 }
 
 /// A command, step by step.
@@ -99,7 +155,10 @@ impl Guest {
     pub(crate) fn exit_if_there(mut self, file: &str, code: u32) -> Self {
         let at = self.text(file);
         let open = format!("(call $open {at} (i32.const 0) (i64.const 2))");
-        let _ = writeln!(self.steps, "(if (i32.ge_s {open} (i32.const 0)) (then (call $exit (i32.const {code}))))");
+        let _ = writeln!(
+            self.steps,
+            "(if (i32.ge_s {open} (i32.const 0)) (then (call $exit (i32.const {code}))))"
+        );
         self
     }
 
@@ -107,19 +166,30 @@ impl Guest {
     pub(crate) fn grow_for_ever(mut self) -> Self {
         let at = self.text("one more\n");
         let grow = "(drop (memory.grow (i32.const 16)))";
-        let _ = writeln!(self.steps, "(loop $again {grow} (call $print {at}) (br $again))");
+        let _ = writeln!(
+            self.steps,
+            "(loop $again {grow} (call $print {at}) (br $again))"
+        );
         self
     }
 
     /// Takes this many mebibytes of memory at once and writes to every page of them.
     pub(crate) fn grow_and_touch(mut self, mebibytes: u32) -> Self {
-        let _ = writeln!(self.steps, "(call $grow_and_touch (i32.const {}))", mebibytes * 16);
+        let _ = writeln!(
+            self.steps,
+            "(call $grow_and_touch (i32.const {}))",
+            mebibytes * 16
+        );
         self
     }
 
     /// Waits.
     pub(crate) fn sleep(mut self, milliseconds: u64) -> Self {
-        let _ = writeln!(self.steps, "(call $sleep (i64.const {}))", milliseconds * 1_000_000);
+        let _ = writeln!(
+            self.steps,
+            "(call $sleep (i64.const {}))",
+            milliseconds * 1_000_000
+        );
         self
     }
 
@@ -137,20 +207,26 @@ impl Guest {
 
     /// The module's text.
     pub(crate) fn wat(&self) -> String {
-        format!("(module\n{HOST}{}(func (export \"_start\")\n{}))\n", self.data, self.steps)
+        format!(
+            "(module\n{HOST}{}(func (export \"_start\")\n{}))\n",
+            self.data, self.steps
+        )
     }
 
     fn text(&mut self, text: &str) -> String {
         let at = DATA + self.used;
         self.used += text.len();
-        let bytes = text.bytes().fold(String::new(), |all, byte| all + &format!("\\{byte:02x}"));
+        let bytes = text
+            .bytes()
+            .fold(String::new(), |all, byte| all + &format!("\\{byte:02x}"));
         let _ = writeln!(self.data, "(data (i32.const {at}) \"{bytes}\")");
         format!("(i32.const {at}) (i32.const {})", text.len())
     }
 }
 
-/// The helper functions of the steps. Memory has an iovec at 0, results at 16 and 20, a subscription at 64 and its
-/// event at 128. Texts begin at 1024, pointers to variables at 8192, and a 32 KiB buffer at 16384.
+/// The helper functions of the steps. Memory has an iovec at 0, results at 16 and 20, a
+/// subscription at 64 and its event at 128. Texts begin at 1024, pointers to variables at 8192, and
+/// a 32 KiB buffer at 16384.
 const HOST: &str = r#"
 (import "wasi_snapshot_preview1" "fd_write" (func $fd_write (param i32 i32 i32 i32) (result i32)))
 (import "wasi_snapshot_preview1" "fd_read" (func $fd_read (param i32 i32 i32 i32) (result i32)))

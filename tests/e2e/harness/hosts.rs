@@ -1,4 +1,5 @@
-//! Several hosts on this one: network namespaces with an address each, wired to a hub. Cables can be pulled, packets lost, and hosts moved.
+//! Several hosts on this one: network namespaces with an address each, wired to a hub. Cables can
+//! be pulled, packets lost, and hosts moved.
 
 use std::ffi::OsStr;
 use std::process::{Child, Command, Stdio};
@@ -18,22 +19,43 @@ impl Hosts {
         let id = unique();
         let hosts = Self {
             hub: format!("coracle-hub-{id}"),
-            names: (1..=count).map(|host| format!("coracle-{host}-{id}")).collect(),
+            names: (1..=count)
+                .map(|host| format!("coracle-{host}-{id}"))
+                .collect(),
         };
         let hub = hosts.hub.as_str();
         ip(&["netns", "add", hub]);
         ip(&["-n", hub, "link", "add", "hub", "type", "bridge"]);
         ip(&["-n", hub, "link", "set", "hub", "up"]);
         ip(&["-n", hub, "link", "set", "lo", "up"]);
-        ip(&["-n", hub, "addr", "add", &format!("{}/24", Self::HUB), "dev", "hub"]);
+        ip(&[
+            "-n",
+            hub,
+            "addr",
+            "add",
+            &format!("{}/24", Self::HUB),
+            "dev",
+            "hub",
+        ]);
         for (host, name) in hosts.names.iter().enumerate() {
             let cable = cable(host);
             ip(&["netns", "add", name]);
-            ip(&["-n", hub, "link", "add", &cable, "type", "veth", "peer", "name", "eth0", "netns", name]);
+            ip(&[
+                "-n", hub, "link", "add", &cable, "type", "veth", "peer", "name", "eth0", "netns",
+                name,
+            ]);
             ip(&["-n", hub, "link", "set", &cable, "master", "hub", "up"]);
             ip(&["-n", name, "link", "set", "lo", "up"]);
             ip(&["-n", name, "link", "set", "eth0", "up"]);
-            ip(&["-n", name, "addr", "add", &format!("{}/24", Self::address(host)), "dev", "eth0"]);
+            ip(&[
+                "-n",
+                name,
+                "addr",
+                "add",
+                &format!("{}/24", Self::address(host)),
+                "dev",
+                "eth0",
+            ]);
         }
         hosts
     }
@@ -47,15 +69,31 @@ impl Hosts {
         let folder = tempfile::tempdir().expect("there is room for a temporary directory");
         std::fs::write(folder.path().join("index.html"), "outside\n").expect("a file is written");
         let mut httpd = Command::new("busybox");
-        httpd.args(["httpd", "-f", "-p", &port.to_string(), "-h"]).arg(folder.path());
-        let process = within(&self.hub, &httpd).stdin(Stdio::null()).spawn().expect("it starts");
-        Server { process, _folder: folder }
+        httpd
+            .args(["httpd", "-f", "-p", &port.to_string(), "-h"])
+            .arg(folder.path());
+        let process = within(&self.hub, &httpd)
+            .stdin(Stdio::null())
+            .spawn()
+            .expect("it starts");
+        Server {
+            process,
+            _folder: folder,
+        }
     }
 
     /// Gives the hub one more address, which no route leads to yet.
     #[track_caller]
     pub(crate) fn give_hub(&self, address: &str) {
-        ip(&["-n", &self.hub, "addr", "add", &format!("{address}/32"), "dev", "hub"]);
+        ip(&[
+            "-n",
+            &self.hub,
+            "addr",
+            "add",
+            &format!("{address}/32"),
+            "dev",
+            "hub",
+        ]);
     }
 
     /// The address that a host has at first.
@@ -68,7 +106,8 @@ impl Hosts {
         within(&self.names[host], program)
     }
 
-    /// Runs kubectl or another command with a cluster's kubeconfig, on the hub, from where every host is reached.
+    /// Runs kubectl or another command with a cluster's kubeconfig, on the hub, from where every
+    /// host is reached.
     pub(crate) fn run(&self, cluster: &Cluster, command: &[&str]) -> Ran {
         finish(within(&self.hub, &tool(cluster, command)))
     }
@@ -93,7 +132,14 @@ impl Hosts {
     /// Pulls a host's cable, or plugs it in again.
     #[track_caller]
     pub(crate) fn plug(&self, host: usize, plugged: bool) {
-        ip(&["-n", &self.hub, "link", "set", &cable(host), if plugged { "up" } else { "down" }]);
+        ip(&[
+            "-n",
+            &self.hub,
+            "link",
+            "set",
+            &cable(host),
+            if plugged { "up" } else { "down" },
+        ]);
     }
 
     /// Gives a host another address, and takes its own away.
@@ -101,35 +147,73 @@ impl Hosts {
     pub(crate) fn move_to(&self, host: usize, address: &str) {
         let name = &self.names[host];
         ip(&["-n", name, "addr", "flush", "dev", "eth0"]);
-        ip(&["-n", name, "addr", "add", &format!("{address}/24"), "dev", "eth0"]);
+        ip(&[
+            "-n",
+            name,
+            "addr",
+            "add",
+            &format!("{address}/24"),
+            "dev",
+            "eth0",
+        ]);
     }
 
     /// Lets a host lose a share of the packets that come to it.
     #[track_caller]
     pub(crate) fn lose(&self, host: usize, probability: &str) {
         let mut rule = Command::new("iptables");
-        rule.args(["-A", "INPUT", "-i", "eth0", "-m", "statistic", "--mode", "random", "--probability", probability]);
+        rule.args([
+            "-A",
+            "INPUT",
+            "-i",
+            "eth0",
+            "-m",
+            "statistic",
+            "--mode",
+            "random",
+            "--probability",
+            probability,
+        ]);
         rule.args(["-j", "DROP"]);
         finish(within(&self.names[host], &rule)).ok();
     }
 
-    /// Lets a host accept no connections, as a laptop's firewall does. `nft flush ruleset` opens it again.
+    /// Lets a host accept no connections, as a laptop's firewall does. `nft flush ruleset` opens it
+    /// again.
     #[track_caller]
     pub(crate) fn close_firewall(&self, host: usize) {
-        let rules =
-            "table ip firewall { chain input { type filter hook input priority 0; iifname eth0 ct state new drop; }; }";
+        let rules = "table ip firewall { chain input { type filter hook input priority 0; iifname eth0 ct state new drop; }; }";
         self.exec(host, &["nft", rules]).ok();
     }
 
-    /// Moves a host into a private network behind the hub, which hides it by NAT. `forwarded` is a port of the hub that leads to its API.
+    /// Moves a host into a private network behind the hub, which hides it by NAT. `forwarded` is a
+    /// port of the hub that leads to its API.
     #[track_caller]
     pub(crate) fn put_behind_nat(&self, host: usize, forwarded: Option<u16>) {
         let own = format!("192.168.{host}.2");
         let router = format!("192.168.{host}.1");
         self.move_to(host, &own);
-        ip(&["-n", &self.hub, "addr", "add", &format!("{router}/24"), "dev", "hub"]);
-        ip(&["-n", &self.names[host], "route", "add", "default", "via", &router]);
-        let forwarding = forwarded.map_or_else(String::new, |port| format!("tcp dport {port} dnat to {own}:6443;"));
+        ip(&[
+            "-n",
+            &self.hub,
+            "addr",
+            "add",
+            &format!("{router}/24"),
+            "dev",
+            "hub",
+        ]);
+        ip(&[
+            "-n",
+            &self.names[host],
+            "route",
+            "add",
+            "default",
+            "via",
+            &router,
+        ]);
+        let forwarding = forwarded.map_or_else(String::new, |port| {
+            format!("tcp dport {port} dnat to {own}:6443;")
+        });
         let rules = format!(
             "table ip router{host} {{ \
                chain before {{ type nat hook prerouting priority -100; {forwarding} }}; \
@@ -137,13 +221,24 @@ impl Hosts {
                chain after {{ type nat hook postrouting priority 100; ip saddr {own} masquerade; }}; }}"
         );
         ip(&["netns", "exec", &self.hub, "nft", &rules]);
-        ip(&["netns", "exec", &self.hub, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"]);
+        ip(&[
+            "netns",
+            "exec",
+            &self.hub,
+            "sh",
+            "-c",
+            "echo 1 > /proc/sys/net/ipv4/ip_forward",
+        ]);
     }
 
-    /// Runs a step with this thread in a host's network. Its sockets and its child processes are there.
+    /// Runs a step with this thread in a host's network. Its sockets and its child processes are
+    /// there.
     pub(crate) fn inside<T>(&self, host: usize, step: impl FnOnce() -> T) -> T {
         let open = |path: &str| std::fs::File::open(path).expect("the namespace exists");
-        let enter = |file| nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET).expect("root may enter it");
+        let enter = |file| {
+            nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET)
+                .expect("root may enter it")
+        };
         let outside = open("/proc/thread-self/ns/net");
         enter(open(&format!("/run/netns/{}", self.names[host])));
         let result = step();
@@ -176,7 +271,10 @@ impl Drop for Server {
 impl Drop for Hosts {
     fn drop(&mut self) {
         for name in self.names.iter().chain([&self.hub]) {
-            let _ = Command::new("ip").args(["netns", "delete", name]).stderr(Stdio::null()).status();
+            let _ = Command::new("ip")
+                .args(["netns", "delete", name])
+                .stderr(Stdio::null())
+                .status();
         }
     }
 }
@@ -192,7 +290,10 @@ fn tool(cluster: &Cluster, command: &[&str]) -> Command {
 /// A command in a namespace.
 fn within(namespace: &str, command: &Command) -> Command {
     let mut inside = Command::new("ip");
-    inside.args(["netns", "exec", namespace]).arg(command.get_program()).args(command.get_args());
+    inside
+        .args(["netns", "exec", namespace])
+        .arg(command.get_program())
+        .args(command.get_args());
     for (name, value) in command.get_envs() {
         match value {
             Some(value) => inside.env(name, value),

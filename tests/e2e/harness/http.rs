@@ -25,7 +25,12 @@ pub(crate) struct Answer {
 
 impl fmt::Debug for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.code, self.text.chars().take(4000).collect::<String>())
+        write!(
+            f,
+            "{} {}",
+            self.code,
+            self.text.chars().take(4000).collect::<String>()
+        )
     }
 }
 
@@ -33,14 +38,18 @@ impl Answer {
     /// The answer to a request that must succeed.
     #[track_caller]
     pub(crate) fn ok(self) -> Self {
-        assert!((200..300).contains(&self.code), "a request failed: {self:?}");
+        assert!(
+            (200..300).contains(&self.code),
+            "a request failed: {self:?}"
+        );
         self
     }
 
     /// The body, as JSON.
     #[track_caller]
     pub(crate) fn json(&self) -> Value {
-        serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("no JSON: {error}: {self:?}"))
+        serde_json::from_str(&self.text)
+            .unwrap_or_else(|error| panic!("no JSON: {error}: {self:?}"))
     }
 
     /// A failure's code, reason and message, a line.
@@ -48,18 +57,23 @@ impl Answer {
     pub(crate) fn status(&self) -> String {
         let status = self.json();
         assert_eq!(status["kind"], "Status", "{self:?}");
-        assert_eq!(status["code"], self.code, "the Status says what the answer's first line says");
+        assert_eq!(
+            status["code"], self.code,
+            "the Status says what the answer's first line says"
+        );
         let text = |field: &str| status[field].as_str().unwrap_or("-").to_owned();
         format!("{} {}: {}", self.code, text("reason"), text("message"))
     }
 }
 
-/// A client of the cluster that a kubeconfig names, with its token or, for some tests, with another or none. It lives on the runtime that makes it.
+/// A client of the cluster that a kubeconfig names, with its token or, for some tests, with another
+/// or none. It lives on the runtime that makes it.
 async fn connect(kubeconfig: &Path, token: Token<'_>) -> Client {
     Client::try_from(config(kubeconfig, token).await).expect("a client is made")
 }
 
-/// The administrator's client that sends each request once. By default kube repeats a write after 504, and may then meet its own first try.
+/// The administrator's client that sends each request once. By default kube repeats a write after
+/// 504, and may then meet its own first try.
 pub(crate) async fn connect_without_retries(kubeconfig: &Path) -> Client {
     let mut config = config(kubeconfig, Token::Admin).await;
     config.default_retry = false;
@@ -68,8 +82,13 @@ pub(crate) async fn connect_without_retries(kubeconfig: &Path) -> Client {
 
 async fn config(kubeconfig: &Path, token: Token<'_>) -> Config {
     let file = Kubeconfig::read_from(kubeconfig).expect("the kubeconfig can be read");
-    let options = KubeConfigOptions { context: Some("coracle".into()), ..KubeConfigOptions::default() };
-    let mut config = Config::from_custom_kubeconfig(file, &options).await.expect("the kubeconfig is valid");
+    let options = KubeConfigOptions {
+        context: Some("coracle".into()),
+        ..KubeConfigOptions::default()
+    };
+    let mut config = Config::from_custom_kubeconfig(file, &options)
+        .await
+        .expect("the kubeconfig is valid");
     match token {
         Token::Admin => {}
         Token::None => config.auth_info.token = None,
@@ -87,9 +106,16 @@ pub(crate) async fn begin(
     body: Vec<u8>,
 ) -> Result<http::Response<Body>, String> {
     let request = http::Request::builder().method(method).uri(path);
-    let request = if body.is_empty() { request } else { request.header("content-type", kind) };
+    let request = if body.is_empty() {
+        request
+    } else {
+        request.header("content-type", kind)
+    };
     let request = request.body(Body::from(body)).expect("a request is made");
-    client.send(request).await.map_err(|error| format!("{error:?}"))
+    client
+        .send(request)
+        .await
+        .map_err(|error| format!("{error:?}"))
 }
 
 /// A request and its whole answer, or why there was none.
@@ -102,8 +128,15 @@ pub(crate) async fn ask(
 ) -> Result<Answer, String> {
     let response = begin(client, method, path, kind, body).await?;
     let code = response.status().as_u16();
-    let body = response.into_body().collect().await.map_err(|error| format!("{error:?}"))?;
-    Ok(Answer { code, text: String::from_utf8_lossy(&body.to_bytes()).into_owned() })
+    let body = response
+        .into_body()
+        .collect()
+        .await
+        .map_err(|error| format!("{error:?}"))?;
+    Ok(Answer {
+        code,
+        text: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+    })
 }
 
 impl Http {
@@ -117,34 +150,66 @@ impl Http {
     }
 
     fn of(connecting: impl Future<Output = Client>) -> Self {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("a runtime starts");
         let client = runtime.block_on(connecting);
         Self { client, runtime }
     }
 
     /// A request and its whole answer, or why there was none.
-    pub(crate) fn send(&self, method: &str, path: &str, kind: &str, body: Vec<u8>) -> Result<Answer, String> {
-        self.runtime.block_on(ask(&self.client, method, path, kind, body))
+    pub(crate) fn send(
+        &self,
+        method: &str,
+        path: &str,
+        kind: &str,
+        body: Vec<u8>,
+    ) -> Result<Answer, String> {
+        self.runtime
+            .block_on(ask(&self.client, method, path, kind, body))
     }
 
     /// A body of JSON.
     #[track_caller]
     pub(crate) fn json(&self, method: &str, path: &str, body: &Value) -> Answer {
-        self.send(method, path, "application/json", body.to_string().into_bytes()).expect("the server answers")
+        self.send(
+            method,
+            path,
+            "application/json",
+            body.to_string().into_bytes(),
+        )
+        .expect("the server answers")
     }
 
-    /// Sends one message of under 126 bytes over a WebSocket, and returns the server's frames until it closes.
+    /// Sends one message of under 126 bytes over a WebSocket, and returns the server's frames until
+    /// it closes.
     pub(crate) fn websocket(&self, path: &str, protocol: &str, message: &[u8]) -> String {
-        let request = http::Request::get(path).header("connection", "Upgrade").header("upgrade", "websocket");
-        let request = request.header("sec-websocket-version", 13).header("sec-websocket-protocol", protocol);
-        let request = request.header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==").body(Body::empty()).unwrap();
+        let request = http::Request::get(path)
+            .header("connection", "Upgrade")
+            .header("upgrade", "websocket");
+        let request = request
+            .header("sec-websocket-version", 13)
+            .header("sec-websocket-protocol", protocol);
+        let request = request
+            .header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==")
+            .body(Body::empty())
+            .unwrap();
         self.runtime.block_on(async {
-            let upgraded = hyper::upgrade::on(self.client.send(request).await.unwrap()).await.unwrap();
+            let upgraded = hyper::upgrade::on(self.client.send(request).await.unwrap())
+                .await
+                .unwrap();
             let mut stream = hyper_util::rt::TokioIo::new(upgraded);
             let mut frames = Vec::new();
             // A binary frame with a mask of zeros (RFC 6455, section 5.2).
-            stream.write_all(&[&[0x82, 0x80 | message.len() as u8, 0, 0, 0, 0], message].concat()).await.unwrap();
-            let end = tokio::time::timeout(std::time::Duration::from_mins(1), stream.read_to_end(&mut frames));
+            stream
+                .write_all(&[&[0x82, 0x80 | message.len() as u8, 0, 0, 0, 0], message].concat())
+                .await
+                .unwrap();
+            let end = tokio::time::timeout(
+                std::time::Duration::from_mins(1),
+                stream.read_to_end(&mut frames),
+            );
             let _without_close_notify = end.await.expect("the server closes the connection");
             String::from_utf8_lossy(&frames).into_owned()
         })
@@ -153,7 +218,8 @@ impl Http {
     /// A GET of a path.
     #[track_caller]
     pub(crate) fn get(&self, path: &str) -> Answer {
-        self.send("GET", path, "", Vec::new()).expect("the server answers")
+        self.send("GET", path, "", Vec::new())
+            .expect("the server answers")
     }
 }
 
@@ -171,11 +237,18 @@ pub(crate) fn http_get(address: &str, path: &str) -> Result<String, String> {
     let ask = || {
         let mut stream = std::net::TcpStream::connect(address)?;
         stream.set_read_timeout(Some(std::time::Duration::from_secs(5)))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
+        )?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         std::io::Result::Ok(text)
     };
     let text = ask().map_err(|error| error.to_string())?;
-    if text.starts_with("HTTP/1.1 200") { Ok(text) } else { Err(text) }
+    if text.starts_with("HTTP/1.1 200") {
+        Ok(text)
+    } else {
+        Err(text)
+    }
 }

@@ -20,7 +20,12 @@ pub(crate) struct Ran {
 
 impl fmt::Debug for Ran {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { command, code, stdout, stderr } = self;
+        let Self {
+            command,
+            code,
+            stdout,
+            stderr,
+        } = self;
         write!(f, "$ {command}\n{stdout}{stderr}[exit code {code:?}]")
     }
 }
@@ -50,10 +55,23 @@ pub(crate) fn finish(command: Command) -> Ran {
 /// Runs a command to its end, or to the limit.
 pub(crate) fn run(mut command: Command, input: Option<&str>) -> Ran {
     let program = command.get_program().to_string_lossy().into_owned();
-    let arguments = command.get_args().map(|argument| argument.to_string_lossy().into_owned());
-    let text = std::iter::once(program).chain(arguments).collect::<Vec<_>>().join(" ");
-    command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the program starts");
+    let arguments = command
+        .get_args()
+        .map(|argument| argument.to_string_lossy().into_owned());
+    let text = std::iter::once(program)
+        .chain(arguments)
+        .collect::<Vec<_>>()
+        .join(" ");
+    command.stdin(if input.is_some() {
+        Stdio::piped()
+    } else {
+        Stdio::null()
+    });
+    let mut child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the program starts");
     if let (Some(input), Some(mut stdin)) = (input, child.stdin.take()) {
         // A command that does not read its input to the end reports its own error.
         let _ = stdin.write_all(input.as_bytes());
@@ -61,8 +79,14 @@ pub(crate) fn run(mut command: Command, input: Option<&str>) -> Ran {
     let stdout = reader(child.stdout.take().expect("it is piped"));
     let stderr = reader(child.stderr.take().expect("it is piped"));
     let code = end(&mut child);
-    let text_of = |reader: std::thread::JoinHandle<String>| reader.join().expect("a reader does not panic");
-    Ran { command: text, code, stdout: text_of(stdout), stderr: text_of(stderr) }
+    let text_of =
+        |reader: std::thread::JoinHandle<String>| reader.join().expect("a reader does not panic");
+    Ran {
+        command: text,
+        code,
+        stdout: text_of(stdout),
+        stderr: text_of(stderr),
+    }
 }
 
 fn reader(mut pipe: impl std::io::Read + Send + 'static) -> std::thread::JoinHandle<String> {

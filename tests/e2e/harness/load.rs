@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 /// A request that takes longer has failed.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How many more requests a client makes when it is told to end: the expected answer may still be on its way.
+/// How many more requests a client makes when it is told to end: the expected answer may still be
+/// on its way.
 const MORE_MAX: u32 = 1000;
 /// A client's pause after a failure, so that a refusal does not become a thousand.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -23,7 +24,8 @@ pub(crate) enum Connections {
     OneARequest,
     /// The client keeps the connection, and counts an unannounced close as a failure.
     KeptAlive,
-    /// The client keeps the connection, and reopens it if the server closed it while idle, as HTTP clients do.
+    /// The client keeps the connection, and reopens it if the server closed it while idle, as HTTP
+    /// clients do.
     MadeAnew,
 }
 
@@ -68,7 +70,9 @@ impl Load {
             })
             .collect();
         for _ in &clients {
-            answered.recv_timeout(PATIENCE).expect("every client has an answer");
+            answered
+                .recv_timeout(PATIENCE)
+                .expect("every client has an answer");
         }
         Self { end, clients }
     }
@@ -77,7 +81,10 @@ impl Load {
     #[track_caller]
     pub(crate) fn end(self, text: &str) -> Vec<Answers> {
         let _ = self.end.set(text.to_owned());
-        self.clients.into_iter().map(|client| client.join().expect("a client does not panic")).collect()
+        self.clients
+            .into_iter()
+            .map(|client| client.join().expect("a client does not panic"))
+            .collect()
     }
 }
 
@@ -100,7 +107,9 @@ impl Client {
                 }
                 other => {
                     let why = other.unwrap_or_else(|error| error.to_string());
-                    answers.failures.push(format!("after {:?}: {why}", asked.duration_since(began)));
+                    answers
+                        .failures
+                        .push(format!("after {:?}: {why}", asked.duration_since(began)));
                     connection = None;
                     thread::sleep(PAUSE);
                 }
@@ -124,21 +133,46 @@ impl Client {
         }
         let stream = TcpStream::connect(&self.address)?;
         stream.set_read_timeout(Some(PATIENCE))?;
-        self.ask_over(stream, connection).map_err(|broken| broken.error)
+        self.ask_over(stream, connection)
+            .map_err(|broken| broken.error)
     }
 
-    fn ask_over(&self, mut stream: TcpStream, connection: &mut Option<TcpStream>) -> Result<String, Broken> {
-        let closes = if self.connections == Connections::OneARequest { "connection: close\r\n" } else { "" };
-        let request = format!("GET {} HTTP/1.1\r\nhost: express-api\r\n{closes}\r\n", self.path);
-        stream.write_all(request.as_bytes()).map_err(|error| Broken { began: false, error })?;
+    fn ask_over(
+        &self,
+        mut stream: TcpStream,
+        connection: &mut Option<TcpStream>,
+    ) -> Result<String, Broken> {
+        let closes = if self.connections == Connections::OneARequest {
+            "connection: close\r\n"
+        } else {
+            ""
+        };
+        let request = format!(
+            "GET {} HTTP/1.1\r\nhost: express-api\r\n{closes}\r\n",
+            self.path
+        );
+        stream
+            .write_all(request.as_bytes())
+            .map_err(|error| Broken {
+                began: false,
+                error,
+            })?;
         let mut answer = Vec::new();
         let mut piece = [0; 1024];
         while !is_whole(&answer) {
             let began = !answer.is_empty();
-            let count = stream.read(&mut piece).map_err(|error| Broken { began, error })?;
+            let count = stream
+                .read(&mut piece)
+                .map_err(|error| Broken { began, error })?;
             if count == 0 {
-                let text = format!("the answer ends after {:?}", String::from_utf8_lossy(&answer));
-                return Err(Broken { began, error: std::io::Error::other(text) });
+                let text = format!(
+                    "the answer ends after {:?}",
+                    String::from_utf8_lossy(&answer)
+                );
+                return Err(Broken {
+                    began,
+                    error: std::io::Error::other(text),
+                });
             }
             answer.extend_from_slice(&piece[..count]);
         }
@@ -161,10 +195,13 @@ struct Broken {
 /// Whether an answer is there to its end: by its length, or in pieces with the last.
 fn is_whole(answer: &[u8]) -> bool {
     let text = String::from_utf8_lossy(answer);
-    let Some((head, body)) = text.split_once("\r\n\r\n") else { return false };
+    let Some((head, body)) = text.split_once("\r\n\r\n") else {
+        return false;
+    };
     let field = |line: &str| {
         let (name, value) = line.split_once(':')?;
-        name.eq_ignore_ascii_case("content-length").then(|| value.trim().parse::<usize>().ok())?
+        name.eq_ignore_ascii_case("content-length")
+            .then(|| value.trim().parse::<usize>().ok())?
     };
     match head.lines().find_map(field) {
         Some(length) => body.len() >= length,
@@ -172,7 +209,8 @@ fn is_whole(answer: &[u8]) -> bool {
     }
 }
 
-/// Spreads requests over the addresses, each on a new connection. Returns the number of answers from each pod.
+/// Spreads requests over the addresses, each on a new connection. Returns the number of answers
+/// from each pod.
 #[track_caller]
 pub(crate) fn count_answers(addresses: &[String], requests: usize) -> BTreeMap<String, usize> {
     let asking = addresses.iter().enumerate().map(|(index, address)| {
@@ -192,8 +230,10 @@ pub(crate) fn count_answers(addresses: &[String], requests: usize) -> BTreeMap<S
     let asking: Vec<_> = asking.collect();
     let mut all = BTreeMap::new();
     for counts in asking {
-        let counts: BTreeMap<String, usize> =
-            counts.join().expect("it does not panic").expect("every request is answered");
+        let counts: BTreeMap<String, usize> = counts
+            .join()
+            .expect("it does not panic")
+            .expect("every request is answered");
         for (pod, count) in counts {
             *all.entry(pod).or_default() += count;
         }

@@ -1,19 +1,30 @@
-//! Three processes that are one cluster, as three machines would be, each at a loopback address of its own.
+//! Three processes that are one cluster, as three machines would be, each at a loopback address of
+//! its own.
 
 use super::{Cluster, Options, eventually};
 
 /// A cluster of three processes with these arguments, all of them voters.
 #[track_caller]
 pub(crate) fn three(arguments: [&[&str]; 3]) -> [Cluster; 3] {
-    let first = Cluster::with(&Options { arguments: arguments[0], ..Options::default() });
+    let first = Cluster::with(&Options {
+        arguments: arguments[0],
+        ..Options::default()
+    });
     let token = token(&first);
     let second = first.joined(&token, arguments[1]);
-    assert_eq!(row(&first, 2)[2], "learner", "two voters would be worse than one");
+    assert_eq!(
+        row(&first, 2)[2],
+        "learner",
+        "two voters would be worse than one"
+    );
     let third = second.joined(&token, arguments[2]);
     let machines = [first, second, third];
     eventually("all three vote", || {
         let table = table(&machines[0]);
-        let voting = table.iter().filter(|row| matches!(row[2].as_str(), "leader" | "follower")).count();
+        let voting = table
+            .iter()
+            .filter(|row| matches!(row[2].as_str(), "leader" | "follower"))
+            .count();
         if voting == 3 { Ok(()) } else { Err(table) }
     });
     machines
@@ -29,7 +40,11 @@ pub(crate) fn token(cluster: &Cluster) -> String {
 #[track_caller]
 pub(crate) fn table(cluster: &Cluster) -> Vec<Vec<String>> {
     let table = cluster.coracle(&["members"]).ok();
-    table.lines().skip(1).map(|line| line.split_whitespace().map(str::to_owned).collect()).collect()
+    table
+        .lines()
+        .skip(1)
+        .map(|line| line.split_whitespace().map(str::to_owned).collect())
+        .collect()
 }
 
 /// The line of one member.
@@ -45,7 +60,10 @@ pub(crate) fn row(cluster: &Cluster, id: u64) -> Vec<String> {
 pub(crate) fn leader(members: &[Cluster], asked: usize) -> usize {
     eventually("somebody leads", || {
         let table = table(&members[asked]);
-        let leader = table.iter().find(|row| row[2] == "leader").and_then(|row| row[0].parse::<usize>().ok());
+        let leader = table
+            .iter()
+            .find(|row| row[2] == "leader")
+            .and_then(|row| row[0].parse::<usize>().ok());
         leader.map(|id| id - 1).ok_or(table)
     })
 }

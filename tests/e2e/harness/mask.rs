@@ -1,4 +1,5 @@
-//! Makes the output of commands comparable: names that the server drew, ages and addresses become words.
+//! Makes the output of commands comparable: names that the server drew, ages and addresses become
+//! words.
 
 use crate::tests;
 
@@ -52,7 +53,11 @@ impl Mask {
             line = line.replace(text, word);
         }
         let indent = line.len() - line.trim_start().len();
-        let cells = line.trim().split("  ").filter(|cell| !cell.trim().is_empty()).map(|cell| self.cell(cell.trim()));
+        let cells = line
+            .trim()
+            .split("  ")
+            .filter(|cell| !cell.trim().is_empty())
+            .map(|cell| self.cell(cell.trim()));
         " ".repeat(indent) + &cells.collect::<Vec<_>>().join("  ")
     }
 
@@ -60,12 +65,19 @@ impl Mask {
         if cell.ends_with(" +0000") && cell.contains(':') {
             return "TIME".to_owned();
         }
-        cell.split(' ').map(|word| self.masked(word)).collect::<Vec<_>>().join(" ")
+        cell.split(' ')
+            .map(|word| self.masked(word))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     fn masked(&self, word: &str) -> String {
         let bare = word.trim_start_matches('(').trim_end_matches(')');
-        let known = self.words.iter().find(|(text, _)| text == bare).map(|(_, word)| word.as_str());
+        let known = self
+            .words
+            .iter()
+            .find(|(text, _)| text == bare)
+            .map(|(_, word)| word.as_str());
         match known {
             Some(masked) => word.replace(bare, masked),
             None if is_age(bare) => word.replace(bare, "AGE"),
@@ -90,11 +102,15 @@ fn is_age(word: &str) -> bool {
 }
 
 fn is_address(word: &str) -> bool {
-    word.parse::<std::net::Ipv4Addr>().is_ok_and(|address| address.octets()[0] == 10)
+    word.parse::<std::net::Ipv4Addr>()
+        .is_ok_and(|address| address.octets()[0] == 10)
 }
 
 fn ages_and_addresses_and_drawn_names_are_masked_and_nothing_else() {
     let mask = Mask::new().name("web-5d-abc", "POD");
     let text = "NAME        READY   AGE    IP\nweb-5d-abc  1/1  2 (12s ago)  2m10s   10.42.0.7   127.0.0.1\n";
-    assert_eq!(mask.apply(text), "NAME  READY  AGE  IP\nPOD  1/1  2 (AGE ago)  AGE  IP  127.0.0.1\n");
+    assert_eq!(
+        mask.apply(text),
+        "NAME  READY  AGE  IP\nPOD  1/1  2 (AGE ago)  AGE  IP  127.0.0.1\n"
+    );
 }

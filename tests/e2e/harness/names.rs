@@ -6,5 +6,9 @@ static GIVEN: AtomicU32 = AtomicU32::new(0);
 
 /// A text that no other test has, in this process or in another: short, of digits and a dash.
 pub(crate) fn unique() -> String {
-    format!("{}-{}", std::process::id(), GIVEN.fetch_add(1, Ordering::Relaxed))
+    format!(
+        "{}-{}",
+        std::process::id(),
+        GIVEN.fetch_add(1, Ordering::Relaxed)
+    )
 }

@@ -19,7 +19,8 @@ const REDIRECTED: &str = "another cluster's rules redirect the connections to co
 pub(crate) enum Need {
     /// kubectl.
     Kubectl,
-    /// kubectl of the server's version. Another version prints other words, and encodes an object differently.
+    /// kubectl of the server's version. Another version prints other words, and encodes an object
+    /// differently.
     CurrentKubectl,
     /// Docker Engine at its usual socket, its client, and a static busybox to make images of.
     Docker,
@@ -35,19 +36,23 @@ pub(crate) enum Need {
     Namespaces,
     /// A terminal for kubectl: `script` of util-linux makes one.
     Terminal,
-    /// Rust's targets `wasm32-wasip1` and `wasm32-wasip2`. The tests' build adds them where rustup can.
+    /// Rust's targets `wasm32-wasip1` and `wasm32-wasip2`. The tests' build adds them where rustup
+    /// can.
     WasmTargets,
-    /// The compiler that built the example's module. Another release, or another host, gives other bytes.
+    /// The compiler that built the example's module. Another release, or another host, gives other
+    /// bytes.
     PinnedRust,
     /// Another program, by its name.
     Program(&'static str),
     /// A module of python3.
     Python(&'static str),
-    /// This many processes that are one cluster, each at an address of its own. They mostly wait, so the test counts as two.
+    /// This many processes that are one cluster, each at an address of its own. They mostly wait,
+    /// so the test counts as two.
     Members(u32),
     /// A processor for clients that send requests without a pause. The test counts as three.
     Busy,
-    /// The processors: the test measures time or processor time, or would disturb those that wait. It runs alone.
+    /// The processors: the test measures time or processor time, or would disturb those that wait.
+    /// It runs alone.
     Alone,
 }
 
@@ -56,38 +61,84 @@ impl Need {
     fn look(self) -> Option<String> {
         let missing = |is_there: bool, what: &str| (!is_there).then(|| what.to_owned());
         match self {
-            Self::Kubectl => missing(succeeds("kubectl", &["version", "--client"]), "kubectl is not installed"),
+            Self::Kubectl => missing(
+                succeeds("kubectl", &["version", "--client"]),
+                "kubectl is not installed",
+            ),
             Self::CurrentKubectl => {
-                let version = Command::new("kubectl").args(["version", "--client"]).output();
+                let version = Command::new("kubectl")
+                    .args(["version", "--client"])
+                    .output();
                 missing(
-                    version.is_ok_and(|version| version.stdout.starts_with(b"Client Version: v1.36.")),
+                    version
+                        .is_ok_and(|version| version.stdout.starts_with(b"Client Version: v1.36.")),
                     "kubectl 1.36 is not installed",
                 )
             }
-            Self::Docker => missing(succeeds("docker", &["version"]), "Docker Engine does not answer")
-                .or_else(|| missing(docker::busybox().is_some(), "there is no static busybox (Debian: busybox-static)"))
-                .or_else(|| missing(!is_redirected(), REDIRECTED)),
-            Self::OwnDocker => missing(is_root(), "only root can start a Docker Engine")
-                .or_else(|| missing(succeeds("dockerd", &["--version"]), "dockerd is not installed")),
+            Self::Docker => missing(
+                succeeds("docker", &["version"]),
+                "Docker Engine does not answer",
+            )
+            .or_else(|| {
+                missing(
+                    docker::busybox().is_some(),
+                    "there is no static busybox (Debian: busybox-static)",
+                )
+            })
+            .or_else(|| missing(!is_redirected(), REDIRECTED)),
+            Self::OwnDocker => {
+                missing(is_root(), "only root can start a Docker Engine").or_else(|| {
+                    missing(
+                        succeeds("dockerd", &["--version"]),
+                        "dockerd is not installed",
+                    )
+                })
+            }
             Self::Root => missing(is_root(), "the tests do not run as root"),
-            Self::Cgroups => missing(MemoryCgroup::new(1 << 30).is_some(), "this user cannot make a memory cgroup"),
-            Self::Registry => missing(succeeds("docker-registry", &["--version"]), "docker-registry is not installed")
-                .or_else(|| Self::Program("curl").look()),
-            Self::Namespaces => missing(succeeds("ip", &["-V"]), "ip is not installed (Debian: iproute2)")
-                .or_else(|| missing(succeeds("iptables", &["--version"]), "iptables is not installed"))
-                .or_else(|| missing(may_have_namespaces(), "only root can make network namespaces")),
-            Self::Terminal => missing(succeeds("script", &["--version"]), "script is not installed (Debian: bsdutils)"),
+            Self::Cgroups => missing(
+                MemoryCgroup::new(1 << 30).is_some(),
+                "this user cannot make a memory cgroup",
+            ),
+            Self::Registry => missing(
+                succeeds("docker-registry", &["--version"]),
+                "docker-registry is not installed",
+            )
+            .or_else(|| Self::Program("curl").look()),
+            Self::Namespaces => missing(
+                succeeds("ip", &["-V"]),
+                "ip is not installed (Debian: iproute2)",
+            )
+            .or_else(|| {
+                missing(
+                    succeeds("iptables", &["--version"]),
+                    "iptables is not installed",
+                )
+            })
+            .or_else(|| {
+                missing(
+                    may_have_namespaces(),
+                    "only root can make network namespaces",
+                )
+            }),
+            Self::Terminal => missing(
+                succeeds("script", &["--version"]),
+                "script is not installed (Debian: bsdutils)",
+            ),
             Self::WasmTargets => {
                 let why = coracle_test_targets::wasm_targets_missing!();
                 missing(why.is_empty(), why)
             }
             Self::PinnedRust => {
-                let pinned =
-                    include_str!("../../../rust-toolchain.toml").split('"').nth(1).expect("it names a channel");
+                let pinned = include_str!("../../../rust-toolchain.toml")
+                    .split('"')
+                    .nth(1)
+                    .expect("it names a channel");
                 let version = rustc_prints(&["--version"]);
                 // A distribution adds its own remark in further parentheses.
-                let is_pinned = version.starts_with(&format!("rustc {pinned} (")) && version.matches('(').count() == 1;
-                let is_host = rustc_prints(&["--print", "host-tuple"]) == "x86_64-unknown-linux-gnu";
+                let is_pinned = version.starts_with(&format!("rustc {pinned} ("))
+                    && version.matches('(').count() == 1;
+                let is_host =
+                    rustc_prints(&["--print", "host-tuple"]) == "x86_64-unknown-linux-gnu";
                 missing(
                     is_pinned && is_host,
                     &format!("the compiler is not rustup's Rust {pinned} for Linux on x86-64"),
@@ -98,7 +149,10 @@ impl Need {
                 succeeds("python3", &["-c", &format!("import {module}")]),
                 &format!("python3 has no module {module}"),
             ),
-            Self::Members(_) => missing(address::is_own_possible(), "the loopback network has one address here"),
+            Self::Members(_) => missing(
+                address::is_own_possible(),
+                "the loopback network has one address here",
+            ),
             Self::Busy | Self::Alone => None,
         }
     }
@@ -111,15 +165,21 @@ thread_local! {
 
 /// An undeclared use would pass in CI, and fail for a newcomer without kubectl.
 pub(super) fn check_kubectl_is_declared() {
-    let is_declared = |needs: &[Need]| needs.contains(&Need::Kubectl) || needs.contains(&Need::CurrentKubectl);
-    assert!(DECLARED.get().is_none_or(is_declared), "the test runs kubectl: add `Kubectl` to its requirements");
+    let is_declared =
+        |needs: &[Need]| needs.contains(&Need::Kubectl) || needs.contains(&Need::CurrentKubectl);
+    assert!(
+        DECLARED.get().is_none_or(is_declared),
+        "the test runs kubectl: add `Kubectl` to its requirements"
+    );
 }
 
 /// A message about the unmet requirements; `None` if all are met.
 pub(crate) fn missing(needs: &[Need]) -> Option<String> {
     static LOOKED: Mutex<BTreeMap<Need, Option<String>>> = Mutex::new(BTreeMap::new());
     let mut looked = LOOKED.lock().unwrap_or_else(PoisonError::into_inner);
-    needs.iter().find_map(|need| looked.entry(*need).or_insert_with(|| need.look()).clone())
+    needs
+        .iter()
+        .find_map(|need| looked.entry(*need).or_insert_with(|| need.look()).clone())
 }
 
 /// How many of the tests that run at a time one with these needs counts for.
@@ -132,7 +192,8 @@ pub(crate) fn slots(needs: &[Need]) -> u32 {
     slots.max().unwrap_or(1)
 }
 
-/// Lets this process have as many files open as the system allows: clusters run in it, with their clients.
+/// Lets this process have as many files open as the system allows: clusters run in it, with their
+/// clients.
 pub(crate) fn allow_all_files() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -141,13 +202,22 @@ pub(crate) fn allow_all_files() {
 
 /// The output of rustc for these arguments.
 pub(crate) fn rustc_prints(arguments: &[&str]) -> String {
-    let output = Command::new("rustc").args(arguments).output().expect("rustc runs");
-    String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
+    let output = Command::new("rustc")
+        .args(arguments)
+        .output()
+        .expect("rustc runs");
+    String::from_utf8_lossy(&output.stdout)
+        .trim_end()
+        .to_owned()
 }
 
 fn succeeds(program: &str, arguments: &[&str]) -> bool {
     let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     command.status().is_ok_and(|status| status.success())
 }
 
@@ -157,9 +227,12 @@ fn is_installed(program: &str) -> bool {
     std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
 }
 
-/// Whether a cluster outside the tests has changed this machine's network. The tests do that only in namespaces of their own.
+/// Whether a cluster outside the tests has changed this machine's network. The tests do that only
+/// in namespaces of their own.
 fn is_redirected() -> bool {
-    let routes = Command::new("ip").args(["route", "show", "proto", "67"]).output();
+    let routes = Command::new("ip")
+        .args(["route", "show", "proto", "67"])
+        .output();
     routes.is_ok_and(|routes| !routes.stdout.is_empty())
 }
 

@@ -1,4 +1,5 @@
-//! A workload with data: a StatefulSet whose pod keeps a list of words in a claim, and serves it over HTTP.
+//! A workload with data: a StatefulSet whose pod keeps a list of words in a claim, and serves it
+//! over HTTP.
 
 use std::fs;
 
@@ -14,12 +15,15 @@ const IMAGE: &str = "localhost:1/notes:1";
 pub(crate) struct Notes(&'static str);
 
 impl Notes {
-    /// Creates the workload with its claim on a node, and waits until it serves an empty list. Its pod may run on any node.
+    /// Creates the workload with its claim on a node, and waits until it serves an empty list. Its
+    /// pod may run on any node.
     #[track_caller]
     pub(crate) fn start(cluster: &User, name: &'static str, node: &str) -> Self {
         cluster.until_ready(&format!("node/{node}"));
         fs::write(cluster.path("notes.wasm"), notes_program()).expect("it is written");
-        cluster.coracle(&["image", "import", IMAGE, "notes.wasm"]).ok();
+        cluster
+            .coracle(&["image", "import", IMAGE, "notes.wasm"])
+            .ok();
         let claim = json!({
             "metadata": {"annotations": {"volume.kubernetes.io/selected-node": node}},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
@@ -31,8 +35,7 @@ impl Notes {
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
         });
         let labels = json!({"app": name});
-        let spec =
-            json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+        let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
         cluster.create(&format!("statefulset/{name}"), json!({"spec": spec}));
         let notes = Self(name);
         notes.until_served(cluster, &[]);
@@ -50,11 +53,18 @@ impl Notes {
     pub(crate) fn until_served(self, cluster: &User, words: &[&str]) {
         eventually(&format!("{} serves {words:?}", self.0), || {
             let answer = cluster.read(&self.url(""));
-            if answer.code == 200 && answer.text.lines().eq(words.iter().copied()) { Ok(()) } else { Err(answer) }
+            if answer.code == 200 && answer.text.lines().eq(words.iter().copied()) {
+                Ok(())
+            } else {
+                Err(answer)
+            }
         });
     }
 
     fn url(self, path: &str) -> String {
-        format!("/api/v1/namespaces/default/pods/{}-0:8080/proxy/{path}", self.0)
+        format!(
+            "/api/v1/namespaces/default/pods/{}-0:8080/proxy/{path}",
+            self.0
+        )
     }
 }

@@ -1,6 +1,7 @@
 //! A user's everyday steps without kubectl, through `coracle` and plain requests.
 //!
-//! `what` is `KIND` or `KIND/NAME` in the namespace `default`, or a whole path. Either may end with a query.
+//! `what` is `KIND` or `KIND/NAME` in the namespace `default`, or a whole path. Either may end with
+//! a query.
 
 use coracle_api::json::items;
 use coracle_api::{Registry, Resource};
@@ -11,7 +12,10 @@ use super::{User, eventually, kubectl};
 
 fn resource(what: &str) -> Resource {
     let kind = what.split(['/', '?']).next().unwrap_or_default();
-    Registry::builtin().by_name(kind).unwrap_or_else(|| panic!("{kind} is no kind")).clone()
+    Registry::builtin()
+        .by_name(kind)
+        .unwrap_or_else(|| panic!("{kind} is no kind"))
+        .clone()
 }
 
 fn path(what: &str) -> String {
@@ -23,15 +27,28 @@ fn path(what: &str) -> String {
 
 /// The items of a list, or the one object.
 fn each(found: Value) -> Vec<Value> {
-    if found.get("items").is_some() { items(&found, "items").to_vec() } else { vec![found] }
+    if found.get("items").is_some() {
+        items(&found, "items").to_vec()
+    } else {
+        vec![found]
+    }
 }
 
 impl User {
     /// One try on a new connection, as a command would make it. The code is 0 if no answer comes.
     pub(crate) fn request(&self, method: &str, what: &str, body: &Value) -> Answer {
-        let kind = if method == "PATCH" { "application/strategic-merge-patch+json" } else { "application/json" };
-        let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
-        let answer = Http::without_retries(&self.kubeconfig()).send(method, &path(what), kind, body);
+        let kind = if method == "PATCH" {
+            "application/strategic-merge-patch+json"
+        } else {
+            "application/json"
+        };
+        let body = if body.is_null() {
+            Vec::new()
+        } else {
+            body.to_string().into_bytes()
+        };
+        let answer =
+            Http::without_retries(&self.kubeconfig()).send(method, &path(what), kind, body);
         answer.unwrap_or_else(|text| Answer { code: 0, text })
     }
 
@@ -42,14 +59,25 @@ impl User {
     /// The field at a JSON pointer as a text, of each object.
     #[track_caller]
     pub(crate) fn fields(&self, what: &str, pointer: &str) -> Vec<String> {
-        let text = |field: &Value| field.as_str().map_or_else(|| field.to_string(), str::to_owned);
-        each(self.read(what).ok().json()).iter().filter_map(|object| object.pointer(pointer)).map(text).collect()
+        let text = |field: &Value| {
+            field
+                .as_str()
+                .map_or_else(|| field.to_string(), str::to_owned)
+        };
+        each(self.read(what).ok().json())
+            .iter()
+            .filter_map(|object| object.pointer(pointer))
+            .map(text)
+            .collect()
     }
 
     /// The first of [`Self::fields`], or an empty text.
     #[track_caller]
     pub(crate) fn field(&self, what: &str, pointer: &str) -> String {
-        self.fields(what, pointer).into_iter().next().unwrap_or_default()
+        self.fields(what, pointer)
+            .into_iter()
+            .next()
+            .unwrap_or_default()
     }
 
     #[track_caller]
@@ -60,19 +88,30 @@ impl User {
     /// The messages of the Events that a field selector selects, one in each line.
     #[track_caller]
     pub(crate) fn events(&self, selector: &str) -> String {
-        self.fields(&format!("events?fieldSelector={selector}"), "/message").join("\n")
+        self.fields(&format!("events?fieldSelector={selector}"), "/message")
+            .join("\n")
     }
 
     /// `coracle apply` of a text.
     #[track_caller]
     pub(crate) fn apply(&self, manifest: &str) -> String {
-        kubectl::run(self.coracle_command(&["apply", "--force-conflicts", "-f", "-"]), Some(manifest)).ok()
+        kubectl::run(
+            self.coracle_command(&["apply", "--force-conflicts", "-f", "-"]),
+            Some(manifest),
+        )
+        .ok()
     }
 
     /// `coracle logs`. The arguments are one text, split at spaces.
     #[track_caller]
     pub(crate) fn logs(&self, arguments: &str) -> String {
-        self.coracle(&["logs"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>()).ok()
+        self.coracle(
+            &["logs"]
+                .into_iter()
+                .chain(arguments.split(' '))
+                .collect::<Vec<_>>(),
+        )
+        .ok()
     }
 
     pub(crate) fn try_create(&self, what: &str, mut object: Value) -> Answer {
@@ -130,7 +169,10 @@ impl User {
         let uids = self.fields(what, "/metadata/uid");
         self.request("DELETE", what, &Value::Null).ok();
         eventually(&format!("{what} is gone"), || match self.read(what) {
-            Answer { code: 200 | 404, text } if !uids.iter().any(|uid| text.contains(uid)) => Ok(()),
+            Answer {
+                code: 200 | 404,
+                text,
+            } if !uids.iter().any(|uid| text.contains(uid)) => Ok(()),
             other => Err(other),
         });
     }
@@ -149,9 +191,19 @@ impl User {
         let resource = resource(what).group_resource;
         eventually(&format!("{what} is ready"), || {
             let answer = self.read(what);
-            let objects = if answer.code == 200 { each(answer.json()) } else { Vec::new() };
-            let is_ready = objects.iter().all(|object| coracle::program::is_ready(&resource, object));
-            if is_ready && !objects.is_empty() { Ok(()) } else { Err(answer) }
+            let objects = if answer.code == 200 {
+                each(answer.json())
+            } else {
+                Vec::new()
+            };
+            let is_ready = objects
+                .iter()
+                .all(|object| coracle::program::is_ready(&resource, object));
+            if is_ready && !objects.is_empty() {
+                Ok(())
+            } else {
+                Err(answer)
+            }
         });
     }
 }

@@ -1,5 +1,5 @@
-//! Panics of clusters that run in this process. The names of threads of the product begin with its name, and so do those that a test gives
-//! to a cluster.
+//! Panics of clusters that run in this process. The names of threads of the product begin with its
+//! name, and so do those that a test gives to a cluster.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{panic, thread};
@@ -17,7 +17,10 @@ fn panics() -> MutexGuard<'static, Vec<String>> {
 pub(crate) fn watch() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
-        if thread::current().name().is_some_and(|name| name.starts_with(CLUSTER)) {
+        if thread::current()
+            .name()
+            .is_some_and(|name| name.starts_with(CLUSTER))
+        {
             panics().push(panic.to_string());
         }
         print(panic);

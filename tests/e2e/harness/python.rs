@@ -1,4 +1,5 @@
-//! Components in Python, kept between runs: componentize-py compiles a whole interpreter for each build.
+//! Components in Python, kept between runs: componentize-py compiles a whole interpreter for each
+//! build.
 
 use std::fs;
 use std::path::Path;
@@ -7,10 +8,14 @@ use std::process::Command;
 use super::kubectl::finish;
 use super::turns::lock;
 
-/// Lets `build` write `file`, unless the last build of this name had the same inputs and the same componentize-py.
+/// Lets `build` write `file`, unless the last build of this name had the same inputs and the same
+/// componentize-py.
 pub(crate) fn python_component(name: &str, inputs: &str, file: &Path, build: impl FnOnce()) {
     let mut version = Command::new("python3");
-    version.args(["-c", "from importlib.metadata import version; print(version('componentize-py'))"]);
+    version.args([
+        "-c",
+        "from importlib.metadata import version; print(version('componentize-py'))",
+    ]);
     let key = format!("{}{inputs}\0", finish(version).ok());
     let name = format!("python-{name}");
     let _one = lock(&name);

@@ -1,4 +1,5 @@
-//! Debian's `redis-server` behind the Service `redis`. A pod cannot reach the machine's loopback, so a function relays to it.
+//! Debian's `redis-server` behind the Service `redis`. A pod cannot reach the machine's loopback,
+//! so a function relays to it.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::{Child, Command, Stdio};
@@ -34,10 +35,17 @@ async fn relay(context: Context, ip: Ipv4Addr, port: u16) -> std::io::Result<()>
 impl Redis {
     #[track_caller]
     pub(crate) fn start() -> Self {
-        let mut redis = Self { files: User::new(), address: Address::claim(), process: None };
-        let made = rcgen::generate_simple_self_signed(["redis".to_owned()]).expect("a certificate is made");
+        let mut redis = Self {
+            files: User::new(),
+            address: Address::claim(),
+            process: None,
+        };
+        let made = rcgen::generate_simple_self_signed(["redis".to_owned()])
+            .expect("a certificate is made");
         redis.files.write("ca.crt", &made.cert.pem());
-        redis.files.write("tls.key", &made.signing_key.serialize_pem());
+        redis
+            .files
+            .write("tls.key", &made.signing_key.serialize_pem());
         redis.resume();
         redis
     }
@@ -53,7 +61,11 @@ impl Redis {
         );
         self.files.write("redis.conf", &settings);
         let mut server = Command::new("redis-server");
-        server.arg("redis.conf").current_dir(self.files.directory()).stdin(Stdio::null()).stdout(Stdio::null());
+        server
+            .arg("redis.conf")
+            .current_dir(self.files.directory())
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
         self.process = Some(server.spawn().expect("the server starts"));
         eventually("the server listens", || TcpStream::connect((ip, port)));
     }
@@ -68,36 +80,55 @@ impl Redis {
     #[track_caller]
     pub(crate) fn ask(&self, words: &[&str]) -> String {
         let mut client = Command::new("redis-cli");
-        client.args(["-h", &self.address.ip.to_string()]).args(words).env("REDISCLI_AUTH", PASSWORD);
+        client
+            .args(["-h", &self.address.ip.to_string()])
+            .args(words)
+            .env("REDISCLI_AUTH", PASSWORD);
         finish(client).ok()
     }
 
-    /// A cluster with the Service, the Secrets `plain` and `secure` with its URLs, and the ConfigMap `redis` with its certificate.
+    /// A cluster with the Service, the Secrets `plain` and `secure` with its URLs, and the
+    /// ConfigMap `redis` with its certificate.
     #[track_caller]
-    pub(crate) fn cluster(&self, set: impl FnOnce(coracle::ClusterBuilder) -> coracle::ClusterBuilder) -> Embedded {
+    pub(crate) fn cluster(
+        &self,
+        set: impl FnOnce(coracle::ClusterBuilder) -> coracle::ClusterBuilder,
+    ) -> Embedded {
         let ip = self.address.ip;
         let [port, tls_port] = PORTS;
         let both = move |context: Context| async move {
-            tokio::try_join!(relay(context.clone(), ip, port), relay(context, ip, tls_port)).map(drop)
+            tokio::try_join!(
+                relay(context.clone(), ip, port),
+                relay(context, ip, tls_port)
+            )
+            .map(drop)
         };
         let cluster = Embedded::with(|builder, _| set(builder.function("relay", both)));
         let ports = PORTS.map(|port| json!({"name": format!("p{port}"), "port": port}));
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "redis"},
             "spec": {"selector": {"run": "redis"}, "ports": ports}});
         cluster.apply(&service.to_string());
-        for (name, url) in [("plain", "redis://:PW@redis"), ("secure", "rediss://default:PW@redis:6380")] {
-            cluster.create(&format!("secret/{name}"), json!({"stringData": {"url": url.replace("PW", PASSWORD)}}));
+        for (name, url) in [
+            ("plain", "redis://:PW@redis"),
+            ("secure", "rediss://default:PW@redis:6380"),
+        ] {
+            cluster.create(
+                &format!("secret/{name}"),
+                json!({"stringData": {"url": url.replace("PW", PASSWORD)}}),
+            );
         }
         let authority = std::fs::read_to_string(self.files.path("ca.crt")).expect("it was written");
         cluster.create("configmap/redis", json!({"data": {"ca.crt": authority}}));
-        let container = json!({"name": "redis", "image": "relay", "ports": [{"containerPort": port}]});
+        let container =
+            json!({"name": "redis", "image": "relay", "ports": [{"containerPort": port}]});
         cluster.create(
             "pod/redis",
             json!({"metadata": {"labels": {"run": "redis"}}, "spec": {"containers": [container]}}),
         );
         let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?labelSelector=kubernetes.io/service-name=redis";
-        cluster
-            .wait("the relay is ready", slices, |list| list["items"][0]["endpoints"][0]["conditions"]["ready"] == true);
+        cluster.wait("the relay is ready", slices, |list| {
+            list["items"][0]["endpoints"][0]["conditions"]["ready"] == true
+        });
         cluster
     }
 }

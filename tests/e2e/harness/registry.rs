@@ -1,4 +1,5 @@
-//! A registry of Debian's `docker-registry`, in a temporary directory, on a free port of this machine.
+//! A registry of Debian's `docker-registry`, in a temporary directory, on a free port of this
+//! machine.
 
 use std::cell::RefCell;
 use std::fs;
@@ -10,7 +11,8 @@ use tempfile::TempDir;
 
 use super::{Docker, Ran, eventually, program};
 
-/// The user of a private registry, the password, both as `docker login` keeps them, and their line in a file of htpasswd's.
+/// The user of a private registry, the password, both as `docker login` keeps them, and their line
+/// in a file of htpasswd's.
 pub(crate) const USER: &str = "me";
 pub(crate) const PASSWORD: &str = "secret";
 const AUTH: &str = "bWU6c2VjcmV0";
@@ -68,15 +70,23 @@ impl Registry {
             .expect("the registry starts");
         let port = eventually("the registry listens", || {
             let log = fs::read_to_string(path("log")).unwrap_or_default();
-            let port = log
-                .split_once("listening on 127.0.0.1:")
-                .map(|(_, rest)| rest.chars().take_while(char::is_ascii_digit).collect::<String>());
+            let port = log.split_once("listening on 127.0.0.1:").map(|(_, rest)| {
+                rest.chars()
+                    .take_while(char::is_ascii_digit)
+                    .collect::<String>()
+            });
             port.filter(|port| !port.is_empty()).ok_or(log)
         });
-        Self { directory, process, containers: RefCell::default(), host: format!("localhost:{port}") }
+        Self {
+            directory,
+            process,
+            containers: RefCell::default(),
+            host: format!("localhost:{port}"),
+        }
     }
 
-    /// `coracle image push` of a module's text, as the registry's user. The cluster does not know that login.
+    /// `coracle image push` of a module's text, as the registry's user. The cluster does not know
+    /// that login.
     pub(crate) fn push(&self, name: &str, module: &str) -> Ran {
         self.push_wasm(name, module.as_bytes())
     }
@@ -91,17 +101,34 @@ impl Registry {
         super::finish(command)
     }
 
-    /// Pushes an artifact with these layers, each with its media type, to an open registry. It needs curl.
+    /// Pushes an artifact with these layers, each with its media type, to an open registry. It
+    /// needs curl.
     #[track_caller]
     pub(crate) fn push_layers(&self, repository: &str, layers: &[(&str, &[u8])]) {
         let put = |url: &str, media_type: &str, bytes: &[u8]| {
             fs::write(self.directory.path().join("sent"), bytes).expect("a file is written");
-            self.curl(&["-XPUT", "-H", &format!("content-type: {media_type}"), "--data-binary", "@sent", url]);
+            self.curl(&[
+                "-XPUT",
+                "-H",
+                &format!("content-type: {media_type}"),
+                "--data-binary",
+                "@sent",
+                url,
+            ]);
         };
         let base = format!("http://{}/v2/{repository}", self.host);
         let blob = |(media_type, bytes): &(&str, &[u8])| {
-            let place = self.curl(&["-XPOST", "-w", "%header{location}", &format!("{base}/blobs/uploads/")]);
-            put(&format!("{place}&digest={}", digest(bytes)), "application/octet-stream", bytes);
+            let place = self.curl(&[
+                "-XPOST",
+                "-w",
+                "%header{location}",
+                &format!("{base}/blobs/uploads/"),
+            ]);
+            put(
+                &format!("{place}&digest={}", digest(bytes)),
+                "application/octet-stream",
+                bytes,
+            );
             serde_json::json!({"mediaType": media_type, "digest": digest(bytes), "size": bytes.len()})
         };
         let config = blob(&("application/vnd.oci.image.config.v1+json", b"{}"));
@@ -117,17 +144,22 @@ impl Registry {
     #[track_caller]
     fn curl(&self, arguments: &[&str]) -> String {
         let mut curl = Command::new("curl");
-        curl.args(["-sS", "--fail-with-body", "--noproxy", "*"]).args(arguments).current_dir(self.directory.path());
+        curl.args(["-sS", "--fail-with-body", "--noproxy", "*"])
+            .args(arguments)
+            .current_dir(self.directory.path());
         super::finish(curl).ok()
     }
 
-    /// `docker push` of an image that the Engine has by another name, as the registry's user. The Engine forgets the new name.
+    /// `docker push` of an image that the Engine has by another name, as the registry's user. The
+    /// Engine forgets the new name.
     #[track_caller]
     pub(crate) fn push_container(&self, docker: &Docker, name: &str, image: &str) {
         let name = format!("{}/{name}", self.host);
         docker.run(&["tag", image, &name]).ok();
         let login = self.home().join(".docker");
-        docker.run(&["--config", &login.to_string_lossy(), "push", "-q", &name]).ok();
+        docker
+            .run(&["--config", &login.to_string_lossy(), "push", "-q", &name])
+            .ok();
         docker.run(&["image", "rm", &name]).ok();
         self.containers.borrow_mut().push(name);
     }
@@ -147,7 +179,10 @@ impl Drop for Registry {
         let _ = self.process.kill();
         let _ = self.process.wait();
         for name in self.containers.get_mut() {
-            let _ = Command::new("docker").args(["image", "rm", "-f", name]).stdout(Stdio::null()).status();
+            let _ = Command::new("docker")
+                .args(["image", "rm", "-f", name])
+                .stdout(Stdio::null())
+                .status();
         }
     }
 }

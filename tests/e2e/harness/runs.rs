@@ -1,4 +1,5 @@
-//! The runtime of a test's pods: WebAssembly or containers. A test that has to hold for both is written once, with this as its parameter.
+//! The runtime of a test's pods: WebAssembly or containers. A test that has to hold for both is
+//! written once, with this as its parameter.
 
 use super::{Cluster, Docker, Registry, eventually, machines, unique};
 
@@ -14,7 +15,8 @@ pub(crate) enum Runs {
 /// One Engine stands for the machines' three: each has the containers of its own name.
 pub(crate) struct Containers {
     pub(crate) machines: [Docker; 3],
-    /// The name of an image of this test alone, without the version: the next build is another program.
+    /// The name of an image of this test alone, without the version: the next build is another
+    /// program.
     image: String,
 }
 
@@ -25,7 +27,11 @@ impl Runs {
         let machines = [(); 3].map(|()| Docker::new());
         let image = format!("coracle.test/express-{}", unique());
         for version in ["v1", "v2"] {
-            machines[0].program(&format!("{image}:{version}"), PROGRAM, &format!("VERSION={version}"));
+            machines[0].program(
+                &format!("{image}:{version}"),
+                PROGRAM,
+                &format!("VERSION={version}"),
+            );
         }
         Self::Containers(Containers { machines, image })
     }
@@ -35,9 +41,16 @@ impl Runs {
     pub(crate) fn machines(&self) -> [Cluster; 3] {
         let names: [String; 3] = match self {
             Self::Wasm => ["first", "second", "third"].map(str::to_owned),
-            Self::Containers(containers) => containers.machines.each_ref().map(|docker| docker.node.clone()),
+            Self::Containers(containers) => containers
+                .machines
+                .each_ref()
+                .map(|docker| docker.node.clone()),
         };
-        let docker = if matches!(self, Self::Wasm) { "off" } else { "/var/run/docker.sock" };
+        let docker = if matches!(self, Self::Wasm) {
+            "off"
+        } else {
+            "/var/run/docker.sock"
+        };
         let of = |machine: usize| ["--name", names[machine].as_str(), "--docker", docker];
         let first = [&of(0)[..], &["--pod-toleration", "1s"]].concat();
         machines::three([&first, &of(1), &of(2)])
@@ -59,7 +72,8 @@ impl Runs {
         }
     }
 
-    /// Has the second version in a registry under this name, and nowhere else; the image to use it by.
+    /// Has the second version in a registry under this name, and nowhere else; the image to use it
+    /// by.
     #[track_caller]
     pub(crate) fn push(&self, registry: &Registry, name: &str) -> String {
         match self {
@@ -78,14 +92,19 @@ impl Runs {
     #[track_caller]
     pub(crate) fn lose(&self, machines: &mut [Cluster; 3], machine: usize) {
         machines[machine].signal("KILL");
-        if let Self::Containers(Containers { machines: dockers, .. }) = self {
+        if let Self::Containers(Containers {
+            machines: dockers, ..
+        }) = self
+        {
             eventually("nothing runs there any more", || {
                 let left = dockers[machine].containers("");
                 if left.is_empty() {
                     return Ok(());
                 }
                 // A container that is being removed already is not removed twice.
-                let remove = ["rm", "-f"].into_iter().chain(left.iter().map(String::as_str));
+                let remove = ["rm", "-f"]
+                    .into_iter()
+                    .chain(left.iter().map(String::as_str));
                 dockers[machine].run(&remove.collect::<Vec<_>>());
                 Err(left)
             });

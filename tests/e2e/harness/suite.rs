@@ -1,4 +1,5 @@
-//! The runner of this executable: it takes libtest's arguments and prints its lines, and knows each test's requirements.
+//! The runner of this executable: it takes libtest's arguments and prints its lines, and knows each
+//! test's requirements.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -79,7 +80,8 @@ struct Run {
 
 /// A test's place in the queue. Dropping it lets the next test ask for a turn.
 ///
-/// Without it the threads ask in any order, and an early exclusive test empties the machine in the middle of a run.
+/// Without it the threads ask in any order, and an early exclusive test empties the machine in the
+/// middle of a run.
 #[derive(Debug)]
 struct Ticket {
     previous: Option<Receiver<()>>,
@@ -93,25 +95,42 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
         Ok("all") => true,
         Ok("") | Err(_) => false,
         Ok(other) => {
-            let _ = writeln!(std::io::stderr(), "error: {REQUIRE} is {other:?}: it may be `all`");
+            let _ = writeln!(
+                std::io::stderr(),
+                "error: {REQUIRE} is {other:?}: it may be `all`"
+            );
             return ExitCode::FAILURE;
         }
     };
     panics::watch();
     needs::allow_all_files();
-    let mut tests: Vec<(usize, &'static Test)> =
-        modules.iter().copied().flat_map(|module| module.iter().enumerate()).collect();
+    let mut tests: Vec<(usize, &'static Test)> = modules
+        .iter()
+        .copied()
+        .flat_map(|module| module.iter().enumerate())
+        .collect();
     if !others.is_empty() {
         let filters = [&others[..], &[usual.filter.take().unwrap_or_default()]].concat();
-        let fits = |name: &str, filter: &String| if usual.exact { name == filter } else { name.contains(filter) };
+        let fits = |name: &str, filter: &String| {
+            if usual.exact {
+                name == filter
+            } else {
+                name.contains(filter)
+            }
+        };
         tests.retain(|(_, test)| filters.iter().any(|filter| fits(&test.full_name(), filter)));
     }
-    // Busy tests are the longest and begin first. Exclusive tests come last.
-    // Tests of several members mostly wait, so they run among the small ones, which compute. They advance faster, so small tests fill the end.
-    // The modules take turns, because the tests of one module compete for one resource, such as Docker or the compiler.
+    // Busy tests are the longest and begin first. Exclusive tests come last. Tests of several
+    // members mostly wait, so they run among the small ones, which compute. They advance faster, so
+    // small tests fill the end. The modules take turns, because the tests of one module compete for
+    // one resource, such as Docker or the compiler.
     tests.sort_by_key(|(row, test)| {
         let is_busy = test.needs.contains(&Need::Busy);
-        let round = if is_busy { *row } else { *row / needs::slots(test.needs) as usize };
+        let round = if is_busy {
+            *row
+        } else {
+            *row / needs::slots(test.needs) as usize
+        };
         (test.needs.contains(&Need::Alone), !is_busy, round)
     });
     let run = Arc::new(Run {
@@ -124,7 +143,10 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
     let mut trials = Vec::new();
     for (_, test) in tests {
         let (next, receiver) = mpsc::channel();
-        let ticket = Ticket { previous: last.replace(receiver), _next: next };
+        let ticket = Ticket {
+            previous: last.replace(receiver),
+            _next: next,
+        };
         trials.push(test.trial(&run, &usual, is_required, ticket));
     }
     // Each test waits for its turn by itself.
@@ -139,15 +161,27 @@ pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
 impl Test {
     /// As libtest names a test: `module::function`.
     fn full_name(&self) -> String {
-        let module = self.module.split_once("::").map_or("", |(_, module)| module);
+        let module = self
+            .module
+            .split_once("::")
+            .map_or("", |(_, module)| module);
         format!("{module}::{}", self.name)
     }
 
-    fn trial(&'static self, run: &Arc<Run>, arguments: &Arguments, is_required: bool, ticket: Ticket) -> Trial {
+    fn trial(
+        &'static self,
+        run: &Arc<Run>,
+        arguments: &Arguments,
+        is_required: bool,
+        ticket: Ticket,
+    ) -> Trial {
         let run = Arc::clone(run);
         // `--list` and `--ignored` both need to know in advance which tests would be ignored.
-        let is_ignored = (arguments.list || arguments.ignored) && !is_required && needs::missing(self.needs).is_some();
-        Trial::ignorable_test(self.full_name(), move || run.test(self, ticket)).with_ignored_flag(is_ignored)
+        let is_ignored = (arguments.list || arguments.ignored)
+            && !is_required
+            && needs::missing(self.needs).is_some();
+        Trial::ignorable_test(self.full_name(), move || run.test(self, ticket))
+            .with_ignored_flag(is_ignored)
     }
 }
 
@@ -157,7 +191,11 @@ impl Run {
             let _ = previous.recv();
         }
         if let Some(missing) = needs::missing(test.needs) {
-            return if self.is_strict { Err(missing.into()) } else { Ok(Completion::ignored_with(missing)) };
+            return if self.is_strict {
+                Err(missing.into())
+            } else {
+                Ok(Completion::ignored_with(missing))
+            };
         }
         let turn = self.turns.wait(test.needs);
         drop(ticket);
@@ -170,9 +208,15 @@ impl Run {
             run();
         };
         // In a thread of its name, which a panic names.
-        let ended = thread::Builder::new().name(name.clone()).spawn(run).map(thread::JoinHandle::join);
+        let ended = thread::Builder::new()
+            .name(name.clone())
+            .spawn(run)
+            .map(thread::JoinHandle::join);
         self.running().remove(&name);
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner).push((began.elapsed(), began, name));
+        self.ended
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push((began.elapsed(), began, name));
         drop(turn);
         match ended {
             Ok(Ok(())) => Ok(Completion::Completed),
@@ -198,7 +242,10 @@ impl Run {
                 .collect();
             for name in slow {
                 if !named.contains(&name) {
-                    let _ = writeln!(std::io::stdout(), "test {name} has been running for over 60 seconds");
+                    let _ = writeln!(
+                        std::io::stdout(),
+                        "test {name} has been running for over 60 seconds"
+                    );
                     named.push(name);
                 }
             }

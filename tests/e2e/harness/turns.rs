@@ -32,28 +32,48 @@ impl Turns {
     /// As many slots as are asked for, or as the machine has processors for.
     pub(crate) fn new(asked: Option<usize>) -> Self {
         let processors = available_parallelism().map_or(1, usize::from);
-        // Where all clusters have one address, two of them would take the same node port.
-        // The odd slot lets a small test run beside tests of several members, which count as two and leave the processors idle.
-        let usual = if address::is_own_possible() { processors * TESTS_A_PROCESSOR + 1 } else { 1 };
+        // Where all clusters have one address, two of them would take the same node port. The odd
+        // slot lets a small test run beside tests of several members, which count as two and leave
+        // the processors idle.
+        let usual = if address::is_own_possible() {
+            processors * TESTS_A_PROCESSOR + 1
+        } else {
+            1
+        };
         let all = asked.unwrap_or(usual).max(1);
-        Self { slots: Arc::new(Semaphore::new(all)), all: all as u32 }
+        Self {
+            slots: Arc::new(Semaphore::new(all)),
+            all: all as u32,
+        }
     }
 
-    /// Waits until the machine has room for a test with these needs. Tests get their turns in the order in which they ask.
+    /// Waits until the machine has room for a test with these needs. Tests get their turns in the
+    /// order in which they ask.
     pub(crate) fn wait(&self, needs: &[Need]) -> Turn {
         let slots = Arc::clone(&self.slots).acquire_many_owned(needs::slots(needs).min(self.all));
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime starts");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .expect("a runtime starts");
         let slots = runtime.block_on(slots).expect("the slots are never closed");
-        Turn { _slots: slots, _machine: machine(needs.contains(&Need::Alone)) }
+        Turn {
+            _slots: slots,
+            _machine: machine(needs.contains(&Need::Alone)),
+        }
     }
 }
 
-/// Takes a part of the machine, or all of it, among all processes that run tests here: under nextest each test is one.
+/// Takes a part of the machine, or all of it, among all processes that run tests here: under
+/// nextest each test is one.
 fn machine(alone: bool) -> File {
     // A test that waits until the others have ended keeps the door shut: no other begins meanwhile.
     let _door = lock("door");
     let machine = open("machine");
-    if alone { machine.lock() } else { machine.lock_shared() }.expect("a file can be locked");
+    if alone {
+        machine.lock()
+    } else {
+        machine.lock_shared()
+    }
+    .expect("a file can be locked");
     machine
 }
 
@@ -67,5 +87,7 @@ pub(crate) fn lock(name: &str) -> File {
 fn open(name: &str) -> File {
     let path = std::env::temp_dir().join(format!("coracle-tests-{name}.lock"));
     // Another user may have made it: a lock needs no right to write.
-    File::open(&path).or_else(|_| File::create(&path)).expect("there is room for a temporary file")
+    File::open(&path)
+        .or_else(|_| File::create(&path))
+        .expect("there is room for a temporary file")
 }

@@ -1,4 +1,5 @@
-//! The user of a cluster: a home directory with a kubeconfig, and kubectl, `coracle` and HTTP by it.
+//! The user of a cluster: a home directory with a kubeconfig, and kubectl, `coracle` and HTTP by
+//! it.
 
 use std::cell::OnceCell;
 use std::fs;
@@ -23,13 +24,19 @@ pub(crate) struct User {
 /// The program under test, with nothing of the user's around it.
 pub(crate) fn program(home: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_coracle-under-test"));
-    command.env("HOME", home).env_remove("KUBECONFIG").env_remove("XDG_DATA_HOME");
+    command
+        .env("HOME", home)
+        .env_remove("KUBECONFIG")
+        .env_remove("XDG_DATA_HOME");
     command
 }
 
 impl User {
     pub(crate) fn new() -> Self {
-        Self { home: tempfile::tempdir().expect("there is room for a temporary directory"), http: OnceCell::new() }
+        Self {
+            home: tempfile::tempdir().expect("there is room for a temporary directory"),
+            http: OnceCell::new(),
+        }
     }
 
     /// Where the test can put files; home of the programs that it starts.
@@ -53,8 +60,16 @@ impl User {
     /// `127.…:PORT`, as the kubeconfig says.
     pub(crate) fn address(&self) -> String {
         let text = fs::read_to_string(self.kubeconfig()).expect("the kubeconfig can be read");
-        let (_, server) = text.rsplit_once("https://127.").expect("the kubeconfig names a server");
-        format!("127.{}", server.split(['"', '\n']).next().expect("a split has a first part"))
+        let (_, server) = text
+            .rsplit_once("https://127.")
+            .expect("the kubeconfig names a server");
+        format!(
+            "127.{}",
+            server
+                .split(['"', '\n'])
+                .next()
+                .expect("a split has a first part")
+        )
     }
 
     /// Forgets how the cluster was reached: it may be elsewhere now.
@@ -69,7 +84,10 @@ impl User {
 
     pub(super) fn coracle_command(&self, arguments: &[&str]) -> Command {
         let mut command = program(self.directory());
-        command.args(arguments).env("KUBECONFIG", self.kubeconfig()).current_dir(self.directory());
+        command
+            .args(arguments)
+            .env("KUBECONFIG", self.kubeconfig())
+            .current_dir(self.directory());
         command
     }
 
@@ -79,7 +97,12 @@ impl User {
     }
 
     /// The same with environment variables, and with something on its standard input.
-    pub(crate) fn run_with(&self, arguments: &[&str], environment: &[(&str, &str)], input: Option<&str>) -> Ran {
+    pub(crate) fn run_with(
+        &self,
+        arguments: &[&str],
+        environment: &[(&str, &str)],
+        input: Option<&str>,
+    ) -> Ran {
         let mut command = self.kubectl_command(arguments);
         command.envs(environment.iter().copied());
         kubectl::run(command, input)
@@ -90,28 +113,38 @@ impl User {
         super::needs::check_kubectl_is_declared();
         let mut command = Command::new("kubectl");
         command.args(arguments).current_dir(self.directory());
-        command.env("HOME", self.directory()).env("KUBECONFIG", self.kubeconfig()).env("TZ", "UTC");
+        command
+            .env("HOME", self.directory())
+            .env("KUBECONFIG", self.kubeconfig())
+            .env("TZ", "UTC");
         // A short process wastes processor time on collecting garbage and on idle threads.
-        command.envs([("GOGC", "off"), ("GOMEMLIMIT", "512MiB"), ("GOMAXPROCS", "1")]);
+        command.envs([
+            ("GOGC", "off"),
+            ("GOMEMLIMIT", "512MiB"),
+            ("GOMAXPROCS", "1"),
+        ]);
         command
     }
 
     /// The output of a kubectl that must succeed. The arguments are one text, split at spaces.
     #[track_caller]
     pub(crate) fn kubectl(&self, arguments: &str) -> String {
-        self.run(&arguments.split_whitespace().collect::<Vec<_>>()).ok()
+        self.run(&arguments.split_whitespace().collect::<Vec<_>>())
+            .ok()
     }
 
     /// The error output of a kubectl that must fail.
     #[track_caller]
     pub(crate) fn kubectl_fails(&self, arguments: &str) -> String {
-        self.run(&arguments.split_whitespace().collect::<Vec<_>>()).fails()
+        self.run(&arguments.split_whitespace().collect::<Vec<_>>())
+            .fails()
     }
 
     /// `kubectl apply` of a text.
     #[track_caller]
     pub(crate) fn kubectl_apply(&self, manifest: &str) -> String {
-        self.run_with(&["apply", "-f", "-"], &[], Some(manifest)).ok()
+        self.run_with(&["apply", "-f", "-"], &[], Some(manifest))
+            .ok()
     }
 
     /// Imports a module's text as an image.
@@ -123,7 +156,8 @@ impl User {
 
     /// Requests as the administrator.
     pub(crate) fn http(&self) -> &Http {
-        self.http.get_or_init(|| Http::new(&self.kubeconfig(), Token::Admin))
+        self.http
+            .get_or_init(|| Http::new(&self.kubeconfig(), Token::Admin))
     }
 
     /// An object or list, read without kubectl.
@@ -139,7 +173,11 @@ impl User {
     pub(crate) fn wait(&self, what: &str, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
         eventually(what, || {
             let answer = self.http().get(path);
-            if answer.code == 200 && holds(&answer.json()) { Ok(answer.json()) } else { Err(answer.text) }
+            if answer.code == 200 && holds(&answer.json()) {
+                Ok(answer.json())
+            } else {
+                Err(answer.text)
+            }
         })
     }
 }

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 /// Far more than anything takes on a slow machine, so that only a condition that never holds fails.
 const PATIENCE: Duration = Duration::from_mins(1);
-/// The bounds of a pause. Between them it lasts as long as the last look, which may have started a process.
+/// The bounds of a pause. Between them it lasts as long as the last look, which may have started a
+/// process.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
@@ -27,7 +28,9 @@ pub(crate) fn eventually_within<T, E: Debug>(
         let began = Instant::now();
         match look() {
             Ok(found) => return found,
-            Err(instead) if Instant::now() > deadline => panic!("it never came to be that {what}: {instead:#?}"),
+            Err(instead) if Instant::now() > deadline => {
+                panic!("it never came to be that {what}: {instead:#?}")
+            }
             Err(_) => std::thread::sleep(began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)),
         }
     }

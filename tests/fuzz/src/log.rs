@@ -1,22 +1,25 @@
-//! The unsealed contents of a log: entries, the group, and whether a member can begin with all of it.
+//! The unsealed contents of a log: entries, the group, and whether a member can begin with all of
+//! it.
 
 use coracle_base::wire::{
     Damage, {self},
 };
 use coracle_base::{Now, Rng};
 use coracle_raft::{
-    Config, EntryKind, HardState, Input, LogEntry, Member, MemberId, Membership, Output, Restored, SnapshotMark,
-    SnapshotPointer,
+    Config, EntryKind, HardState, Input, LogEntry, Member, MemberId, Membership, Output, Restored,
+    SnapshotMark, SnapshotPointer,
 };
 use coracle_store::{Entry, Store, StoreOptions};
 
-/// Entries are applied, and written again as the same. A log that is found sound is one that a member begins with.
+/// Entries are applied, and written again as the same. A log that is found sound is one that a
+/// member begins with.
 pub fn run(bytes: &[u8]) {
     if let Ok(entry) = Entry::decode(bytes) {
         assert_eq!(Entry::decode(&entry.encode()).as_ref(), Ok(&entry));
         let mut store = Store::new(StoreOptions::default());
         store.apply(1, &entry);
-        Store::restore(StoreOptions::default(), &store.view().snapshot()).expect("what was encoded is read");
+        Store::restore(StoreOptions::default(), &store.view().snapshot())
+            .expect("what was encoded is read");
     }
     if let Ok(restored) = read(bytes) {
         begin(restored);
@@ -28,7 +31,12 @@ fn begin(restored: Restored) {
         return;
     }
     let mut store = Store::new(StoreOptions::default());
-    let mut member = Member::new(Now::default(), Config::joining(MemberId(1)), Some(restored), Rng::seeded(1));
+    let mut member = Member::new(
+        Now::default(),
+        Config::joining(MemberId(1)),
+        Some(restored),
+        Rng::seeded(1),
+    );
     let mut inputs = vec![Input::Tick];
     for _ in 0..100 {
         let Some(input) = inputs.pop() else { break };
@@ -48,17 +56,32 @@ fn begin(restored: Restored) {
 
 fn read(bytes: &[u8]) -> Result<Restored, Damage> {
     let (hard_state, snapshot, base, entries) = wire::decode(bytes)?;
-    Ok(Restored { hard_state, snapshot, base, entries })
+    Ok(Restored {
+        hard_state,
+        snapshot,
+        base,
+        entries,
+    })
 }
 
 fn write(restored: &Restored) -> Vec<u8> {
-    wire::encode(&(restored.hard_state, &restored.snapshot, restored.base, &restored.entries))
+    wire::encode(&(
+        restored.hard_state,
+        &restored.snapshot,
+        restored.base,
+        &restored.entries,
+    ))
 }
 
 /// An entry, and logs of members that began and that had a snapshot.
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut fresh = Restored::default();
-    let mut member = Member::new(Now::default(), Config::single(MemberId(1)), None, Rng::seeded(1));
+    let mut member = Member::new(
+        Now::default(),
+        Config::single(MemberId(1)),
+        None,
+        Rng::seeded(1),
+    );
     let mut inputs = vec![Input::Tick, Input::Tick, Input::Tick];
     while let Some(input) = inputs.pop() {
         for output in member.step(Now::default(), input) {
@@ -70,10 +93,22 @@ pub fn seeds() -> Vec<Vec<u8>> {
     }
     let entry = crate::entry(&["a", "b"]).encode();
     let mark = SnapshotMark { index: 7, term: 2 };
-    let behind = |index| LogEntry { index, term: 2, kind: EntryKind::Normal, data: entry.clone() };
+    let behind = |index| LogEntry {
+        index,
+        term: 2,
+        kind: EntryKind::Normal,
+        data: entry.clone(),
+    };
     let saved = Restored {
-        hard_state: HardState { term: 3, vote: 1, commit: 8 },
-        snapshot: SnapshotPointer { mark, membership: Membership::of_voters(&[MemberId(1), MemberId(2)]) },
+        hard_state: HardState {
+            term: 3,
+            vote: 1,
+            commit: 8,
+        },
+        snapshot: SnapshotPointer {
+            mark,
+            membership: Membership::of_voters(&[MemberId(1), MemberId(2)]),
+        },
         base: mark,
         entries: vec![behind(8), behind(9)],
     };

@@ -12,7 +12,10 @@ const PROPOSE: u8 = 2;
 
 fn member(id: u64) -> Member {
     let voters = vec![MemberId(1), MemberId(2), MemberId(3)];
-    let config = Config { voters, ..Config::single(MemberId(id)) };
+    let config = Config {
+        voters,
+        ..Config::single(MemberId(id))
+    };
     Member::new(Now::default(), config, None, Rng::seeded(id))
 }
 
@@ -63,7 +66,10 @@ fn talk() -> (Vec<Message>, Vec<u8>) {
         steps.push(TICK);
         if round == 100 {
             for member in 0..3 {
-                inputs.push((member, Input::Propose(ProposalId(1), Bytes::from_static(b"x"))));
+                inputs.push((
+                    member,
+                    Input::Propose(ProposalId(1), Bytes::from_static(b"x")),
+                ));
             }
         }
         for (to, from, message) in waiting.drain(..) {

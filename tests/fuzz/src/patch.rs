@@ -16,18 +16,30 @@ const ESCAPED: usize = 6;
 
 /// The bytes are two JSON texts with a zero between them: the target, and the patch.
 pub fn run(bytes: &[u8]) {
-    let Some(middle) = bytes.iter().position(|byte| *byte == 0) else { return };
+    let Some(middle) = bytes.iter().position(|byte| *byte == 0) else {
+        return;
+    };
     let value = &bytes[..middle];
     let patch = &bytes[middle + 1..];
-    let (Ok(value), Ok(patch)) = (serde_json::from_slice::<Value>(value), serde_json::from_slice::<Value>(patch))
-    else {
+    let (Ok(value), Ok(patch)) = (
+        serde_json::from_slice::<Value>(value),
+        serde_json::from_slice::<Value>(patch),
+    ) else {
         return;
     };
     if let Ok(patched) = json_patch(&value, &patch) {
         let text = patched.to_string();
         let size_max = bytes.len() * ESCAPED + COPIED_BYTES_MAX * ESCAPED;
-        assert!(text.len() <= size_max, "{} bytes came of {}", text.len(), bytes.len());
-        assert!(!is_deeper_than(&patched, DEPTH_MAX) || is_deeper_than(&value, DEPTH_MAX), "a patch made it too deep");
+        assert!(
+            text.len() <= size_max,
+            "{} bytes came of {}",
+            text.len(),
+            bytes.len()
+        );
+        assert!(
+            !is_deeper_than(&patched, DEPTH_MAX) || is_deeper_than(&value, DEPTH_MAX),
+            "a patch made it too deep"
+        );
         if !is_deeper_than(&patched, DEPTH_MAX) {
             assert_eq!(
                 serde_json::from_str::<Value>(&text).ok(),
@@ -37,9 +49,16 @@ pub fn run(bytes: &[u8]) {
         }
     }
     if let Ok(merged) = merge_patch(&value, &patch) {
-        assert_eq!(merge_patch(&merged, &patch).as_ref().ok(), Some(&merged), "merging twice is merging once");
+        assert_eq!(
+            merge_patch(&merged, &patch).as_ref().ok(),
+            Some(&merged),
+            "merging twice is merging once"
+        );
     }
-    let deployment = registry().by_gvk("apps", "v1", "Deployment").expect("there are Deployments").type_id;
+    let deployment = registry()
+        .by_gvk("apps", "v1", "Deployment")
+        .expect("there are Deployments")
+        .type_id;
     let _ = strategic_merge(registry().schema(), deployment, &value, &patch);
 }
 
@@ -53,5 +72,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         r#"{"spec":{"template":{"spec":{"containers":[{"name":"c","$patch":"delete"},{"name":"d","image":"j"}],"$setElementOrder/containers":[{"name":"d"}]}}}}"#,
         r#"{"$patch":"replace","spec":{"$retainKeys":["template"],"template":{"$deleteFromPrimitiveList/x":["a"]}}}"#,
     ];
-    patches.map(|patch| [object.as_bytes(), b"\0", patch.as_bytes()].concat()).to_vec()
+    patches
+        .map(|patch| [object.as_bytes(), b"\0", patch.as_bytes()].concat())
+        .to_vec()
 }

@@ -1,4 +1,5 @@
-//! The whole state in one piece. The target fixes the checksum, so that the input reaches the decoder.
+//! The whole state in one piece. The target fixes the checksum, so that the input reaches the
+//! decoder.
 
 use coracle_store::{Store, StoreOptions};
 use sha2::{Digest as _, Sha256};
@@ -13,11 +14,14 @@ pub fn run(bytes: &[u8]) {
     let mut snapshot = [HEAD, bytes].concat();
     let checksum = Sha256::digest(&snapshot);
     snapshot.extend_from_slice(&checksum);
-    let Ok(mut store) = Store::restore(StoreOptions::default(), &snapshot) else { return };
+    let Ok(mut store) = Store::restore(StoreOptions::default(), &snapshot) else {
+        return;
+    };
     store.apply(1, &crate::entry(&["a", "z"]));
     let again = store.view().snapshot();
     let read = Store::restore(StoreOptions::default(), &again);
-    // A state that could not come from transactions may be refused the second time, but not misread.
+    // A state that could not come from transactions may be refused the second time, but not
+    // misread.
     if let Ok(read) = read {
         assert_eq!(read.view().digest(), store.view().digest());
     }
@@ -32,5 +36,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds.push(store.view().snapshot());
     store.bump(1_000);
     seeds.push(store.view().snapshot());
-    seeds.into_iter().map(|seed| seed[HEAD.len()..seed.len() - CHECKSUM].to_vec()).collect()
+    seeds
+        .into_iter()
+        .map(|seed| seed[HEAD.len()..seed.len() - CHECKSUM].to_vec())
+        .collect()
 }

@@ -13,7 +13,10 @@ fn registry() -> &'static Registry {
 
 /// YAML that is read can be written and is the same again; everything else only must not panic.
 pub fn run(bytes: &[u8]) {
-    let pod = registry().by_gvk("", "v1", "Pod").expect("there are pods").type_id;
+    let pod = registry()
+        .by_gvk("", "v1", "Pod")
+        .expect("there are pods")
+        .type_id;
     let schema = registry().schema();
     let _ = decode_json(schema, pod, bytes, Strictness::Strict);
     let _ = yaml::parse_documents(bytes);
@@ -21,7 +24,9 @@ pub fn run(bytes: &[u8]) {
         let _ = decode_value(schema, pod, &value, Strictness::Warn);
         let _ = yaml::to_string(&value);
     }
-    let Ok(text) = std::str::from_utf8(bytes) else { return };
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return;
+    };
     let _ = FieldSelector::parse(text);
     let _ = LabelSelector::parse(text);
     let _ = coracle_api::GroupVersion::parse(text);

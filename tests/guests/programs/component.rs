@@ -1,11 +1,13 @@
-//! A component of an application. The query `WHAT=ARGUMENT` chooses a look at its surroundings, and the answer has the result.
+//! A component of an application. The query `WHAT=ARGUMENT` chooses a look at its surroundings, and
+//! the answer has the result.
 
 use std::io::Read as _;
 
 use coracle_test_guests::wasi::{config, keyvalue};
 use wasip2::http::outgoing_handler;
 use wasip2::http::types::{
-    ErrorCode, Fields, IncomingRequest, OutgoingBody, OutgoingRequest, OutgoingResponse, ResponseOutparam,
+    ErrorCode, Fields, IncomingRequest, OutgoingBody, OutgoingRequest, OutgoingResponse,
+    ResponseOutparam,
 };
 
 wasip2::http::proxy::export!(Service);
@@ -20,14 +22,25 @@ impl wasip2::exports::http::incoming_handler::Guest for Service {
             ("header", name) => String::from_utf8(request.headers().get(name).concat()).unwrap(),
             ("env", _) => format!("{:?}", Vec::from_iter(std::env::vars())),
             ("variables", _) => format!("{:?}", config::store::get_all().unwrap()),
-            ("read", file) => format!("{:?}", std::fs::read_to_string(file).map_err(|error| error.kind())),
+            ("read", file) => format!(
+                "{:?}",
+                std::fs::read_to_string(file).map_err(|error| error.kind())
+            ),
             ("write", file) => format!("{:?}", std::fs::write(file, "").is_ok()),
             ("count", bucket) => {
                 let bucket = keyvalue::store::open(bucket);
-                format!("{:?}", bucket.and_then(|bucket| keyvalue::atomics::increment(&bucket, "count", 1)))
+                format!(
+                    "{:?}",
+                    bucket.and_then(|bucket| keyvalue::atomics::increment(&bucket, "count", 1))
+                )
             }
             ("connect", to) => {
-                format!("{:?}", std::net::TcpStream::connect(to).map(drop).map_err(|error| error.kind()))
+                format!(
+                    "{:?}",
+                    std::net::TcpStream::connect(to)
+                        .map(drop)
+                        .map_err(|error| error.kind())
+                )
             }
             ("get", url) => get(url).unwrap_or_else(|error| format!("{error:?}")),
             _ => panic!("asked to"),
@@ -35,7 +48,10 @@ impl wasip2::exports::http::incoming_handler::Guest for Service {
         let response = OutgoingResponse::new(Fields::new());
         let body = response.body().unwrap();
         ResponseOutparam::set(out, Ok(response));
-        body.write().unwrap().blocking_write_and_flush(text.as_bytes()).unwrap();
+        body.write()
+            .unwrap()
+            .blocking_write_and_flush(text.as_bytes())
+            .unwrap();
         OutgoingBody::finish(body, None).unwrap();
     }
 }

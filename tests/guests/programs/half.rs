@@ -12,7 +12,10 @@ impl wasip2::exports::http::incoming_handler::Guest for Half {
         let asked = request.consume().unwrap();
         let body = response.body().unwrap();
         ResponseOutparam::set(out, Ok(response));
-        body.write().unwrap().blocking_write_and_flush(b"half").unwrap();
+        body.write()
+            .unwrap()
+            .blocking_write_and_flush(b"half")
+            .unwrap();
         asked.stream().unwrap().blocking_read(1).unwrap();
         panic!("asked to");
     }

@@ -25,7 +25,10 @@ fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
     match words[0].as_str() {
         "escape" => escape(),
-        "swap" => swap(words[1].parse().unwrap(), words.get(2).map_or(UP, String::as_str)),
+        "swap" => swap(
+            words[1].parse().unwrap(),
+            words.get(2).map_or(UP, String::as_str),
+        ),
         "steps" => steps::run(&words[1..]),
         "fill" => fill(),
         "look" => look(words[1].parse().unwrap()),
@@ -41,10 +44,19 @@ fn fill() {
     use wasip2::io::streams::StreamError;
 
     let (root, _) = wasip2::filesystem::preopens::get_directories().remove(0);
-    let file = root.open_at(PathFlags::empty(), "log", OpenFlags::CREATE, DescriptorFlags::WRITE).unwrap();
+    let file = root
+        .open_at(
+            PathFlags::empty(),
+            "log",
+            OpenFlags::CREATE,
+            DescriptorFlags::WRITE,
+        )
+        .unwrap();
     let stream = file.append_via_stream().unwrap();
     let failure = (0..1_000).find_map(|_| stream.blocking_write_and_flush(&[1; 4_096]).err());
-    let Some(StreamError::LastOperationFailed(error)) = failure else { panic!("{failure:?}") };
+    let Some(StreamError::LastOperationFailed(error)) = failure else {
+        panic!("{failure:?}")
+    };
     println!("{}", filesystem_error_code(&error).unwrap().name());
     file.set_size(0).unwrap();
     stream.blocking_write_and_flush(&[1; 4_096]).unwrap();
@@ -66,7 +78,14 @@ fn escape() {
         "../../../../secret",
         "/tmp/../../secret",
     ] {
-        println!("{path} {}", if fs::read(path).is_ok() { "is read" } else { "is not there" });
+        println!(
+            "{path} {}",
+            if fs::read(path).is_ok() {
+                "is read"
+            } else {
+                "is not there"
+            }
+        );
         assert!(fs::write(path, "mine").is_err(), "{path} is written");
     }
     fs::write("/data/file", "mine").unwrap();
@@ -99,7 +118,10 @@ fn look(rounds: u32) {
             Err(_) => {}
         }
     }
-    println!("{} inside, {outside} outside", if inside > 0 { "some" } else { "none" });
+    println!(
+        "{} inside, {outside} outside",
+        if inside > 0 { "some" } else { "none" }
+    );
 }
 
 /// Opens files and keeps them, and prints the count after every `often`.

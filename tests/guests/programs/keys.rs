@@ -1,4 +1,5 @@
-//! Runs bucket operations and prints their results. The first argument is the bucket, and `--` separates the operations.
+//! Runs bucket operations and prints their results. The first argument is the bucket, and `--`
+//! separates the operations.
 
 use coracle_test_guests::wasi::keyvalue::{atomics, batch, store};
 
@@ -29,11 +30,16 @@ fn said(bucket: &store::Bucket, words: &[&str]) -> String {
     match words {
         ["get", key] => format!("{:?}", bucket.get(key).map(|value| value.map(text))),
         ["set", key, value] => format!("{:?}", bucket.set(key, value.as_bytes())),
-        ["set-bytes", key, count] => format!("{:?}", bucket.set(key, &vec![b'x'; count.parse().unwrap()])),
+        ["set-bytes", key, count] => {
+            format!("{:?}", bucket.set(key, &vec![b'x'; count.parse().unwrap()]))
+        }
         ["delete", key] => format!("{:?}", bucket.delete(key)),
         ["exists", key] => format!("{:?}", bucket.exists(key)),
         ["keys"] => format!("{:?}", all_keys(bucket)),
-        ["increment", key, delta] => format!("{:?}", atomics::increment(bucket, key, delta.parse().unwrap())),
+        ["increment", key, delta] => format!(
+            "{:?}",
+            atomics::increment(bucket, key, delta.parse().unwrap())
+        ),
         // Increments repeatedly and gives the last result.
         ["count", key, times] => {
             let mut last = Ok(0);

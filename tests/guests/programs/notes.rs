@@ -1,4 +1,5 @@
-//! A server with state in a volume. `GET /add/WORD` appends a word to `/data/notes`, and every request gets the whole file.
+//! A server with state in a volume. `GET /add/WORD` appends a word to `/data/notes`, and every
+//! request gets the whole file.
 //!
 //! It needs only the standard library, so `rustc` builds it alone.
 
@@ -22,13 +23,23 @@ fn main() -> io::Result<()> {
 }
 
 fn answer(mut client: &TcpStream) -> io::Result<()> {
-    let head = BufReader::new(client).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+    let head = BufReader::new(client)
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty());
     let head: Vec<String> = head.collect();
-    let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
+    let path = head
+        .first()
+        .and_then(|line| line.split(' ').nth(1))
+        .unwrap_or_default();
     let mut file = OpenOptions::new().create(true).append(true).open(FILE)?;
     if let Some(word) = path.strip_prefix("/add/") {
         writeln!(file, "{word}")?;
     }
     let notes = fs::read_to_string(FILE)?;
-    write!(client, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{notes}", notes.len())
+    write!(
+        client,
+        "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{notes}",
+        notes.len()
+    )
 }

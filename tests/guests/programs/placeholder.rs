@@ -1,6 +1,8 @@
 //! A service with the `main` that `#[wstd::http_server]` writes. Its answers have only a trailer.
 
-use wasip2::http::types::{Fields, IncomingRequest, OutgoingBody, OutgoingResponse, ResponseOutparam};
+use wasip2::http::types::{
+    Fields, IncomingRequest, OutgoingBody, OutgoingResponse, ResponseOutparam,
+};
 
 wasip2::http::proxy::export!(Service);
 

@@ -23,7 +23,9 @@ impl Guest for Plugin {
             "tally" => return host::Tally::new(amount).add(1).to_string(),
             "version" => return std::env::var("VERSION").unwrap_or_default(),
             "text" => return "x".repeat(amount as usize),
-            "read" => return std::fs::read_to_string(format!("/data/{amount}")).unwrap_or_default(),
+            "read" => {
+                return std::fs::read_to_string(format!("/data/{amount}")).unwrap_or_default();
+            }
             "sleep" => std::thread::sleep(Duration::from_millis(amount.into())),
             "leak" => _ = black_box(Vec::<u8>::with_capacity(amount as usize)).leak(),
             "trap" => panic!("as asked"),

@@ -9,6 +9,14 @@ export!(Streaming);
 
 impl Guest for Streaming {
     async fn total(count: u8) -> u32 {
-        feed::double(feed::numbers(count).collect().await.into_iter().map(u32::from).sum()).await
+        feed::double(
+            feed::numbers(count)
+                .collect()
+                .await
+                .into_iter()
+                .map(u32::from)
+                .sum(),
+        )
+        .await
     }
 }

@@ -1,9 +1,12 @@
-//! A validating webhook as a `wasi:http` service. It denies every object that has the word `forbidden` in it.
+//! A validating webhook as a `wasi:http` service. It denies every object that has the word
+//! `forbidden` in it.
 
 use std::io::{Read as _, Write};
 
 use wasip2::exports::http::incoming_handler::Guest;
-use wasip2::http::types::{Fields, IncomingRequest, OutgoingBody, OutgoingResponse, ResponseOutparam};
+use wasip2::http::types::{
+    Fields, IncomingRequest, OutgoingBody, OutgoingResponse, ResponseOutparam,
+};
 
 wasip2::http::proxy::export!(Webhook);
 
@@ -20,7 +23,11 @@ impl Guest for Webhook {
         let body = response.body().unwrap();
         ResponseOutparam::set(out, Ok(response));
         let mut stream = body.write().unwrap();
-        write!(stream, r#"{{"response":{{"allowed":{allowed},"status":{{"message":"says the guest"}}}}}}"#).unwrap();
+        write!(
+            stream,
+            r#"{{"response":{{"allowed":{allowed},"status":{{"message":"says the guest"}}}}}}"#
+        )
+        .unwrap();
         Write::flush(&mut stream).unwrap();
         drop(stream);
         OutgoingBody::finish(body, None).unwrap();

@@ -1,5 +1,5 @@
-//! Datagrams for the tests' containers. `serve PORT` echoes each one after the machine's name. `ask ADDRESS:PORT TEXT` sends until it
-//! gets an answer, and prints that.
+//! Datagrams for the tests' containers. `serve PORT` echoes each one after the machine's name.
+//! `ask ADDRESS:PORT TEXT` sends until it gets an answer, and prints that.
 
 use std::io::{
     Write as _, {self},
@@ -13,7 +13,12 @@ const TRIES: usize = 5;
 
 fn main() -> io::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    match arguments
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .as_slice()
+    {
         ["serve", port] => serve(port.parse().map_err(io::Error::other)?),
         ["ask", address, text] => ask(address, text),
         _ => Err(io::Error::other("serve PORT, or ask ADDRESS:PORT TEXT")),
@@ -42,7 +47,11 @@ fn ask(address: &str, text: &str) -> io::Result<()> {
         match socket.recv_from(&mut buffer) {
             // An answer counts when it comes from where the question went.
             Ok((length, from)) if from.to_string() == address => {
-                return writeln!(io::stdout(), "{}", String::from_utf8_lossy(&buffer[..length]));
+                return writeln!(
+                    io::stdout(),
+                    "{}",
+                    String::from_utf8_lossy(&buffer[..length])
+                );
             }
             Ok((_, from)) => last = io::Error::other(format!("{from} answered, not {address}")),
             Err(error) => last = error,

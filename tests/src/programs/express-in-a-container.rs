@@ -1,7 +1,9 @@
-//! The examples' web application (`examples/guests/web`) for a container, with the same pages, texts and configuration check. On termination
-//! it accepts the waiting clients, finishes its requests and exits.
+//! The examples' web application (`examples/guests/web`) for a container, with the same pages,
+//! texts and configuration check. On termination it accepts the waiting clients, finishes its
+//! requests and exits.
 //!
-//! With the variable `EXTENSION` it is the server of `extension.rs` instead, which saves linking one more program.
+//! With the variable `EXTENSION` it is the server of `extension.rs` instead, which saves linking
+//! one more program.
 
 mod extension;
 
@@ -38,13 +40,18 @@ async fn main() -> ExitCode {
     }
     let version = var("VERSION").unwrap_or_default();
     say(&format!("express-api {version} is starting"));
-    let setting = |name| var(name).map_err(|_| format!("the environment variable {name} is not set"));
+    let setting =
+        |name| var(name).map_err(|_| format!("the environment variable {name} is not set"));
     let connected = setting("DB_HOST").and_then(|host| {
         let user = setting("DB_USER")?;
         let password = setting("DB_PASSWORD")?;
         let is_known = (user.as_str(), password.as_str()) == ACCOUNT;
         let refused = || format!("{host}: password authentication failed for user \"{user}\"");
-        if is_known { Ok(format!("connected to {host} as {user}")) } else { Err(refused()) }
+        if is_known {
+            Ok(format!("connected to {host} as {user}"))
+        } else {
+            Err(refused())
+        }
     });
     match connected {
         Ok(connected) => say(&connected),
@@ -86,7 +93,11 @@ async fn serve(version: &str) -> std::io::Result<()> {
     let listener = listener.into_std()?;
     while let Ok((stream, _)) = listener.accept() {
         stream.set_nonblocking(true)?;
-        tokio::spawn(connection(TcpStream::from_std(stream)?, Arc::clone(&version), ending.subscribe()));
+        tokio::spawn(connection(
+            TcpStream::from_std(stream)?,
+            Arc::clone(&version),
+            ending.subscribe(),
+        ));
     }
     drop(listener);
     ending.send_replace(true);
@@ -101,7 +112,8 @@ async fn connection(stream: TcpStream, version: Arc<str>, mut ending: watch::Rec
         begun.send_replace(true);
         async move { Ok::<_, Infallible>(answer(&version, &request).await) }
     });
-    let mut connection = std::pin::pin!(http1::Builder::new().serve_connection(TokioIo::new(stream), pages));
+    let mut connection =
+        std::pin::pin!(http1::Builder::new().serve_connection(TokioIo::new(stream), pages));
     tokio::select! {
         _ = connection.as_mut() => return,
         _ = ending.wait_for(|ending| *ending) => {}
@@ -117,7 +129,10 @@ async fn connection(stream: TcpStream, version: Arc<str>, mut ending: watch::Rec
 
 async fn answer(version: &str, request: &Request<Incoming>) -> Response<Full<Bytes>> {
     let path = request.uri().path();
-    let (page, number) = path.rsplit_once('/').filter(|(page, _)| !page.is_empty()).unwrap_or((path, ""));
+    let (page, number) = path
+        .rsplit_once('/')
+        .filter(|(page, _)| !page.is_empty())
+        .unwrap_or((path, ""));
     let number = number.parse::<u32>().ok();
     let (status, body) = match (request.method(), page, number) {
         (&Method::GET, "/", _) => (200, greeting(version)),
@@ -128,7 +143,10 @@ async fn answer(version: &str, request: &Request<Incoming>) -> Response<Full<Byt
         }
         (&Method::GET, "/memory", Some(mebibytes)) => {
             let taken = vec![1_u8; (mebibytes as usize) << 20];
-            (200, format!("took {} bytes\n", std::hint::black_box(taken).len()))
+            (
+                200,
+                format!("took {} bytes\n", std::hint::black_box(taken).len()),
+            )
         }
         _ => (404, format!("no such page: {}\n", request.uri())),
     };

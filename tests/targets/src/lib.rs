@@ -1,6 +1,8 @@
-//! Ignores the tests that compile Rust to WebAssembly, where the toolchain lacks the targets and rustup cannot add them.
+//! Ignores the tests that compile Rust to WebAssembly, where the toolchain lacks the targets and
+//! rustup cannot add them.
 //!
-//! libtest needs that decision at compile time. A build script in a tested crate would also run for the crate's users, so this crate has it.
+//! libtest needs that decision at compile time. A build script in a tested crate would also run for
+//! the crate's users, so this crate has it.
 
 use proc_macro::{Literal, TokenStream, TokenTree};
 
@@ -11,7 +13,12 @@ const MISSING: &str = env!("WASM_TARGETS_MISSING");
 #[proc_macro_attribute]
 pub fn needs_wasm_targets(_arguments: TokenStream, test: TokenStream) -> TokenStream {
     let attribute = format!("#[cfg_attr({}, ignore = {MISSING:?})]", !MISSING.is_empty());
-    attribute.parse::<TokenStream>().expect("the attribute is valid Rust").into_iter().chain(test).collect()
+    attribute
+        .parse::<TokenStream>()
+        .expect("the attribute is valid Rust")
+        .into_iter()
+        .chain(test)
+        .collect()
 }
 
 /// Expands to the reason as a string literal, which is empty where the targets are installed.

@@ -43,7 +43,12 @@ pub struct CallSettings {
 
 impl Default for CallSettings {
     fn default() -> Self {
-        Self { reuse: InstanceReuse::default(), timeout: TIMEOUT_DEFAULT, fuel: None, memory: None }
+        Self {
+            reuse: InstanceReuse::default(),
+            timeout: TIMEOUT_DEFAULT,
+            fuel: None,
+            memory: None,
+        }
     }
 }
 
@@ -55,8 +60,13 @@ impl CallSettings {
     /// The broken rule, as a validation message.
     pub fn set(&mut self, annotation: &str, value: &str) -> Result<(), &'static str> {
         let amount = || {
-            let units = value.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.units()).ok());
-            units.filter(|units| *units > 0).ok_or("must be a positive quantity, such as 50M or 32Mi")
+            let units = value
+                .parse::<Quantity>()
+                .ok()
+                .and_then(|amount| u64::try_from(amount.units()).ok());
+            units
+                .filter(|units| *units > 0)
+                .ok_or("must be a positive quantity, such as 50M or 32Mi")
         };
         match annotation {
             INSTANCES => {
@@ -68,8 +78,13 @@ impl CallSettings {
                 };
             }
             TIMEOUT => {
-                let time = value.parse::<jiff::SignedDuration>().ok().and_then(|time| Duration::try_from(time).ok());
-                let time = time.filter(|time| (Duration::from_millis(1)..=Duration::from_hours(1)).contains(time));
+                let time = value
+                    .parse::<jiff::SignedDuration>()
+                    .ok()
+                    .and_then(|time| Duration::try_from(time).ok());
+                let time = time.filter(|time| {
+                    (Duration::from_millis(1)..=Duration::from_hours(1)).contains(time)
+                });
                 self.timeout = time.ok_or("must be a duration from 1ms to 1h, such as 500ms")?;
             }
             FUEL => self.fuel = Some(amount()?),
@@ -87,15 +102,29 @@ mod tests {
     #[test]
     fn each_annotation_takes_its_values_and_refuses_others() {
         let mut settings = CallSettings::default();
-        for (annotation, good, bad) in
-            [(INSTANCES, "shared", "one"), (TIMEOUT, "1.5s", "2h"), (FUEL, "5M", "0"), (MEMORY, "1Mi", "-1")]
-        {
+        for (annotation, good, bad) in [
+            (INSTANCES, "shared", "one"),
+            (TIMEOUT, "1.5s", "2h"),
+            (FUEL, "5M", "0"),
+            (MEMORY, "1Mi", "-1"),
+        ] {
             assert_eq!(settings.set(annotation, good), Ok(()));
-            assert!(settings.set(annotation, bad).is_err() && settings.set(annotation, "").is_err(), "{annotation}");
+            assert!(
+                settings.set(annotation, bad).is_err() && settings.set(annotation, "").is_err(),
+                "{annotation}"
+            );
         }
         let timeout = Duration::from_millis(1_500);
         let fuel = Some(5_000_000);
         let memory = Some(1 << 20);
-        assert_eq!(settings, CallSettings { reuse: InstanceReuse::Shared, timeout, fuel, memory });
+        assert_eq!(
+            settings,
+            CallSettings {
+                reuse: InstanceReuse::Shared,
+                timeout,
+                fuel,
+                memory
+            }
+        );
     }
 }

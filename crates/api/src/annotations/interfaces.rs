@@ -1,4 +1,5 @@
-//! How Nodes publish the WIT interfaces that their host program offers, and those that their images import.
+//! How Nodes publish the WIT interfaces that their host program offers, and those that their images
+//! import.
 
 use std::collections::BTreeMap;
 
@@ -14,41 +15,56 @@ const IMAGE_IMPORTS_BYTES_MAX: usize = 64 << 10;
 /// The interfaces of host programs that images import, by the canonical name of the image.
 pub type ImageImports = BTreeMap<String, Vec<String>>;
 
-/// The label of a Node that offers an interface. Compatible versions have the same label, as wasmtime links them alike.
+/// The label of a Node that offers an interface. Compatible versions have the same label, as
+/// wasmtime links them alike.
 ///
-/// `acme:shop/stock@1.4.0` gives `interfaces.coracle.dev/acme.shop.stock.v1`.
-/// `None`: the name is not `NAMESPACE:PACKAGE/INTERFACE[@VERSION]`, or the label's name would exceed 63 characters.
+/// `acme:shop/stock@1.4.0` gives `interfaces.coracle.dev/acme.shop.stock.v1`. `None`: the name is
+/// not `NAMESPACE:PACKAGE/INTERFACE[@VERSION]`, or the label's name would exceed 63 characters.
 pub fn label(interface: &str) -> Option<String> {
-    let (path, version) = interface.split_once('@').map_or((interface, None), |(path, version)| (path, Some(version)));
+    let (path, version) = interface
+        .split_once('@')
+        .map_or((interface, None), |(path, version)| (path, Some(version)));
     let (namespace, rest) = path.split_once(':')?;
     let (package, own) = rest.split_once('/')?;
-    let is_word = |word: &&str| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    let is_word = |word: &&str| {
+        !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+    };
     let mut label = format!("{LABEL_PREFIX}{namespace}.{package}.{own}");
     if let Some(version) = version {
         label = format!("{label}.v{}", compatible_part(version)?);
     }
-    ([namespace, package, own].iter().all(is_word) && name::qualified_name(&label).is_empty()).then_some(label)
+    ([namespace, package, own].iter().all(is_word) && name::qualified_name(&label).is_empty())
+        .then_some(label)
 }
 
-/// The part of a semantic version that compatible versions share: up to the first number that is not zero. A prerelease is only itself.
+/// The part of a semantic version that compatible versions share: up to the first number that is
+/// not zero. A prerelease is only itself.
 pub fn compatible_part(version: &str) -> Option<&str> {
     let version = version.split('+').next()?;
     let numbers: Vec<&str> = version.split('-').next()?.split('.').collect();
-    let [major, minor, _] = numbers[..] else { return None };
-    numbers.iter().all(|number| number.parse::<u64>().is_ok()).then(|| match (major, minor) {
-        _ if version.contains('-') => version,
-        ("0", "0") => version,
-        ("0", _) => &version[..2 + minor.len()],
-        _ => major,
-    })
+    let [major, minor, _] = numbers[..] else {
+        return None;
+    };
+    numbers
+        .iter()
+        .all(|number| number.parse::<u64>().is_ok())
+        .then(|| match (major, minor) {
+            _ if version.contains('-') => version,
+            ("0", "0") => version,
+            ("0", _) => &version[..2 + minor.len()],
+            _ => major,
+        })
 }
 
-/// The value of [`IMAGE_IMPORTS`], without the images that exceed its bound. `None`: no image is left.
+/// The value of [`IMAGE_IMPORTS`], without the images that exceed its bound. `None`: no image is
+/// left.
 pub fn annotation(imports: &ImageImports) -> Option<String> {
     let mut room = IMAGE_IMPORTS_BYTES_MAX;
     let fits = |entry: &(&String, &Vec<String>)| {
         let size = serde_json::json!(entry).to_string().len();
-        room.checked_sub(size).inspect(|left| room = *left).is_some()
+        room.checked_sub(size)
+            .inspect(|left| room = *left)
+            .is_some()
     };
     let kept: BTreeMap<_, _> = imports.iter().filter(fits).collect();
     (!kept.is_empty()).then(|| serde_json::json!(kept).to_string())
@@ -61,20 +77,39 @@ mod tests {
     #[test]
     fn compatible_versions_of_an_interface_have_one_label() {
         let suffix = |name: &str| Some(label(name)?.strip_prefix(LABEL_PREFIX)?.to_owned());
-        for (version, wanted) in
-            [("", ""), ("@12.3.4+b", ".v12"), ("@0.10.1", ".v0.10"), ("@0.0.3", ".v0.0.3"), ("@1.0.0-rc", ".v1.0.0-rc")]
-        {
-            assert_eq!(suffix(&format!("a:b/c-d{version}")), Some(format!("a.b.c-d{wanted}")));
+        for (version, wanted) in [
+            ("", ""),
+            ("@12.3.4+b", ".v12"),
+            ("@0.10.1", ".v0.10"),
+            ("@0.0.3", ".v0.0.3"),
+            ("@1.0.0-rc", ".v1.0.0-rc"),
+        ] {
+            assert_eq!(
+                suffix(&format!("a:b/c-d{version}")),
+                Some(format!("a.b.c-d{wanted}"))
+            );
         }
-        for name in ["stock", "a:b", "a:b/", "a:b/c.d", "a:b/c@1", "a:b/c@x.y.z", &format!("a:b/{}", "c".repeat(60))] {
+        for name in [
+            "stock",
+            "a:b",
+            "a:b/",
+            "a:b/c.d",
+            "a:b/c@1",
+            "a:b/c@x.y.z",
+            &format!("a:b/{}", "c".repeat(60)),
+        ] {
             assert_eq!(suffix(name), None, "{name}");
         }
     }
 
     #[test]
     fn the_annotation_leaves_out_the_images_beyond_its_bound() {
-        let imports: ImageImports = (0..9_000).map(|n| (format!("image-{n}"), vec!["a:b/c".to_owned()])).collect();
-        assert!((60 << 10..=IMAGE_IMPORTS_BYTES_MAX).contains(&annotation(&imports).unwrap().len()));
+        let imports: ImageImports = (0..9_000)
+            .map(|n| (format!("image-{n}"), vec!["a:b/c".to_owned()]))
+            .collect();
+        assert!(
+            (60 << 10..=IMAGE_IMPORTS_BYTES_MAX).contains(&annotation(&imports).unwrap().len())
+        );
         assert_eq!(annotation(&ImageImports::new()), None);
     }
 }

@@ -1,4 +1,5 @@
-//! The annotations of a pod about the outgoing connections of its WebAssembly guests, and about their key-value store.
+//! The annotations of a pod about the outgoing connections of its WebAssembly guests, and about
+//! their key-value store.
 
 use std::net::IpAddr;
 
@@ -11,12 +12,20 @@ pub const ALLOWED_HOSTS: &str = "coracle.dev/allowed-hosts";
 pub const AUTHORITIES: &str = "coracle.dev/tls-authorities";
 /// The name of the Secret whose `tls.crt` and `tls.key` the node shows to HTTPS servers.
 pub const CLIENT_CERTIFICATE: &str = "coracle.dev/tls-client-certificate";
-/// The name of the Secret whose `url` names a Valkey or Redis server. That server then keeps the guests' keys.
+/// The name of the Secret whose `url` names a Valkey or Redis server. That server then keeps the
+/// guests' keys.
 pub const KEY_VALUE_SERVER: &str = "coracle.dev/key-value-server";
-/// The scope of the guests' keys. Pods of one ServiceAccount share keys if they have the same scope, which may be empty.
+/// The scope of the guests' keys. Pods of one ServiceAccount share keys if they have the same
+/// scope, which may be empty.
 pub const KEY_VALUE_SCOPE: &str = "coracle.dev/key-value-scope";
 /// All five. They are fixed when the pod is created.
-pub const ANNOTATIONS: [&str; 5] = [ALLOWED_HOSTS, AUTHORITIES, CLIENT_CERTIFICATE, KEY_VALUE_SERVER, KEY_VALUE_SCOPE];
+pub const ANNOTATIONS: [&str; 5] = [
+    ALLOWED_HOSTS,
+    AUTHORITIES,
+    CLIENT_CERTIFICATE,
+    KEY_VALUE_SERVER,
+    KEY_VALUE_SCOPE,
+];
 
 /// The most entries of [`ALLOWED_HOSTS`]. Each request is compared with all of them.
 const HOSTS_MAX: usize = 256;
@@ -42,28 +51,49 @@ pub fn check(annotation: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// Reads the value of [`AUTHORITIES`]: `configmap/NAME` or `secret/NAME` in the pod's namespace, with commas between them.
+/// Reads the value of [`AUTHORITIES`]: `configmap/NAME` or `secret/NAME` in the pod's namespace,
+/// with commas between them.
 ///
 /// # Errors
 ///
 /// The broken rule, as a validation message.
 pub fn authorities(namespace: &str, text: &str) -> Result<Vec<ObjectKey>, String> {
-    list(text, AUTHORITIES_MAX, "configmap/NAME or secret/NAME", |entry| {
-        let (resource, name) = match entry.split_once('/')? {
-            ("configmap", name) => (CONFIG_MAPS, name),
-            ("secret", name) => (SECRETS, name),
-            _ => return None,
-        };
-        name::dns_subdomain(name).is_empty().then(|| ObjectKey::new(resource, namespace, name))
-    })
+    list(
+        text,
+        AUTHORITIES_MAX,
+        "configmap/NAME or secret/NAME",
+        |entry| {
+            let (resource, name) = match entry.split_once('/')? {
+                ("configmap", name) => (CONFIG_MAPS, name),
+                ("secret", name) => (SECRETS, name),
+                _ => return None,
+            };
+            name::dns_subdomain(name)
+                .is_empty()
+                .then(|| ObjectKey::new(resource, namespace, name))
+        },
+    )
 }
 
-fn list<T>(text: &str, max: usize, form: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, String> {
-    let entries = || text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+fn list<T>(
+    text: &str,
+    max: usize,
+    form: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<Vec<T>, String> {
+    let entries = || {
+        text.split(',')
+            .map(str::trim)
+            .filter(|entry| !entry.is_empty())
+    };
     if entries().count() > max {
         return Err(format!("may have at most {max} entries"));
     }
-    entries().map(|entry| parse(entry).ok_or_else(|| format!("entry {entry:?} must have the form {form}"))).collect()
+    entries()
+        .map(|entry| {
+            parse(entry).ok_or_else(|| format!("entry {entry:?} must have the form {form}"))
+        })
+        .collect()
 }
 
 /// How a guest calls a host.
@@ -100,9 +130,11 @@ enum Host {
 }
 
 impl AllowedHosts {
-    /// Reads entries of the form `[http://|https://]HOST[:PORT]` with commas between them. The empty text allows no host.
+    /// Reads entries of the form `[http://|https://]HOST[:PORT]` with commas between them. The
+    /// empty text allows no host.
     ///
-    /// `HOST` is a name, `*.DOMAIN`, an address, or `*`. A scheme implies its default port, and the port `*` means all.
+    /// `HOST` is a name, `*.DOMAIN`, an address, or `*`. A scheme implies its default port, and the
+    /// port `*` means all.
     ///
     /// # Errors
     ///
@@ -114,11 +146,14 @@ impl AllowedHosts {
 
     /// Whether a guest may call a name or an address, as the guest wrote it.
     pub fn allow(&self, transport: Transport, host: &str, port: u16) -> bool {
-        self.naming(host)
-            .any(|entry| entry.transport.is_none_or(|own| own == transport) && entry.port.is_none_or(|own| own == port))
+        self.naming(host).any(|entry| {
+            entry.transport.is_none_or(|own| own == transport)
+                && entry.port.is_none_or(|own| own == port)
+        })
     }
 
-    /// Whether a guest may look a name up for a socket. A lookup could otherwise carry data to any name server.
+    /// Whether a guest may look a name up for a socket. A lookup could otherwise carry data to any
+    /// name server.
     pub fn allow_lookup(&self, name: &str) -> bool {
         self.naming(name).any(|entry| entry.transport.is_none())
     }
@@ -158,13 +193,22 @@ impl Entry {
             (None, Some(domain)) => is_name(domain).then(|| Host::Below(format!(".{domain}")))?,
             (None, None) => is_name(host).then(|| Host::Name(host.to_owned()))?,
         };
-        Some(Self { transport, host, port })
+        Some(Self {
+            transport,
+            host,
+            port,
+        })
     }
 }
 
 fn address(host: &str) -> Option<IpAddr> {
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-    bare.parse().ok().map(|address: IpAddr| address.to_canonical())
+    let bare = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
+    bare.parse()
+        .ok()
+        .map(|address: IpAddr| address.to_canonical())
 }
 
 #[cfg(test)]
@@ -193,19 +237,42 @@ mod tests {
             ("[2001:db8::1]", Http, "[2001:db8:0::1]", 80, true),
             ("[2001:db8::1]:80", Http, "2001:db8::1", 81, false),
         ] {
-            let allowed = AllowedHosts::parse(entry).unwrap().allow(transport, host, port);
-            assert_eq!(allowed, is_allowed, "{entry:?} for {transport:?} {host}:{port}");
+            let allowed = AllowedHosts::parse(entry)
+                .unwrap()
+                .allow(transport, host, port);
+            assert_eq!(
+                allowed, is_allowed,
+                "{entry:?} for {transport:?} {host}:{port}"
+            );
         }
     }
 
     #[test]
     fn a_malformed_entry_is_named() {
-        for entry in ["ftp://a", "https://a/path", "a:0", "a:65536", "a*.b", "*.", "2001:db8::1", "a b", "10.0.0.0/8"] {
+        for entry in [
+            "ftp://a",
+            "https://a/path",
+            "a:0",
+            "a:65536",
+            "a*.b",
+            "*.",
+            "2001:db8::1",
+            "a b",
+            "10.0.0.0/8",
+        ] {
             let why = check(ALLOWED_HOSTS, &format!("fine, {entry}")).unwrap_err();
             assert!(why.starts_with(&format!("entry {entry:?} must")), "{why}");
         }
-        assert_eq!(check(ALLOWED_HOSTS, &"a,".repeat(HOSTS_MAX + 1)).unwrap_err(), "may have at most 256 entries");
-        assert!(check(AUTHORITIES, "configmap/a, secret/b").is_ok() && check(AUTHORITIES, "a").is_err());
-        assert!(check(CLIENT_CERTIFICATE, "a").is_ok() && check(CLIENT_CERTIFICATE, "secret/a").is_err());
+        assert_eq!(
+            check(ALLOWED_HOSTS, &"a,".repeat(HOSTS_MAX + 1)).unwrap_err(),
+            "may have at most 256 entries"
+        );
+        assert!(
+            check(AUTHORITIES, "configmap/a, secret/b").is_ok() && check(AUTHORITIES, "a").is_err()
+        );
+        assert!(
+            check(CLIENT_CERTIFICATE, "a").is_ok()
+                && check(CLIENT_CERTIFICATE, "secret/a").is_err()
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A Deployment that stops while no client calls it: its annotations, and the patch that stops or starts it.
+//! A Deployment that stops while no client calls it: its annotations, and the patch that stops or
+//! starts it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,9 +11,11 @@ use crate::{Object, ObjectKey, Uid};
 
 /// The name in Events, managed fields and the user.
 pub const COMPONENT: &str = "scale-to-zero";
-/// The path at which the leader's driver answers its controller with [`IdleTimes`]. Clients cannot read it.
+/// The path at which the leader's driver answers its controller with [`IdleTimes`]. Clients cannot
+/// read it.
 pub const IDLE_TIMES_PATH: &str = "/coracle/v1/idle-times";
-/// The user's annotation: the time without a connection after which the Deployment stops. [`idle_time`] reads it.
+/// The user's annotation: the time without a connection after which the Deployment stops.
+/// [`idle_time`] reads it.
 pub const ANNOTATION: &str = "coracle.dev/scale-to-zero";
 /// Coracle's annotation on a stopped Deployment: the replicas that the next connection restores.
 pub const STOPPED_REPLICAS: &str = "coracle.dev/stopped-replicas";
@@ -23,12 +26,16 @@ pub const STOPPED_REPLICAS: &str = "coracle.dev/stopped-replicas";
 ///
 /// The rule, as a validation message, for any text but a duration from one second to one day.
 pub fn idle_time(text: &str) -> Result<Duration, &'static str> {
-    let time = text.parse::<jiff::SignedDuration>().ok().and_then(|time| Duration::try_from(time).ok());
+    let time = text
+        .parse::<jiff::SignedDuration>()
+        .ok()
+        .and_then(|time| Duration::try_from(time).ok());
     time.filter(|time| (Duration::from_secs(1)..=Duration::from_hours(24)).contains(time))
         .ok_or("must be a duration from 1s to 24h, such as 30s or 5m")
 }
 
-/// By namespace and name, the time since a Service's last connection on any member. A Service without calls is absent.
+/// By namespace and name, the time since a Service's last connection on any member. A Service
+/// without calls is absent.
 pub type IdleTimes = BTreeMap<String, BTreeMap<String, Duration>>;
 
 /// An annotated Deployment.
@@ -55,7 +62,10 @@ impl Scaled {
     pub fn of(object: &Object) -> Option<Self> {
         // Few Deployments have the annotation, and connections wait while this function decodes.
         let is_live = object.metadata().deletion_timestamp.is_none();
-        str::from_utf8(object.metadata_json()).ok().filter(|_| is_live)?.find(ANNOTATION)?;
+        str::from_utf8(object.metadata_json())
+            .ok()
+            .filter(|_| is_live)?
+            .find(ANNOTATION)?;
         let value = object.value(None);
         let annotation = |name: &str| value["metadata"]["annotations"][name].as_str();
         let status = |name: &str| value["status"][name].as_i64().unwrap_or(0);
@@ -67,7 +77,10 @@ impl Scaled {
             uid: object.metadata().uid.clone()?,
             generation,
             replicas,
-            stopped_replicas: annotation(STOPPED_REPLICAS).and_then(|text| text.parse().ok()).unwrap_or(1).max(1),
+            stopped_replicas: annotation(STOPPED_REPLICAS)
+                .and_then(|text| text.parse().ok())
+                .unwrap_or(1)
+                .max(1),
             expects_pods: replicas == 0
                 || status("readyReplicas") < replicas
                 || status("observedGeneration") < generation,
@@ -77,19 +90,32 @@ impl Scaled {
 
     /// Whether the object still has this spec and these annotations.
     pub fn is_current(&self, object: &Object) -> bool {
-        object.metadata().uid.as_ref() == Some(&self.uid) && object.metadata().generation == self.generation
+        object.metadata().uid.as_ref() == Some(&self.uid)
+            && object.metadata().generation == self.generation
     }
 
-    /// Whether a Service of its namespace selects its pods. A headless one does not count: its clients connect to the pods directly.
+    /// Whether a Service of its namespace selects its pods. A headless one does not count: its
+    /// clients connect to the pods directly.
     pub fn is_behind(&self, service: &Value) -> bool {
-        let selector = service["spec"]["selector"].as_object().filter(|selector| !selector.is_empty());
-        selector.is_some_and(|selector| selector.iter().all(|(name, value)| self.pod_labels[name] == *value))
-            && service["spec"]["clusterIP"].as_str().is_some_and(|address| address.parse::<IpAddr>().is_ok())
+        let selector = service["spec"]["selector"]
+            .as_object()
+            .filter(|selector| !selector.is_empty());
+        selector.is_some_and(|selector| {
+            selector
+                .iter()
+                .all(|(name, value)| self.pod_labels[name] == *value)
+        }) && service["spec"]["clusterIP"]
+            .as_str()
+            .is_some_and(|address| address.parse::<IpAddr>().is_ok())
     }
 
-    /// The JSON patch that sets the replicas. It fails if the spec or the annotations have changed, but not for a new status.
+    /// The JSON patch that sets the replicas. It fails if the spec or the annotations have changed,
+    /// but not for a new status.
     pub fn patch(&self, replicas: i32) -> Value {
-        let note = format!("/metadata/annotations/{}", STOPPED_REPLICAS.replace('/', "~1"));
+        let note = format!(
+            "/metadata/annotations/{}",
+            STOPPED_REPLICAS.replace('/', "~1")
+        );
         let mut patch = vec![
             json!({"op": "test", "path": "/metadata/uid", "value": self.uid.as_str()}),
             json!({"op": "test", "path": "/metadata/generation", "value": self.generation}),

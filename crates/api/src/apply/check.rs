@@ -1,4 +1,5 @@
-//! Whether an applied configuration fits the schema; the texts are those of Kubernetes' structured-merge-diff.
+//! Whether an applied configuration fits the schema; the texts are those of Kubernetes'
+//! structured-merge-diff.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -33,9 +34,15 @@ impl fmt::Display for Misfit {
     }
 }
 
-/// Everything that does not fit; nothing is looked for behind a field that is not declared, nor behind an item without keys.
+/// Everything that does not fit; nothing is looked for behind a field that is not declared, nor
+/// behind an item without keys.
 pub(super) fn check(schema: &Schema, spec: Spec<'_>, value: &Value) -> Vec<Misfit> {
-    let mut checker = Checker { schema, path: Vec::new(), misfits: Vec::new(), bytes: 0 };
+    let mut checker = Checker {
+        schema,
+        path: Vec::new(),
+        misfits: Vec::new(),
+        bytes: 0,
+    };
     checker.check(spec, value);
     checker.misfits
 }
@@ -75,12 +82,18 @@ impl<'s> Checker<'s> {
             }
             (Shape::Map(values), Value::Object(map)) => {
                 for (name, value) in map {
-                    self.within(PathElement::Field(name.clone()), |this| this.check(Spec::of_type(values), value));
+                    self.within(PathElement::Field(name.clone()), |this| {
+                        this.check(Spec::of_type(values), value)
+                    });
                 }
             }
             (Shape::List(items), Value::Array(list)) => self.list(spec, items, list),
-            (Shape::Object(_) | Shape::Map(_), other) => self.refuse(format!("expected map, got {}", go_value(other))),
-            (Shape::List(_), other) => self.refuse(format!("expected list, got {}", go_value(other))),
+            (Shape::Object(_) | Shape::Map(_), other) => {
+                self.refuse(format!("expected map, got {}", go_value(other)))
+            }
+            (Shape::List(_), other) => {
+                self.refuse(format!("expected list, got {}", go_value(other)))
+            }
             (shape, scalar) => self.scalar(shape, scalar),
         }
     }
@@ -88,7 +101,8 @@ impl<'s> Checker<'s> {
     fn fields(&mut self, parts: Parts<'s>, map: &Map<String, Value>) {
         for (name, value) in map {
             let child = parts.child(name);
-            let declared = child.field.is_some() || matches!(parts, Parts::Fields(of) if of.additional.is_some());
+            let declared = child.field.is_some()
+                || matches!(parts, Parts::Fields(of) if of.additional.is_some());
             self.within(PathElement::Field(name.clone()), |this| {
                 if declared {
                     this.check(child.spec, value);
@@ -126,11 +140,15 @@ impl<'s> Checker<'s> {
             Shape::Integer { .. } | Shape::Number if !value.is_number() => {
                 format!("expected numeric (int or float), got {}", go_type(value))
             }
-            Shape::Boolean if !value.is_boolean() => format!("expected boolean, got {}", go_value(value)),
+            Shape::Boolean if !value.is_boolean() => {
+                format!("expected boolean, got {}", go_value(value))
+            }
             Shape::Quantity | Shape::IntOrString if !is_scalar => {
                 format!("expected any scalar, got {}", go_value(value))
             }
-            Shape::String | Shape::Bytes | Shape::Time | Shape::MicroTime | Shape::Duration if !value.is_string() => {
+            Shape::String | Shape::Bytes | Shape::Time | Shape::MicroTime | Shape::Duration
+                if !value.is_string() =>
+            {
                 format!("expected string, got {}", go_value(value))
             }
             _ => return,

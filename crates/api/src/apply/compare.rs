@@ -29,7 +29,12 @@ static NULL: Value = Value::Null;
 static FALSE: Value = Value::Bool(false);
 
 /// Compares two objects; an absent one counts as an object with nothing in it.
-pub(super) fn compare(schema: &Schema, spec: Spec<'_>, old: Option<&Value>, new: &Value) -> Comparison {
+pub(super) fn compare(
+    schema: &Schema,
+    spec: Spec<'_>,
+    old: Option<&Value>,
+    new: &Value,
+) -> Comparison {
     difference(schema, spec, Some(old.unwrap_or(&EMPTY)), Some(new)).under
 }
 
@@ -44,13 +49,23 @@ struct Difference {
 impl Difference {
     fn leaf(old: Option<&Value>, new: Option<&Value>) -> Self {
         let changed = new.is_some() && old != new;
-        Self { changed, removed: old.is_some() && new.is_none(), ..Self::default() }
+        Self {
+            changed,
+            removed: old.is_some() && new.is_none(),
+            ..Self::default()
+        }
     }
 
     fn add(&mut self, element: PathElement, part: Self) {
-        let Self { changed, removed, under } = part;
+        let Self {
+            changed,
+            removed,
+            under,
+        } = part;
         if removed || !under.removed.is_empty() {
-            self.under.removed.add(element.clone(), removed, under.removed);
+            self.under
+                .removed
+                .add(element.clone(), removed, under.removed);
         }
         if changed || !under.changed.is_empty() {
             self.under.changed.add(element, changed, under.changed);
@@ -58,13 +73,20 @@ impl Difference {
     }
 }
 
-fn difference(schema: &Schema, spec: Spec<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference {
+fn difference(
+    schema: &Schema,
+    spec: Spec<'_>,
+    old: Option<&Value>,
+    new: Option<&Value>,
+) -> Difference {
     if let (Shape::Any, Some(old), Some(new)) = (spec.shape, old, new)
         && old.is_object() != new.is_object()
     {
         return replaced(schema, spec, old, new);
     }
-    let Some(shown) = new.or(old) else { return Difference::default() };
+    let Some(shown) = new.or(old) else {
+        return Difference::default();
+    };
     let parts = spec.parts(schema, shown);
     let mut out = match parts {
         Parts::Leaf => return Difference::leaf(old, new),
@@ -82,7 +104,10 @@ fn difference(schema: &Schema, spec: Spec<'_>, old: Option<&Value>, new: Option<
             if old_list.is_none_or(Vec::is_empty) && new_list.is_none_or(Vec::is_empty) {
                 return Difference::leaf(old, new);
             }
-            match (elements(schema, parts, old_list), elements(schema, parts, new_list)) {
+            match (
+                elements(schema, parts, old_list),
+                elements(schema, parts, new_list),
+            ) {
                 (Some(old_items), Some(new_items)) => lists(schema, parts, &old_items, &new_items),
                 // The items have no keys, so the list compares as a whole.
                 _ => return Difference::leaf(old, new),
@@ -98,7 +123,14 @@ fn difference(schema: &Schema, spec: Spec<'_>, old: Option<&Value>, new: Option<
 fn replaced(schema: &Schema, spec: Spec<'_>, old: &Value, new: &Value) -> Difference {
     let gone = difference(schema, spec, Some(old), None).under.removed;
     let come = difference(schema, spec, None, Some(new)).under.changed;
-    Difference { changed: true, removed: false, under: Comparison { changed: come, removed: gone } }
+    Difference {
+        changed: true,
+        removed: false,
+        under: Comparison {
+            changed: come,
+            removed: gone,
+        },
+    }
 }
 
 fn maps(
@@ -110,7 +142,8 @@ fn maps(
     let mut out = Difference::default();
     let mut part = |name: &String, old_value: Option<&Value>, new_value: Option<&Value>| {
         let child = parts.child(name);
-        // Each level repeats this comparison, so only declared fields get it: their depth is the schema's.
+        // Each level repeats this comparison, so only declared fields get it: their depth is the
+        // schema's.
         if child.field.is_some() && old_value == new_value {
             return;
         }
@@ -133,9 +166,9 @@ fn maps(
     out
 }
 
-/// The implied value of an absent field in a built-in type. Go's structs are never absent, and a field without `omitempty` has its
-/// zero value. So a manager that fills in `spec.replicas` changes `spec` but does not own it. An object's creator owns none of its
-/// zero values.
+/// The implied value of an absent field in a built-in type. Go's structs are never absent, and a
+/// field without `omitempty` has its zero value. So a manager that fills in `spec.replicas` changes
+/// `spec` but does not own it. An object's creator owns none of its zero values.
 fn implied(field: &Field) -> Option<&'static Value> {
     match field.shape {
         _ if field.omit_zero => None,
@@ -150,7 +183,8 @@ fn implied(field: &Field) -> Option<&'static Value> {
     }
 }
 
-/// Compares the items of two lists that are sorted by key. Items given twice are compared as a whole.
+/// Compares the items of two lists that are sorted by key. Items given twice are compared as a
+/// whole.
 fn lists(
     schema: &Schema,
     parts: Parts<'_>,
@@ -164,7 +198,13 @@ fn lists(
     let mut out = Difference::default();
     let mut old = old;
     let mut new = new;
-    while let Some(element) = old.first().into_iter().chain(new.first()).map(|(element, _)| element).min() {
+    while let Some(element) = old
+        .first()
+        .into_iter()
+        .chain(new.first())
+        .map(|(element, _)| element)
+        .min()
+    {
         let old_group = take_group(&mut old, element);
         let new_group = take_group(&mut new, element);
         let difference = match (old_group, new_group) {
@@ -173,16 +213,25 @@ fn lists(
             ([(_, old)], []) => item(Some(old), None),
             ([(_, old)], [(_, new)]) => item(Some(old), Some(new)),
             ([_, _, ..], [_, _, ..]) => Difference {
-                changed: !old_group.iter().map(|(_, value)| value).eq(new_group.iter().map(|(_, value)| value)),
+                changed: !old_group
+                    .iter()
+                    .map(|(_, value)| value)
+                    .eq(new_group.iter().map(|(_, value)| value)),
                 ..Difference::default()
             },
             ([_, _, ..], rest) => {
-                let mut now = rest.first().map(|(_, new)| item(None, Some(new))).unwrap_or_default();
+                let mut now = rest
+                    .first()
+                    .map(|(_, new)| item(None, Some(new)))
+                    .unwrap_or_default();
                 now.removed = true;
                 now
             }
             (rest, [_, _, ..]) => {
-                let mut now = rest.first().map(|(_, old)| item(Some(old), None)).unwrap_or_default();
+                let mut now = rest
+                    .first()
+                    .map(|(_, old)| item(Some(old), None))
+                    .unwrap_or_default();
                 now.changed = true;
                 now
             }
@@ -197,7 +246,10 @@ fn take_group<'a, 'v>(
     items: &mut &'a [(PathElement, &'v Value)],
     element: &PathElement,
 ) -> &'a [(PathElement, &'v Value)] {
-    let length = items.iter().take_while(|(other, _)| other == element).count();
+    let length = items
+        .iter()
+        .take_while(|(other, _)| other == element)
+        .count();
     let (group, rest) = items.split_at(length);
     *items = rest;
     group

@@ -1,6 +1,7 @@
 //! A set of paths into an object, as a trie, and its JSON form FieldsV1.
 //!
-//! A path is in the set when the last node of it is a member. An inner node may be one too (`.` in FieldsV1), or only lead further.
+//! A path is in the set when the last node of it is a member. An inner node may be one too (`.` in
+//! FieldsV1), or only lead further.
 
 use std::cmp::Ordering;
 
@@ -17,7 +18,8 @@ pub struct DecodeError {
     pub text: String,
 }
 
-/// A set of paths. Equal sets are equal values: no node is kept that is neither a member nor leads to one.
+/// A set of paths. Equal sets are equal values: no node is kept that is neither a member nor leads
+/// to one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSet {
     /// In the order of their elements, each once.
@@ -65,13 +67,20 @@ impl FieldSet {
 
     /// Adds one element with its children; elements mostly come in order, which is the fast way.
     pub(super) fn add(&mut self, element: PathElement, member: bool, children: Self) {
-        let node = Node { element, member, children };
+        let node = Node {
+            element,
+            member,
+            children,
+        };
         if !node.is_needed() {
             return;
         }
         match self.nodes.last() {
             Some(last) if last.element >= node.element => {
-                match self.nodes.binary_search_by(|other| other.element.cmp(&node.element)) {
+                match self
+                    .nodes
+                    .binary_search_by(|other| other.element.cmp(&node.element))
+                {
                     Ok(index) => {
                         let other = &mut self.nodes[index];
                         other.member |= node.member;
@@ -85,12 +94,16 @@ impl FieldSet {
     }
 
     fn find(&self, element: &PathElement) -> Option<&Node> {
-        self.nodes.binary_search_by(|node| node.element.cmp(element)).ok().map(|index| &self.nodes[index])
+        self.nodes
+            .binary_search_by(|node| node.element.cmp(element))
+            .ok()
+            .map(|index| &self.nodes[index])
     }
 
     /// Whether the path of this one element is in the set, and its children.
     pub(super) fn under(&self, element: &PathElement) -> (bool, Option<&Self>) {
-        self.find(element).map_or((false, None), |node| (node.member, Some(&node.children)))
+        self.find(element)
+            .map_or((false, None), |node| (node.member, Some(&node.children)))
     }
 
     /// The paths in either set.
@@ -107,8 +120,16 @@ impl FieldSet {
         let mut right = other.nodes.into_iter().peekable();
         while let (Some(ours), Some(theirs)) = (left.peek(), right.peek()) {
             let order = ours.element.cmp(&theirs.element);
-            let ours = if order == Ordering::Greater { None } else { left.next() };
-            let theirs = if order == Ordering::Less { None } else { right.next() };
+            let ours = if order == Ordering::Greater {
+                None
+            } else {
+                left.next()
+            };
+            let theirs = if order == Ordering::Less {
+                None
+            } else {
+                right.next()
+            };
             nodes.extend(match (ours, theirs) {
                 (Some(ours), Some(theirs)) => Some(Node {
                     element: ours.element,
@@ -128,7 +149,10 @@ impl FieldSet {
     pub fn intersection(&self, other: &Self) -> Self {
         self.filter(|node| {
             let theirs = other.find(&node.element)?;
-            Some((node.member && theirs.member, node.children.intersection(&theirs.children)))
+            Some((
+                node.member && theirs.member,
+                node.children.intersection(&theirs.children),
+            ))
         })
     }
 
@@ -154,14 +178,16 @@ impl FieldSet {
     /// The paths of this set that are neither in the other nor under a path of the other.
     #[must_use]
     pub fn difference_with_children(mut self, other: &Self) -> Self {
-        self.nodes.retain_mut(|node| match other.find(&node.element) {
-            None => true,
-            Some(theirs) if theirs.member => false,
-            Some(theirs) => {
-                node.children = std::mem::take(&mut node.children).difference_with_children(&theirs.children);
-                node.is_needed()
-            }
-        });
+        self.nodes
+            .retain_mut(|node| match other.find(&node.element) {
+                None => true,
+                Some(theirs) if theirs.member => false,
+                Some(theirs) => {
+                    node.children = std::mem::take(&mut node.children)
+                        .difference_with_children(&theirs.children);
+                    node.is_needed()
+                }
+            });
         self
     }
 
@@ -176,12 +202,20 @@ impl FieldSet {
     fn filter(&self, keep: impl Fn(&Node) -> Option<(bool, Self)>) -> Self {
         let kept = self.nodes.iter().filter_map(|node| {
             let (member, children) = keep(node)?;
-            Some(Node { element: node.element.clone(), member, children }).filter(Node::is_needed)
+            Some(Node {
+                element: node.element.clone(),
+                member,
+                children,
+            })
+            .filter(Node::is_needed)
         });
-        Self { nodes: kept.collect() }
+        Self {
+            nodes: kept.collect(),
+        }
     }
 
-    /// The same set where every inner node is a member that `names` says so of; it is given the elements from the root.
+    /// The same set where every inner node is a member that `names` says so of; it is given the
+    /// elements from the root.
     pub(super) fn with_inner_members<C: Copy>(
         &self,
         context: C,
@@ -195,11 +229,17 @@ impl FieldSet {
                 children: node.children.with_inner_members(inner, descend),
             }
         });
-        Self { nodes: nodes.collect() }
+        Self {
+            nodes: nodes.collect(),
+        }
     }
 
     /// Calls `each` with every path behind `prefix`, in the order of [`Self::paths`].
-    pub(super) fn visit(&self, prefix: &mut Vec<PathElement>, each: &mut impl FnMut(&[PathElement])) {
+    pub(super) fn visit(
+        &self,
+        prefix: &mut Vec<PathElement>,
+        each: &mut impl FnMut(&[PathElement]),
+    ) {
         for node in self.nodes.iter().filter(|node| node.member) {
             prefix.push(node.element.clone());
             each(prefix);
@@ -223,7 +263,10 @@ impl FieldSet {
             map.insert(".".to_owned(), Value::Object(Map::new()));
         }
         for node in &self.nodes {
-            map.insert(node.element.encode(), Value::Object(node.children.encode(node.member)));
+            map.insert(
+                node.element.encode(),
+                Value::Object(node.children.encode(node.member)),
+            );
         }
         map
     }
@@ -244,10 +287,18 @@ impl FieldSet {
             out.extend_from_slice(br#"".":{},"#);
         }
         // Fields sort before all other elements, and among themselves as their texts do.
-        if matches!(self.nodes.last(), Some(Node { element: PathElement::Field(_), .. })) {
+        if matches!(
+            self.nodes.last(),
+            Some(Node {
+                element: PathElement::Field(_),
+                ..
+            })
+        ) {
             let mut text = String::with_capacity(64);
             for node in &self.nodes {
-                let PathElement::Field(name) = &node.element else { continue };
+                let PathElement::Field(name) = &node.element else {
+                    continue;
+                };
                 if !text.is_empty() {
                     out.push(b',');
                 }
@@ -261,7 +312,11 @@ impl FieldSet {
             return out.push(b'}');
         }
         // Other elements sort by their values, and the canonical text by their bytes.
-        let mut named: Vec<(String, &Node)> = self.nodes.iter().map(|node| (node.element.encode(), node)).collect();
+        let mut named: Vec<(String, &Node)> = self
+            .nodes
+            .iter()
+            .map(|node| (node.element.encode(), node))
+            .collect();
         named.sort_by(|left, right| left.0.cmp(&right.0));
         for (index, (name, node)) in named.iter().enumerate() {
             if index > 0 {
@@ -280,8 +335,12 @@ impl FieldSet {
     }
 
     fn decode(value: &Value) -> Result<(Self, bool), DecodeError> {
-        let map = value.as_object().ok_or_else(|| DecodeError { text: value.to_string() })?;
-        let mut set = Self { nodes: Vec::with_capacity(map.len()) };
+        let map = value.as_object().ok_or_else(|| DecodeError {
+            text: value.to_string(),
+        })?;
+        let mut set = Self {
+            nodes: Vec::with_capacity(map.len()),
+        };
         let mut member = false;
         for (key, value) in map {
             if key == "." {
@@ -309,12 +368,19 @@ mod tests {
     impl FieldSet {
         /// Whether a path is in the set.
         fn contains(&self, path: &[PathElement]) -> bool {
-            let Some((last, inner)) = path.split_last() else { return false };
-            let parent = inner.iter().try_fold(self, |set, element| set.find(element).map(|node| &node.children));
-            parent.and_then(|set| set.find(last)).is_some_and(|node| node.member)
+            let Some((last, inner)) = path.split_last() else {
+                return false;
+            };
+            let parent = inner.iter().try_fold(self, |set, element| {
+                set.find(element).map(|node| &node.children)
+            });
+            parent
+                .and_then(|set| set.find(last))
+                .is_some_and(|node| node.member)
         }
 
-        /// Every path: at each level the members first, then the children, as Kubernetes lists conflicts.
+        /// Every path: at each level the members first, then the children, as Kubernetes lists
+        /// conflicts.
         fn paths(&self) -> Vec<Vec<PathElement>> {
             let mut out = Vec::new();
             let mut prefix = Vec::new();
@@ -332,16 +398,31 @@ mod tests {
         assert_eq!(set(value.clone()).to_json(), value);
         assert_eq!(set(value.clone()).to_text(), crate::canonical_json(&value));
         assert_eq!(set(json!({})), FieldSet::new());
-        assert_eq!(set(json!({"x:unknown": {}, "f:a": {}})), set(json!({"f:a": {}})));
-        for bad in [json!({"f": {}}), json!({"k:{": {}}), json!({"k:{\"a\":{}}": {}}), json!([]), json!({"f:a": 1})] {
+        assert_eq!(
+            set(json!({"x:unknown": {}, "f:a": {}})),
+            set(json!({"f:a": {}}))
+        );
+        for bad in [
+            json!({"f": {}}),
+            json!({"k:{": {}}),
+            json!({"k:{\"a\":{}}": {}}),
+            json!([]),
+            json!({"f:a": 1}),
+        ] {
             assert!(FieldSet::from_json(&bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn a_number_is_the_same_key_however_it_is_written() {
-        assert_eq!(set(json!({"k:{\"port\":80.0}": {}})), set(json!({"k:{\"port\":80}": {}})));
-        assert_eq!(set(json!({"k:{\"b\":1,\"a\":2}": {}})), set(json!({"k:{\"a\":2,\"b\":1}": {}})));
+        assert_eq!(
+            set(json!({"k:{\"port\":80.0}": {}})),
+            set(json!({"k:{\"port\":80}": {}}))
+        );
+        assert_eq!(
+            set(json!({"k:{\"b\":1,\"a\":2}": {}})),
+            set(json!({"k:{\"a\":2,\"b\":1}": {}}))
+        );
     }
 
     #[test]
@@ -350,9 +431,18 @@ mod tests {
         let right = || set(json!({"f:b": {}, "f:c": {"f:y": {}, "f:z": {}}, "f:d": {}}));
         let union = json!({"f:a": {}, "f:b": {".": {}, "f:x": {}}, "f:c": {"f:y": {}, "f:z": {}}, "f:d": {}});
         assert_eq!(left().union(right()).to_json(), union);
-        assert_eq!(left().intersection(&right()).to_json(), json!({"f:b": {}, "f:c": {"f:y": {}}}));
-        assert_eq!(left().difference(&right()).to_json(), json!({"f:a": {}, "f:b": {"f:x": {}}}));
-        assert_eq!(left().difference_with_children(&right()).to_json(), json!({"f:a": {}}));
+        assert_eq!(
+            left().intersection(&right()).to_json(),
+            json!({"f:b": {}, "f:c": {"f:y": {}}})
+        );
+        assert_eq!(
+            left().difference(&right()).to_json(),
+            json!({"f:a": {}, "f:b": {"f:x": {}}})
+        );
+        assert_eq!(
+            left().difference_with_children(&right()).to_json(),
+            json!({"f:a": {}})
+        );
         assert!(left().difference(&left()).is_empty());
     }
 
@@ -363,8 +453,11 @@ mod tests {
                 "k:{\"containerPort\":80,\"protocol\":\"TCP\"}": {}
             }}}, "f:finalizers": {"v:\"x\"": {}}
         }}));
-        let texts: Vec<String> =
-            set.paths().iter().map(|path| path.iter().map(ToString::to_string).collect::<String>()).collect();
+        let texts: Vec<String> = set
+            .paths()
+            .iter()
+            .map(|path| path.iter().map(ToString::to_string).collect::<String>())
+            .collect();
         assert_eq!(
             texts,
             [

@@ -1,6 +1,8 @@
-//! An apply in kubectl's place: it changes and removes what a client-side `kubectl apply` of the same configuration would.
+//! An apply in kubectl's place: it changes and removes what a client-side `kubectl apply` of the
+//! same configuration would.
 //!
-//! Only the record of managed fields is prepared here. The ordinary apply does the rest, so the fields of other programs stay protected.
+//! Only the record of managed fields is prepared here. The ordinary apply does the rest, so the
+//! fields of other programs stay protected.
 
 use serde_json::{Map, Value};
 
@@ -21,7 +23,8 @@ pub(super) struct Handover<'a> {
     spec: Spec<'a>,
     /// As the client sent it.
     sent: &'a Value,
-    /// Without nulls, which ask for a removal, and without the annotation that an exported object carries.
+    /// Without nulls, which ask for a removal, and without the annotation that an exported object
+    /// carries.
     pub(super) config: Value,
 }
 
@@ -29,25 +32,41 @@ impl<'a> Handover<'a> {
     pub(super) fn new(schema: &'a Schema, spec: Spec<'a>, sent: &'a Value) -> Self {
         let mut config = sent.clone();
         remove_nulls(&mut config);
-        if let Some(annotations) = config.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+        if let Some(annotations) = config
+            .pointer_mut("/metadata/annotations")
+            .and_then(Value::as_object_mut)
+        {
             annotations.remove(ANNOTATION);
         }
-        Self { schema, spec, sent, config }
+        Self {
+            schema,
+            spec,
+            sent,
+            config,
+        }
     }
 
     /// Records every field that kubectl would remove as part of the manager's previous apply.
     ///
     /// Returns the fields that only kubectl owns. The manager may change them without a conflict.
-    pub(super) fn take_over(&self, live: &Value, managed: &mut Managed, options: &ApplyOptions<'_>) -> FieldSet {
+    pub(super) fn take_over(
+        &self,
+        live: &Value,
+        managed: &mut Managed,
+        options: &ApplyOptions<'_>,
+    ) -> FieldSet {
         let manager = Identity::new(options.manager, Operation::Apply, options.api_version, "");
         let mut previous = managed.entries.remove(&manager).unwrap_or_else(|| Entry {
             api_version: options.api_version.to_owned(),
             time: Some(options.time.truncate_to_secs()),
             fields: FieldSet::new(),
         });
-        previous.fields = previous.fields.union(self.inherited(live, managed, options));
+        previous.fields = previous
+            .fields
+            .union(self.inherited(live, managed, options));
 
-        // kubectl's configuration always has its own annotation, so it never removes all annotations at once.
+        // kubectl's configuration always has its own annotation, so it never removes all
+        // annotations at once.
         let annotation = FieldSet::of_fields(&[&["metadata", "annotations", ANNOTATION]]);
         let kept = field_set(self.schema, self.spec, &self.config).union(annotation);
         let dropped = previous.fields.branches_outside(&kept);
@@ -70,9 +89,14 @@ impl<'a> Handover<'a> {
     /// The fields that kubectl would remove unless the configuration sets them.
     fn inherited(&self, live: &Value, managed: &Managed, options: &ApplyOptions<'_>) -> FieldSet {
         let mut fields = displaced(self.schema, self.spec, live, &self.config, Keys::Merged);
-        // A null removes only what kubectl has set. Without the value that admission gave `storageClassName: null`, a second apply would fail.
+        // A null removes only what kubectl has set. Without the value that admission gave
+        // `storageClassName: null`, a second apply would fail.
         let named = field_set(self.schema, self.spec, self.sent);
-        for (_, entry) in managed.entries.iter().filter(|(identity, _)| is_kubectl(&identity.manager)) {
+        for (_, entry) in managed
+            .entries
+            .iter()
+            .filter(|(identity, _)| is_kubectl(&identity.manager))
+        {
             fields = fields.union(entry.fields.intersection(&named));
         }
         if let Some(mut last) = last_applied::configuration(live) {
@@ -86,25 +110,34 @@ impl<'a> Handover<'a> {
         if let Some(reset) = reset_fields("", options.status_subresource) {
             fields = fields.difference_with_children(reset);
         }
-        fields
-            .subtract(&FieldSet::of_fields(&[&["metadata", "annotations"], &["metadata", "annotations", ANNOTATION]]));
+        fields.subtract(&FieldSet::of_fields(&[
+            &["metadata", "annotations"],
+            &["metadata", "annotations", ANNOTATION],
+        ]));
         without_unowned(fields)
     }
 
-    /// Updates kubectl's annotation where the object has one, so that a later `kubectl apply` removes the right fields.
+    /// Updates kubectl's annotation where the object has one, so that a later `kubectl apply`
+    /// removes the right fields.
     pub(super) fn refresh_annotation(&self, object: &mut Value) {
         let mut recorded = self.sent.clone();
-        let Some(metadata) = json::object_mut(&mut recorded, "metadata") else { return };
-        // kubectl records these two even where the file omits them. Another text would count as a change.
+        let Some(metadata) = json::object_mut(&mut recorded, "metadata") else {
+            return;
+        };
+        // kubectl records these two even where the file omits them. Another text would count as a
+        // change.
         json::default(metadata, "annotations", Map::new());
         json::restore(metadata, &object["metadata"], "namespace");
         last_applied::refresh(object, &recorded);
     }
 }
 
-/// Whether a field manager is a command of kubectl, such as `kubectl-edit`. `kubectl scale` goes by the program's name.
+/// Whether a field manager is a command of kubectl, such as `kubectl-edit`. `kubectl scale` goes by
+/// the program's name.
 fn is_kubectl(manager: &str) -> bool {
-    manager.strip_prefix(KUBECTL).is_some_and(|rest| rest.is_empty() || rest == ".exe" || rest.starts_with('-'))
+    manager
+        .strip_prefix(KUBECTL)
+        .is_some_and(|rest| rest.is_empty() || rest == ".exe" || rest.starts_with('-'))
 }
 
 fn remove_nulls(value: &mut Value) {
@@ -122,12 +155,20 @@ fn remove_nulls(value: &mut Value) {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Keys {
     Merged,
-    /// The field has the patch strategy `retainKeys`: its keys are alternatives, such as the sources of a volume.
+    /// The field has the patch strategy `retainKeys`: its keys are alternatives, such as the
+    /// sources of a volume.
     Replaced,
 }
 
-/// The live fields that give way to an alternative in the configuration, such as the default `rollingUpdate` to `type: Recreate`.
-fn displaced(schema: &Schema, spec: Spec<'_>, live: &Value, config: &Value, keys: Keys) -> FieldSet {
+/// The live fields that give way to an alternative in the configuration, such as the default
+/// `rollingUpdate` to `type: Recreate`.
+fn displaced(
+    schema: &Schema,
+    spec: Spec<'_>,
+    live: &Value,
+    config: &Value,
+    keys: Keys,
+) -> FieldSet {
     let mut found = FieldSet::new();
     let parts = spec.parts(schema, config);
     match (parts, live, config) {
@@ -139,16 +180,30 @@ fn displaced(schema: &Schema, spec: Spec<'_>, live: &Value, config: &Value, keys
                     continue;
                 };
                 let child = parts.child(name);
-                let retains_keys = child.field.is_some_and(|field| field.patch_strategy.retain_keys);
-                let inner_keys = if retains_keys { Keys::Replaced } else { Keys::Merged };
-                found.add(element, false, displaced(schema, child.spec, live, config, inner_keys));
+                let retains_keys = child
+                    .field
+                    .is_some_and(|field| field.patch_strategy.retain_keys);
+                let inner_keys = if retains_keys {
+                    Keys::Replaced
+                } else {
+                    Keys::Merged
+                };
+                found.add(
+                    element,
+                    false,
+                    displaced(schema, child.spec, live, config, inner_keys),
+                );
             }
         }
         (Parts::Items(_, item), Value::Array(live), Value::Array(config)) => {
             let live = elements(schema, parts, Some(live)).unwrap_or_default();
             for (element, config) in elements(schema, parts, Some(config)).unwrap_or_default() {
                 if let Ok(index) = live.binary_search_by(|(key, _)| key.cmp(&element)) {
-                    found.add(element, false, displaced(schema, item, live[index].1, config, keys));
+                    found.add(
+                        element,
+                        false,
+                        displaced(schema, item, live[index].1, config, keys),
+                    );
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! The link between server-side apply and client-side `kubectl apply`: the annotation that holds the last applied configuration.
+//! The link between server-side apply and client-side `kubectl apply`: the annotation that holds
+//! the last applied configuration.
 
 use serde_json::{Map, Value};
 
@@ -17,7 +18,12 @@ pub(super) const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configur
 const ANNOTATIONS_SIZE_MAX: usize = 256 * 1024;
 
 fn annotation(object: &Value) -> Option<&str> {
-    object.get("metadata")?.get("annotations")?.get(ANNOTATION)?.as_str().filter(|text| !text.is_empty())
+    object
+        .get("metadata")?
+        .get("annotations")?
+        .get(ANNOTATION)?
+        .as_str()
+        .filter(|text| !text.is_empty())
 }
 
 /// The configuration in the annotation; `None` without one, or if it is no JSON.
@@ -25,23 +31,39 @@ pub(super) fn configuration(live: &Value) -> Option<Value> {
     serde_json::from_str(annotation(live)?).ok()
 }
 
-/// The fields that are still as client-side apply left them; `kubectl` may take them over without force.
-pub(super) fn unchanged_since(schema: &Schema, spec: Spec<'_>, live: &Value, api_version: &str) -> Option<FieldSet> {
+/// The fields that are still as client-side apply left them; `kubectl` may take them over without
+/// force.
+pub(super) fn unchanged_since(
+    schema: &Schema,
+    spec: Spec<'_>,
+    live: &Value,
+    api_version: &str,
+) -> Option<FieldSet> {
     let last = configuration(live)?;
     if last.get("apiVersion").and_then(Value::as_str) != Some(api_version) {
         return None;
     }
     let comparison = compare(schema, spec, Some(&last), live);
-    Some(field_set(schema, spec, &last).difference(&comparison.changed).difference(&comparison.removed))
+    Some(
+        field_set(schema, spec, &last)
+            .difference(&comparison.changed)
+            .difference(&comparison.removed),
+    )
 }
 
-/// Brings the annotation up to date, where the object has it; it is dropped if it would make the annotations too large.
+/// Brings the annotation up to date, where the object has it; it is dropped if it would make the
+/// annotations too large.
 pub(super) fn refresh(object: &mut Value, config: &Value) {
     if annotation(object).is_none() {
         return;
     }
     let text = render(config);
-    let Some(annotations) = object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) else { return };
+    let Some(annotations) = object
+        .pointer_mut("/metadata/annotations")
+        .and_then(Value::as_object_mut)
+    else {
+        return;
+    };
     annotations.remove(ANNOTATION);
     if size(annotations) + ANNOTATION.len() + text.len() <= ANNOTATIONS_SIZE_MAX {
         annotations.insert(ANNOTATION.to_owned(), Value::String(text));
@@ -51,7 +73,10 @@ pub(super) fn refresh(object: &mut Value, config: &Value) {
 /// The configuration without the annotation, as `kubectl` writes it: sorted keys and a line feed.
 fn render(config: &Value) -> String {
     let mut config = config.clone();
-    if let Some(annotations) = config.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+    if let Some(annotations) = config
+        .pointer_mut("/metadata/annotations")
+        .and_then(Value::as_object_mut)
+    {
         annotations.remove(ANNOTATION);
     }
     let mut out = b"{".to_vec();
@@ -70,5 +95,8 @@ fn render(config: &Value) -> String {
 }
 
 fn size(annotations: &Map<String, Value>) -> usize {
-    annotations.iter().map(|(name, value)| name.len() + value.as_str().map_or(0, str::len)).sum()
+    annotations
+        .iter()
+        .map(|(name, value)| name.len() + value.as_str().map_or(0, str::len))
+        .sum()
 }

@@ -1,4 +1,5 @@
-//! `metadata.managedFields`: the owners of an object's fields, and their tracking for writes other than apply.
+//! `metadata.managedFields`: the owners of an object's fields, and their tracking for writes other
+//! than apply.
 
 mod status;
 
@@ -98,10 +99,24 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    pub(super) fn new(manager: &str, operation: Operation, api_version: &str, subresource: &str) -> Self {
+    pub(super) fn new(
+        manager: &str,
+        operation: Operation,
+        api_version: &str,
+        subresource: &str,
+    ) -> Self {
         let manager = if manager.is_empty() { UNKNOWN } else { manager };
-        let version = if operation == Operation::Apply { "" } else { api_version };
-        Self { manager: manager.into(), operation, version: version.into(), subresource: subresource.into() }
+        let version = if operation == Operation::Apply {
+            ""
+        } else {
+            api_version
+        };
+        Self {
+            manager: manager.into(),
+            operation,
+            version: version.into(),
+            subresource: subresource.into(),
+        }
     }
 }
 
@@ -152,7 +167,12 @@ impl Managed {
     /// Reads `metadata.managedFields`; an absent list holds no entry.
     pub(super) fn decode(list: Option<&Value>) -> Result<Self, DecodeError> {
         let mut entries = BTreeMap::new();
-        for (index, value) in list.and_then(Value::as_array).into_iter().flatten().enumerate() {
+        for (index, value) in list
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+            .enumerate()
+        {
             let (identity, entry) = Entry::decode(index, value)?;
             entries.insert(identity, entry);
         }
@@ -163,8 +183,15 @@ impl Managed {
     fn encode(&self) -> Option<Value> {
         let mut entries: Vec<(&Identity, &Entry)> = self.entries.iter().collect();
         entries.sort_by_key(|&(identity, entry)| entry.rank(identity));
-        let values: Vec<Value> = entries.into_iter().map(|(identity, entry)| entry.encode(identity)).collect();
-        if values.is_empty() { None } else { Some(Value::Array(values)) }
+        let values: Vec<Value> = entries
+            .into_iter()
+            .map(|(identity, entry)| entry.encode(identity))
+            .collect();
+        if values.is_empty() {
+            None
+        } else {
+            Some(Value::Array(values))
+        }
     }
 
     /// Writes `metadata.managedFields` of an object.
@@ -190,12 +217,24 @@ impl Managed {
         versions: &mut dyn Versions,
     ) -> BTreeMap<String, Comparison> {
         let used = self.entries.values().map(|entry| &entry.api_version);
-        let others: BTreeSet<_> = used.filter(|version| *version != options.api_version).collect();
+        let others: BTreeSet<_> = used
+            .filter(|version| *version != options.api_version)
+            .collect();
         let compare = |version: &String| {
             let (schema, type_id, pair) = versions.convert(&objects, version)?;
-            let UpdateOptions { subresource, status_subresource, .. } = *options;
-            let comparison =
-                compare_owned(&schema, type_id, pair.first(), pair.get(1)?, subresource, status_subresource);
+            let UpdateOptions {
+                subresource,
+                status_subresource,
+                ..
+            } = *options;
+            let comparison = compare_owned(
+                &schema,
+                type_id,
+                pair.first(),
+                pair.get(1)?,
+                subresource,
+                status_subresource,
+            );
             Some((version.clone(), comparison))
         };
         others.into_iter().filter_map(compare).collect()
@@ -208,7 +247,12 @@ impl Managed {
         if changed.is_empty() {
             return;
         }
-        let identity = Identity::new(options.manager, Operation::Update, options.api_version, options.subresource);
+        let identity = Identity::new(
+            options.manager,
+            Operation::Update,
+            options.api_version,
+            options.subresource,
+        );
         let mine = self.entries.entry(identity).or_insert_with(|| Entry {
             api_version: options.api_version.to_owned(),
             time: None,
@@ -271,7 +315,12 @@ impl Entry {
         match text("fieldsType") {
             "FieldsV1" => {}
             "" => return Err(DecodeError::NoFieldsType { index }),
-            found => return Err(DecodeError::FieldsType { found: found.to_owned(), index }),
+            found => {
+                return Err(DecodeError::FieldsType {
+                    found: found.to_owned(),
+                    index,
+                });
+            }
         }
         let fields = match value.get("fieldsV1") {
             None | Some(Value::Null) => FieldSet::new(),
@@ -282,12 +331,25 @@ impl Entry {
             ..Identity::new("", operation, api_version, text("subresource"))
         };
         let time = Timestamp::parse(text("time")).ok();
-        Ok((identity, Self { api_version: api_version.to_owned(), time, fields }))
+        Ok((
+            identity,
+            Self {
+                api_version: api_version.to_owned(),
+                time,
+                fields,
+            },
+        ))
     }
 
     /// The key by which `metadata.managedFields` is sorted.
     fn rank<'a>(&'a self, identity: &'a Identity) -> (Operation, i64, &'a str, &'a str, &'a str) {
-        (identity.operation, self.seconds(), &identity.manager, &self.api_version, &identity.subresource)
+        (
+            identity.operation,
+            self.seconds(),
+            &identity.manager,
+            &self.api_version,
+            &identity.subresource,
+        )
     }
 
     fn seconds(&self) -> i64 {
@@ -326,16 +388,18 @@ pub struct UpdateOptions<'a> {
     pub subresource: &'a str,
     /// The time of the write, which is recorded in whole seconds.
     pub time: Timestamp,
-    /// Whether the resource has `/status`, so that `status` is not changed by a write to the object itself.
+    /// Whether the resource has `/status`, so that `status` is not changed by a write to the object
+    /// itself.
     pub status_subresource: bool,
 }
 
-/// Gives `new` its `metadata.managedFields`. The manager gains the added and modified fields. Other managers lose the modified
-/// ones, and all lose the removed ones.
+/// Gives `new` its `metadata.managedFields`. The manager gains the added and modified fields. Other
+/// managers lose the modified ones, and all lose the removed ones.
 ///
-/// `live` is the old object, absent at a create. `new` is the object after defaulting and before admission, with the client's
-/// `managedFields`. An empty list, or one empty entry, resets the record. An existing object without a record gets none until
-/// its first apply. An invalid list counts as absent.
+/// `live` is the old object, absent at a create. `new` is the object after defaulting and before
+/// admission, with the client's `managedFields`. An empty list, or one empty entry, resets the
+/// record. An existing object without a record gets none until its first apply. An invalid list
+/// counts as absent.
 pub fn track_update(
     schema: &Schema,
     type_id: TypeId,
@@ -357,11 +421,21 @@ pub fn track_update_across(
 ) {
     let before = live.and_then(managed_fields);
     // A list that the client sent back unchanged needs no decoding.
-    let sent = take_managed_fields(new).filter(|sent| options.subresource.is_empty() && Some(sent) != before);
-    let comparison = compare_owned(schema, type_id, live, new, options.subresource, options.status_subresource);
+    let sent = take_managed_fields(new)
+        .filter(|sent| options.subresource.is_empty() && Some(sent) != before);
+    let comparison = compare_owned(
+        schema,
+        type_id,
+        live,
+        new,
+        options.subresource,
+        options.status_subresource,
+    );
     let given = match &sent {
         Some(list) if is_reset(list) => Some(Managed::default()),
-        Some(list) => Managed::decode(Some(list)).ok().filter(|managed| !managed.entries.is_empty()),
+        Some(list) => Managed::decode(Some(list))
+            .ok()
+            .filter(|managed| !managed.entries.is_empty()),
         None => None,
     };
     if given.is_none() && comparison.is_empty() {
@@ -371,16 +445,41 @@ pub fn track_update_across(
     if live.is_none() || !managed.entries.is_empty() {
         let elsewhere = live.map(|live| managed.compare_elsewhere([live, new], options, versions));
         let elsewhere = elsewhere.unwrap_or_default();
-        managed.update(Changes { own: comparison, elsewhere }, options);
+        managed.update(
+            Changes {
+                own: comparison,
+                elsewhere,
+            },
+            options,
+        );
     }
     managed.write(new);
 }
 
-/// The entries of an object that has none yet and is applied to: everything in it belongs to one manager of the past.
-pub(super) fn synthetic(schema: &Schema, type_id: TypeId, live: &Value, options: &UpdateOptions<'_>) -> Managed {
+/// The entries of an object that has none yet and is applied to: everything in it belongs to one
+/// manager of the past.
+pub(super) fn synthetic(
+    schema: &Schema,
+    type_id: TypeId,
+    live: &Value,
+    options: &UpdateOptions<'_>,
+) -> Managed {
     let mut managed = Managed::default();
-    let comparison = compare_owned(schema, type_id, None, live, options.subresource, options.status_subresource);
-    managed.update(Changes { own: comparison, elsewhere: BTreeMap::new() }, options);
+    let comparison = compare_owned(
+        schema,
+        type_id,
+        None,
+        live,
+        options.subresource,
+        options.status_subresource,
+    );
+    managed.update(
+        Changes {
+            own: comparison,
+            elsewhere: BTreeMap::new(),
+        },
+        options,
+    );
     managed
 }
 
@@ -398,11 +497,17 @@ pub(super) fn compare_owned(
         comparison.changed = comparison.changed.difference_with_children(reset);
         comparison.removed = comparison.removed.difference_with_children(reset);
     }
-    Comparison { changed: without_unowned(comparison.changed), removed: without_unowned(comparison.removed) }
+    Comparison {
+        changed: without_unowned(comparison.changed),
+        removed: without_unowned(comparison.removed),
+    }
 }
 
 /// The fields that a write through this path can never change.
-pub(super) fn reset_fields(subresource: &str, status_subresource: bool) -> Option<&'static FieldSet> {
+pub(super) fn reset_fields(
+    subresource: &str,
+    status_subresource: bool,
+) -> Option<&'static FieldSet> {
     match subresource {
         "" if status_subresource => Some(&RESET_BY_MAIN),
         "status" | "approval" => Some(&RESET_BY_STATUS),
@@ -417,7 +522,9 @@ pub(super) fn without_unowned(mut set: FieldSet) -> FieldSet {
 
 /// `[]` and `[{}]`.
 fn is_reset(list: &Value) -> bool {
-    let Value::Array(list) = list else { return false };
+    let Value::Array(list) = list else {
+        return false;
+    };
     match list.as_slice() {
         [] => true,
         [entry] => entry.as_object().is_some_and(Map::is_empty),
@@ -430,24 +537,36 @@ pub(super) fn managed_fields(object: &Value) -> Option<&Value> {
 }
 
 pub(super) fn take_managed_fields(object: &mut Value) -> Option<Value> {
-    object.get_mut("metadata")?.as_object_mut()?.remove("managedFields").filter(Value::is_array)
+    object
+        .get_mut("metadata")?
+        .as_object_mut()?
+        .remove("managedFields")
+        .filter(Value::is_array)
 }
 
 pub(super) fn set_managed_fields(object: &mut Value, list: Option<Value>) {
-    let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
+    let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else {
+        return;
+    };
     match list {
         Some(list) => metadata.insert("managedFields".to_owned(), list),
         None => metadata.remove("managedFields"),
     };
 }
 
-/// Whether a write changes nothing but the times of managed fields (and the `resourceVersion`, which is the server's to set).
-/// If so, `new` gets the live object's managed fields, so that it is not written and clients see no new times.
+/// Whether a write changes nothing but the times of managed fields (and the `resourceVersion`,
+/// which is the server's to set). If so, `new` gets the live object's managed fields, so that it is
+/// not written and clients see no new times.
 pub fn keep_times_if_unchanged(live: &Value, new: &mut Value) -> bool {
-    let (Some(old), Some(now)) = (live.as_object(), new.as_object()) else { return live == new };
+    let (Some(old), Some(now)) = (live.as_object(), new.as_object()) else {
+        return live == new;
+    };
     // The metadata comes last, because comparing managed fields decodes them.
     let same_body = old.len() == now.len()
-        && old.iter().all(|(name, value)| now.get(name).is_some_and(|other| name == "metadata" || value == other))
+        && old.iter().all(|(name, value)| {
+            now.get(name)
+                .is_some_and(|other| name == "metadata" || value == other)
+        })
         && same_metadata(&live["metadata"], &new["metadata"]);
     if same_body {
         set_managed_fields(new, managed_fields(live).cloned());
@@ -456,10 +575,17 @@ pub fn keep_times_if_unchanged(live: &Value, new: &mut Value) -> bool {
 }
 
 fn same_metadata(old: &Value, new: &Value) -> bool {
-    let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else { return old == new };
+    let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else {
+        return old == new;
+    };
     let compared = |name: &str| name != "managedFields" && name != "resourceVersion";
-    old.iter().filter(|(name, _)| compared(name)).all(|(name, value)| new.get(name) == Some(value))
-        && new.keys().filter(|name| compared(name)).all(|name| old.contains_key(name))
+    old.iter()
+        .filter(|(name, _)| compared(name))
+        .all(|(name, value)| new.get(name) == Some(value))
+        && new
+            .keys()
+            .filter(|name| compared(name))
+            .all(|name| old.contains_key(name))
         && same_but_times(old.get("managedFields"), new.get("managedFields"))
 }
 

@@ -8,34 +8,49 @@ use super::path::PathElement;
 use super::typed::{Parts, Spec};
 use crate::schema::Schema;
 
-/// The live value with the configuration over it. A null stays for the decoder, which knows the zero value of its type. It leaves
-/// out a field, and keeps the entry of a map.
+/// The live value with the configuration over it. A null stays for the decoder, which knows the
+/// zero value of its type. It leaves out a field, and keeps the entry of a map.
 ///
-/// Objects, maps, sets and keyed lists merge; everything else is the configuration's. Items that the configuration names stand in
-/// its order; the live value's own stay behind the item that they stood behind.
-pub(super) fn merge(schema: &Schema, spec: Spec<'_>, live: Option<&Value>, config: &Value) -> Value {
+/// Objects, maps, sets and keyed lists merge; everything else is the configuration's. Items that
+/// the configuration names stand in its order; the live value's own stay behind the item that they
+/// stood behind.
+pub(super) fn merge(
+    schema: &Schema,
+    spec: Spec<'_>,
+    live: Option<&Value>,
+    config: &Value,
+) -> Value {
     if config.is_null() {
         return nothing_given(schema, spec, live);
     }
     let parts = spec.parts(schema, config);
     match (parts, config) {
-        (Parts::Fields(_) | Parts::Entries(_), Value::Object(config)) => {
-            Value::Object(merge_maps(schema, parts, live.and_then(Value::as_object), config))
-        }
+        (Parts::Fields(_) | Parts::Entries(_), Value::Object(config)) => Value::Object(merge_maps(
+            schema,
+            parts,
+            live.and_then(Value::as_object),
+            config,
+        )),
         (Parts::Members | Parts::Items(..), Value::Array(config)) => {
-            let live = live.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+            let live = live
+                .and_then(Value::as_array)
+                .map_or(&[][..], Vec::as_slice);
             Value::Array(merge_lists(schema, parts, live, config))
         }
         _ => config.clone(),
     }
 }
 
-/// An explicit null replaces a leaf and an empty value. It does not change a value with parts that merge.
+/// An explicit null replaces a leaf and an empty value. It does not change a value with parts that
+/// merge.
 fn nothing_given(schema: &Schema, spec: Spec<'_>, live: Option<&Value>) -> Value {
-    let is_empty =
-        |live: &Value| live.as_object().is_some_and(Map::is_empty) || live.as_array().is_some_and(Vec::is_empty);
+    let is_empty = |live: &Value| {
+        live.as_object().is_some_and(Map::is_empty) || live.as_array().is_some_and(Vec::is_empty)
+    };
     match live {
-        Some(live) if !is_empty(live) && !matches!(spec.parts(schema, live), Parts::Leaf) => live.clone(),
+        Some(live) if !is_empty(live) && !matches!(spec.parts(schema, live), Parts::Leaf) => {
+            live.clone()
+        }
         _ => Value::Null,
     }
 }
@@ -53,7 +68,12 @@ fn merge_maps(
         }
     }
     for (name, value) in config {
-        let merged = merge(schema, parts.child(name).spec, live.and_then(|live| live.get(name)), value);
+        let merged = merge(
+            schema,
+            parts.child(name).spec,
+            live.and_then(|live| live.get(name)),
+            value,
+        );
         out.insert(name.clone(), merged);
     }
     out
@@ -61,34 +81,49 @@ fn merge_maps(
 
 fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Value]) -> Vec<Value> {
     let keys = |list: &[Value]| -> Result<Vec<PathElement>, String> {
-        list.iter().map(|item| parts.element(schema, item)).collect()
+        list.iter()
+            .map(|item| parts.element(schema, item))
+            .collect()
     };
     // The configuration was checked before; a live list that cannot be told apart gives way to it.
-    let (Ok(live_keys), Ok(config_keys)) = (keys(live), keys(config)) else { return config.to_vec() };
+    let (Ok(live_keys), Ok(config_keys)) = (keys(live), keys(config)) else {
+        return config.to_vec();
+    };
     let given: BTreeMap<&PathElement, &Value> = config_keys.iter().zip(config).collect();
     let mut known: BTreeMap<&PathElement, Option<&Value>> = BTreeMap::new();
     for (key, item) in live_keys.iter().zip(live) {
         // A duplicate item keeps none of its live fields.
-        known.entry(key).and_modify(|old| *old = None).or_insert(Some(item));
+        known
+            .entry(key)
+            .and_modify(|old| *old = None)
+            .or_insert(Some(item));
     }
     let lay = |key: &PathElement, item: &Value| match parts {
         Parts::Items(_, spec) => merge(schema, spec, known.get(key).copied().flatten(), item),
         _ => item.clone(),
     };
     let mut out = Vec::with_capacity(live.len().max(config.len()));
-    let mut shared = config_keys.iter().filter(|key| known.contains_key(key)).peekable();
+    let mut shared = config_keys
+        .iter()
+        .filter(|key| known.contains_key(key))
+        .peekable();
     let mut behind = live_keys.iter().zip(live).peekable();
     let mut ahead = config_keys.iter().zip(config).peekable();
     loop {
         match (behind.peek(), ahead.peek()) {
             (None, None) => return out,
             // An item of the live value's own.
-            (Some((key, item)), next) if !given.contains_key(key) && next.is_none_or(|(next, _)| next != key) => {
+            (Some((key, item)), next)
+                if !given.contains_key(key) && next.is_none_or(|(next, _)| next != key) =>
+            {
                 out.push((*item).clone());
                 behind.next();
             }
-            // The next item of both is another one than the live value has here, which moved and comes in its turn.
-            (Some((key, _)), Some((next, _))) if key != next && shared.peek().is_some_and(|other| other != key) => {
+            // The next item of both is another one than the live value has here, which moved and
+            // comes in its turn.
+            (Some((key, _)), Some((next, _)))
+                if key != next && shared.peek().is_some_and(|other| other != key) =>
+            {
                 behind.next();
             }
             (Some(_), None) => {

@@ -1,4 +1,5 @@
-//! The apply configuration of a MutatingAdmissionPolicy: the merge of apply, without managers and without removal.
+//! The apply configuration of a MutatingAdmissionPolicy: the merge of apply, without managers and
+//! without removal.
 
 use serde_json::Value;
 
@@ -10,14 +11,22 @@ use crate::schema::{Schema, Shape, TypeId};
 ///
 /// # Errors
 ///
-/// Kubernetes' text where the configuration does not fit the schema, or sets an atomic list, map or struct. The merge would
-/// replace such a value as a whole, and drop the client's part of it.
-pub fn mutate(schema: &Schema, type_id: TypeId, live: &Value, config: &Value) -> Result<Value, String> {
+/// Kubernetes' text where the configuration does not fit the schema, or sets an atomic list, map or
+/// struct. The merge would replace such a value as a whole, and drop the client's part of it.
+pub fn mutate(
+    schema: &Schema,
+    type_id: TypeId,
+    live: &Value,
+    config: &Value,
+) -> Result<Value, String> {
     let shape = Shape::Object(type_id);
     let spec = Spec::of_type(&shape);
     let misfits = check::check(schema, spec, config);
     if !misfits.is_empty() {
-        return Err(format!("failed to convert patch object to typed object: {}", misfit_message(&misfits)));
+        return Err(format!(
+            "failed to convert patch object to typed object: {}",
+            misfit_message(&misfits)
+        ));
     }
     let mut atomic = Vec::new();
     find_atomic(schema, spec, config, "", &mut atomic);
@@ -31,7 +40,13 @@ pub fn mutate(schema: &Schema, type_id: TypeId, live: &Value, config: &Value) ->
 }
 
 /// Like Kubernetes, this search follows declared fields and items, and not the entries of a map.
-fn find_atomic(schema: &Schema, spec: Spec<'_>, value: &Value, path: &str, found: &mut Vec<String>) {
+fn find_atomic(
+    schema: &Schema,
+    spec: Spec<'_>,
+    value: &Value,
+    path: &str,
+    found: &mut Vec<String>,
+) {
     match (spec.parts(schema, value), value) {
         (Parts::Leaf, Value::Object(_) | Value::Array(_)) => found.push(path.to_owned()),
         (Parts::Items(_, spec), Value::Array(items)) => {
@@ -40,8 +55,17 @@ fn find_atomic(schema: &Schema, spec: Spec<'_>, value: &Value, path: &str, found
             }
         }
         (parts, Value::Object(map)) => {
-            for (name, value) in map.iter().filter(|(name, _)| parts.child(name).field.is_some()) {
-                find_atomic(schema, parts.child(name).spec, value, &format!("{path}.{name}"), found);
+            for (name, value) in map
+                .iter()
+                .filter(|(name, _)| parts.child(name).field.is_some())
+            {
+                find_atomic(
+                    schema,
+                    parts.child(name).spec,
+                    value,
+                    &format!("{path}.{name}"),
+                    found,
+                );
             }
         }
         _ => {}

@@ -1,6 +1,8 @@
-//! The steps of a path into an object: a field's name, an item's keys, a set's value, an index; and their texts.
+//! The steps of a path into an object: a field's name, an item's keys, a set's value, an index; and
+//! their texts.
 //!
-//! Two texts exist: FieldsV1's (`f:spec`, `k:{"name":"c"}`), which is stored, and the one in messages (`.spec`, `[name="c"]`).
+//! Two texts exist: FieldsV1's (`f:spec`, `k:{"name":"c"}`), which is stored, and the one in
+//! messages (`.spec`, `[name="c"]`).
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -10,7 +12,8 @@ use serde_json::{Map, Value};
 use super::field_set::DecodeError;
 use crate::codec::canonical::{write_text, write_value};
 
-/// A scalar that identifies an item. Whole numbers are one value however they were written, as JSON has them.
+/// A scalar that identifies an item. Whole numbers are one value however they were written, as JSON
+/// has them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scalar {
     /// A whole number.
@@ -59,7 +62,9 @@ impl Scalar {
             Value::Number(number) => match (number.as_i64(), number.as_f64()) {
                 (Some(whole), _) => Self::Integer(whole),
                 // Beyond 2^53 a float names no single whole number, so it stays one.
-                (None, Some(float)) if float.fract() == 0.0 && float.abs() < 9e15 => Self::Integer(float as i64),
+                (None, Some(float)) if float.fract() == 0.0 && float.abs() < 9e15 => {
+                    Self::Integer(float as i64)
+                }
                 (None, float) => Self::Float(Float(float.unwrap_or(f64::MAX))),
             },
             Value::Array(_) | Value::Object(_) => return None,
@@ -128,13 +133,17 @@ impl PathElement {
 
     /// Reads FieldsV1's text; `None` for a kind of step that is not known, which is skipped.
     pub(super) fn decode(text: &str) -> Result<Option<Self>, DecodeError> {
-        let error = || DecodeError { text: text.to_owned() };
+        let error = || DecodeError {
+            text: text.to_owned(),
+        };
         let (kind, rest) = text.split_at_checked(2).ok_or_else(error)?;
         Ok(Some(match kind {
             "f:" => Self::Field(rest.to_owned()),
             "k:" => {
                 let keys: Map<String, Value> = serde_json::from_str(rest).map_err(|_| error())?;
-                let keys = keys.into_iter().map(|(name, value)| Some((name, Scalar::of(&value)?)));
+                let keys = keys
+                    .into_iter()
+                    .map(|(name, value)| Some((name, Scalar::of(&value)?)));
                 let mut keys: Vec<_> = keys.collect::<Option<_>>().ok_or_else(error)?;
                 keys.sort();
                 Self::Key(keys)

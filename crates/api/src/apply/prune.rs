@@ -12,9 +12,16 @@ use crate::schema::{Schema, Shape};
 
 /// The merged object without the fields that were given up.
 ///
-/// `last` has the fields of the manager's previous apply. `managed` has all owned fields, including the new configuration's. A
-/// struct goes with its last field, unless a manager owns the struct itself. A field that never had an owner stays as long as its parent.
-pub(super) fn prune(schema: &Schema, spec: Spec<'_>, merged: Value, last: &FieldSet, managed: &FieldSet) -> Value {
+/// `last` has the fields of the manager's previous apply. `managed` has all owned fields, including
+/// the new configuration's. A struct goes with its last field, unless a manager owns the struct
+/// itself. A field that never had an owner stays as long as its parent.
+pub(super) fn prune(
+    schema: &Schema,
+    spec: Spec<'_>,
+    merged: Value,
+    last: &FieldSet,
+    managed: &FieldSet,
+) -> Value {
     if last.difference(managed).is_empty() {
         return merged;
     }
@@ -23,7 +30,8 @@ pub(super) fn prune(schema: &Schema, spec: Spec<'_>, merged: Value, last: &Field
     table.finish(&merged, &pruned, last)
 }
 
-/// [`prune`] where the managers used several versions. `managed` has their paths by `apiVersion`. `None` without a conversion.
+/// [`prune`] where the managers used several versions. `managed` has their paths by `apiVersion`.
+/// `None` without a conversion.
 pub(super) fn prune_across(
     merged: &Value,
     last: &Entry,
@@ -35,16 +43,30 @@ pub(super) fn prune_across(
         Some(((schema, Shape::Object(type_id)), objects.pop()?))
     };
     let ((schema, shape), whole) = convert(merged, &last.api_version)?;
-    let table = Table { schema: &schema, spec: Spec::of_type(&shape) };
+    let table = Table {
+        schema: &schema,
+        spec: Spec::of_type(&shape),
+    };
     let mut pruned = table.remove(&whole, &last.fields);
     for (version, owned) in managed {
         let ((schema, shape), whole) = convert(merged, version)?;
-        let other = Table { schema: &schema, spec: Spec::of_type(&shape) };
+        let other = Table {
+            schema: &schema,
+            spec: Spec::of_type(&shape),
+        };
         pruned = other.restore(&whole, &convert(&pruned, version)?.1, owned);
     }
-    let pruned = table.finish(&whole, &convert(&pruned, &last.api_version)?.1, &last.fields);
+    let pruned = table.finish(
+        &whole,
+        &convert(&pruned, &last.api_version)?.1,
+        &last.fields,
+    );
     // A conversion may lose fields, so an object that loses none by pruning is not converted back.
-    if pruned == whole { Some(merged.clone()) } else { Some(convert(&pruned, merged["apiVersion"].as_str()?)?.1) }
+    if pruned == whole {
+        Some(merged.clone())
+    } else {
+        Some(convert(&pruned, merged["apiVersion"].as_str()?)?.1)
+    }
 }
 
 /// The type of the objects in one version.
@@ -71,12 +93,20 @@ impl Table<'_> {
     /// Step 2: puts back the owned fields and their parents.
     fn restore(self, merged: &Value, pruned: &Value, owned: &FieldSet) -> Value {
         let kept = self.paths(pruned).union(self.named(owned));
-        without(self.schema, self.spec, merged, &self.paths(merged).difference(&kept))
+        without(
+            self.schema,
+            self.spec,
+            merged,
+            &self.paths(merged).difference(&kept),
+        )
     }
 
     /// Step 3: puts back the fields that the manager never applied.
     fn finish(self, merged: &Value, pruned: &Value, last: &FieldSet) -> Value {
-        let gone = self.paths(merged).difference(&self.paths(pruned)).intersection(&self.named(last));
+        let gone = self
+            .paths(merged)
+            .difference(&self.paths(pruned))
+            .intersection(&self.named(last));
         without(self.schema, self.spec, merged, &gone)
     }
 }

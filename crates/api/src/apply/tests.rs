@@ -41,8 +41,15 @@ impl Kind {
     #[track_caller]
     fn builtin(package: &str, api_version: &'static str, name: &'static str) -> Self {
         let schema = Schema::builtin();
-        let type_id = schema.find(&format!("io.k8s.api.{package}.{name}")).expect("a built-in type");
-        Self { schema, type_id, api_version, name }
+        let type_id = schema
+            .find(&format!("io.k8s.api.{package}.{name}"))
+            .expect("a built-in type");
+        Self {
+            schema,
+            type_id,
+            api_version,
+            name,
+        }
     }
 
     fn config_map() -> Self {
@@ -59,26 +66,44 @@ impl Kind {
 
     /// A custom kind that says nothing of its spec, with a set and a keyed list beside it.
     fn custom() -> Self {
-        let field = |name: &str, shape| Field { pointer: true, ..Field::new(name, shape) };
+        let field = |name: &str, shape| Field {
+            pointer: true,
+            ..Field::new(name, shape)
+        };
         let fields = [
             field("apiVersion", Shape::String),
             field("kind", Shape::String),
             field("metadata", Shape::Any),
             field("spec", Shape::Any),
             field("status", Shape::Any),
-            Field { list_type: ListType::Set, ..field("set", Shape::List(Shape::String.into())) },
+            Field {
+                list_type: ListType::Set,
+                ..field("set", Shape::List(Shape::String.into()))
+            },
         ];
         let items = Shape::List(Shape::Object(TypeId(1)).into());
-        let items = Field { list_type: ListType::Map(vec!["id".into()]), ..Field::new("items", items) };
+        let items = Field {
+            list_type: ListType::Map(vec!["id".into()]),
+            ..Field::new("items", items)
+        };
         let item = Type {
             name: "io.ex.v1.Item".into(),
             fields: [field("id", Shape::String)].into_iter().collect(),
             ..Type::default()
         };
         let fields = fields.into_iter().chain([items]);
-        let foo = Type { name: "io.ex.v1.Foo".into(), fields: fields.collect(), ..Type::default() };
+        let foo = Type {
+            name: "io.ex.v1.Foo".into(),
+            fields: fields.collect(),
+            ..Type::default()
+        };
         let schema = std::sync::Arc::new(Schema::new(vec![foo, item]));
-        Self { schema, type_id: TypeId(0), api_version: "ex.io/v1", name: "Foo" }
+        Self {
+            schema,
+            type_id: TypeId(0),
+            api_version: "ex.io/v1",
+            name: "Foo",
+        }
     }
 
     fn options<'a>(&'a self, manager: &'a str) -> ApplyOptions<'a> {
@@ -94,12 +119,31 @@ impl Kind {
         }
     }
 
-    fn apply(&self, live: Option<&Value>, config: &Value, manager: &str) -> Result<Value, ApplyError> {
-        apply(&self.schema, self.type_id, live, config, &self.options(manager))
+    fn apply(
+        &self,
+        live: Option<&Value>,
+        config: &Value,
+        manager: &str,
+    ) -> Result<Value, ApplyError> {
+        apply(
+            &self.schema,
+            self.type_id,
+            live,
+            config,
+            &self.options(manager),
+        )
     }
 
-    fn force(&self, live: Option<&Value>, config: &Value, manager: &str) -> Result<Value, ApplyError> {
-        let options = ApplyOptions { force: true, ..self.options(manager) };
+    fn force(
+        &self,
+        live: Option<&Value>,
+        config: &Value,
+        manager: &str,
+    ) -> Result<Value, ApplyError> {
+        let options = ApplyOptions {
+            force: true,
+            ..self.options(manager)
+        };
         apply(&self.schema, self.type_id, live, config, &options)
     }
 
@@ -107,9 +151,21 @@ impl Kind {
         self.update_at(live, new, manager, "", now())
     }
 
-    fn update_at(&self, live: Option<&Value>, new: &Value, manager: &str, subresource: &str, time: Timestamp) -> Value {
-        let options =
-            UpdateOptions { manager, api_version: self.api_version, subresource, time, status_subresource: true };
+    fn update_at(
+        &self,
+        live: Option<&Value>,
+        new: &Value,
+        manager: &str,
+        subresource: &str,
+        time: Timestamp,
+    ) -> Value {
+        let options = UpdateOptions {
+            manager,
+            api_version: self.api_version,
+            subresource,
+            time,
+            status_subresource: true,
+        };
         let mut new = new.clone();
         track_update(&self.schema, self.type_id, live, &mut new, &options);
         new
@@ -118,12 +174,20 @@ impl Kind {
 
 /// The record without its constant members, one line a manager.
 fn record(object: &Value) -> Vec<String> {
-    let entries = object["metadata"]["managedFields"].as_array().into_iter().flatten();
+    let entries = object["metadata"]["managedFields"]
+        .as_array()
+        .into_iter()
+        .flatten();
     entries
         .map(|entry| {
             let text = |name: &str| entry[name].as_str().unwrap_or("-");
             assert_eq!(text("fieldsType"), "FieldsV1");
-            format!("{} {} {}", text("operation"), text("manager"), entry["fieldsV1"])
+            format!(
+                "{} {} {}",
+                text("operation"),
+                text("manager"),
+                entry["fieldsV1"]
+            )
         })
         .collect()
 }
@@ -154,7 +218,9 @@ fn live_deployment() -> Value {
     let mut live = recorded("deployment_applied");
     let created = recorded("deployment_created");
     live["spec"]["replicas"] = json!(2);
-    live["metadata"]["managedFields"] =
-        json!([live["metadata"]["managedFields"][1], created["metadata"]["managedFields"][0]]);
+    live["metadata"]["managedFields"] = json!([
+        live["metadata"]["managedFields"][1],
+        created["metadata"]["managedFields"][0]
+    ]);
     live
 }

@@ -1,4 +1,5 @@
-//! Values seen through the schema: which parts are one value, which merge, and which keys identify list items.
+//! Values seen through the schema: which parts are one value, which merge, and which keys identify
+//! list items.
 
 use serde_json::Value;
 
@@ -39,7 +40,12 @@ pub(super) struct Child<'s> {
 
 impl<'s> Spec<'s> {
     fn plain(shape: &'s Shape) -> Self {
-        Self { shape, atomic: false, granular: false, list_type: &ListType::Atomic }
+        Self {
+            shape,
+            atomic: false,
+            granular: false,
+            list_type: &ListType::Atomic,
+        }
     }
 
     pub(super) fn of_type(shape: &'s Shape) -> Self {
@@ -47,13 +53,23 @@ impl<'s> Spec<'s> {
     }
 
     fn of_field(field: &'s Field) -> Self {
-        Self { shape: &field.shape, atomic: field.atomic, granular: field.granular, list_type: &field.list_type }
+        Self {
+            shape: &field.shape,
+            atomic: field.atomic,
+            granular: field.granular,
+            list_type: &field.list_type,
+        }
     }
 
-    /// The structure of a value. Without a schema, objects have entries and any other value is a leaf.
+    /// The structure of a value. Without a schema, objects have entries and any other value is a
+    /// leaf.
     pub(super) fn parts(self, schema: &'s Schema, value: &Value) -> Parts<'s> {
-        const ANY: Spec<'static> =
-            Spec { shape: &Shape::Any, atomic: false, granular: false, list_type: &ListType::Atomic };
+        const ANY: Spec<'static> = Spec {
+            shape: &Shape::Any,
+            atomic: false,
+            granular: false,
+            list_type: &ListType::Atomic,
+        };
         match self.shape {
             _ if self.atomic => Parts::Leaf,
             Shape::Object(id) => match schema.get(*id) {
@@ -78,14 +94,26 @@ impl<'s> Parts<'s> {
     pub(super) fn child(self, name: &str) -> Child<'s> {
         match self {
             Parts::Fields(t) => match t.fields.get(name) {
-                Some(field) => Child { spec: Spec::of_field(field), field: Some(field) },
+                Some(field) => Child {
+                    spec: Spec::of_field(field),
+                    field: Some(field),
+                },
                 None => Child {
-                    spec: t.additional.as_deref().map_or(Spec::plain(&Shape::Any), Spec::of_field),
+                    spec: t
+                        .additional
+                        .as_deref()
+                        .map_or(Spec::plain(&Shape::Any), Spec::of_field),
                     field: None,
                 },
             },
-            Parts::Entries(values) => Child { spec: values, field: None },
-            Parts::Leaf | Parts::Members | Parts::Items(..) => Child { spec: Spec::plain(&Shape::Any), field: None },
+            Parts::Entries(values) => Child {
+                spec: values,
+                field: None,
+            },
+            Parts::Leaf | Parts::Members | Parts::Items(..) => Child {
+                spec: Spec::plain(&Shape::Any),
+                field: None,
+            },
         }
     }
 
@@ -94,30 +122,51 @@ impl<'s> Parts<'s> {
         match self {
             Parts::Items(keys, spec) => keyed_element(schema, keys, spec, item),
             _ => match item {
-                Value::Object(_) => Err("associative list without keys has an element that's a map type".to_owned()),
-                Value::Array(_) => Err("not supported: associative list with lists as elements".to_owned()),
-                Value::Null => Err("associative list without keys has an element that's an explicit null".to_owned()),
-                scalar => Ok(PathElement::Value(Scalar::of(scalar).unwrap_or(Scalar::Null))),
+                Value::Object(_) => {
+                    Err("associative list without keys has an element that's a map type".to_owned())
+                }
+                Value::Array(_) => {
+                    Err("not supported: associative list with lists as elements".to_owned())
+                }
+                Value::Null => Err(
+                    "associative list without keys has an element that's an explicit null"
+                        .to_owned(),
+                ),
+                scalar => Ok(PathElement::Value(
+                    Scalar::of(scalar).unwrap_or(Scalar::Null),
+                )),
             },
         }
     }
 }
 
 /// An absent key counts with the schema's default, or not at all where it has none.
-fn keyed_element(schema: &Schema, keys: &[String], spec: Spec<'_>, item: &Value) -> Result<PathElement, String> {
+fn keyed_element(
+    schema: &Schema,
+    keys: &[String],
+    spec: Spec<'_>,
+    item: &Value,
+) -> Result<PathElement, String> {
     let map = match item {
         Value::Object(map) => map,
-        Value::Null => return Err("associative list with keys may not have a null element".to_owned()),
+        Value::Null => {
+            return Err("associative list with keys may not have a null element".to_owned());
+        }
         _ => return Err("associative list with keys may not have non-map elements".to_owned()),
     };
     let default = |key: &str| match spec.shape {
-        Shape::Object(id) => schema.get(*id).fields.get(key).and_then(|field| field.default.as_ref()),
+        Shape::Object(id) => schema
+            .get(*id)
+            .fields
+            .get(key)
+            .and_then(|field| field.default.as_ref()),
         _ => None,
     };
     let mut found = Vec::with_capacity(keys.len());
     for key in keys {
         if let Some(value) = map.get(key).or_else(|| default(key)) {
-            let scalar = Scalar::of(value).ok_or_else(|| format!("the key {key} is not a scalar"))?;
+            let scalar =
+                Scalar::of(value).ok_or_else(|| format!("the key {key} is not a scalar"))?;
             found.push((key.clone(), scalar));
         }
     }
@@ -162,12 +211,20 @@ fn owned(schema: &Schema, spec: Spec<'_>, value: &Value) -> (bool, FieldSet) {
             for (name, value) in map {
                 let child = parts.child(name);
                 let (member, children) = owned(schema, child.spec, value);
-                let empty = value.is_null() || value.as_object().is_some_and(serde_json::Map::is_empty);
-                set.add(PathElement::Field(name.clone()), member || empty || child.field.is_none(), children);
+                let empty =
+                    value.is_null() || value.as_object().is_some_and(serde_json::Map::is_empty);
+                set.add(
+                    PathElement::Field(name.clone()),
+                    member || empty || child.field.is_none(),
+                    children,
+                );
             }
         }
         (Parts::Members | Parts::Items(..), Value::Array(list)) => {
-            for group in elements(schema, parts, Some(list)).unwrap_or_default().chunk_by(|a, b| a.0 == b.0) {
+            for group in elements(schema, parts, Some(list))
+                .unwrap_or_default()
+                .chunk_by(|a, b| a.0 == b.0)
+            {
                 let children = match (parts, group) {
                     (Parts::Items(_, spec), [(_, item)]) => field_set(schema, spec, item),
                     // A duplicate item can only be owned as a whole.
@@ -183,39 +240,50 @@ fn owned(schema: &Schema, spec: Spec<'_>, value: &Value) -> (bool, FieldSet) {
 
 /// The set where every field of a type that leads to a member is a member itself.
 pub(super) fn with_named_fields(schema: &Schema, spec: Spec<'_>, set: &FieldSet) -> FieldSet {
-    // Without a value at hand, an undeclared part counts as an object, so that paths can lead on through it.
+    // Without a value at hand, an undeclared part counts as an object, so that paths can lead on
+    // through it.
     let object = Value::Object(serde_json::Map::new());
-    set.with_inner_members(
-        spec,
-        &|spec: Spec<'_>, element: &PathElement| match (spec.parts(schema, &object), element) {
-            (Parts::Items(_, item), PathElement::Key(_)) => (false, item),
-            (parts, PathElement::Field(name)) => {
-                let child = parts.child(name);
-                (child.field.is_some(), child.spec)
-            }
-            _ => (false, Spec::plain(&Shape::Any)),
-        },
-    )
+    set.with_inner_members(spec, &|spec: Spec<'_>, element: &PathElement| match (
+        spec.parts(schema, &object),
+        element,
+    ) {
+        (Parts::Items(_, item), PathElement::Key(_)) => (false, item),
+        (parts, PathElement::Field(name)) => {
+            let child = parts.child(name);
+            (child.field.is_some(), child.spec)
+        }
+        _ => (false, Spec::plain(&Shape::Any)),
+    })
 }
 
-/// A value without the paths of a set. An object or a list that loses its last part stays, empty, unless the set has its own path.
+/// A value without the paths of a set. An object or a list that loses its last part stays, empty,
+/// unless the set has its own path.
 pub(super) fn without(schema: &Schema, spec: Spec<'_>, value: &Value, gone: &FieldSet) -> Value {
     let parts = spec.parts(schema, value);
     match (parts, value) {
         (Parts::Fields(_) | Parts::Entries(_), Value::Object(map)) => {
-            let kept = map.iter().filter_map(|(name, value)| match gone.under(&PathElement::Field(name.clone())) {
-                (true, _) => None,
-                (false, Some(inner)) => Some((name.clone(), without(schema, parts.child(name).spec, value, inner))),
-                (false, None) => Some((name.clone(), value.clone())),
+            let kept = map.iter().filter_map(|(name, value)| {
+                match gone.under(&PathElement::Field(name.clone())) {
+                    (true, _) => None,
+                    (false, Some(inner)) => Some((
+                        name.clone(),
+                        without(schema, parts.child(name).spec, value, inner),
+                    )),
+                    (false, None) => Some((name.clone(), value.clone())),
+                }
             });
             Value::Object(kept.collect())
         }
         (Parts::Members | Parts::Items(..), Value::Array(list)) => {
             let kept = list.iter().filter_map(|item| {
-                let found = parts.element(schema, item).map_or((false, None), |element| gone.under(&element));
+                let found = parts
+                    .element(schema, item)
+                    .map_or((false, None), |element| gone.under(&element));
                 match (found, parts) {
                     ((true, _), _) => None,
-                    ((false, Some(inner)), Parts::Items(_, spec)) => Some(without(schema, spec, item, inner)),
+                    ((false, Some(inner)), Parts::Items(_, spec)) => {
+                        Some(without(schema, spec, item, inner))
+                    }
                     _ => Some(item.clone()),
                 }
             });

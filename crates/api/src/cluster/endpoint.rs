@@ -29,14 +29,23 @@ impl Endpoint {
     /// Reads a `ServiceReference`.
     pub fn of_service(service: &Value) -> Self {
         let text = |field: &str| service[field].as_str().unwrap_or_default();
-        let port = service["port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(HTTPS_PORT);
-        Self::Service { namespace: text("namespace").into(), name: text("name").into(), port }
+        let port = service["port"]
+            .as_u64()
+            .and_then(|port| u16::try_from(port).ok())
+            .unwrap_or(HTTPS_PORT);
+        Self::Service {
+            namespace: text("namespace").into(),
+            name: text("name").into(),
+            port,
+        }
     }
 
     /// The name that the server's certificate must have: `<name>.<namespace>.svc` for a Service.
     pub fn server_name(&self) -> String {
         match self {
-            Self::Service { namespace, name, .. } => format!("{name}.{namespace}.svc"),
+            Self::Service {
+                namespace, name, ..
+            } => format!("{name}.{namespace}.svc"),
             Self::Host { host, .. } => host.clone(),
         }
     }
@@ -44,9 +53,15 @@ impl Endpoint {
     /// Host and port, as a URL and the `Host` header have them.
     pub fn authority(&self) -> String {
         let name = self.server_name();
-        let host = if name.contains(':') { format!("[{name}]") } else { name };
+        let host = if name.contains(':') {
+            format!("[{name}]")
+        } else {
+            name
+        };
         match self {
-            Self::Host { port: HTTPS_PORT, .. } => host,
+            Self::Host {
+                port: HTTPS_PORT, ..
+            } => host,
             Self::Host { port, .. } | Self::Service { port, .. } => format!("{host}:{port}"),
         }
     }

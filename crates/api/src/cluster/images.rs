@@ -1,6 +1,8 @@
-//! What a cluster knows of images: the list of imported images with their copies, and what nodes learn from their pulls.
+//! What a cluster knows of images: the list of imported images with their copies, and what nodes
+//! learn from their pulls.
 //!
-//! The list is a stored resource of Coracle's own, as the member list is. It holds no contents: those are in the nodes' stores.
+//! The list is a stored resource of Coracle's own, as the member list is. It holds no contents:
+//! those are in the nodes' stores.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +40,8 @@ pub struct ImageVersion {
     pub name: String,
     /// The digest that users see: that of the program, or Docker's id.
     pub digest: String,
-    /// The digest that every copy must have: that of the imported WebAssembly file, or of a container's layers and configuration.
+    /// The digest that every copy must have: that of the imported WebAssembly file, or of a
+    /// container's layers and configuration.
     pub checksum: String,
     /// Its size in bytes.
     pub size: u64,
@@ -54,7 +57,8 @@ pub struct ImageVersion {
 pub struct ClusterImage {
     /// The current contents.
     pub version: ImageVersion,
-    /// When it was imported, built or removed. A node's own older image of this name does not replace it.
+    /// When it was imported, built or removed. A node's own older image of this name does not
+    /// replace it.
     pub since: Timestamp,
     /// Whether a node found it in its Engine, without an import.
     pub is_built: bool,
@@ -92,6 +96,9 @@ impl ClusterImage {
 
     /// The nodes that have the current contents.
     pub fn holders(&self) -> impl Iterator<Item = &str> {
-        self.copies.iter().filter(|(_, copy)| copy.checksum == self.version.checksum).map(|(node, _)| node.as_str())
+        self.copies
+            .iter()
+            .filter(|(_, copy)| copy.checksum == self.version.checksum)
+            .map(|(node, _)| node.as_str())
     }
 }

@@ -1,4 +1,5 @@
-//! How objects count against a ResourceQuota. Admission and the quota controller share these rules, so their sums agree.
+//! How objects count against a ResourceQuota. Admission and the quota controller share these rules,
+//! so their sums agree.
 //!
 //! Source: <https://kubernetes.io/docs/concepts/policy/resource-quotas/>.
 
@@ -10,7 +11,8 @@ use serde_json::Value;
 use crate::json::list;
 use crate::resources::{PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, SERVICES};
 use crate::typed::{
-    ContainerStatus, PersistentVolumeClaim, Pod, PodSpec, PodStatus, ResourceList, ResourceRequirements,
+    ContainerStatus, PersistentVolumeClaim, Pod, PodSpec, PodStatus, ResourceList,
+    ResourceRequirements,
 };
 pub use crate::workload::pod::Amounts;
 use crate::workload::pod::{amounts, peak};
@@ -25,7 +27,10 @@ const DEVICES_MAX: i64 = 32;
 pub fn resource_of(name: &str) -> Option<GroupResource> {
     let named = |name: &str| {
         let (resource, group) = name.split_once('.').unwrap_or((name, ""));
-        GroupResource { group: group.to_owned().into(), resource: resource.to_owned().into() }
+        GroupResource {
+            group: group.to_owned().into(),
+            resource: resource.to_owned().into(),
+        }
     };
     match name {
         "count/events" | "count/events.events.k8s.io" => None,
@@ -37,9 +42,13 @@ pub fn resource_of(name: &str) -> Option<GroupResource> {
         | "secrets"
         | "services" => Some(named(name)),
         "services.loadbalancers" | "services.nodeports" => Some(SERVICES),
-        _ if name == "requests.storage" || name.contains(OF_STORAGE_CLASS) => Some(PERSISTENT_VOLUME_CLAIMS),
+        _ if name == "requests.storage" || name.contains(OF_STORAGE_CLASS) => {
+            Some(PERSISTENT_VOLUME_CLAIMS)
+        }
         _ if name.ends_with(OF_DEVICE_CLASS) => Some(RESOURCE_CLAIMS),
-        _ if is_compute(name) || (name.starts_with("requests.") && name.contains('/')) => Some(PODS),
+        _ if is_compute(name) || (name.starts_with("requests.") && name.contains('/')) => {
+            Some(PODS)
+        }
         _ => name.strip_prefix("count/").map(named),
     }
 }
@@ -47,7 +56,10 @@ pub fn resource_of(name: &str) -> Option<GroupResource> {
 fn is_compute(name: &str) -> bool {
     let requested = name.strip_prefix("requests.").unwrap_or(name);
     requested.starts_with("hugepages-")
-        || matches!(name.strip_prefix("limits.").unwrap_or(requested), "cpu" | "memory" | "ephemeral-storage")
+        || matches!(
+            name.strip_prefix("limits.").unwrap_or(requested),
+            "cpu" | "memory" | "ephemeral-storage"
+        )
 }
 
 /// A ResourceQuota, read once for each revision.
@@ -72,7 +84,11 @@ impl From<Value> for Quota {
     fn from(quota: Value) -> Self {
         let spec = &quota["spec"];
         let mut names = BTreeMap::<_, BTreeSet<_>>::new();
-        for name in spec["hard"].as_object().into_iter().flat_map(serde_json::Map::keys) {
+        for name in spec["hard"]
+            .as_object()
+            .into_iter()
+            .flat_map(serde_json::Map::keys)
+        {
             if let Some(resource) = resource_of(name) {
                 names.entry(resource).or_default().insert(name.clone());
             }
@@ -83,8 +99,13 @@ impl From<Value> for Quota {
             negated: matches!(one["operator"].as_str(), Some("NotIn" | "DoesNotExist")),
             values: list(&one["values"]).iter().map(text).collect(),
         };
-        let scopes = list(&spec["scopes"]).iter().chain(list(&spec["scopeSelector"]["matchExpressions"]));
-        Self { names, scopes: scopes.map(scope).collect() }
+        let scopes = list(&spec["scopes"])
+            .iter()
+            .chain(list(&spec["scopeSelector"]["matchExpressions"]));
+        Self {
+            names,
+            scopes: scopes.map(scope).collect(),
+        }
     }
 }
 
@@ -93,10 +114,15 @@ impl Quota {
     pub fn covers(&self, usage: &Usage) -> bool {
         self.scopes.iter().all(|scope| {
             let holds = |value: &Option<String>| {
-                let is_in = value.as_ref().is_some_and(|value| scope.values.is_empty() || scope.values.contains(value));
+                let is_in = value
+                    .as_ref()
+                    .is_some_and(|value| scope.values.is_empty() || scope.values.contains(value));
                 is_in != scope.negated
             };
-            usage.scopes.iter().any(|(name, value)| *name == scope.name && holds(value))
+            usage
+                .scopes
+                .iter()
+                .any(|(name, value)| *name == scope.name && holds(value))
         })
     }
 }
@@ -111,7 +137,8 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// The share of an object. Only pods, Services and the two kinds of claims are read; others count as one.
+    /// The share of an object. Only pods, Services and the two kinds of claims are read; others
+    /// count as one.
     pub fn of(resource: &GroupResource, object: &Value) -> Self {
         let mut usage = Self::default();
         usage.count(format!("count/{resource}"), 1);
@@ -138,11 +165,27 @@ impl Usage {
     fn add_pod(&mut self, pod: &Value) {
         let spec = &pod["spec"];
         let status = &pod["status"];
-        let lifetime = if spec["activeDeadlineSeconds"].is_null() { "NotTerminating" } else { "Terminating" };
-        let effort = if status["qosClass"] == "BestEffort" { "BestEffort" } else { "NotBestEffort" };
+        let lifetime = if spec["activeDeadlineSeconds"].is_null() {
+            "NotTerminating"
+        } else {
+            "Terminating"
+        };
+        let effort = if status["qosClass"] == "BestEffort" {
+            "BestEffort"
+        } else {
+            "NotBestEffort"
+        };
         let crossing = crosses_namespaces(&spec["affinity"]).then_some("CrossNamespacePodAffinity");
-        self.scopes.extend([lifetime, effort].into_iter().chain(crossing).map(|scope| (scope, Some(String::new()))));
-        self.scopes.push(("PriorityClass", spec["priorityClassName"].as_str().map(str::to_owned)));
+        self.scopes.extend(
+            [lifetime, effort]
+                .into_iter()
+                .chain(crossing)
+                .map(|scope| (scope, Some(String::new()))),
+        );
+        self.scopes.push((
+            "PriorityClass",
+            spec["priorityClassName"].as_str().map(str::to_owned),
+        ));
         if Pod(pod).is_terminal() {
             return;
         }
@@ -158,29 +201,47 @@ impl Usage {
     }
 
     fn add_service(&mut self, spec: &Value) {
-        self.count("services.loadbalancers", (spec["type"] == "LoadBalancer").into());
+        self.count(
+            "services.loadbalancers",
+            (spec["type"] == "LoadBalancer").into(),
+        );
         if matches!(spec["type"].as_str(), Some("NodePort" | "LoadBalancer")) {
-            let opens = |port: &&Value| spec["allocateLoadBalancerNodePorts"] != false || port["nodePort"].is_number();
-            self.count("services.nodeports", list(&spec["ports"]).iter().filter(opens).count() as i64);
+            let opens = |port: &&Value| {
+                spec["allocateLoadBalancerNodePorts"] != false || port["nodePort"].is_number()
+            };
+            self.count(
+                "services.nodeports",
+                list(&spec["ports"]).iter().filter(opens).count() as i64,
+            );
         }
     }
 
     fn add_claim(&mut self, claim: &Value) {
         let status = &claim["status"];
         let allocated = Quantity::of(&status["allocatedResources"]["storage"]).unwrap_or_default();
-        let bytes = PersistentVolumeClaim(claim).requested().max(allocated).units();
+        let bytes = PersistentVolumeClaim(claim)
+            .requested()
+            .max(allocated)
+            .units();
         self.count("requests.storage", bytes);
         if let Some(class) = storage::class_name(claim) {
             self.count(format!("{class}{OF_STORAGE_CLASS}requests.storage"), bytes);
-            self.count(format!("{class}{OF_STORAGE_CLASS}persistentvolumeclaims"), 1);
+            self.count(
+                format!("{class}{OF_STORAGE_CLASS}persistentvolumeclaims"),
+                1,
+            );
         }
         let classes = [
             &claim["spec"]["volumeAttributesClassName"],
             &status["currentVolumeAttributesClassName"],
             &status["modifyVolumeStatus"]["targetVolumeAttributesClassName"],
         ];
-        let named = classes.into_iter().filter_map(Value::as_str).filter(|name| !name.is_empty());
-        self.scopes.extend(named.map(|name| ("VolumeAttributesClass", Some(name.to_owned()))));
+        let named = classes
+            .into_iter()
+            .filter_map(Value::as_str)
+            .filter(|name| !name.is_empty());
+        self.scopes
+            .extend(named.map(|name| ("VolumeAttributesClass", Some(name.to_owned()))));
         if self.scopes.is_empty() {
             self.scopes.push(("VolumeAttributesClass", None));
         }
@@ -190,8 +251,13 @@ impl Usage {
         for request in list(&devices["requests"]) {
             // Any of the alternatives may be chosen, so each class counts with its largest.
             let mut most = BTreeMap::<&str, i64>::new();
-            for one in list(&request["firstAvailable"]).iter().chain(request.get("exactly")) {
-                let count = most.entry(one["deviceClassName"].as_str().unwrap_or_default()).or_default();
+            for one in list(&request["firstAvailable"])
+                .iter()
+                .chain(request.get("exactly"))
+            {
+                let count = most
+                    .entry(one["deviceClassName"].as_str().unwrap_or_default())
+                    .or_default();
                 *count = one["count"].as_i64().unwrap_or(DEVICES_MAX).max(*count);
             }
             for (class, count) in most {
@@ -202,28 +268,43 @@ impl Usage {
 }
 
 fn crosses_namespaces(affinity: &Value) -> bool {
-    let lists = ["podAffinity", "podAntiAffinity"].into_iter().filter_map(|kind| affinity[kind].as_object());
+    let lists = ["podAffinity", "podAntiAffinity"]
+        .into_iter()
+        .filter_map(|kind| affinity[kind].as_object());
     let terms = lists.flat_map(serde_json::Map::values).flat_map(list);
     let mut terms = terms.map(|term| term.get("podAffinityTerm").unwrap_or(term));
     terms.any(|term| !list(&term["namespaces"]).is_empty() || !term["namespaceSelector"].is_null())
 }
 
-/// The `requests` or `limits` of a whole pod: the peak of its containers or its own `spec.resources`, plus its overhead.
+/// The `requests` or `limits` of a whole pod: the peak of its containers or its own
+/// `spec.resources`, plus its overhead.
 ///
-/// During a resize a container or pod counts with the larger of its spec and its status. Pass null as `status` for the spec alone.
+/// During a resize a container or pod counts with the larger of its spec and its status. Pass null
+/// as `status` for the spec alone.
 pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
     let spec = PodSpec(spec);
     let status = PodStatus(status);
     let larger = |wanted: ResourceRequirements<'_>, actual: ResourceRequirements<'_>| {
         let mut larger = amounts(ResourceList(&wanted.json()[list]));
         for (name, amount) in &mut larger {
-            *amount = ResourceList(&actual.json()[list]).get(name).unwrap_or_default().max(*amount);
+            *amount = ResourceList(&actual.json()[list])
+                .get(name)
+                .unwrap_or_default()
+                .max(*amount);
         }
         larger
     };
     let mut total = peak(spec, |container| {
-        let reported = status.init_and_main_statuses().find(|one| one.name() == container.name());
-        larger(container.resources(), reported.map_or(ResourceRequirements(&Value::Null), ContainerStatus::resources))
+        let reported = status
+            .init_and_main_statuses()
+            .find(|one| one.name() == container.name());
+        larger(
+            container.resources(),
+            reported.map_or(
+                ResourceRequirements(&Value::Null),
+                ContainerStatus::resources,
+            ),
+        )
     });
     total.extend(larger(spec.resources(), status.resources()));
     for (name, overhead) in amounts(spec.overhead()) {
@@ -241,7 +322,8 @@ mod tests {
 
     #[test]
     fn a_shrinking_pod_keeps_its_quota_until_its_node_has_resized_it() {
-        let [spec, status] = ["1", "2"].map(|cpu| serde_json::json!({"resources": {"requests": {"cpu": cpu}}}));
+        let [spec, status] =
+            ["1", "2"].map(|cpu| serde_json::json!({"resources": {"requests": {"cpu": cpu}}}));
         assert_eq!(pod_total(&spec, &status, "requests")["cpu"].units(), 2);
     }
 }

@@ -1,6 +1,8 @@
-//! The cluster-wide settings: one object of a resource of Coracle's own, replicated like everything else.
+//! The cluster-wide settings: one object of a resource of Coracle's own, replicated like everything
+//! else.
 //!
-//! kube-apiserver and kube-controller-manager have flags for these; here every member uses the same values.
+//! kube-apiserver and kube-controller-manager have flags for these; here every member uses the same
+//! values.
 
 use std::time::Duration;
 
@@ -51,7 +53,9 @@ impl std::str::FromStr for PodSecurityLevel {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut levels = [Self::Privileged, Self::Baseline, Self::Restricted].into_iter();
-        levels.find(|level| level.as_str() == text).ok_or("must be one of privileged, baseline, restricted")
+        levels
+            .find(|level| level.as_str() == text)
+            .ok_or("must be one of privileged, baseline, restricted")
     }
 }
 
@@ -62,22 +66,26 @@ pub struct ClusterSettings {
     /// How many seconds a node may be silent before it counts as gone, 2 to 3,600
     /// (`--node-monitor-grace-period` of kube-controller-manager; 50 since Kubernetes 1.32).
     pub node_grace_seconds: u64,
-    /// How many seconds a pod without its own toleration stays bound to a node that is gone or not ready. The range is 0
-    /// to 86,400 (`--default-not-ready-toleration-seconds` and `--default-unreachable-toleration-seconds` of
-    /// kube-apiserver; 300). It goes into new pods.
+    /// How many seconds a pod without its own toleration stays bound to a node that is gone or not
+    /// ready. The range is 0 to 86,400 (`--default-not-ready-toleration-seconds` and
+    /// `--default-unreachable-toleration-seconds` of kube-apiserver; 300). It goes into new pods.
     pub pod_toleration_seconds: u64,
-    /// How many seconds a voter may be silent before a member without a vote takes its place, 5 to 2,592,000 (30 days). The default is
-    /// a day, because laptops sleep. It stays a member, and votes again when it is needed.
+    /// How many seconds a voter may be silent before a member without a vote takes its place, 5 to
+    /// 2,592,000 (30 days). The default is a day, because laptops sleep. It stays a member, and
+    /// votes again when it is needed.
     pub voter_silence_seconds: u64,
-    /// Whether the server refuses new `externalIPs` to every user (the admission plugin `DenyServiceExternalIPs` of kube-apiserver).
-    /// Otherwise they need the verb `create` on `services/externalips` in the whole cluster.
+    /// Whether the server refuses new `externalIPs` to every user (the admission plugin
+    /// `DenyServiceExternalIPs` of kube-apiserver). Otherwise they need the verb `create` on
+    /// `services/externalips` in the whole cluster.
     #[serde(rename = "denyServiceExternalIPs")]
     pub deny_service_external_ips: bool,
-    /// The level that the server enforces in a namespace without the label `pod-security.kubernetes.io/enforce`, except in
-    /// `kube-system` (`defaults.enforce` of kube-apiserver's `PodSecurityConfiguration`; privileged).
+    /// The level that the server enforces in a namespace without the label
+    /// `pod-security.kubernetes.io/enforce`, except in `kube-system` (`defaults.enforce` of
+    /// kube-apiserver's `PodSecurityConfiguration`; privileged).
     pub pod_security: PodSecurityLevel,
-    /// The size of all stored objects from which the server refuses new ones, in bytes: at least 4 MiB (`--quota-backend-bytes` of
-    /// etcd). The default, 0, follows the memory of the smallest voter.
+    /// The size of all stored objects from which the server refuses new ones, in bytes: at least 4
+    /// MiB (`--quota-backend-bytes` of etcd). The default, 0, follows the memory of the smallest
+    /// voter.
     pub store_quota_bytes: u64,
 }
 
@@ -139,7 +147,10 @@ impl ClusterSettings {
             return Err("a voter is replaced after 5 seconds to 30 days of silence".into());
         }
         if (1..STORE_QUOTA_MIN).contains(&self.store_quota_bytes) {
-            return Err(format!("the store's quota is at least {} MiB", STORE_QUOTA_MIN >> 20));
+            return Err(format!(
+                "the store's quota is at least {} MiB",
+                STORE_QUOTA_MIN >> 20
+            ));
         }
         Ok(())
     }
@@ -151,17 +162,44 @@ mod tests {
 
     #[test]
     fn defaults_are_kubernetes_own_and_what_is_not_said_keeps_them() {
-        let object: SettingsObject = serde_json::from_value(json!({"spec": {"nodeGraceSeconds": 8}})).unwrap();
-        assert_eq!(object.spec, ClusterSettings { node_grace_seconds: 8, ..ClusterSettings::default() });
+        let object: SettingsObject =
+            serde_json::from_value(json!({"spec": {"nodeGraceSeconds": 8}})).unwrap();
+        assert_eq!(
+            object.spec,
+            ClusterSettings {
+                node_grace_seconds: 8,
+                ..ClusterSettings::default()
+            }
+        );
         assert_eq!(object.spec.heartbeat_interval(), Duration::from_secs(2));
-        assert_eq!(ClusterSettings::default().heartbeat_interval(), Duration::from_secs(10));
-        assert_eq!(serde_json::from_value::<SettingsObject>(object.spec.body()).unwrap().spec, object.spec);
+        assert_eq!(
+            ClusterSettings::default().heartbeat_interval(),
+            Duration::from_secs(10)
+        );
+        assert_eq!(
+            serde_json::from_value::<SettingsObject>(object.spec.body())
+                .unwrap()
+                .spec,
+            object.spec
+        );
         object.spec.check().unwrap();
         for wrong in [
-            ClusterSettings { node_grace_seconds: 1, ..ClusterSettings::default() },
-            ClusterSettings { pod_toleration_seconds: 86_401, ..ClusterSettings::default() },
-            ClusterSettings { voter_silence_seconds: 4, ..ClusterSettings::default() },
-            ClusterSettings { store_quota_bytes: 1 << 20, ..ClusterSettings::default() },
+            ClusterSettings {
+                node_grace_seconds: 1,
+                ..ClusterSettings::default()
+            },
+            ClusterSettings {
+                pod_toleration_seconds: 86_401,
+                ..ClusterSettings::default()
+            },
+            ClusterSettings {
+                voter_silence_seconds: 4,
+                ..ClusterSettings::default()
+            },
+            ClusterSettings {
+                store_quota_bytes: 1 << 20,
+                ..ClusterSettings::default()
+            },
         ] {
             wrong.check().unwrap_err();
         }

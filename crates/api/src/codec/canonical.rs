@@ -1,15 +1,19 @@
-//! The canonical encoding of stored objects: `metadata` first, then every key in byte order, no spaces.
+//! The canonical encoding of stored objects: `metadata` first, then every key in byte order, no
+//! spaces.
 //!
-//! It does not depend on `serde_json`'s features. Another crate of the build may turn on `preserve_order`, and two
-//! members must write the same bytes for the same object.
+//! It does not depend on `serde_json`'s features. Another crate of the build may turn on
+//! `preserve_order`, and two members must write the same bytes for the same object.
 
 use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
 /// Whether `serde_json` sorts every map, as it does without `preserve_order`.
-static MAPS_ARE_SORTED: LazyLock<bool> =
-    LazyLock::new(|| Map::from_iter(["b", "a"].map(|key| (key.to_owned(), Value::Null))).keys().is_sorted());
+static MAPS_ARE_SORTED: LazyLock<bool> = LazyLock::new(|| {
+    Map::from_iter(["b", "a"].map(|key| (key.to_owned(), Value::Null)))
+        .keys()
+        .is_sorted()
+});
 
 /// The canonical bytes of an object.
 pub fn canonical_json(value: &Value) -> Vec<u8> {
@@ -21,7 +25,9 @@ pub fn canonical_json(value: &Value) -> Vec<u8> {
 /// Appends the canonical bytes of a value; `metadata` comes first in the outermost object only.
 pub fn write_canonical_json(value: &Value, out: &mut Vec<u8>) {
     match value {
-        Value::Object(map) if map.contains_key("metadata") => write_object(map, Some("metadata"), out),
+        Value::Object(map) if map.contains_key("metadata") => {
+            write_object(map, Some("metadata"), out)
+        }
         other => write_value(other, out),
     }
 }
@@ -46,7 +52,10 @@ pub(crate) fn write_value(value: &Value, out: &mut Vec<u8>) {
 
 pub(crate) fn write_text(text: &str, out: &mut Vec<u8>) {
     // Few texts need escapes. The check has no early exit, so that the compiler vectorizes it.
-    if text.bytes().fold(0, |found, byte| found | u8::from(matches!(byte, ..b' ' | b'"' | b'\\'))) != 0 {
+    if text.bytes().fold(0, |found, byte| {
+        found | u8::from(matches!(byte, ..b' ' | b'"' | b'\\'))
+    }) != 0
+    {
         return serde_json::to_writer(out, text).expect("a text is written to memory");
     }
     out.push(b'"');
@@ -84,9 +93,11 @@ mod tests {
 
     #[test]
     fn metadata_comes_first_and_the_rest_is_sorted() {
-        let value =
-            json!({"spec": {"b": 1, "a": [true, null]}, "metadata": {"name": "x"}, "data": {"metadata": 1, "a": "\n"}});
+        let value = json!({"spec": {"b": 1, "a": [true, null]}, "metadata": {"name": "x"}, "data": {"metadata": 1, "a": "\n"}});
         let text = String::from_utf8(canonical_json(&value)).unwrap();
-        assert_eq!(text, r#"{"metadata":{"name":"x"},"data":{"a":"\n","metadata":1},"spec":{"a":[true,null],"b":1}}"#);
+        assert_eq!(
+            text,
+            r#"{"metadata":{"name":"x"},"data":{"a":"\n","metadata":1},"spec":{"a":[true,null],"b":1}}"#
+        );
     }
 }

@@ -1,9 +1,11 @@
-//! Strict decoding of request bodies: JSON bytes, or a value, against the schema table, in one pass.
+//! Strict decoding of request bodies: JSON bytes, or a value, against the schema table, in one
+//! pass.
 //!
-//! The result equals a Go server's round trip through its typed struct. Unknown fields and nulls are gone, zero values of
-//! `omitempty` fields too. Non-pointer structs are present (`resources: {}`), and quantities and times are canonical. Errors and
-//! warnings are worded as Kubernetes words them; clients and people match on these texts. Defaulting and validation come later and
-//! elsewhere.
+//! The result equals a Go server's round trip through its typed struct. Unknown fields and nulls
+//! are gone, zero values of `omitempty` fields too. Non-pointer structs are present
+//! (`resources: {}`), and quantities and times are canonical. Errors and warnings are worded as
+//! Kubernetes words them; clients and people match on these texts. Defaulting and validation come
+//! later and elsewhere.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -44,7 +46,8 @@ pub enum Strictness {
 pub struct Decoded {
     /// The object, with `kind` and `apiVersion` as the body had them.
     pub value: Value,
-    /// The texts of warnings: `unknown field "spec.foo"`, `duplicate field "data.a"`, in the order of the body.
+    /// The texts of warnings: `unknown field "spec.foo"`, `duplicate field "data.a"`, in the order
+    /// of the body.
     pub warnings: Vec<String>,
 }
 
@@ -81,11 +84,18 @@ pub fn json_object_fault(bytes: &[u8]) -> Option<String> {
         Ok(other) => go_kind(&other),
         Err(error) => return Some(error.to_string()),
     };
-    Some(format!("json: cannot unmarshal {found} into Go value of type map[string]interface {{}}"))
+    Some(format!(
+        "json: cannot unmarshal {found} into Go value of type map[string]interface {{}}"
+    ))
 }
 
 /// Decodes JSON bytes as an object of a type.
-pub fn decode_json(schema: &Schema, id: TypeId, bytes: &[u8], strictness: Strictness) -> Result<Decoded, DecodeError> {
+pub fn decode_json(
+    schema: &Schema,
+    id: TypeId,
+    bytes: &[u8],
+    strictness: Strictness,
+) -> Result<Decoded, DecodeError> {
     let mut context = Context::new(schema, strictness);
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
     let result = Seed::new(&mut context, &Shape::Object(id))
@@ -116,8 +126,12 @@ impl TypeMeta {
     pub fn of_json(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut failure = None;
         let mut deserializer = serde_json::Deserializer::from_slice(bytes);
-        let visitor = TypeMetaVisitor { failure: &mut failure };
-        let result = deserializer.deserialize_any(visitor).and_then(|meta| deserializer.end().map(|()| meta));
+        let visitor = TypeMetaVisitor {
+            failure: &mut failure,
+        };
+        let result = deserializer
+            .deserialize_any(visitor)
+            .and_then(|meta| deserializer.end().map(|()| meta));
         result.map_err(|error| match (go_json::check(bytes), failure) {
             (Err(text), _) => DecodeError::Syntax(text),
             (Ok(()), Some(text)) => DecodeError::Type(text),
@@ -127,8 +141,7 @@ impl TypeMeta {
 }
 
 /// The Go struct that a server reads `apiVersion` and `kind` into, as its errors name it.
-const GO_TYPE_META: &str =
-    r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
+const GO_TYPE_META: &str = r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
 
 struct TypeMetaVisitor<'f> {
     failure: &'f mut Option<String>,
@@ -136,7 +149,9 @@ struct TypeMetaVisitor<'f> {
 
 impl TypeMetaVisitor<'_> {
     fn mismatch<T, E: serde::de::Error>(self, found: &str) -> Result<T, E> {
-        *self.failure = Some(format!("json: cannot unmarshal {found} into Go value of type {GO_TYPE_META}"));
+        *self.failure = Some(format!(
+            "json: cannot unmarshal {found} into Go value of type {GO_TYPE_META}"
+        ));
         Err(E::custom("not an object"))
     }
 }
@@ -195,8 +210,9 @@ impl<'de> Visitor<'de> for TypeMetaVisitor<'_> {
                 Value::Null => {}
                 other => {
                     let found = go_kind(&other);
-                    *self.failure =
-                        Some(format!("json: cannot unmarshal {found} into Go struct field .{key} of type string"));
+                    *self.failure = Some(format!(
+                        "json: cannot unmarshal {found} into Go struct field .{key} of type string"
+                    ));
                     return Err(serde::de::Error::custom("not a string"));
                 }
             }

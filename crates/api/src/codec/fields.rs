@@ -36,7 +36,11 @@ impl Fields {
     }
 
     /// [`Self::read`], which jumps over the known parts of the text.
-    pub(crate) fn read_with(self, json: &[u8], parts: Parts<'_>) -> Result<Value, serde_json::Error> {
+    pub(crate) fn read_with(
+        self,
+        json: &[u8],
+        parts: Parts<'_>,
+    ) -> Result<Value, serde_json::Error> {
         let mut reader = Reader::with(json, parts);
         let value = reader.value(self)?;
         reader.end()?;
@@ -50,16 +54,21 @@ impl Fields {
             Self::Only(named) => (named, Self::Nothing),
             Self::Except(named) => (named, Self::All),
         };
-        named.iter().find(|(known, _)| known.as_bytes() == name).map_or(other, |(_, fields)| *fields)
+        named
+            .iter()
+            .find(|(known, _)| known.as_bytes() == name)
+            .map_or(other, |(_, fields)| *fields)
     }
 }
 
-/// Parses a JSON text. One check of the whole text for UTF-8 is cheaper than the parser's check of each string.
+/// Parses a JSON text. One check of the whole text for UTF-8 is cheaper than the parser's check of
+/// each string.
 pub(crate) fn parse<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
     serde_json::from_str(std::str::from_utf8(json).map_err(serde::de::Error::custom)?)
 }
 
-/// The first value of a text that starts with one, brackets and quotes included; nothing in it is decoded.
+/// The first value of a text that starts with one, brackets and quotes included; nothing in it is
+/// decoded.
 pub(crate) fn first_value(json: &[u8]) -> Result<&[u8], serde_json::Error> {
     Reader::new(json).raw()
 }
@@ -82,17 +91,35 @@ mod tests {
 
     #[test]
     fn only_the_named_fields_are_read_in_every_element_of_a_list() {
-        let text = br#"{"a": {"x": 1, "y": [2]}, "b": [{"n": "1", "m": {}}, {"n": null}], "c": true}"#;
-        let fields = Fields::Only(&[("a", Fields::All), ("b", Fields::Only(&[("n", Fields::All)]))]);
-        assert_eq!(fields.read(text).unwrap(), json!({"a": {"x": 1, "y": [2]}, "b": [{"n": "1"}, {"n": null}]}));
-        let fields = Fields::Except(&[("a", Fields::Except(&[("y", Fields::Nothing)])), ("b", Fields::Nothing)]);
-        assert_eq!(fields.read(text).unwrap(), json!({"a": {"x": 1}, "c": true}));
+        let text =
+            br#"{"a": {"x": 1, "y": [2]}, "b": [{"n": "1", "m": {}}, {"n": null}], "c": true}"#;
+        let fields = Fields::Only(&[
+            ("a", Fields::All),
+            ("b", Fields::Only(&[("n", Fields::All)])),
+        ]);
+        assert_eq!(
+            fields.read(text).unwrap(),
+            json!({"a": {"x": 1, "y": [2]}, "b": [{"n": "1"}, {"n": null}]})
+        );
+        let fields = Fields::Except(&[
+            ("a", Fields::Except(&[("y", Fields::Nothing)])),
+            ("b", Fields::Nothing),
+        ]);
+        assert_eq!(
+            fields.read(text).unwrap(),
+            json!({"a": {"x": 1}, "c": true})
+        );
     }
 
     #[test]
     fn a_value_of_another_type_than_expected_is_read_as_it_is() {
         let fields = Fields::Only(&[("a", Fields::Only(&[("x", Fields::All)]))]);
-        for value in [json!({"a": "text \" quoted"}), json!({"a": -3}), json!({"a": 1.5}), json!({"a": null})] {
+        for value in [
+            json!({"a": "text \" quoted"}),
+            json!({"a": -3}),
+            json!({"a": 1.5}),
+            json!({"a": null}),
+        ] {
             assert_eq!(fields.read(value.to_string().as_bytes()).unwrap(), value);
         }
     }
@@ -106,19 +133,33 @@ mod tests {
         });
         let text = value.to_string();
         let fields = Fields::Except(&[("skipped", Fields::Nothing)]);
-        assert_eq!(fields.read(text.as_bytes()).unwrap(), json!({"taken": value["taken"], "é": value["é"]}));
+        assert_eq!(
+            fields.read(text.as_bytes()).unwrap(),
+            json!({"taken": value["taken"], "é": value["é"]})
+        );
         assert_eq!(Fields::Except(&[]).read(text.as_bytes()).unwrap(), value);
-        assert_eq!(first_value(&text.as_bytes()[11..]).unwrap(), value["skipped"].to_string().as_bytes());
+        assert_eq!(
+            first_value(&text.as_bytes()[11..]).unwrap(),
+            value["skipped"].to_string().as_bytes()
+        );
         assert_eq!(depth(text.as_bytes()), 3);
     }
 
     #[test]
     fn a_text_that_ends_early_is_an_error_wherever_it_ends() {
         let text = json!({"a": {"x": [1, "two\""]}, "b": [true, null, {"n": "1"}]}).to_string();
-        for fields in [Fields::Only(&[("b", Fields::All)]), Fields::Except(&[("a", Fields::Nothing)]), Fields::All] {
+        for fields in [
+            Fields::Only(&[("b", Fields::All)]),
+            Fields::Except(&[("a", Fields::Nothing)]),
+            Fields::All,
+        ] {
             assert!(fields.read(text.as_bytes()).is_ok());
             for end in 0..text.len() {
-                assert!(fields.read(&text.as_bytes()[..end]).is_err(), "{}", &text[..end]);
+                assert!(
+                    fields.read(&text.as_bytes()[..end]).is_err(),
+                    "{}",
+                    &text[..end]
+                );
             }
             assert!(fields.read(format!("{text} 1").as_bytes()).is_err());
         }

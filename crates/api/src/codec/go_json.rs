@@ -1,14 +1,19 @@
 //! The syntax errors of Go's `encoding/json`.
 //!
-//! Clients see these words in answers, so they are worked out again here, after the fast parser has refused a text.
-//! Source of the words: <https://pkg.go.dev/encoding/json#SyntaxError>, as a real server answers them.
+//! Clients see these words in answers, so they are worked out again here, after the fast parser has
+//! refused a text. Source of the words: <https://pkg.go.dev/encoding/json#SyntaxError>, as a real
+//! server answers them.
 
 /// How deep arrays and objects may nest, as in Go.
 const DEPTH_MAX: usize = 10_000;
 
 /// The first syntax error of a text, in Go's words; `Ok` where Go sees none.
 pub(crate) fn check(bytes: &[u8]) -> Result<(), String> {
-    let mut scanner = Scanner { bytes, at: 0, open: Vec::new() };
+    let mut scanner = Scanner {
+        bytes,
+        at: 0,
+        open: Vec::new(),
+    };
     loop {
         if scanner.begin_value()? && scanner.end_value()? {
             return Ok(());
@@ -30,7 +35,10 @@ struct Scanner<'a> {
 
 impl Scanner<'_> {
     fn peek(&self) -> Result<u8, String> {
-        self.bytes.get(self.at).copied().ok_or_else(|| "unexpected end of JSON input".to_owned())
+        self.bytes
+            .get(self.at)
+            .copied()
+            .ok_or_else(|| "unexpected end of JSON input".to_owned())
     }
 
     fn next(&mut self) -> Result<u8, String> {
@@ -50,7 +58,8 @@ impl Scanner<'_> {
         self.next()
     }
 
-    /// Reads a scalar or an empty container (true: the value has ended), or opens a container (false: a value begins).
+    /// Reads a scalar or an empty container (true: the value has ended), or opens a container
+    /// (false: a value begins).
     fn begin_value(&mut self) -> Result<bool, String> {
         match self.next_after_space()? {
             b'{' => {
@@ -143,14 +152,21 @@ impl Scanner<'_> {
         for expected in word.chars().skip(1) {
             let found = self.next()?;
             if char::from(found) != expected {
-                return Err(invalid(found, &format!("in literal {word} (expecting {expected:?})")));
+                return Err(invalid(
+                    found,
+                    &format!("in literal {word} (expecting {expected:?})"),
+                ));
             }
         }
         Ok(())
     }
 
     fn number(&mut self, first: u8) -> Result<(), String> {
-        let first = if first == b'-' { self.digit("in numeric literal")? } else { first };
+        let first = if first == b'-' {
+            self.digit("in numeric literal")?
+        } else {
+            first
+        };
         if first != b'0' {
             self.digits();
         }
@@ -172,7 +188,11 @@ impl Scanner<'_> {
 
     fn digit(&mut self, context: &str) -> Result<u8, String> {
         let byte = self.next()?;
-        if byte.is_ascii_digit() { Ok(byte) } else { Err(invalid(byte, context)) }
+        if byte.is_ascii_digit() {
+            Ok(byte)
+        } else {
+            Err(invalid(byte, context))
+        }
     }
 
     fn digits(&mut self) {
@@ -212,26 +232,58 @@ mod tests {
             ("", "unexpected end of JSON input"),
             ("{\"metadata\":", "unexpected end of JSON input"),
             ("{\"a\":1", "unexpected end of JSON input"),
-            ("kind: Pod", "invalid character 'k' looking for beginning of value"),
-            ("{a:1}", "invalid character 'a' looking for beginning of object key string"),
+            (
+                "kind: Pod",
+                "invalid character 'k' looking for beginning of value",
+            ),
+            (
+                "{a:1}",
+                "invalid character 'a' looking for beginning of object key string",
+            ),
             ("{\"a\" 1}", "invalid character '1' after object key"),
-            ("{\"a\":1 \"b\":2}", "invalid character '\"' after object key:value pair"),
-            ("{\"a\":1,}", "invalid character '}' looking for beginning of object key string"),
+            (
+                "{\"a\":1 \"b\":2}",
+                "invalid character '\"' after object key:value pair",
+            ),
+            (
+                "{\"a\":1,}",
+                "invalid character '}' looking for beginning of object key string",
+            ),
             ("[1 2]", "invalid character '2' after array element"),
-            ("[1,]", "invalid character ']' looking for beginning of value"),
+            (
+                "[1,]",
+                "invalid character ']' looking for beginning of value",
+            ),
             ("{} x", "invalid character 'x' after top-level value"),
-            ("tru ", "invalid character ' ' in literal true (expecting 'e')"),
+            (
+                "tru ",
+                "invalid character ' ' in literal true (expecting 'e')",
+            ),
             ("-x", "invalid character 'x' in numeric literal"),
-            ("1.x", "invalid character 'x' after decimal point in numeric literal"),
-            ("1ex", "invalid character 'x' in exponent of numeric literal"),
+            (
+                "1.x",
+                "invalid character 'x' after decimal point in numeric literal",
+            ),
+            (
+                "1ex",
+                "invalid character 'x' in exponent of numeric literal",
+            ),
             ("01", "invalid character '1' after top-level value"),
             ("\"\n\"", "invalid character '\\n' in string literal"),
             ("\"\\x\"", "invalid character 'x' in string escape code"),
-            ("\"\\u00g0\"", "invalid character 'g' in \\u hexadecimal character escape"),
+            (
+                "\"\\u00g0\"",
+                "invalid character 'g' in \\u hexadecimal character escape",
+            ),
         ] {
             assert_eq!(check(text.as_bytes()), Err(expected.to_owned()), "{text}");
         }
-        for text in ["{}", " [ ] ", "{\"a\":[1,-2.5e+3,true,null,\"x\\u00e9\"],\"b\":{}}\n", "0"] {
+        for text in [
+            "{}",
+            " [ ] ",
+            "{\"a\":[1,-2.5e+3,true,null,\"x\\u00e9\"],\"b\":{}}\n",
+            "0",
+        ] {
             assert_eq!(check(text.as_bytes()), Ok(()), "{text}");
         }
     }

@@ -1,6 +1,7 @@
 //! PEM blocks in the byte fields of objects, and the check of a `caBundle`.
 //!
-//! A pure crate has no X.509 parser. The check knows only the outer structure of a certificate; TLS verifies the rest.
+//! A pure crate has no X.509 parser. The check knows only the outer structure of a certificate; TLS
+//! verifies the rest.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -21,14 +22,25 @@ pub struct Block {
 
 /// The well-formed blocks in a field of bytes, which JSON has in base64.
 pub fn blocks(field: &Value) -> Vec<Block> {
-    let decoded = BASE64_STANDARD.decode(field.as_str().unwrap_or_default()).unwrap_or_default();
+    let decoded = BASE64_STANDARD
+        .decode(field.as_str().unwrap_or_default())
+        .unwrap_or_default();
     let block = |block: &str| {
         let (label, rest) = block.split_once("-----")?;
         let (body, _) = rest.split_once(&format!("-----END {label}-----"))?;
-        let der = BASE64_STANDARD.decode(body.split_whitespace().collect::<String>()).ok()?;
-        Some(Block { label: label.to_owned(), der })
+        let der = BASE64_STANDARD
+            .decode(body.split_whitespace().collect::<String>())
+            .ok()?;
+        Some(Block {
+            label: label.to_owned(),
+            der,
+        })
     };
-    String::from_utf8_lossy(&decoded).split("-----BEGIN ").skip(1).filter_map(block).collect()
+    String::from_utf8_lossy(&decoded)
+        .split("-----BEGIN ")
+        .skip(1)
+        .filter_map(block)
+        .collect()
 }
 
 /// Why a `caBundle` has no certificate, in the words of client-go.
@@ -62,13 +74,21 @@ pub fn check_ca_bundle(field: &Value) -> Result<(), CaBundleError> {
     if blocks.is_empty() {
         return Err(CaBundleError::NoCertificate);
     }
-    if blocks.iter().any(|block| is_certificate(&block.der)) { Ok(()) } else { Err(CaBundleError::Malformed) }
+    if blocks.iter().any(|block| is_certificate(&block.der)) {
+        Ok(())
+    } else {
+        Err(CaBundleError::Malformed)
+    }
 }
 
 /// Whether `der` is a sequence of the signed part, the algorithm and the signature.
 fn is_certificate(mut der: &[u8]) -> bool {
-    let Some(mut parts) = take_element(&mut der, SEQUENCE) else { return false };
-    let has_parts = [SEQUENCE, SEQUENCE, BIT_STRING].into_iter().all(|tag| take_element(&mut parts, tag).is_some());
+    let Some(mut parts) = take_element(&mut der, SEQUENCE) else {
+        return false;
+    };
+    let has_parts = [SEQUENCE, SEQUENCE, BIT_STRING]
+        .into_iter()
+        .all(|tag| take_element(&mut parts, tag).is_some());
     has_parts && der.is_empty()
 }
 
@@ -79,7 +99,9 @@ fn take_element<'a>(der: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     // With the high bit set, the first byte counts the bytes of the length.
     if first >= 0x80 {
         let digits = rest.split_off(..length - 0x80)?;
-        length = digits.iter().try_fold(0_usize, |sum, digit| Some(sum.checked_mul(256)? + usize::from(*digit)))?;
+        length = digits.iter().try_fold(0_usize, |sum, digit| {
+            Some(sum.checked_mul(256)? + usize::from(*digit))
+        })?;
     }
     let content = rest.split_off(..length)?;
     *der = rest;

@@ -1,4 +1,5 @@
-//! Percent-encoding as Go's `net/url` has it: a `%` without two hexadecimal digits is an error, not a literal.
+//! Percent-encoding as Go's `net/url` has it: a `%` without two hexadecimal digits is an error, not
+//! a literal.
 
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
@@ -13,8 +14,13 @@ pub struct InvalidEscape(String);
 ///
 /// Names the first invalid escape.
 pub fn decode(text: &str) -> Result<Vec<u8>, InvalidEscape> {
-    let mut escapes = text.split('%').skip(1).map(|rest| &rest[..rest.ceil_char_boundary(2)]);
-    match escapes.find(|digits| digits.len() != 2 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
+    let mut escapes = text
+        .split('%')
+        .skip(1)
+        .map(|rest| &rest[..rest.ceil_char_boundary(2)]);
+    match escapes
+        .find(|digits| digits.len() != 2 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
+    {
         Some(digits) => Err(InvalidEscape(digits.to_owned())),
         None => Ok(percent_decode_str(text).collect()),
     }
@@ -52,7 +58,10 @@ mod tests {
     fn an_invalid_escape_is_named() {
         for escape in ["%", "%4", "%+4", "%zz", "%é"] {
             let error = decode(&format!("%20a{escape}")).unwrap_err();
-            assert_eq!(error.to_string(), format!("invalid URL escape \"{escape}\""));
+            assert_eq!(
+                error.to_string(),
+                format!("invalid URL escape \"{escape}\"")
+            );
         }
         assert_eq!(decode_text("%ff"), None);
     }

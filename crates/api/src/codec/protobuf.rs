@@ -1,9 +1,11 @@
 //! Kubernetes' protobuf, decoding only: typed clients send bodies in it and accept JSON answers.
 //!
-//! A body is four bytes, `k8s\0`, and a `runtime.Unknown` with the kind and the message of the object. The message is read by the
-//! schema table. A field's number leads to its JSON name, and its shape to how it is written on the wire. Where protobuf nests an
-//! embedded Go struct, JSON has its fields side by side; quantities, times and `IntOrString` are small messages. No input causes
-//! a panic. The result goes through [`decode_value`], so that a body means the same in both encodings.
+//! A body is four bytes, `k8s\0`, and a `runtime.Unknown` with the kind and the message of the
+//! object. The message is read by the schema table. A field's number leads to its JSON name, and
+//! its shape to how it is written on the wire. Where protobuf nests an embedded Go struct, JSON has
+//! its fields side by side; quantities, times and `IntOrString` are small messages. No input causes
+//! a panic. The result goes through [`decode_value`], so that a body means the same in both
+//! encodings.
 
 use std::collections::BTreeMap;
 
@@ -25,15 +27,19 @@ use wire::{Payload, Reader};
 /// How every body in this encoding starts.
 pub const PREFIX: [u8; 4] = *b"k8s\0";
 
-/// How deep messages may nest: the deepest built-in type is below 20, and JSON schemas of custom kinds recurse.
+/// How deep messages may nest: the deepest built-in type is below 20, and JSON schemas of custom
+/// kinds recurse.
 const DEPTH_MAX: u32 = 64;
 
-/// A body that does not decode. The messages are those of Kubernetes' own decoder, where it has one for the case.
+/// A body that does not decode. The messages are those of Kubernetes' own decoder, where it has one
+/// for the case.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProtobufError {
     /// The body does not start with [`PREFIX`].
-    #[error("provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]")]
+    #[error(
+        "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
+    )]
     NoPrefix,
     /// A message ends in the middle of a field.
     #[error("unexpected EOF")]
@@ -91,7 +97,10 @@ impl<'a> Envelope<'a> {
     /// Opens a body.
     pub fn open(body: &'a [u8]) -> Result<Self, ProtobufError> {
         let unknown = body.strip_prefix(&PREFIX).ok_or(ProtobufError::NoPrefix)?;
-        let mut envelope = Envelope { type_meta: TypeMeta::default(), raw: &[] };
+        let mut envelope = Envelope {
+            type_meta: TypeMeta::default(),
+            raw: &[],
+        };
         let mut reader = Reader::new(unknown);
         while let Some((number, payload)) = reader.next()? {
             match number {
@@ -114,7 +123,10 @@ impl<'a> Envelope<'a> {
         let value = Value::Object(object(schema, id, self.raw, 0)?);
         let mut decoded = decode_value(schema, id, &value, Strictness::Ignore)?.value;
         if let Some(object) = decoded.as_object_mut() {
-            for (name, text) in [("apiVersion", &self.type_meta.api_version), ("kind", &self.type_meta.kind)] {
+            for (name, text) in [
+                ("apiVersion", &self.type_meta.api_version),
+                ("kind", &self.type_meta.kind),
+            ] {
                 if !text.is_empty() {
                     object.insert(name.to_owned(), Value::String(text.clone()));
                 }
@@ -129,7 +141,9 @@ fn type_meta(message: &[u8]) -> Result<TypeMeta, ProtobufError> {
     let mut reader = Reader::new(message);
     while let Some((number, payload)) = reader.next()? {
         match number {
-            1 => payload.text("apiVersion")?.clone_into(&mut meta.api_version),
+            1 => payload
+                .text("apiVersion")?
+                .clone_into(&mut meta.api_version),
             2 => payload.text("kind")?.clone_into(&mut meta.kind),
             _ => {}
         }
@@ -137,15 +151,29 @@ fn type_meta(message: &[u8]) -> Result<TypeMeta, ProtobufError> {
     Ok(meta)
 }
 
-fn object(schema: &Schema, id: TypeId, message: &[u8], depth: u32) -> Result<Map<String, Value>, ProtobufError> {
+fn object(
+    schema: &Schema,
+    id: TypeId,
+    message: &[u8],
+    depth: u32,
+) -> Result<Map<String, Value>, ProtobufError> {
     let mut object = Map::new();
     let mut reader = Reader::new(message);
     while let Some((number, payload)) = reader.next()? {
         match schema.proto_member(id, number) {
-            Some(ProtoMember::Field(name)) => field(schema, id, name, &payload, &mut object, depth)?,
-            Some(ProtoMember::Nested(members)) => nested(schema, id, members, &payload, &mut object, depth)?,
+            Some(ProtoMember::Field(name)) => {
+                field(schema, id, name, &payload, &mut object, depth)?
+            }
+            Some(ProtoMember::Nested(members)) => {
+                nested(schema, id, members, &payload, &mut object, depth)?
+            }
             Some(ProtoMember::Embedded(inner)) => {
-                object.extend(self::object(schema, *inner, payload.message("an embedded struct")?, depth)?);
+                object.extend(self::object(
+                    schema,
+                    *inner,
+                    payload.message("an embedded struct")?,
+                    depth,
+                )?);
             }
             None => {}
         }
@@ -179,16 +207,22 @@ fn field(
     object: &mut Map<String, Value>,
     depth: u32,
 ) -> Result<(), ProtobufError> {
-    let Some(field) = schema.get(id).fields.get(name) else { return Ok(()) };
+    let Some(field) = schema.get(id).fields.get(name) else {
+        return Ok(());
+    };
     match &field.shape {
         Shape::List(item) => {
-            let list = object.entry(name).or_insert_with(|| Value::Array(Vec::new()));
+            let list = object
+                .entry(name)
+                .or_insert_with(|| Value::Array(Vec::new()));
             if let Value::Array(items) = list {
                 push_items(schema, name, item, payload, items, depth)?;
             }
         }
         Shape::Map(item) => {
-            let map = object.entry(name).or_insert_with(|| Value::Object(Map::new()));
+            let map = object
+                .entry(name)
+                .or_insert_with(|| Value::Object(Map::new()));
             if let Value::Object(entries) = map {
                 let (key, value) = entry(schema, name, item, payload, depth)?;
                 entries.insert(key, value);
@@ -251,7 +285,9 @@ fn map_value(
     payload: &Payload<'_>,
     depth: u32,
 ) -> Result<Value, ProtobufError> {
-    let Shape::List(inner) = item else { return value(schema, name, item, payload, depth) };
+    let Shape::List(inner) = item else {
+        return value(schema, name, item, payload, depth);
+    };
     let mut items = Vec::new();
     let mut reader = Reader::new(payload.message(name)?);
     while let Some((number, payload)) = reader.next()? {
@@ -272,7 +308,8 @@ fn value(
     Ok(match shape {
         Shape::String => Value::from(payload.text(name)?),
         Shape::Bytes => Value::String(BASE64_STANDARD.encode(payload.bytes(name)?)),
-        // Negative numbers are written as 64 bits regardless of their type; 32 bits are cut as Go cuts them.
+        // Negative numbers are written as 64 bits regardless of their type; 32 bits are cut as Go
+        // cuts them.
         Shape::Integer { bits: 32 } => Value::from(payload.varint(name)? as i32),
         Shape::Integer { .. } => Value::from(payload.varint(name)?.cast_signed()),
         Shape::Boolean => Value::Bool(payload.varint(name)? != 0),
@@ -282,7 +319,9 @@ fn value(
         Shape::Time => time(payload.message(name)?, 0)?,
         Shape::MicroTime => time(payload.message(name)?, 6)?,
         Shape::Any => embedded_json(name, payload.message(name)?)?,
-        Shape::Object(_) | Shape::ObjectOr(_) if depth >= DEPTH_MAX => return Err(ProtobufError::TooDeep),
+        Shape::Object(_) | Shape::ObjectOr(_) if depth >= DEPTH_MAX => {
+            return Err(ProtobufError::TooDeep);
+        }
         Shape::Object(id) => Value::Object(object(schema, *id, payload.message(name)?, depth + 1)?),
         Shape::ObjectOr(id) => object_or(schema, *id, name, payload.message(name)?, depth)?,
         // No built-in field has a list in a list, a map in a map, or a duration.
@@ -290,8 +329,15 @@ fn value(
     })
 }
 
-/// `JSONSchemaPropsOrBool` has a boolean (1) and a schema (2). The other two have a schema (1) or a list (2).
-fn object_or(schema: &Schema, id: TypeId, name: &str, message: &[u8], depth: u32) -> Result<Value, ProtobufError> {
+/// `JSONSchemaPropsOrBool` has a boolean (1) and a schema (2). The other two have a schema (1) or a
+/// list (2).
+fn object_or(
+    schema: &Schema,
+    id: TypeId,
+    name: &str,
+    message: &[u8],
+    depth: u32,
+) -> Result<Value, ProtobufError> {
     let mut found = Value::Null;
     let mut reader = Reader::new(message);
     while let Some((number, payload)) = reader.next()? {
@@ -315,7 +361,11 @@ fn quantity(message: &[u8]) -> Result<String, ProtobufError> {
         }
     }
     // An empty text is the zero quantity.
-    Ok(if text.is_empty() { "0".to_owned() } else { text.to_owned() })
+    Ok(if text.is_empty() {
+        "0".to_owned()
+    } else {
+        text.to_owned()
+    })
 }
 
 fn int_or_string(message: &[u8]) -> Result<Value, ProtobufError> {
@@ -331,7 +381,11 @@ fn int_or_string(message: &[u8]) -> Result<Value, ProtobufError> {
             _ => {}
         }
     }
-    Ok(if is_text { Value::from(text) } else { Value::from(number) })
+    Ok(if is_text {
+        Value::from(text)
+    } else {
+        Value::from(number)
+    })
 }
 
 /// A time with so many digits of a second; an empty message is none.
@@ -349,8 +403,10 @@ fn time(message: &[u8], digits: usize) -> Result<Value, ProtobufError> {
             _ => {}
         }
     }
-    // Not a `Timestamp`: its nanoseconds span the years 1678 to 2262, and clients send the years 1 and 9999.
-    let since = SignedDuration::from_secs(seconds).saturating_add(SignedDuration::from_nanos(nanos));
+    // Not a `Timestamp`: its nanoseconds span the years 1678 to 2262, and clients send the years 1
+    // and 9999.
+    let since =
+        SignedDuration::from_secs(seconds).saturating_add(SignedDuration::from_nanos(nanos));
     let time = DateTime::from(date(1970, 1, 1)).saturating_add(since);
     Ok(Value::String(format!("{time:.digits$}Z")))
 }
@@ -367,5 +423,7 @@ fn embedded_json(name: &str, message: &[u8]) -> Result<Value, ProtobufError> {
     if raw.is_empty() {
         return Ok(Value::Null);
     }
-    serde_json::from_slice(raw).map_err(|_| ProtobufError::Json { field: name.to_owned() })
+    serde_json::from_slice(raw).map_err(|_| ProtobufError::Json {
+        field: name.to_owned(),
+    })
 }

@@ -1,7 +1,9 @@
-//! YAML in and out: request bodies and manifests are read into JSON values, answers are written for `Accept: application/yaml`.
+//! YAML in and out: request bodies and manifests are read into JSON values, answers are written for
+//! `Accept: application/yaml`.
 //!
-//! The library finds the structure of a text. The meaning of scalars, keys and `<<` is kubectl's, which no library for Rust has exactly.
-//! Booleans are those of YAML 1.1, and a leading zero means octal, so `defaultMode: 0644` is 420.
+//! The library finds the structure of a text. The meaning of scalars, keys and `<<` is kubectl's,
+//! which no library for Rust has exactly. Booleans are those of YAML 1.1, and a leading zero means
+//! octal, so `defaultMode: 0644` is 420.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -42,13 +44,23 @@ impl Position {
     fn after(self, text: &str) -> Self {
         let last = text.rsplit_once('\n').map_or(text, |(_, last)| last);
         let line = 1 + text.bytes().filter(|byte| *byte == b'\n').count() as u64;
-        self.plus(Self { line, column: 1 + last.chars().count() as u64 })
+        self.plus(Self {
+            line,
+            column: 1 + last.chars().count() as u64,
+        })
     }
 
     /// A place of a part that begins here, as a place of the whole text.
     fn plus(self, inner: Self) -> Self {
-        let column = if inner.line <= 1 { self.column + inner.column - 1 } else { inner.column };
-        Self { line: self.line + inner.line.max(1) - 1, column }
+        let column = if inner.line <= 1 {
+            self.column + inner.column - 1
+        } else {
+            inner.column
+        };
+        Self {
+            line: self.line + inner.line.max(1) - 1,
+            column,
+        }
     }
 }
 
@@ -71,7 +83,12 @@ impl YamlError {
     pub const SEVERAL: &str = "the text has several documents";
 
     fn new(Position { line, column }: Position, message: impl Into<String>) -> Self {
-        Self { document: 1, line, column, message: message.into() }
+        Self {
+            document: 1,
+            line,
+            column,
+            message: message.into(),
+        }
     }
 }
 
@@ -80,7 +97,8 @@ impl YamlError {
 pub struct Document {
     /// The content, never null.
     pub value: Value,
-    /// The first keys that repeat an earlier key of their mapping. The last value counts, as in kubectl.
+    /// The first keys that repeat an earlier key of their mapping. The last value counts, as in
+    /// kubectl.
     pub duplicates: Vec<(String, Position)>,
     /// Finds the places of fields.
     pub source: Source,
@@ -111,25 +129,39 @@ pub fn parse(bytes: &[u8]) -> Result<Value, YamlError> {
         return Ok(value);
     }
     let mut only = None;
-    read_all(bytes, BODY_NODES_MAX, Duplicates::Refuse, &mut |document| match only.replace(document.value) {
-        None => Ok(()),
-        Some(_) => Err(YamlError::new(document.source.start, YamlError::SEVERAL)),
-    })?;
+    read_all(
+        bytes,
+        BODY_NODES_MAX,
+        Duplicates::Refuse,
+        &mut |document| match only.replace(document.value) {
+            None => Ok(()),
+            Some(_) => Err(YamlError::new(document.source.start, YamlError::SEVERAL)),
+        },
+    )?;
     Ok(only.unwrap_or_default())
 }
 
 /// Reads every document of a manifest, leaving out the empty ones.
 pub fn parse_documents(bytes: &[u8]) -> Result<Vec<Value>, YamlError> {
-    Ok(documents(bytes)?.into_iter().map(|document| document.value).collect())
+    Ok(documents(bytes)?
+        .into_iter()
+        .map(|document| document.value)
+        .collect())
 }
 
-/// The same with the documents' places. The text is YAML or a sequence of JSON objects, in UTF-8, or in UTF-16 with a byte order mark.
+/// The same with the documents' places. The text is YAML or a sequence of JSON objects, in UTF-8,
+/// or in UTF-16 with a byte order mark.
 pub fn documents(bytes: &[u8]) -> Result<Vec<Document>, YamlError> {
     let mut documents = Vec::new();
-    read_all(bytes, MANIFEST_NODES_MAX, Duplicates::Note, &mut |document| {
-        documents.push(document);
-        Ok(())
-    })?;
+    read_all(
+        bytes,
+        MANIFEST_NODES_MAX,
+        Duplicates::Note,
+        &mut |document| {
+            documents.push(document);
+            Ok(())
+        },
+    )?;
     Ok(documents)
 }
 
@@ -151,11 +183,17 @@ fn read_all(
         let origin = next;
         next = origin.after(piece);
         let document = match index {
-            DOCUMENTS_MAX.. => Err(YamlError::new(origin, format!("the text has more than {DOCUMENTS_MAX} documents"))),
+            DOCUMENTS_MAX.. => Err(YamlError::new(
+                origin,
+                format!("the text has more than {DOCUMENTS_MAX} documents"),
+            )),
             _ if is_json => read::json(piece, origin, &mut budget),
             _ => read::yaml(piece, origin, duplicates, &mut budget),
         };
-        let numbered = |error| YamlError { document: number, ..error };
+        let numbered = |error| YamlError {
+            document: number,
+            ..error
+        };
         let document = document.map_err(numbered)?;
         if !document.value.is_null() {
             take(document).map_err(numbered)?;
@@ -171,25 +209,31 @@ fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, YamlError> {
         let (pairs, odd) = rest.as_chunks();
         let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
         let text = text.ok().filter(|_| odd.is_empty());
-        text.map(Cow::Owned).ok_or_else(|| YamlError::new(Position::START, "the text is not valid UTF-16"))
+        text.map(Cow::Owned)
+            .ok_or_else(|| YamlError::new(Position::START, "the text is not valid UTF-16"))
     };
     match bytes {
         [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => str::from_utf8(rest).map(Cow::Borrowed).map_err(|error| {
-            let valid = String::from_utf8_lossy(&rest[..error.valid_up_to()]);
-            YamlError::new(Position::START.after(&valid), "the text is not valid UTF-8")
-        }),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
+            str::from_utf8(rest).map(Cow::Borrowed).map_err(|error| {
+                let valid = String::from_utf8_lossy(&rest[..error.valid_up_to()]);
+                YamlError::new(Position::START.after(&valid), "the text is not valid UTF-8")
+            })
+        }
     }
 }
 
-/// Cuts a text before each line `---`, which ends a document wherever it stands. A directive stays with its document.
+/// Cuts a text before each line `---`, which ends a document wherever it stands. A directive stays
+/// with its document.
 fn parts(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let mut length = 0;
         let mut has_directive = false;
         for line in text.split_inclusive('\n') {
-            let is_marker = line.strip_prefix("---").is_some_and(|rest| rest.chars().next().is_none_or(is_blank));
+            let is_marker = line
+                .strip_prefix("---")
+                .is_some_and(|rest| rest.chars().next().is_none_or(is_blank));
             if is_marker && length > 0 && !has_directive {
                 break;
             }

@@ -9,36 +9,56 @@ struct Recording {
 
 impl Recording {
     fn new() -> Self {
-        let now = Now { wall: Timestamp::from_secs(1_800_000_000), ..Now::default() };
-        Self { recorder: EventRecorder::default(), rng: Rng::seeded(1), now }
+        let now = Now {
+            wall: Timestamp::from_secs(1_800_000_000),
+            ..Now::default()
+        };
+        Self {
+            recorder: EventRecorder::default(),
+            rng: Rng::seeded(1),
+            now,
+        }
     }
 
     fn record(&mut self, pod: &str, message: &str) -> Option<EventWrite> {
         let key = ObjectKey::new(PODS, "default", pod);
         let record = EventRecord::new(&key, None, EventType::Warning, "BackOff", message);
-        self.recorder.record("kubelet", Some("n1"), &record, self.now, &mut self.rng)
+        self.recorder
+            .record("kubelet", Some("n1"), &record, self.now, &mut self.rng)
     }
 }
 
 fn text(write: Option<EventWrite>) -> String {
     match write {
         None => "dropped".into(),
-        Some(EventWrite::Create { object, .. }) => format!("create {}", object["message"].as_str().unwrap()),
+        Some(EventWrite::Create { object, .. }) => {
+            format!("create {}", object["message"].as_str().unwrap())
+        }
         Some(EventWrite::Count { patch, .. }) => {
-            format!("count {} {}", patch["count"], patch["message"].as_str().unwrap())
+            format!(
+                "count {} {}",
+                patch["count"],
+                patch["message"].as_str().unwrap()
+            )
         }
     }
 }
 
 #[test]
 fn an_event_names_its_object_its_source_and_its_time() {
-    let Some(EventWrite::Create { namespace, object }) = Recording::new().record("web", "again") else { panic!() };
+    let Some(EventWrite::Create { namespace, object }) = Recording::new().record("web", "again")
+    else {
+        panic!()
+    };
     assert_eq!(namespace, "default");
     assert_eq!(
         object["involvedObject"],
         json!({"kind": "Pod", "apiVersion": "v1", "name": "web", "namespace": "default"})
     );
-    assert_eq!(object["source"], json!({"component": "kubelet", "host": "n1"}));
+    assert_eq!(
+        object["source"],
+        json!({"component": "kubelet", "host": "n1"})
+    );
     assert_eq!(object["firstTimestamp"], "2027-01-15T08:00:00Z");
     assert_eq!(object["type"], "Warning");
 }
@@ -48,7 +68,9 @@ fn events_of_one_moment_are_named_in_the_order_in_which_they_were_recorded() {
     let mut r = Recording::new();
     let names: Vec<String> = (0..10)
         .map(|n| match r.record("web", &n.to_string()) {
-            Some(EventWrite::Create { object, .. }) => object["metadata"]["name"].as_str().unwrap().to_owned(),
+            Some(EventWrite::Create { object, .. }) => {
+                object["metadata"]["name"].as_str().unwrap().to_owned()
+            }
             other => panic!("{other:?}"),
         })
         .collect();
@@ -68,8 +90,11 @@ fn equal_events_are_counted_up_until_they_may_have_expired() {
 #[test]
 fn an_event_that_is_gone_is_created_anew() {
     let mut r = Recording::new();
-    let Some(EventWrite::Create { object, .. }) = r.record("web", "again") else { panic!() };
-    r.recorder.forget(object["metadata"]["name"].as_str().unwrap());
+    let Some(EventWrite::Create { object, .. }) = r.record("web", "again") else {
+        panic!()
+    };
+    r.recorder
+        .forget(object["metadata"]["name"].as_str().unwrap());
     assert_eq!(text(r.record("web", "again")), "create again");
 }
 
@@ -104,7 +129,10 @@ fn what_is_remembered_is_bounded() {
         recent.insert(n, ());
         recent.get(&0);
     }
-    assert_eq!((recent.entries.len(), recent.by_use.len()), (REMEMBERED_MAX, REMEMBERED_MAX));
+    assert_eq!(
+        (recent.entries.len(), recent.by_use.len()),
+        (REMEMBERED_MAX, REMEMBERED_MAX)
+    );
     assert!(recent.get(&0).is_some());
     assert!(recent.get(&1).is_none());
 }

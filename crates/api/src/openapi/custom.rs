@@ -14,12 +14,22 @@ const MODEL: &str = "io.k8s.api.core.v1.ConfigMap";
 
 /// Whether the documents of custom resources use this line of a [`super::DescriptionTable`].
 pub fn describes_custom(line: &str) -> bool {
-    [MODEL, "io.k8s.apimachinery.", "io.k8s.api.autoscaling.v1.Scale"].iter().any(|prefix| line.starts_with(prefix))
+    [
+        MODEL,
+        "io.k8s.apimachinery.",
+        "io.k8s.api.autoscaling.v1.Scale",
+    ]
+    .iter()
+    .any(|prefix| line.starts_with(prefix))
 }
 
 /// `com.example.v1.Widget`.
 pub(super) fn type_name(GroupVersion { group, version }: &GroupVersion, kind: &str) -> String {
-    group.rsplit('.').chain([&**version, kind]).collect::<Vec<_>>().join(".")
+    group
+        .rsplit('.')
+        .chain([&**version, kind])
+        .collect::<Vec<_>>()
+        .join(".")
 }
 
 pub(super) fn add(
@@ -29,15 +39,25 @@ pub(super) fn add(
     schemas: &mut Map<String, Value>,
 ) {
     let [group, version, kind] = key(&resource.gvk);
-    let mut stored = definition.object.fields(Fields::Only(&[("spec", Fields::All)]));
-    let mut versions = stored["spec"]["versions"].as_array_mut().into_iter().flatten();
-    let Some(declared) = versions.find(|declared| declared["name"] == version) else { return };
+    let mut stored = definition
+        .object
+        .fields(Fields::Only(&[("spec", Fields::All)]));
+    let mut versions = stored["spec"]["versions"]
+        .as_array_mut()
+        .into_iter()
+        .flatten();
+    let Some(declared) = versions.find(|declared| declared["name"] == version) else {
+        return;
+    };
     let mut schema = declared["schema"]["openAPIV3Schema"].take();
     unfold(&mut schema, about);
     add_implicit(&mut schema, OBJECT_META, about);
     if let Some(fields) = declared["selectableFields"].as_array() {
-        let paths = fields.iter().filter_map(|field| field["jsonPath"].as_str()?.strip_prefix('.'));
-        schema["x-kubernetes-selectable-fields"] = paths.map(|path| json!({"fieldPath": path})).collect();
+        let paths = fields
+            .iter()
+            .filter_map(|field| field["jsonPath"].as_str()?.strip_prefix('.'));
+        schema["x-kubernetes-selectable-fields"] =
+            paths.map(|path| json!({"fieldPath": path})).collect();
     }
     let name = |kind: &str| type_name(&resource.gvk.group_version, kind);
     let list_kind = definition.accepted_name("listKind");
@@ -58,8 +78,11 @@ pub(super) fn add(
 
 fn add_implicit(schema: &mut Value, metadata: &str, about: Descriptions<'_>) {
     for name in ["apiVersion", "kind", "metadata"] {
-        let mut property =
-            if name == "metadata" { json!({"allOf": [reference(metadata)]}) } else { json!({"type": "string"}) };
+        let mut property = if name == "metadata" {
+            json!({"allOf": [reference(metadata)]})
+        } else {
+            json!({"type": "string"})
+        };
         if let Some(text) = about(MODEL, Some(name)) {
             property["description"] = text.into();
         }
@@ -77,9 +100,15 @@ fn unfold(schema: &mut Value, about: Descriptions<'_>) {
     }
     if schema["x-kubernetes-embedded-resource"] == true {
         add_implicit(schema, OBJECT_META, about);
-        let others =
-            schema["required"].as_array().into_iter().flatten().filter(|name| *name != "kind" && *name != "apiVersion");
-        schema["required"] = others.cloned().chain(["kind".into(), "apiVersion".into()]).collect();
+        let others = schema["required"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|name| *name != "kind" && *name != "apiVersion");
+        schema["required"] = others
+            .cloned()
+            .chain(["kind".into(), "apiVersion".into()])
+            .collect();
     }
 }
 
@@ -88,7 +117,9 @@ pub(super) fn children(schema: &mut Value) -> Vec<&mut Value> {
     let mut children = Vec::new();
     for (keyword, value) in schema.as_object_mut().into_iter().flatten() {
         match keyword.as_str() {
-            "properties" => children.extend(value.as_object_mut().into_iter().flat_map(Map::values_mut)),
+            "properties" => {
+                children.extend(value.as_object_mut().into_iter().flat_map(Map::values_mut))
+            }
             "items" | "additionalProperties" if value.is_object() => children.push(value),
             _ => {}
         }

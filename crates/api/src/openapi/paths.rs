@@ -33,7 +33,12 @@ struct Target<'a> {
 }
 
 /// Adds the paths of a resource, and the types that they name.
-pub(super) fn add(registry: &Registry, resource: &Resource, paths: &mut Map<String, Value>, kinds: &mut Kinds) {
+pub(super) fn add(
+    registry: &Registry,
+    resource: &Resource,
+    paths: &mut Map<String, Value>,
+    kinds: &mut Kinds,
+) {
     let schema = registry.schema();
     let (type_name, list) = types_of(registry, resource, kinds);
     let type_name = type_name.as_str();
@@ -43,16 +48,40 @@ pub(super) fn add(registry: &Registry, resource: &Resource, paths: &mut Map<Stri
             kinds.add(id, Some([String::new(), "v1".into(), short(name).into()]));
         }
     }
-    let target = Target { resource, gvk: &resource.gvk, id: operation_id(resource, resource.namespaced) };
+    let target = Target {
+        resource,
+        gvk: &resource.gvk,
+        id: operation_id(resource, resource.namespaced),
+    };
     let collection = collection_path(resource, resource.namespaced);
     let parameters = path_parameters(&collection);
-    paths.insert(collection.clone(), item(collection_operations(resource, &target, type_name, list), parameters));
+    paths.insert(
+        collection.clone(),
+        item(
+            collection_operations(resource, &target, type_name, list),
+            parameters,
+        ),
+    );
     if resource.namespaced && resource.has_verb("list") {
         let everywhere = collection_path(resource, false);
-        let target =
-            Target { resource, gvk: &resource.gvk, id: format!("{}ForAllNamespaces", operation_id(resource, false)) };
-        let get = operation(&target, "list", "list", Bodies { request: None, response: list });
-        paths.insert(everywhere, item([("get".to_owned(), get)].into_iter().collect(), Vec::new()));
+        let target = Target {
+            resource,
+            gvk: &resource.gvk,
+            id: format!("{}ForAllNamespaces", operation_id(resource, false)),
+        };
+        let get = operation(
+            &target,
+            "list",
+            "list",
+            Bodies {
+                request: None,
+                response: list,
+            },
+        );
+        paths.insert(
+            everywhere,
+            item([("get".to_owned(), get)].into_iter().collect(), Vec::new()),
+        );
     }
     let one = format!("{collection}/{{name}}");
     let operations = object_operations(&resource.verbs, &target, Some(type_name));
@@ -66,11 +95,20 @@ pub(super) fn add(registry: &Registry, resource: &Resource, paths: &mut Map<Stri
 }
 
 /// The names of the types of a resource and of its list.
-fn types_of(registry: &Registry, resource: &Resource, kinds: &mut Kinds) -> (String, Option<String>) {
+fn types_of(
+    registry: &Registry,
+    resource: &Resource,
+    kinds: &mut Kinds,
+) -> (String, Option<String>) {
     let schema = registry.schema();
     if let Some(definition) = registry.definition(&resource.group_resource) {
-        kinds.named.extend([custom::OBJECT_META, custom::LIST_META].into_iter().filter_map(|name| schema.find(name)));
-        let name = |field| custom::type_name(&resource.gvk.group_version, definition.accepted_name(field));
+        kinds.named.extend(
+            [custom::OBJECT_META, custom::LIST_META]
+                .into_iter()
+                .filter_map(|name| schema.find(name)),
+        );
+        let name =
+            |field| custom::type_name(&resource.gvk.group_version, definition.accepted_name(field));
         return (name("kind"), Some(name("listKind")));
     }
     let name = &schema.get(resource.type_id).name;
@@ -97,7 +135,9 @@ fn add_subresource(
     if let Some(id) = id {
         kinds.add(id, Some(key(&subresource.gvk)));
     }
-    let type_name = id.map(|id| registry.schema().get(id).name.as_str()).or(own.as_deref());
+    let type_name = id
+        .map(|id| registry.schema().get(id).name.as_str())
+        .or(own.as_deref());
     let path = format!("{parent}/{}", subresource.name);
     let suffix = capitalised(&subresource.name);
     let target = Target {
@@ -107,8 +147,15 @@ fn add_subresource(
     };
     let mut operations = object_operations(&subresource.verbs, &target, type_name);
     if subresource.verbs.iter().any(|verb| verb == "create") {
-        let bodies = Bodies { request: type_name, response: type_name };
-        let action = if type_name.is_some() { "post" } else { "connect" };
+        let bodies = Bodies {
+            request: type_name,
+            response: type_name,
+        };
+        let action = if type_name.is_some() {
+            "post"
+        } else {
+            "connect"
+        };
         operations.insert("post".into(), operation(&target, "create", action, bodies));
     }
     let parameters = path_parameters(&path);
@@ -118,13 +165,24 @@ fn add_subresource(
 /// The type of a subresource's bodies; streams and proxies have none.
 fn subresource_type(registry: &Registry, subresource: &Subresource) -> Option<TypeId> {
     let GroupVersion { group, version } = &subresource.gvk.group_version;
-    let package = if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
-    registry.schema().find(&crate::schema::full_name(&format!("{package}.{version}.{}", subresource.gvk.kind)))
+    let package = if group.is_empty() {
+        "core"
+    } else {
+        group.split('.').next().unwrap_or(group)
+    };
+    registry.schema().find(&crate::schema::full_name(&format!(
+        "{package}.{version}.{}",
+        subresource.gvk.kind
+    )))
 }
 
 fn collection_path(resource: &Resource, in_namespace: bool) -> String {
     let prefix = super::document_path(&resource.gvk.group_version);
-    let namespace = if in_namespace { "/namespaces/{namespace}" } else { "" };
+    let namespace = if in_namespace {
+        "/namespaces/{namespace}"
+    } else {
+        ""
+    };
     format!("/{prefix}{namespace}/{}", resource.group_resource.resource)
 }
 
@@ -140,25 +198,76 @@ fn collection_operations(
             operations.insert(method.to_owned(), operation(target, verb, action, bodies));
         }
     };
-    add("list", "get", "list", Bodies { request: None, response: list });
-    add("create", "post", "post", Bodies { request: Some(type_name), response: Some(type_name) });
-    let delete = Bodies { request: Some(DELETE_OPTIONS), response: Some(STATUS) };
+    add(
+        "list",
+        "get",
+        "list",
+        Bodies {
+            request: None,
+            response: list,
+        },
+    );
+    add(
+        "create",
+        "post",
+        "post",
+        Bodies {
+            request: Some(type_name),
+            response: Some(type_name),
+        },
+    );
+    let delete = Bodies {
+        request: Some(DELETE_OPTIONS),
+        response: Some(STATUS),
+    };
     add("deletecollection", "delete", "deletecollection", delete);
     operations
 }
 
-fn object_operations(verbs: &[String], target: &Target<'_>, type_name: Option<&str>) -> Map<String, Value> {
+fn object_operations(
+    verbs: &[String],
+    target: &Target<'_>,
+    type_name: Option<&str>,
+) -> Map<String, Value> {
     let mut operations = Map::new();
     let mut add = |verb: &str, method: &str, bodies| {
         if verbs.iter().any(|v| v == verb) {
-            let action = if type_name.is_some() { method } else { "connect" };
+            let action = if type_name.is_some() {
+                method
+            } else {
+                "connect"
+            };
             operations.insert(method.to_owned(), operation(target, verb, action, bodies));
         }
     };
-    add("get", "get", Bodies { request: None, response: type_name });
-    add("update", "put", Bodies { request: type_name, response: type_name });
-    add("patch", "patch", Bodies { request: type_name.map(|_| schemas::PATCH), response: type_name });
-    let delete = Bodies { request: type_name.map(|_| DELETE_OPTIONS), response: type_name.map(|_| STATUS) };
+    add(
+        "get",
+        "get",
+        Bodies {
+            request: None,
+            response: type_name,
+        },
+    );
+    add(
+        "update",
+        "put",
+        Bodies {
+            request: type_name,
+            response: type_name,
+        },
+    );
+    add(
+        "patch",
+        "patch",
+        Bodies {
+            request: type_name.map(|_| schemas::PATCH),
+            response: type_name,
+        },
+    );
+    let delete = Bodies {
+        request: type_name.map(|_| DELETE_OPTIONS),
+        response: type_name.map(|_| STATUS),
+    };
     add("delete", "delete", delete);
     operations
 }
@@ -171,7 +280,9 @@ fn item(mut operations: Map<String, Value>, parameters: Vec<Value>) -> Value {
 }
 
 fn operation(target: &Target<'_>, verb: &str, action: &str, bodies: Bodies<'_>) -> Value {
-    let answer = bodies.response.map_or_else(|| json!({"type": "string"}), reference);
+    let answer = bodies
+        .response
+        .map_or_else(|| json!({"type": "string"}), reference);
     let mut operation = json!({
         "operationId": format!("{}{}", operation_word(verb), target.id),
         "responses": {
@@ -184,7 +295,10 @@ fn operation(target: &Target<'_>, verb: &str, action: &str, bodies: Bodies<'_>) 
         "x-kubernetes-action": action,
         "x-kubernetes-group-version-kind": group_version_kind(&key(target.gvk)),
     });
-    let parameters: Vec<Value> = query_parameters(verb).iter().map(|(name, of)| parameter(name, "query", of)).collect();
+    let parameters: Vec<Value> = query_parameters(verb)
+        .iter()
+        .map(|(name, of)| parameter(name, "query", of))
+        .collect();
     if !parameters.is_empty() {
         operation["parameters"] = parameters.into();
     }
@@ -195,8 +309,10 @@ fn operation(target: &Target<'_>, verb: &str, action: &str, bodies: Bodies<'_>) 
             "patch" => &PATCHES,
             _ => &["*/*"],
         };
-        let content: Map<String, Value> =
-            types.iter().map(|of| ((*of).to_owned(), json!({"schema": reference(body)}))).collect();
+        let content: Map<String, Value> = types
+            .iter()
+            .map(|of| ((*of).to_owned(), json!({"schema": reference(body)})))
+            .collect();
         let is_optional = body == DELETE_OPTIONS;
         operation["requestBody"] = json!({"content": content, "required": !is_optional});
     }
@@ -206,10 +322,17 @@ fn operation(target: &Target<'_>, verb: &str, action: &str, bodies: Bodies<'_>) 
 /// The query parameters of a verb, with their types.
 fn query_parameters(verb: &str) -> &'static [(&'static str, &'static str)] {
     match verb {
-        "create" | "update" => &[("dryRun", "string"), ("fieldManager", "string"), ("fieldValidation", "string")],
-        "patch" => {
-            &[("dryRun", "string"), ("fieldManager", "string"), ("fieldValidation", "string"), ("force", "boolean")]
-        }
+        "create" | "update" => &[
+            ("dryRun", "string"),
+            ("fieldManager", "string"),
+            ("fieldValidation", "string"),
+        ],
+        "patch" => &[
+            ("dryRun", "string"),
+            ("fieldManager", "string"),
+            ("fieldValidation", "string"),
+            ("force", "boolean"),
+        ],
         "delete" => &[
             ("dryRun", "string"),
             ("gracePeriodSeconds", "integer"),
@@ -233,7 +356,8 @@ fn query_parameters(verb: &str) -> &'static [(&'static str, &'static str)] {
 }
 
 fn parameter(name: &str, place: &str, of: &str) -> Value {
-    let mut parameter = json!({"name": name, "in": place, "schema": {"type": of, "uniqueItems": true}});
+    let mut parameter =
+        json!({"name": name, "in": place, "schema": {"type": of, "uniqueItems": true}});
     if place == "path" {
         parameter["required"] = true.into();
     }
@@ -266,12 +390,21 @@ fn operation_id(resource: &Resource, in_namespace: bool) -> String {
         Some(first) => capitalised(first),
     };
     let namespaced = if in_namespace { "Namespaced" } else { "" };
-    format!("{group}{}{namespaced}{}", capitalised(version), resource.gvk.kind)
+    format!(
+        "{group}{}{namespaced}{}",
+        capitalised(version),
+        resource.gvk.kind
+    )
 }
 
 fn capitalised(word: &str) -> String {
     let mut chars = word.chars();
-    chars.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(chars).collect()
+    chars
+        .next()
+        .map(|first| first.to_ascii_uppercase())
+        .into_iter()
+        .chain(chars)
+        .collect()
 }
 
 pub(super) fn key(gvk: &Gvk) -> [String; 3] {

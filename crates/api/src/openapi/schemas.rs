@@ -14,7 +14,11 @@ const TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Time";
 const MICRO_TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime";
 
 /// The schemas of the types that are named, and of all that these refer to.
-pub(super) fn reachable(schema: &Schema, kinds: &Kinds, descriptions: Descriptions<'_>) -> Map<String, Value> {
+pub(super) fn reachable(
+    schema: &Schema,
+    kinds: &Kinds,
+    descriptions: Descriptions<'_>,
+) -> Map<String, Value> {
     let mut found = scalars(descriptions);
     let mut seen: BTreeSet<TypeId> = kinds.named.clone();
     let mut open: Vec<TypeId> = kinds.named.iter().copied().collect();
@@ -23,7 +27,10 @@ pub(super) fn reachable(schema: &Schema, kinds: &Kinds, descriptions: Descriptio
         let mut object = of_type(schema, t, descriptions);
         if let Some(of_type) = kinds.kinds.get(&id) {
             let of_type: Vec<Value> = of_type.iter().map(group_version_kind).collect();
-            object.insert("x-kubernetes-group-version-kind".into(), Value::Array(of_type));
+            object.insert(
+                "x-kubernetes-group-version-kind".into(),
+                Value::Array(of_type),
+            );
         }
         found.insert(t.name.clone(), Value::Object(object));
         for target in t.fields.values().filter_map(|field| target(&field.shape)) {
@@ -39,8 +46,14 @@ pub(super) fn reachable(schema: &Schema, kinds: &Kinds, descriptions: Descriptio
 fn scalars(descriptions: Descriptions<'_>) -> Map<String, Value> {
     [
         (PATCH, json!({"type": "object"})),
-        (QUANTITY, json!({"oneOf": [{"type": "string"}, {"type": "number"}]})),
-        (INT_OR_STRING, json!({"format": "int-or-string", "oneOf": [{"type": "integer"}, {"type": "string"}]})),
+        (
+            QUANTITY,
+            json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
+        ),
+        (
+            INT_OR_STRING,
+            json!({"format": "int-or-string", "oneOf": [{"type": "integer"}, {"type": "string"}]}),
+        ),
         (TIME, json!({"type": "string", "format": "date-time"})),
         (MICRO_TIME, json!({"type": "string", "format": "date-time"})),
     ]
@@ -72,10 +85,21 @@ fn of_type(schema: &Schema, t: &Type, descriptions: Descriptions<'_>) -> Map<Str
         (field.name.clone(), property)
     };
     if !t.fields.is_empty() {
-        object.insert("properties".into(), t.fields.values().map(property).collect::<Map<_, _>>().into());
+        object.insert(
+            "properties".into(),
+            t.fields
+                .values()
+                .map(property)
+                .collect::<Map<_, _>>()
+                .into(),
+        );
     }
-    let required: Vec<&str> =
-        t.fields.values().filter(|field| field.required).map(|field| field.name.as_str()).collect();
+    let required: Vec<&str> = t
+        .fields
+        .values()
+        .filter(|field| field.required)
+        .map(|field| field.name.as_str())
+        .collect();
     if !required.is_empty() {
         object.insert("required".into(), required.into());
     }
@@ -105,7 +129,11 @@ fn of_field(schema: &Schema, field: &Field) -> Value {
     }
     if !field.enumeration.is_empty() {
         // The values of a list are its items'.
-        let target = if matches!(field.shape, Shape::List(_)) { &mut property["items"] } else { &mut property };
+        let target = if matches!(field.shape, Shape::List(_)) {
+            &mut property["items"]
+        } else {
+            &mut property
+        };
         target["enum"] = field.enumeration.clone().into();
     }
     match (&field.shape, &field.list_type) {
@@ -119,8 +147,15 @@ fn of_field(schema: &Schema, field: &Field) -> Value {
         _ => {}
     }
     let strategy = field.patch_strategy;
-    let words = [(strategy.merge, "merge"), (strategy.retain_keys, "retainKeys"), (strategy.replace, "replace")];
-    let words: Vec<&str> = words.into_iter().filter_map(|(set, word)| set.then_some(word)).collect();
+    let words = [
+        (strategy.merge, "merge"),
+        (strategy.retain_keys, "retainKeys"),
+        (strategy.replace, "replace"),
+    ];
+    let words: Vec<&str> = words
+        .into_iter()
+        .filter_map(|(set, word)| set.then_some(word))
+        .collect();
     if !words.is_empty() {
         property["x-kubernetes-patch-strategy"] = words.join(",").into();
     }
@@ -145,7 +180,9 @@ fn of_shape(schema: &Schema, shape: &Shape) -> Value {
         Shape::MicroTime => all_of(MICRO_TIME),
         Shape::Object(id) => all_of(&schema.get(*id).name),
         Shape::List(item) => json!({"type": "array", "items": of_shape(schema, item)}),
-        Shape::Map(item) => json!({"type": "object", "additionalProperties": of_shape(schema, item)}),
+        Shape::Map(item) => {
+            json!({"type": "object", "additionalProperties": of_shape(schema, item)})
+        }
         Shape::ObjectOr(_) => json!({}),
         Shape::Any => json!({"type": "object"}),
     }

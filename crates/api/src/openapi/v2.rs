@@ -1,4 +1,5 @@
-//! The OpenAPI v2 document, made from the v3 documents. It leaves out the parts of a schema that version 2 cannot express.
+//! The OpenAPI v2 document, made from the v3 documents. It leaves out the parts of a schema that
+//! version 2 cannot express.
 
 mod gnostic;
 
@@ -18,7 +19,11 @@ pub enum Encoding {
 }
 
 /// The one document for all group versions. Only one v3 document at a time is in memory as a value.
-pub fn document(documents: &mut dyn Iterator<Item = Value>, server_version: &str, encoding: Encoding) -> Vec<u8> {
+pub fn document(
+    documents: &mut dyn Iterator<Item = Value>,
+    server_version: &str,
+    encoding: Encoding,
+) -> Vec<u8> {
     let mut paths = Vec::new();
     let mut definitions = Vec::new();
     let mut defined = BTreeSet::new();
@@ -34,7 +39,10 @@ pub fn document(documents: &mut dyn Iterator<Item = Value>, server_version: &str
                 Encoding::Protobuf => gnostic::path(path, item, &mut paths),
             }
         }
-        let schemas = document["components"]["schemas"].as_object_mut().into_iter().flatten();
+        let schemas = document["components"]["schemas"]
+            .as_object_mut()
+            .into_iter()
+            .flatten();
         for (name, schema) in schemas.filter(|(name, _)| defined.insert((*name).clone())) {
             lower_definition(schema);
             match encoding {
@@ -48,40 +56,72 @@ pub fn document(documents: &mut dyn Iterator<Item = Value>, server_version: &str
         Encoding::Protobuf => gnostic::document(&info, &paths, &definitions),
         Encoding::Json => {
             let head = format!(r#"{{"swagger":"2.0","info":{info},"paths":{{"#);
-            [head.as_bytes(), &paths, br#"},"definitions":{"#, &definitions, b"}}"].concat()
+            [
+                head.as_bytes(),
+                &paths,
+                br#"},"definitions":{"#,
+                &definitions,
+                b"}}",
+            ]
+            .concat()
         }
     }
 }
 
 fn take(value: &mut Value, name: &str) -> Value {
-    value.as_object_mut().and_then(|map| map.remove(name)).unwrap_or_default()
+    value
+        .as_object_mut()
+        .and_then(|map| map.remove(name))
+        .unwrap_or_default()
 }
 
 /// The media types of a body, and its schema.
 fn lower_content(body: &mut Value) -> (Value, Value) {
-    let Value::Object(content) = take(body, "content") else { return Default::default() };
-    let mut schema = content.values().next().map(|media| media["schema"].clone()).unwrap_or_default();
+    let Value::Object(content) = take(body, "content") else {
+        return Default::default();
+    };
+    let mut schema = content
+        .values()
+        .next()
+        .map(|media| media["schema"].clone())
+        .unwrap_or_default();
     lower_schema(&mut schema);
     (content.keys().cloned().collect(), schema)
 }
 
 fn lower_parameters(parent: &mut Value) {
-    for parameter in parent.get_mut("parameters").and_then(Value::as_array_mut).into_iter().flatten() {
+    for parameter in parent
+        .get_mut("parameters")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+    {
         parameter["type"] = take(parameter, "schema")["type"].take();
     }
 }
 
 fn lower_path(item: &mut Value) {
     lower_parameters(item);
-    for (_, operation) in item.as_object_mut().into_iter().flatten().filter(|(_, value)| value.is_object()) {
+    for (_, operation) in item
+        .as_object_mut()
+        .into_iter()
+        .flatten()
+        .filter(|(_, value)| value.is_object())
+    {
         lower_parameters(operation);
-        (operation["produces"], operation["responses"]["200"]["schema"]) =
-            lower_content(&mut operation["responses"]["200"]);
+        (
+            operation["produces"],
+            operation["responses"]["200"]["schema"],
+        ) = lower_content(&mut operation["responses"]["200"]);
         let mut body = take(operation, "requestBody");
         if body.is_object() {
             (operation["consumes"], body["schema"]) = lower_content(&mut body);
             (body["name"], body["in"]) = ("body".into(), "body".into());
-            let others = operation["parameters"].as_array().into_iter().flatten().cloned();
+            let others = operation["parameters"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .cloned();
             operation["parameters"] = others.chain([body]).collect();
         }
     }
@@ -93,28 +133,46 @@ fn lower_definition(schema: &mut Value) {
         && let Some(keywords) = schema.as_object_mut()
     {
         keywords.retain(|name, _| {
-            matches!(name.as_str(), "x-kubernetes-group-version-kind" | "x-kubernetes-selectable-fields")
+            matches!(
+                name.as_str(),
+                "x-kubernetes-group-version-kind" | "x-kubernetes-selectable-fields"
+            )
         });
     }
     // Quantity and IntOrString are strings in version 2.
-    let kind =
-        schema.get("type").cloned().unwrap_or(if schema["oneOf"].is_array() { "string" } else { "object" }.into());
+    let kind = schema.get("type").cloned().unwrap_or(
+        if schema["oneOf"].is_array() {
+            "string"
+        } else {
+            "object"
+        }
+        .into(),
+    );
     lower_schema(schema);
     schema["type"] = kind;
 }
 
-/// A client that validates by version 2 must accept every valid object, so a schema only gets weaker here.
+/// A client that validates by version 2 must accept every valid object, so a schema only gets
+/// weaker here.
 fn lower_schema(schema: &mut Value) {
-    if let Some(target) = schema["$ref"].as_str().or(schema["allOf"][0]["$ref"].as_str()) {
-        schema["$ref"] = target.replace("/components/schemas/", "/definitions/").into();
+    if let Some(target) = schema["$ref"]
+        .as_str()
+        .or(schema["allOf"][0]["$ref"].as_str())
+    {
+        schema["$ref"] = target
+            .replace("/components/schemas/", "/definitions/")
+            .into();
     }
     if let Value::Array(mut required) = take(schema, "required") {
-        required.retain(|name| schema["properties"][name.as_str().unwrap_or_default()]["nullable"] != true);
+        required.retain(|name| {
+            schema["properties"][name.as_str().unwrap_or_default()]["nullable"] != true
+        });
         if !required.is_empty() && schema["additionalProperties"]["nullable"] != true {
             schema["required"] = required.into();
         }
     }
-    let is_open = schema["nullable"] == true || schema["x-kubernetes-preserve-unknown-fields"] == true;
+    let is_open =
+        schema["nullable"] == true || schema["x-kubernetes-preserve-unknown-fields"] == true;
     if let Some(keywords) = schema.as_object_mut() {
         keywords.retain(|keyword, _| match keyword.as_str() {
             "allOf" | "anyOf" | "oneOf" | "not" | "nullable" | "default" => false,

@@ -1,10 +1,12 @@
-//! How Go's `fmt` prints a decoded JSON value with `%v`: some messages of Kubernetes quote values that way.
+//! How Go's `fmt` prints a decoded JSON value with `%v`: some messages of Kubernetes quote values
+//! that way.
 
 use std::fmt::Write;
 
 use serde_json::Value;
 
-/// A value as `fmt.Sprintf("%v", value)` prints it: `map[a:1 b:[x y]]`, keys sorted, texts bare, null as `<nil>`.
+/// A value as `fmt.Sprintf("%v", value)` prints it: `map[a:1 b:[x y]]`, keys sorted, texts bare,
+/// null as `<nil>`.
 pub fn go_print(value: &Value) -> String {
     let mut out = String::new();
     write_value(value, &mut out);
@@ -44,7 +46,8 @@ fn write_value(value: &Value, out: &mut String) {
     }
 }
 
-/// Whole numbers stay whole; others take Go's `%v`: the shortest digits, with an exponent below 1e-4 and from 1e21 on.
+/// Whole numbers stay whole; others take Go's `%v`: the shortest digits, with an exponent below
+/// 1e-4 and from 1e21 on.
 fn write_number(number: &serde_json::Number, out: &mut String) {
     let float = match number.as_f64() {
         Some(float) if number.is_f64() => float,
@@ -97,10 +100,16 @@ mod tests {
     fn values_print_as_go_prints_them() {
         let cases = [
             (json!({"image": "x"}), "map[image:x]"),
-            (json!({"spec": {"foo": 1, "a": [true, null, "b c"]}}), "map[spec:map[a:[true <nil> b c] foo:1]]"),
+            (
+                json!({"spec": {"foo": 1, "a": [true, null, "b c"]}}),
+                "map[spec:map[a:[true <nil> b c] foo:1]]",
+            ),
             (json!({}), "map[]"),
             (json!([]), "[]"),
-            (json!([1.5, 2.0, 1e30, 0.00001, -7]), "[1.5 2 1e+30 1e-05 -7]"),
+            (
+                json!([1.5, 2.0, 1e30, 0.00001, -7]),
+                "[1.5 2 1e+30 1e-05 -7]",
+            ),
         ];
         for (value, text) in cases {
             assert_eq!(go_print(&value), text);

@@ -1,4 +1,5 @@
-//! JSON patch (RFC 6902), with the bounds that a server needs: a few operations can double a value at each step, or wrap it.
+//! JSON patch (RFC 6902), with the bounds that a server needs: a few operations can double a value
+//! at each step, or wrap it.
 
 use json_patch::{AddOperation, PatchOperation, patch_unsafe};
 use serde::Deserialize;
@@ -7,63 +8,93 @@ use serde_json::Value;
 use super::{PatchError, unexpected};
 use crate::object::{DEPTH_MAX, is_deeper_than};
 
-/// How many operations one patch may have: Kubernetes' own bound, against patches that cost far more than their size.
+/// How many operations one patch may have: Kubernetes' own bound, against patches that cost far
+/// more than their size.
 pub const OPERATIONS_MAX: usize = 10_000;
-/// How many bytes of JSON the `copy` operations of one patch may make, roughly: Kubernetes' own bound. Moves to a deeper place count, too,
-/// because each of them is measured.
+/// How many bytes of JSON the `copy` operations of one patch may make, roughly: Kubernetes' own
+/// bound. Moves to a deeper place count, too, because each of them is measured.
 pub const COPIED_BYTES_MAX: usize = 3 << 20;
-/// How many elements of lists the operations of one patch may shift, all together: each insertion moves the later elements.
+/// How many elements of lists the operations of one patch may shift, all together: each insertion
+/// moves the later elements.
 const SHIFTED_MAX: usize = 64 << 20;
 
-/// The value that a JSON patch makes of another one; nothing is changed when one of its operations fails.
+/// The value that a JSON patch makes of another one; nothing is changed when one of its operations
+/// fails.
 ///
 /// The result nests at most [`DEPTH_MAX`] levels, or as many as `value` already does.
 ///
 /// # Errors
 ///
-/// [`PatchError::Malformed`] where the patch is no list of operations, [`PatchError::TooManyOperations`], and
-/// [`PatchError::Rejected`] where an operation fails or goes beyond a bound.
+/// [`PatchError::Malformed`] where the patch is no list of operations,
+/// [`PatchError::TooManyOperations`], and [`PatchError::Rejected`] where an operation fails or goes
+/// beyond a bound.
 pub fn json_patch(value: &Value, patch: &Value) -> Result<Value, PatchError> {
     json_patch_traced(value, patch).map_err(|(error, _)| error)
 }
 
 /// Like [`json_patch()`]. An error comes with the operation that failed, if a well-formed one did.
-pub fn json_patch_traced<'p>(value: &Value, patch: &'p Value) -> Result<Value, (PatchError, Option<&'p Value>)> {
+pub fn json_patch_traced<'p>(
+    value: &Value,
+    patch: &'p Value,
+) -> Result<Value, (PatchError, Option<&'p Value>)> {
     let operations = match patch {
         Value::Array(operations) => operations.as_slice(),
         Value::Null => &[],
         other => return Err((unexpected(other, "[]handlers.jsonPatchOp"), None)),
     };
     if operations.len() > OPERATIONS_MAX {
-        return Err((PatchError::TooManyOperations { operations: operations.len() }, None));
+        return Err((
+            PatchError::TooManyOperations {
+                operations: operations.len(),
+            },
+            None,
+        ));
     }
     if let Some(other) = operations.iter().find(|operation| !operation.is_object()) {
         return Err((unexpected(other, "handlers.jsonPatchOp"), None));
     }
     let mut patched = value.clone();
-    let mut budget = Budget { copied: COPIED_BYTES_MAX, shifted: SHIFTED_MAX };
+    let mut budget = Budget {
+        copied: COPIED_BYTES_MAX,
+        shifted: SHIFTED_MAX,
+    };
     for given in operations {
-        let operation = PatchOperation::deserialize(given).map_err(|_| (PatchError::Rejected, None))?;
+        let operation =
+            PatchOperation::deserialize(given).map_err(|_| (PatchError::Rejected, None))?;
         if let Some(operation) = as_kubernetes(&patched, operation) {
-            budget.take(&patched, &operation).ok_or((PatchError::Rejected, Some(given)))?;
-            patch_unsafe(&mut patched, &[operation]).map_err(|_| (PatchError::Rejected, Some(given)))?;
+            budget
+                .take(&patched, &operation)
+                .ok_or((PatchError::Rejected, Some(given)))?;
+            patch_unsafe(&mut patched, &[operation])
+                .map_err(|_| (PatchError::Rejected, Some(given)))?;
         }
     }
     Ok(patched)
 }
 
-/// The operation as the library that Kubernetes uses takes it: a member that is absent counts as null. So a test for null passes there,
-/// `replace` sets the member, and `copy` copies a null. `None` where nothing is left to do.
+/// The operation as the library that Kubernetes uses takes it: a member that is absent counts as
+/// null. So a test for null passes there, `replace` sets the member, and `copy` copies a null.
+/// `None` where nothing is left to do.
 fn as_kubernetes(value: &Value, operation: PatchOperation) -> Option<PatchOperation> {
     let is_member = |path: &str| value.pointer(parent(path)).is_some_and(Value::is_object);
     let is_absent = |path: &str| value.pointer(path).is_none();
     match operation {
         PatchOperation::Test(test) if test.value.is_null() && is_absent(test.path.as_str()) => None,
-        PatchOperation::Replace(replace) if !replace.path.is_root() && is_member(replace.path.as_str()) => {
-            Some(PatchOperation::Add(AddOperation { path: replace.path, value: replace.value }))
+        PatchOperation::Replace(replace)
+            if !replace.path.is_root() && is_member(replace.path.as_str()) =>
+        {
+            Some(PatchOperation::Add(AddOperation {
+                path: replace.path,
+                value: replace.value,
+            }))
         }
-        PatchOperation::Copy(copy) if is_absent(copy.from.as_str()) && is_member(copy.from.as_str()) => {
-            Some(PatchOperation::Add(AddOperation { path: copy.path, value: Value::Null }))
+        PatchOperation::Copy(copy)
+            if is_absent(copy.from.as_str()) && is_member(copy.from.as_str()) =>
+        {
+            Some(PatchOperation::Add(AddOperation {
+                path: copy.path,
+                value: Value::Null,
+            }))
         }
         other => Some(other),
     }
@@ -95,7 +126,11 @@ impl Budget {
                 self.shift(value, from)?;
                 self.shift(value, to)?;
                 // At the same depth as before or above it, the value fits as it did.
-                if levels(to) <= levels(from) { Some(()) } else { self.place(value.pointer(from)?, to) }
+                if levels(to) <= levels(from) {
+                    Some(())
+                } else {
+                    self.place(value.pointer(from)?, to)
+                }
             }
             PatchOperation::Test(_) => Some(()),
         }
@@ -110,9 +145,17 @@ impl Budget {
 
     /// Charges for the elements of a list behind the one that a path names.
     fn shift(&mut self, value: &Value, path: &str) -> Option<()> {
-        let Some(Value::Array(items)) = value.pointer(parent(path)) else { return Some(()) };
-        let index = path.rsplit('/').next().and_then(|index| index.parse().ok()).unwrap_or(items.len());
-        self.shifted = self.shifted.checked_sub(items.len().saturating_sub(index))?;
+        let Some(Value::Array(items)) = value.pointer(parent(path)) else {
+            return Some(());
+        };
+        let index = path
+            .rsplit('/')
+            .next()
+            .and_then(|index| index.parse().ok())
+            .unwrap_or(items.len());
+        self.shifted = self
+            .shifted
+            .checked_sub(items.len().saturating_sub(index))?;
         Some(())
     }
 }

@@ -4,7 +4,8 @@ use serde_json::Value;
 
 use super::{PatchError, unexpected};
 
-/// The value that a merge patch makes of another one: null deletes, objects merge, everything else replaces.
+/// The value that a merge patch makes of another one: null deletes, objects merge, everything else
+/// replaces.
 pub fn merge_patch(value: &Value, patch: &Value) -> Result<Value, PatchError> {
     if !patch.is_object() {
         return Err(unexpected(patch, "map[string]interface {}"));
@@ -19,7 +20,9 @@ pub fn merge_patch(value: &Value, patch: &Value) -> Result<Value, PatchError> {
 fn drop_listed_nulls(patched: &mut Value, patch: &Value) {
     match (patched, patch) {
         (Value::Array(list), Value::Array(patch)) => {
-            list.iter_mut().zip(patch).for_each(|(item, patch)| drop_listed_nulls(item, patch));
+            list.iter_mut()
+                .zip(patch)
+                .for_each(|(item, patch)| drop_listed_nulls(item, patch));
         }
         (Value::Object(map), Value::Object(patch)) => {
             for (name, patch) in patch {

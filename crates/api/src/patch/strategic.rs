@@ -1,8 +1,8 @@
 //! Strategic merge patch: a merge patch that knows which lists merge, and by which key.
 //!
-//! The rules are those of Kubernetes' `strategicpatch`: they are not written down elsewhere, and `kubectl apply` computes its
-//! patches against them. Directives are the keys `$patch`, `$retainKeys`, `$setElementOrder/<field>` and
-//! `$deleteFromPrimitiveList/<field>`.
+//! The rules are those of Kubernetes' `strategicpatch`: they are not written down elsewhere, and
+//! `kubectl apply` computes its patches against them. Directives are the keys `$patch`,
+//! `$retainKeys`, `$setElementOrder/<field>` and `$deleteFromPrimitiveList/<field>`.
 
 mod order;
 
@@ -16,7 +16,8 @@ use super::json::spend;
 use super::{PatchError, go_print, unexpected};
 use crate::schema::{Field, PatchStrategy, Schema, Shape, TypeId};
 
-/// The work of one patch: pairs of items that it may compare, plus bytes that it copies. Merging two lists is quadratic.
+/// The work of one patch: pairs of items that it may compare, plus bytes that it copies. Merging
+/// two lists is quadratic.
 const WORK_MAX: usize = 32 << 20;
 
 const PATCH: &str = "$patch";
@@ -25,11 +26,23 @@ const SET_ELEMENT_ORDER: &str = "$setElementOrder";
 const DELETE_FROM_PRIMITIVE_LIST: &str = "$deleteFromPrimitiveList";
 
 /// The value that a strategic merge patch makes of another one of a type.
-pub fn strategic_merge(schema: &Schema, type_id: TypeId, original: &Value, patch: &Value) -> Result<Value, PatchError> {
-    let Value::Object(patch) = patch else { return Err(unexpected(patch, "map[string]interface {}")) };
+pub fn strategic_merge(
+    schema: &Schema,
+    type_id: TypeId,
+    original: &Value,
+    patch: &Value,
+) -> Result<Value, PatchError> {
+    let Value::Object(patch) = patch else {
+        return Err(unexpected(patch, "map[string]interface {}"));
+    };
     let original = original.as_object().cloned().unwrap_or_default();
-    let merger = Merger { schema, work: Cell::new(WORK_MAX) };
-    merger.merge_map(original, patch, &Shape::Object(type_id)).map(Value::Object)
+    let merger = Merger {
+        schema,
+        work: Cell::new(WORK_MAX),
+    };
+    merger
+        .merge_map(original, patch, &Shape::Object(type_id))
+        .map(Value::Object)
 }
 
 /// How one field merges.
@@ -50,19 +63,42 @@ impl<'a> Merger<'a> {
     /// Pays for copying lists, and for comparing their items and `others` more with each other.
     fn charge(&self, lists: &[&[Value]], others: usize) -> Result<(), PatchError> {
         let count = others + lists.iter().map(|list| list.len()).sum::<usize>();
-        let mut left = self.work.get().checked_sub(count.saturating_mul(count)).ok_or(PatchError::TooMuchWork)?;
-        lists.iter().copied().flatten().try_for_each(|item| spend(item, &mut left)).ok_or(PatchError::TooMuchWork)?;
+        let mut left = self
+            .work
+            .get()
+            .checked_sub(count.saturating_mul(count))
+            .ok_or(PatchError::TooMuchWork)?;
+        lists
+            .iter()
+            .copied()
+            .flatten()
+            .try_for_each(|item| spend(item, &mut left))
+            .ok_or(PatchError::TooMuchWork)?;
         self.work.set(left);
         Ok(())
     }
 
     fn lookup(&self, shape: &'a Shape, name: &str) -> Lookup<'a> {
-        let plain = |shape| Lookup { shape, strategy: PatchStrategy::default(), key: "" };
+        let plain = |shape| Lookup {
+            shape,
+            strategy: PatchStrategy::default(),
+            key: "",
+        };
         match shape {
-            Shape::Object(id) => self.schema.get(*id).fields.get(name).map_or(plain(&Shape::Any), |field: &Field| {
-                let key = field.merge_key.as_deref().unwrap_or_default();
-                Lookup { shape: &field.shape, strategy: field.patch_strategy, key }
-            }),
+            Shape::Object(id) => {
+                self.schema
+                    .get(*id)
+                    .fields
+                    .get(name)
+                    .map_or(plain(&Shape::Any), |field: &Field| {
+                        let key = field.merge_key.as_deref().unwrap_or_default();
+                        Lookup {
+                            shape: &field.shape,
+                            strategy: field.patch_strategy,
+                            key,
+                        }
+                    })
+            }
             Shape::Map(values) => plain(values),
             _ => plain(&Shape::Any),
         }
@@ -128,7 +164,11 @@ impl<'a> Merger<'a> {
             }
             (Some(Value::Array(old)), Value::Array(new)) => {
                 let field = self.lookup(shape, key);
-                let list = if field.strategy.merge { self.merge_list(old, new, &field, key)? } else { new.clone() };
+                let list = if field.strategy.merge {
+                    self.merge_list(old, new, &field, key)?
+                } else {
+                    new.clone()
+                };
                 Some(Value::Array(list))
             }
             (_, new) => cleaned(new.clone()),
@@ -148,7 +188,9 @@ impl<'a> Merger<'a> {
         name: &str,
     ) -> Result<Vec<Value>, PatchError> {
         self.charge(&[&original, patch], 0)?;
-        let Some(maps) = order::hold_maps(&original, patch)? else { return Ok(original) };
+        let Some(maps) = order::hold_maps(&original, patch)? else {
+            return Ok(original);
+        };
         if !maps {
             let mut merged: Vec<Value> = Vec::with_capacity(original.len() + patch.len());
             for value in original.iter().chain(patch) {
@@ -159,14 +201,22 @@ impl<'a> Merger<'a> {
             return order::arrange(merged, patch, &original, "");
         }
         if field.key.is_empty() {
-            return Err(PatchError::NoKeyDeclared { field: name.to_owned() });
+            return Err(PatchError::NoKeyDeclared {
+                field: name.to_owned(),
+            });
         }
         let (original, patch) = special_items(original, patch, field.key)?;
-        let item = if let Shape::List(item) = field.shape { item } else { &Shape::Any };
+        let item = if let Shape::List(item) = field.shape {
+            item
+        } else {
+            &Shape::Any
+        };
         let mut merged = original.clone();
         for item_patch in patch.iter() {
             let wanted = key_of(item_patch, field.key)?;
-            let found = merged.iter().position(|old| old.get(field.key) == Some(wanted));
+            let found = merged
+                .iter()
+                .position(|old| old.get(field.key) == Some(wanted));
             match found {
                 Some(index) => {
                     let old = std::mem::take(&mut merged[index]);
@@ -181,7 +231,8 @@ impl<'a> Merger<'a> {
         order::arrange(merged, &patch, &original, field.key)
     }
 
-    /// Carries out every `$setElementOrder/<field>`, together with the list of that field. Returns the keys of the patch that it used.
+    /// Carries out every `$setElementOrder/<field>`, together with the list of that field. Returns
+    /// the keys of the patch that it used.
     fn set_element_orders<'p>(
         &self,
         original: &mut Map<String, Value>,
@@ -189,13 +240,32 @@ impl<'a> Merger<'a> {
         shape: &'a Shape,
     ) -> Result<BTreeSet<&'p str>, PatchError> {
         let mut done = BTreeSet::new();
-        for (directive, list) in patch.iter().filter(|(key, _)| key.starts_with(SET_ELEMENT_ORDER)) {
-            let wanted = list_of(done.insert(directive.as_str()).then(|| list.clone()))?.unwrap_or_default();
-            let name = directive.split_once('/').map(|(_, name)| name).ok_or(PatchError::SetElementOrder)?;
+        for (directive, list) in patch
+            .iter()
+            .filter(|(key, _)| key.starts_with(SET_ELEMENT_ORDER))
+        {
+            let wanted =
+                list_of(done.insert(directive.as_str()).then(|| list.clone()))?.unwrap_or_default();
+            let name = directive
+                .split_once('/')
+                .map(|(_, name)| name)
+                .ok_or(PatchError::SetElementOrder)?;
             let field = self.lookup(shape, name);
             let old = list_of(original.get(name).cloned())?;
-            let new = list_of(patch.get(name).filter(|_| name != RETAIN_KEYS && !done.contains(name)).cloned())?;
-            self.charge(&[&wanted, old.as_deref().unwrap_or_default(), new.as_deref().unwrap_or_default()], 0)?;
+            let new = list_of(
+                patch
+                    .get(name)
+                    .filter(|_| name != RETAIN_KEYS && !done.contains(name))
+                    .cloned(),
+            )?;
+            self.charge(
+                &[
+                    &wanted,
+                    old.as_deref().unwrap_or_default(),
+                    new.as_deref().unwrap_or_default(),
+                ],
+                0,
+            )?;
             if let Some(new) = &new {
                 order::check(new, &wanted, field.key)?;
             }
@@ -204,17 +274,23 @@ impl<'a> Merger<'a> {
                 (None, None) => continue,
                 (Some(old), None) => old,
                 (None, Some(new)) => new.into_iter().filter_map(cleaned).collect(),
-                (Some(old), Some(new)) if field.strategy.merge => self.merge_list(old, &new, &field, name)?,
+                (Some(old), Some(new)) if field.strategy.merge => {
+                    self.merge_list(old, &new, &field, name)?
+                }
                 (Some(_), Some(new)) => new,
             };
             done.insert(name);
-            original.insert(name.to_owned(), Value::Array(order::arrange(merged, &wanted, &before, field.key)?));
+            original.insert(
+                name.to_owned(),
+                Value::Array(order::arrange(merged, &wanted, &before, field.key)?),
+            );
         }
         Ok(done)
     }
 }
 
-/// Takes the items with a `$patch` directive out of a list's patch: `delete` drops the matching items, `replace` drops everything.
+/// Takes the items with a `$patch` directive out of a list's patch: `delete` drops the matching
+/// items, `replace` drops everything.
 fn special_items<'p>(
     mut original: Vec<Value>,
     patch: &'p [Value],
@@ -238,25 +314,40 @@ fn special_items<'p>(
             Some("replace") => replace = true,
             Some("merge") => return Err(PatchError::MergeDirective),
             _ => {
-                return Err(PatchError::UnknownDirective { directive: go_print(directive), item: go_print(item) });
+                return Err(PatchError::UnknownDirective {
+                    directive: go_print(directive),
+                    item: go_print(item),
+                });
             }
         }
     }
-    Ok(if replace { (plain, Cow::Owned(Vec::new())) } else { (original, Cow::Owned(plain)) })
+    Ok(if replace {
+        (plain, Cow::Owned(Vec::new()))
+    } else {
+        (original, Cow::Owned(plain))
+    })
 }
 
 fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> PatchError {
     let item = go_print(&Value::Object(patch.clone()));
-    PatchError::UnknownDirective { directive: go_print(directive), item }
+    PatchError::UnknownDirective {
+        directive: go_print(directive),
+        item,
+    }
 }
 
 /// The value of an item's merge key.
 fn key_of<'v>(item: &'v Value, key: &str) -> Result<&'v Value, PatchError> {
-    item.get(key).ok_or_else(|| PatchError::no_merge_key(item, key))
+    item.get(key)
+        .ok_or_else(|| PatchError::no_merge_key(item, key))
 }
 
-/// `$retainKeys`: deletes the keys that it does not name; a patch that sets something else contradicts itself.
-fn retain_keys(original: &mut Map<String, Value>, patch: &Map<String, Value>) -> Result<(), PatchError> {
+/// `$retainKeys`: deletes the keys that it does not name; a patch that sets something else
+/// contradicts itself.
+fn retain_keys(
+    original: &mut Map<String, Value>,
+    patch: &Map<String, Value>,
+) -> Result<(), PatchError> {
     let retained = match patch.get(RETAIN_KEYS) {
         None => return Ok(()),
         Some(Value::Array(retained)) => retained,
@@ -264,8 +355,9 @@ fn retain_keys(original: &mut Map<String, Value>, patch: &Map<String, Value>) ->
     };
     let retains = |key: &str| retained.iter().any(|name| name.as_str() == Some(key));
     for (key, value) in patch {
-        let directive =
-            key == RETAIN_KEYS || key.starts_with(DELETE_FROM_PRIMITIVE_LIST) || key.starts_with(SET_ELEMENT_ORDER);
+        let directive = key == RETAIN_KEYS
+            || key.starts_with(DELETE_FROM_PRIMITIVE_LIST)
+            || key.starts_with(SET_ELEMENT_ORDER);
         if !value.is_null() && !directive && !retains(key) {
             return Err(PatchError::RetainKeys);
         }
@@ -275,9 +367,15 @@ fn retain_keys(original: &mut Map<String, Value>, patch: &Map<String, Value>) ->
 }
 
 /// `$deleteFromPrimitiveList/<field>`: takes scalars out of a list.
-fn delete_from_list(original: &mut Map<String, Value>, directive: &str, gone: &Value) -> Result<(), PatchError> {
+fn delete_from_list(
+    original: &mut Map<String, Value>,
+    directive: &str,
+    gone: &Value,
+) -> Result<(), PatchError> {
     let (_, name) = directive.split_once('/').ok_or(PatchError::PrimitiveList)?;
-    let Value::Array(gone) = gone else { return Err(PatchError::PrimitiveList) };
+    let Value::Array(gone) = gone else {
+        return Err(PatchError::PrimitiveList);
+    };
     if let Some(Value::Array(list)) = original.get_mut(name) {
         list.retain(|value| !gone.contains(value));
     }
@@ -288,11 +386,15 @@ fn list_of(value: Option<Value>) -> Result<Option<Vec<Value>>, PatchError> {
     match value {
         None => Ok(None),
         Some(Value::Array(list)) => Ok(Some(list)),
-        Some(other) => Err(PatchError::WrongType { expected: "[]interface {}", actual: order::go_type(&other) }),
+        Some(other) => Err(PatchError::WrongType {
+            expected: "[]interface {}",
+            actual: order::go_type(&other),
+        }),
     }
 }
 
-/// A value of the patch that meets nothing to merge with: without nulls, and without any part that carries a directive.
+/// A value of the patch that meets nothing to merge with: without nulls, and without any part that
+/// carries a directive.
 fn cleaned(mut value: Value) -> Option<Value> {
     clean(&mut value).then_some(value)
 }
@@ -310,6 +412,7 @@ fn clean(value: &mut Value) -> bool {
 
 fn clean_map(map: &mut Map<String, Value>) {
     let directives = [RETAIN_KEYS, SET_ELEMENT_ORDER, DELETE_FROM_PRIMITIVE_LIST];
-    let is_directive = |key: &str| key.starts_with('$') && directives.iter().any(|prefix| key.starts_with(prefix));
+    let is_directive =
+        |key: &str| key.starts_with('$') && directives.iter().any(|prefix| key.starts_with(prefix));
     map.retain(|key, value| !value.is_null() && !is_directive(key) && clean(value));
 }

@@ -1,6 +1,7 @@
 //! HorizontalPodAutoscalers as `autoscaling/v1` shows them. The store has `autoscaling/v2`.
 //!
-//! Version 1 has fields for CPU utilization only. Kubernetes' annotations carry the rest, so an old client's update loses nothing.
+//! Version 1 has fields for CPU utilization only. Kubernetes' annotations carry the rest, so an old
+//! client's update loses nothing.
 
 use serde_json::{Map, Value, json};
 
@@ -18,7 +19,10 @@ const CARRIED: [(&str, &str, &str); 4] = [
     ("status", "conditions", "conditions"),
 ];
 /// The two lists of metrics: parent, field, and the word for their values.
-const METRICS: [(&str, &str, &str); 2] = [("spec", "metrics", "target"), ("status", "currentMetrics", "current")];
+const METRICS: [(&str, &str, &str); 2] = [
+    ("spec", "metrics", "target"),
+    ("status", "currentMetrics", "current"),
+];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum To {
@@ -31,15 +35,22 @@ pub(super) fn to_v1(object: &mut Value) {
         return;
     }
     for (parent, field, side) in METRICS {
-        let Some(metrics) = object.get_mut(parent).and_then(|parent| parent.get_mut(field)?.as_array_mut()) else {
+        let Some(metrics) = object
+            .get_mut(parent)
+            .and_then(|parent| parent.get_mut(field)?.as_array_mut())
+        else {
             continue;
         };
         let is_cpu = |metric: &Value| {
-            metric["resource"]["name"] == "cpu" && metric["resource"][side]["averageUtilization"].is_number()
+            metric["resource"]["name"] == "cpu"
+                && metric["resource"][side]["averageUtilization"].is_number()
         };
-        let Some(index) = metrics.iter().position(is_cpu) else { continue };
+        let Some(index) = metrics.iter().position(is_cpu) else {
+            continue;
+        };
         let percent = metrics[index]["resource"][side]["averageUtilization"].clone();
-        // The status keeps the metric in its annotation as well, because the metric also has an average value.
+        // The status keeps the metric in its annotation as well, because the metric also has an
+        // average value.
         if parent == "spec" {
             metrics.remove(index);
         }
@@ -63,7 +74,9 @@ pub(super) fn to_v2(object: &mut Value) {
         return;
     }
     for (parent, field, name) in CARRIED {
-        if let Some(value) = take_annotation(object, name).and_then(|text| read(parent, field, text.as_str()?)) {
+        if let Some(value) =
+            take_annotation(object, name).and_then(|text| read(parent, field, text.as_str()?))
+        {
             object[parent][field] = value;
         }
     }
@@ -71,8 +84,7 @@ pub(super) fn to_v2(object: &mut Value) {
         let percent = take(object, parent, &format!("{side}CPUUtilizationPercentage"));
         let mut metrics = list(&object[parent][field]).to_vec();
         if !percent.is_null() && (parent == "spec" || metrics.is_empty()) {
-            let cpu =
-                json!({"type": "Resource", "resource": {"name": "cpu", format!("{side}AverageUtilization"): percent}});
+            let cpu = json!({"type": "Resource", "resource": {"name": "cpu", format!("{side}AverageUtilization"): percent}});
             metrics.push(convert_metric(&cpu, side, To::V2));
             object[parent][field] = metrics.into();
         }
@@ -82,22 +94,35 @@ pub(super) fn to_v2(object: &mut Value) {
     }
 }
 
-/// An annotation is free text, so it passes the schema like a request. Kubernetes drops one that does not decode.
+/// An annotation is free text, so it passes the schema like a request. Kubernetes drops one that
+/// does not decode.
 fn read(parent: &str, field: &str, text: &str) -> Option<Value> {
     let value = convert(field, serde_json::from_str(text).ok()?, To::V2);
     let registry = Registry::builtin();
-    let type_id = registry.by_group_resource(&HORIZONTAL_POD_AUTOSCALERS)?.type_id;
-    let mut decoded =
-        decode_value(registry.schema(), type_id, &json!({parent: {field: value}}), Strictness::Ignore).ok()?;
+    let type_id = registry
+        .by_group_resource(&HORIZONTAL_POD_AUTOSCALERS)?
+        .type_id;
+    let mut decoded = decode_value(
+        registry.schema(),
+        type_id,
+        &json!({parent: {field: value}}),
+        Strictness::Ignore,
+    )
+    .ok()?;
     Some(take(&mut decoded.value, parent, field)).filter(|value| !value.is_null())
 }
 
 fn take(object: &mut Value, parent: &str, field: &str) -> Value {
-    object.get_mut(parent).and_then(|parent| parent.as_object_mut()?.remove(field)).unwrap_or_default()
+    object
+        .get_mut(parent)
+        .and_then(|parent| parent.as_object_mut()?.remove(field))
+        .unwrap_or_default()
 }
 
 fn take_annotation(object: &mut Value, name: &str) -> Option<Value> {
-    let annotations = object.pointer_mut("/metadata/annotations")?.as_object_mut()?;
+    let annotations = object
+        .pointer_mut("/metadata/annotations")?
+        .as_object_mut()?;
     let taken = annotations.remove(&format!("{PREFIX}{name}"))?;
     if annotations.is_empty() {
         take(object, "metadata", "annotations");
@@ -107,7 +132,10 @@ fn take_annotation(object: &mut Value, name: &str) -> Option<Value> {
 
 fn convert(field: &str, value: Value, to: To) -> Value {
     match METRICS.iter().find(|(_, list, _)| *list == field) {
-        Some((.., side)) => list(&value).iter().map(|metric| convert_metric(metric, side, to)).collect(),
+        Some((.., side)) => list(&value)
+            .iter()
+            .map(|metric| convert_metric(metric, side, to))
+            .collect(),
         None if field == "behavior" => recased(value, to),
         None => value,
     }
@@ -132,30 +160,59 @@ fn recased(value: Value, to: To) -> Value {
 
 fn convert_metric(metric: &Value, side: &str, to: To) -> Value {
     let mut converted = json!({"type": metric["type"]});
-    for source in ["resource", "containerResource", "pods", "object", "external"] {
-        let Some(from) = metric.get(source).filter(|from| from.is_object()) else { continue };
-        let average = if source == "object" { "averageValue".to_owned() } else { format!("{side}AverageValue") };
+    for source in [
+        "resource",
+        "containerResource",
+        "pods",
+        "object",
+        "external",
+    ] {
+        let Some(from) = metric.get(source).filter(|from| from.is_object()) else {
+            continue;
+        };
+        let average = if source == "object" {
+            "averageValue".to_owned()
+        } else {
+            format!("{side}AverageValue")
+        };
         let names: [(&[&str], &str); 8] = [
             (&["name"], "name"),
             (&["container"], "container"),
             (&["describedObject"], "target"),
             (&["metric", "name"], "metricName"),
-            (&["metric", "selector"], if source == "external" { "metricSelector" } else { "selector" }),
+            (
+                &["metric", "selector"],
+                if source == "external" {
+                    "metricSelector"
+                } else {
+                    "selector"
+                },
+            ),
             (&[side, "value"], &format!("{side}Value")),
             (&[side, "averageValue"], &average),
-            (&[side, "averageUtilization"], &format!("{side}AverageUtilization")),
+            (
+                &[side, "averageUtilization"],
+                &format!("{side}AverageUtilization"),
+            ),
         ];
         let into = &mut converted[source];
         for (v2, v1) in names {
             let v1: &[&str] = &[v1];
             let (read, write) = if to == To::V1 { (v2, v1) } else { (v1, v2) };
             if let Some(value) = read.iter().try_fold(from, |value, name| value.get(name)) {
-                *write.iter().fold(&mut *into, |value, name| &mut value[name]) = value.clone();
+                *write
+                    .iter()
+                    .fold(&mut *into, |value, name| &mut value[name]) = value.clone();
             }
         }
         if to == To::V2 && side == "target" {
-            let types = [("averageUtilization", "Utilization"), ("averageValue", "AverageValue")];
-            let stated = types.into_iter().find(|(field, _)| !into[side][field].is_null());
+            let types = [
+                ("averageUtilization", "Utilization"),
+                ("averageValue", "AverageValue"),
+            ];
+            let stated = types
+                .into_iter()
+                .find(|(field, _)| !into[side][field].is_null());
             into[side]["type"] = stated.map_or("Value", |(_, name)| name).into();
         }
     }

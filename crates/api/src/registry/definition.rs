@@ -1,6 +1,7 @@
 //! A CustomResourceDefinition as the registry holds it: names, versions and conditions.
 //!
-//! The schemas stay in the stored bytes until a request needs them, so an unused definition costs little more than its JSON.
+//! The schemas stay in the stored bytes until a request needs them, so an unused definition costs
+//! little more than its JSON.
 
 use std::any::Any;
 use std::cmp::Reverse;
@@ -19,12 +20,32 @@ use crate::json::list;
 use crate::schema::Schema;
 use crate::{Fields, GroupResource, GroupVersion, Gvk, Object};
 
-const VERSION: Fields = Only(&[("name", All), ("served", All), ("storage", All), ("subresources", All)]);
-const HEAD: Fields = Only(&[("spec", Only(&[("names", All), ("scope", All), ("versions", VERSION)])), ("status", All)]);
+const VERSION: Fields = Only(&[
+    ("name", All),
+    ("served", All),
+    ("storage", All),
+    ("subresources", All),
+]);
+const HEAD: Fields = Only(&[
+    (
+        "spec",
+        Only(&[("names", All), ("scope", All), ("versions", VERSION)]),
+    ),
+    ("status", All),
+]);
 const CONVERSION: Fields = Only(&[("spec", Only(&[("conversion", All)]))]);
 
 /// The verbs of a custom resource, in the order in which Kubernetes announces them.
-const VERBS: [&str; 8] = ["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
+const VERBS: [&str; 8] = [
+    "delete",
+    "deletecollection",
+    "get",
+    "list",
+    "patch",
+    "create",
+    "update",
+    "watch",
+];
 
 /// One stored CustomResourceDefinition.
 #[derive(Debug)]
@@ -45,7 +66,8 @@ pub struct Definition {
 /// One version of an established definition.
 #[derive(Debug)]
 pub struct DefinedVersion {
-    /// The resource, under its accepted names. Its `type_id` is valid in the table that [`Schema::of_custom`] makes.
+    /// The resource, under its accepted names. Its `type_id` is valid in the table that
+    /// [`Schema::of_custom`] makes.
     pub resource: Resource,
     /// Whether clients can use this version.
     pub served: bool,
@@ -59,10 +81,14 @@ impl Definition {
     /// The annotation that links to the approval of an API of the Kubernetes project.
     pub const APPROVAL: &str = "api-approved.kubernetes.io";
 
-    /// Whether a group belongs to the Kubernetes project, so that its definitions need [`Self::APPROVAL`].
+    /// Whether a group belongs to the Kubernetes project, so that its definitions need
+    /// [`Self::APPROVAL`].
     pub fn needs_approval(group: &str) -> bool {
         let mut labels = group.rsplit('.');
-        matches!((labels.next(), labels.next()), (Some("io"), Some("k8s" | "kubernetes")))
+        matches!(
+            (labels.next(), labels.next()),
+            (Some("io"), Some("k8s" | "kubernetes"))
+        )
     }
 
     /// Checks the `caBundle` of the conversion webhook in a CRD's JSON.
@@ -79,7 +105,10 @@ impl Definition {
         let (group, plural) = group_and_plural(&object.key().name);
         let mut definition = Self {
             object: Arc::clone(object),
-            group_resource: GroupResource { group: group.to_owned().into(), resource: plural.to_owned().into() },
+            group_resource: GroupResource {
+                group: group.to_owned().into(),
+                resource: plural.to_owned().into(),
+            },
             names: head["spec"]["names"].clone(),
             status: head["status"].clone(),
             versions: Vec::new(),
@@ -94,23 +123,44 @@ impl Definition {
     fn read_versions(&self, spec: &Value) -> Vec<DefinedVersion> {
         let group = &self.group_resource.group;
         let kind = self.accepted_name("kind");
-        let stored = list(&spec["versions"]).iter().find(|version| version["storage"] == true);
-        let stored = stored.and_then(|version| version["name"].as_str()).unwrap_or_default();
+        let stored = list(&spec["versions"])
+            .iter()
+            .find(|version| version["storage"] == true);
+        let stored = stored
+            .and_then(|version| version["name"].as_str())
+            .unwrap_or_default();
         let hash = BASE64_STANDARD.encode(&Sha256::digest(format!("{group}/{stored}/{kind}"))[..8]);
         let accepted = |field: &str| {
-            list(&self.status["acceptedNames"][field]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
+            list(&self.status["acceptedNames"][field])
+                .iter()
+                .filter_map(Value::as_str)
+                .map(str::to_owned)
+                .collect()
         };
         let read = |version: &Value| {
             let name = version["name"].as_str().unwrap_or_default().to_owned();
-            let group_version = GroupVersion { group: group.clone(), version: name.into() };
-            let gvk = Gvk { group_version, kind: kind.to_owned().into() };
-            let subresources = [("status", gvk.clone()), ("scale", Gvk::builtin("autoscaling", "v1", "Scale"))]
-                .into_iter()
-                .filter(|(name, _)| version["subresources"][name].is_object())
-                .map(|(name, gvk)| {
-                    let verbs = ["get", "patch", "update"].map(str::to_owned).into();
-                    Subresource { name: name.to_owned(), gvk, verbs }
-                });
+            let group_version = GroupVersion {
+                group: group.clone(),
+                version: name.into(),
+            };
+            let gvk = Gvk {
+                group_version,
+                kind: kind.to_owned().into(),
+            };
+            let subresources = [
+                ("status", gvk.clone()),
+                ("scale", Gvk::builtin("autoscaling", "v1", "Scale")),
+            ]
+            .into_iter()
+            .filter(|(name, _)| version["subresources"][name].is_object())
+            .map(|(name, gvk)| {
+                let verbs = ["get", "patch", "update"].map(str::to_owned).into();
+                Subresource {
+                    name: name.to_owned(),
+                    gvk,
+                    verbs,
+                }
+            });
             let resource = Resource {
                 group_resource: self.group_resource.clone(),
                 gvk,
@@ -124,27 +174,35 @@ impl Definition {
                 type_id: Schema::CUSTOM_ROOT,
                 create_on_update: false,
             };
-            DefinedVersion { resource, served: version["served"] == true, storage: version["storage"] == true }
+            DefinedVersion {
+                resource,
+                served: version["served"] == true,
+                storage: version["storage"] == true,
+            }
         };
         list(&spec["versions"]).iter().map(read).collect()
     }
 
     /// Whether the condition of this type is `True`.
     pub fn has_condition(&self, name: &str) -> bool {
-        list(&self.status["conditions"]).iter().any(|found| found["type"] == name && found["status"] == "True")
+        list(&self.status["conditions"])
+            .iter()
+            .any(|found| found["type"] == name && found["status"] == "True")
     }
 
-    /// Whether the CRD has all the names of its `spec`, and is established or only [waits for a CA](Self::waits_for_ca_bundle).
+    /// Whether the CRD has all the names of its `spec`, and is established or only [waits for a
+    /// CA](Self::waits_for_ca_bundle).
     pub fn is_accepted(&self) -> bool {
         self.names == self.status["acceptedNames"]
             && self.has_condition("NamesAccepted")
             && (self.has_condition("Established") || self.waits_for_ca_bundle())
     }
 
-    /// Whether an invalid `caBundle` keeps the CRD from being established. Many manifests have a placeholder there, which an
-    /// injector replaces later. A CRD that is established stays so.
+    /// Whether an invalid `caBundle` keeps the CRD from being established. Many manifests have a
+    /// placeholder there, which an injector replaces later. A CRD that is established stays so.
     pub fn waits_for_ca_bundle(&self) -> bool {
-        !self.has_condition("Established") && Self::check_ca_bundle(&self.object.fields(CONVERSION)).is_err()
+        !self.has_condition("Established")
+            && Self::check_ca_bundle(&self.object.fields(CONVERSION)).is_err()
     }
 
     /// The message about a name of the current `spec` that another definition has.
@@ -155,33 +213,48 @@ impl Definition {
                 .as_str()?;
         // The condition may still be about a name that the `spec` has given up.
         let name = message.split('"').nth(1)?;
-        let mut wanted = self.names.as_object()?.values().chain(list(&self.names["shortNames"]));
+        let mut wanted = self
+            .names
+            .as_object()?
+            .values()
+            .chain(list(&self.names["shortNames"]));
         wanted.any(|wanted| wanted == name).then_some(message)
     }
 
     /// A field of `status.acceptedNames`, such as `listKind`; empty until the name is accepted.
     pub fn accepted_name(&self, field: &str) -> &str {
-        self.status["acceptedNames"][field].as_str().unwrap_or_default()
+        self.status["acceptedNames"][field]
+            .as_str()
+            .unwrap_or_default()
     }
 
     /// The resource in each version that clients can use.
     pub fn served(&self) -> impl Iterator<Item = &Resource> {
-        self.versions.iter().filter(|version| version.served).map(|version| &version.resource)
+        self.versions
+            .iter()
+            .filter(|version| version.served)
+            .map(|version| &version.resource)
     }
 
     /// The resource in its storage version, served or not.
     pub fn storage(&self) -> Option<&Resource> {
-        self.versions.iter().find(|version| version.storage).map(|version| &version.resource)
+        self.versions
+            .iter()
+            .find(|version| version.storage)
+            .map(|version| &version.resource)
     }
 
-    /// The API server's compiled form of this definition. The first call makes it, and it lives as long as the definition.
+    /// The API server's compiled form of this definition. The first call makes it, and it lives as
+    /// long as the definition.
     ///
     /// # Panics
     ///
     /// When two calls ask for different types.
     pub fn compiled<T: Any + Send + Sync>(&self, compile: impl FnOnce() -> T) -> Arc<T> {
         let compiled = Arc::clone(self.compiled.get_or_init(|| Arc::new(compile())));
-        compiled.downcast().expect("a definition has one compiled form")
+        compiled
+            .downcast()
+            .expect("a definition has one compiled form")
     }
 
     pub(super) fn place(&self) -> (&str, &str) {
@@ -195,13 +268,16 @@ pub(super) fn group_and_plural(name: &str) -> (&str, &str) {
     (group, plural)
 }
 
-/// A sort key that puts the preferred version first: `v2`, `v1`, `v2beta1`, `v1alpha1`, then other names alphabetically.
+/// A sort key that puts the preferred version first: `v2`, `v1`, `v2beta1`, `v1alpha1`, then other
+/// names alphabetically.
 ///
-/// Source: "Version priority" in Kubernetes' documentation of versions in CustomResourceDefinitions.
+/// Source: "Version priority" in Kubernetes' documentation of versions in
+/// CustomResourceDefinitions.
 pub fn version_priority(version: &str) -> impl Ord {
     let rank = || -> Option<(u8, u64, u64)> {
         let rest = version.strip_prefix('v')?;
-        let (stability, (major, minor)) = match (rest.split_once("alpha"), rest.split_once("beta")) {
+        let (stability, (major, minor)) = match (rest.split_once("alpha"), rest.split_once("beta"))
+        {
             (Some(numbers), _) => (0, numbers),
             (_, Some(numbers)) => (1, numbers),
             _ => (2, (rest, "0")),
@@ -217,7 +293,18 @@ mod tests {
 
     #[test]
     fn versions_sort_as_in_the_documentation_of_kubernetes() {
-        let wanted = ["v10", "v2", "v1", "v11beta2", "v10beta3", "v3beta1", "v12alpha1", "v11alpha2", "foo1", "foo10"];
+        let wanted = [
+            "v10",
+            "v2",
+            "v1",
+            "v11beta2",
+            "v10beta3",
+            "v3beta1",
+            "v12alpha1",
+            "v11alpha2",
+            "foo1",
+            "foo10",
+        ];
         let mut versions = wanted;
         versions.reverse();
         versions.sort_by_key(|version| version_priority(version));

@@ -1,4 +1,5 @@
-//! Events as `events.k8s.io/v1` shows them: the same objects as core/v1's, with other names for some fields.
+//! Events as `events.k8s.io/v1` shows them: the same objects as core/v1's, with other names for
+//! some fields.
 
 use serde_json::{Map, Value};
 
@@ -17,7 +18,8 @@ const NAMES: [(&str, &str); 7] = [
 ];
 
 impl Resource {
-    /// Turns an object of this resource into the stored form; only a view (see [`Self::is_view`]) changes it.
+    /// Turns an object of this resource into the stored form; only a view (see [`Self::is_view`])
+    /// changes it.
     pub fn to_stored(&self, object: &mut Value) {
         if self.is_autoscaler_v1() {
             return autoscaler_view::to_v2(object);
@@ -41,7 +43,9 @@ impl Resource {
         if !self.is_view() || self.group_resource != EVENTS {
             return;
         }
-        let Some(map) = object.as_object_mut() else { return };
+        let Some(map) = object.as_object_mut() else {
+            return;
+        };
         let mut renamed = Map::new();
         for (old, new) in NAMES.map(direction) {
             if let Some(value) = map.remove(old) {

@@ -1,8 +1,10 @@
-//! Reads the table of the built-in kinds, `builtin.tsv`: one kind a line, in discovery order, in columns:
+//! Reads the table of the built-in kinds, `builtin.tsv`: one kind a line, in discovery order, in
+//! columns:
 //!
 //! group, version, plural, singular, kind, scope, short names, categories, verbs, subresources
-//! (`name=[group/version.]Kind:verbs`, joined by `;`, the group left out where it is the kind's own). Then follow the
-//! storage version hash, `1` where a PUT creates, and the group that its objects are stored under.
+//! (`name=[group/version.]Kind:verbs`, joined by `;`, the group left out where it is the kind's
+//! own). Then follow the storage version hash, `1` where a PUT creates, and the group that its
+//! objects are stored under.
 
 use std::borrow::Cow;
 
@@ -10,29 +12,52 @@ use super::{Resource, Subresource};
 use crate::schema::{Schema, TypeId};
 use crate::{GroupResource, GroupVersion, Gvk};
 
-/// Reads the rows that `served.txt` names. Both files are part of the program, so a malformed line panics.
+/// Reads the rows that `served.txt` names. Both files are part of the program, so a malformed line
+/// panics.
 pub(super) fn parse(text: &'static str, schema: &Schema) -> Vec<Resource> {
-    let lines = |text: &'static str| text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
-    let served: Vec<Vec<&str>> = lines(include_str!("served.txt")).map(|line| line.split(' ').collect()).collect();
+    let lines = |text: &'static str| {
+        text.lines()
+            .filter(|line| !line.starts_with('#') && !line.is_empty())
+    };
+    let served: Vec<Vec<&str>> = lines(include_str!("served.txt"))
+        .map(|line| line.split(' ').collect())
+        .collect();
     let mut resources = Vec::with_capacity(served.len());
     for line in lines(text) {
         let path: Vec<&str> = line.split('\t').take(3).collect();
         let is_this = |words: &&Vec<&str>| {
-            words[1] == path[2] && words[0].split_once('/').unwrap_or(("", words[0])) == (path[0], path[1])
+            words[1] == path[2]
+                && words[0].split_once('/').unwrap_or(("", words[0])) == (path[0], path[1])
         };
-        let Some(words) = served.iter().find(is_this) else { continue };
+        let Some(words) = served.iter().find(is_this) else {
+            continue;
+        };
         let mut resource = row(line, schema);
-        resource.subresources.retain(|subresource| words[2..].contains(&subresource.name.as_str()));
-        assert_eq!(resource.subresources.len(), words.len() - 2, "every subresource of {words:?} is published");
+        resource
+            .subresources
+            .retain(|subresource| words[2..].contains(&subresource.name.as_str()));
+        assert_eq!(
+            resource.subresources.len(),
+            words.len() - 2,
+            "every subresource of {words:?} is published"
+        );
         resources.push(resource);
     }
-    assert_eq!(resources.len(), served.len(), "every line of served.txt names a published resource");
+    assert_eq!(
+        resources.len(),
+        served.len(),
+        "every line of served.txt names a published resource"
+    );
     resources
 }
 
 /// Whether a row has this plural or this kind.
 pub(super) fn has(text: &str, name: &str) -> bool {
-    text.lines().any(|line| [2, 4].into_iter().any(|column| line.split('\t').nth(column) == Some(name)))
+    text.lines().any(|line| {
+        [2, 4]
+            .into_iter()
+            .any(|column| line.split('\t').nth(column) == Some(name))
+    })
 }
 
 fn row(line: &'static str, schema: &Schema) -> Resource {
@@ -54,13 +79,19 @@ fn row(line: &'static str, schema: &Schema) -> Resource {
     let group_version = GroupVersion::builtin(group, version);
     Resource {
         group_resource: GroupResource::builtin(stored_group, plural),
-        gvk: Gvk { group_version: group_version.clone(), kind: Cow::Borrowed(kind) },
+        gvk: Gvk {
+            group_version: group_version.clone(),
+            kind: Cow::Borrowed(kind),
+        },
         singular: singular.to_owned(),
         namespaced: scope == "Namespaced",
         short_names: list(short_names, ','),
         categories: list(categories, ','),
         verbs: list(verbs, ','),
-        subresources: list(subresources, ';').iter().map(|entry| subresource(entry, &group_version)).collect(),
+        subresources: list(subresources, ';')
+            .iter()
+            .map(|entry| subresource(entry, &group_version))
+            .collect(),
         storage_version_hash: storage_version_hash.to_owned(),
         type_id: type_of(group, version, kind, schema),
         create_on_update: put_creates == "1",
@@ -68,26 +99,49 @@ fn row(line: &'static str, schema: &Schema) -> Resource {
 }
 
 fn list(text: &str, separator: char) -> Vec<String> {
-    if text.is_empty() { Vec::new() } else { text.split(separator).map(str::to_owned).collect() }
+    if text.is_empty() {
+        Vec::new()
+    } else {
+        text.split(separator).map(str::to_owned).collect()
+    }
 }
 
 fn subresource(entry: &str, parent: &GroupVersion) -> Subresource {
-    let (name, rest) = entry.split_once('=').unwrap_or_else(|| panic!("{entry:?} is no subresource"));
-    let (kind, verbs) = rest.split_once(':').unwrap_or_else(|| panic!("{entry:?} has no verbs"));
+    let (name, rest) = entry
+        .split_once('=')
+        .unwrap_or_else(|| panic!("{entry:?} is no subresource"));
+    let (kind, verbs) = rest
+        .split_once(':')
+        .unwrap_or_else(|| panic!("{entry:?} has no verbs"));
     // A group may have dots in it (`authentication.k8s.io/v1.TokenRequest`), a kind has none.
     let (group_version, kind) = match kind.rsplit_once('.') {
-        Some((group_version, kind)) => {
-            (GroupVersion::parse(group_version).unwrap_or_else(|| panic!("{entry:?} has no version")), kind)
-        }
+        Some((group_version, kind)) => (
+            GroupVersion::parse(group_version)
+                .unwrap_or_else(|| panic!("{entry:?} has no version")),
+            kind,
+        ),
         None => (parent.clone(), kind),
     };
-    let gvk = Gvk { group_version, kind: Cow::Owned(kind.to_owned()) };
-    Subresource { name: name.to_owned(), gvk, verbs: list(verbs, ',') }
+    let gvk = Gvk {
+        group_version,
+        kind: Cow::Owned(kind.to_owned()),
+    };
+    Subresource {
+        name: name.to_owned(),
+        gvk,
+        verbs: list(verbs, ','),
+    }
 }
 
 /// The type of a built-in kind: `apps/v1` Deployment is `io.k8s.api.apps.v1.Deployment`.
 fn type_of(group: &str, version: &str, kind: &str, schema: &Schema) -> TypeId {
-    let package = if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
+    let package = if group.is_empty() {
+        "core"
+    } else {
+        group.split('.').next().unwrap_or(group)
+    };
     let name = crate::schema::full_name(&format!("{package}.{version}.{kind}"));
-    schema.find(&name).unwrap_or_else(|| panic!("no type {name} in the schema"))
+    schema
+        .find(&name)
+        .unwrap_or_else(|| panic!("no type {name} in the schema"))
 }

@@ -1,6 +1,7 @@
 //! The schema table of a custom resource, made from its structural OpenAPI schema.
 //!
-//! The table says which fields exist and how they merge. The API server checks the values against the OpenAPI schema itself.
+//! The table says which fields exist and how they merge. The API server checks the values against
+//! the OpenAPI schema itself.
 
 use serde_json::Value;
 
@@ -13,13 +14,24 @@ impl Schema {
     /// The built-in types, and the types of one `openAPIV3Schema` from [`Self::CUSTOM_ROOT`] on.
     pub fn of_custom(root: &Value) -> Self {
         let builtin = Self::builtin();
-        let metadata =
-            builtin.find("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta").map_or(Shape::Any, Shape::Object);
-        let mut builder = Builder { types: Vec::new(), metadata };
-        builder.object(root, root["x-kubernetes-preserve-unknown-fields"] == true, true);
+        let metadata = builtin
+            .find("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta")
+            .map_or(Shape::Any, Shape::Object);
+        let mut builder = Builder {
+            types: Vec::new(),
+            metadata,
+        };
+        builder.object(
+            root,
+            root["x-kubernetes-preserve-unknown-fields"] == true,
+            true,
+        );
         // Managers own parts of the metadata, so the whole object is never one value.
         builder.types[0].atomic = false;
-        Self { custom: Some((builtin, builder.types)), ..Self::default() }
+        Self {
+            custom: Some((builtin, builder.types)),
+            ..Self::default()
+        }
     }
 }
 
@@ -39,13 +51,20 @@ impl Builder {
     fn object(&mut self, node: &Value, preserves: bool, is_resource: bool) -> Shape {
         let index = self.types.len();
         self.types.push(Type::default());
-        let mut made = Type { atomic: node["x-kubernetes-map-type"] == "atomic", ..Type::default() };
+        let mut made = Type {
+            atomic: node["x-kubernetes-map-type"] == "atomic",
+            ..Type::default()
+        };
         for (name, property) in node["properties"].as_object().into_iter().flatten() {
             made.fields.insert(self.field(name, property));
         }
         if is_resource {
             let metadata = self.metadata.clone();
-            for (name, shape) in [("apiVersion", Shape::String), ("kind", Shape::String), ("metadata", metadata)] {
+            for (name, shape) in [
+                ("apiVersion", Shape::String),
+                ("kind", Shape::String),
+                ("metadata", metadata),
+            ] {
                 made.fields.insert(optional(name, shape));
             }
         }
@@ -62,8 +81,15 @@ impl Builder {
     fn field(&mut self, name: &str, node: &Value) -> Field {
         let list_type = ListType::of(node);
         // Only the defaults of list keys matter here, and keys are scalars.
-        let default = node.get("default").filter(|default| !default.is_object() && !default.is_array()).cloned();
-        Field { default, list_type, ..optional(name, self.shape(node, false)) }
+        let default = node
+            .get("default")
+            .filter(|default| !default.is_object() && !default.is_array())
+            .cloned();
+        Field {
+            default,
+            list_type,
+            ..optional(name, self.shape(node, false))
+        }
     }
 
     /// A list that preserves unknown fields passes this on to its items.
@@ -71,7 +97,11 @@ impl Builder {
         let preserves = preserves || node["x-kubernetes-preserve-unknown-fields"] == true;
         match node["type"].as_str().unwrap_or_default() {
             _ if node["x-kubernetes-int-or-string"] == true => Shape::IntOrString,
-            "object" => self.object(node, preserves, node["x-kubernetes-embedded-resource"] == true),
+            "object" => self.object(
+                node,
+                preserves,
+                node["x-kubernetes-embedded-resource"] == true,
+            ),
             "array" => Shape::List(Box::new(self.shape(&node["items"], preserves))),
             "string" => Shape::String,
             "integer" => Shape::Integer { bits: 64 },
@@ -89,7 +119,10 @@ impl ListType {
         match node["x-kubernetes-list-type"].as_str() {
             Some("set") => Self::Set,
             Some("map") => {
-                let keys = node["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
+                let keys = node["x-kubernetes-list-map-keys"]
+                    .as_array()
+                    .into_iter()
+                    .flatten();
                 Self::Map(keys.filter_map(Value::as_str).map(str::to_owned).collect())
             }
             _ => Self::Atomic,
@@ -99,5 +132,8 @@ impl ListType {
 
 /// A custom field has no zero value: like a Go pointer, it is present or absent.
 fn optional(name: &str, shape: Shape) -> Field {
-    Field { pointer: true, ..Field::new(name, shape) }
+    Field {
+        pointer: true,
+        ..Field::new(name, shape)
+    }
 }

@@ -1,4 +1,5 @@
-//! The fields of a type by name. Every walker looks up each field of each object here, so the search compares numbers.
+//! The fields of a type by name. Every walker looks up each field of each object here, so the
+//! search compares numbers.
 
 use std::ops::Index;
 
@@ -16,7 +17,10 @@ pub struct FieldTable {
 fn prefix(name: &str) -> u64 {
     match name.as_bytes().first_chunk::<8>() {
         Some(bytes) => u64::from_be_bytes(*bytes),
-        None => name.bytes().rev().fold(0, |rest, byte| (u64::from(byte) << 56) | (rest >> 8)),
+        None => name
+            .bytes()
+            .rev()
+            .fold(0, |rest, byte| (u64::from(byte) << 56) | (rest >> 8)),
     }
 }
 
@@ -33,7 +37,8 @@ impl FieldTable {
     }
 
     fn position(&self, name: &str) -> Result<usize, usize> {
-        self.fields.binary_search_by(|field| field.name.as_str().cmp(name))
+        self.fields
+            .binary_search_by(|field| field.name.as_str().cmp(name))
     }
 
     /// Adds a field, or replaces the one of its name. Fields that come in order move no others.
@@ -83,8 +88,22 @@ mod tests {
 
     #[test]
     fn names_that_begin_alike_are_told_apart() {
-        let names = ["containers", "b", "", "containe", "ab", "a\0", "a", "containerPort", "é", "b"];
-        let table: FieldTable = names.into_iter().map(|name| Field::new(name, Shape::Any)).collect();
+        let names = [
+            "containers",
+            "b",
+            "",
+            "containe",
+            "ab",
+            "a\0",
+            "a",
+            "containerPort",
+            "é",
+            "b",
+        ];
+        let table: FieldTable = names
+            .into_iter()
+            .map(|name| Field::new(name, Shape::Any))
+            .collect();
         assert!(names.into_iter().all(|name| table[name].name == name));
         assert!(table.values().is_sorted_by_key(|field| &field.name));
         assert_eq!(table.values().len(), names.len() - 1);

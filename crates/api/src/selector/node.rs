@@ -17,14 +17,21 @@ impl RequiredNodes {
     /// Reads a pod's spec.
     pub fn of(spec: PodSpec<'_>) -> Self {
         let required = spec.affinity().node_affinity().required().present();
-        let terms = required.map(|required| required.node_selector_terms().map(NodeTerm::of).collect());
-        Self { selector: LabelSelector::from_map(spec.node_selector().json()), terms }
+        let terms =
+            required.map(|required| required.node_selector_terms().map(NodeTerm::of).collect());
+        Self {
+            selector: LabelSelector::from_map(spec.node_selector().json()),
+            terms,
+        }
     }
 
     /// Whether the pod may run on the node of this name and these labels.
     pub fn matches(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         self.selector.matches(labels)
-            && self.terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(name, labels)))
+            && self
+                .terms
+                .as_ref()
+                .is_none_or(|terms| terms.iter().any(|term| term.matches(name, labels)))
     }
 }
 
@@ -39,7 +46,10 @@ pub struct NodeTerm {
 impl NodeTerm {
     /// Reads a `v1.NodeSelectorTerm`.
     pub fn of(term: NodeSelectorTerm<'_>) -> Self {
-        Self { labels: requirements(term.match_expressions()), fields: requirements(term.match_fields()) }
+        Self {
+            labels: requirements(term.match_expressions()),
+            fields: requirements(term.match_fields()),
+        }
     }
 
     /// Whether the term selects the node of this name and these labels.
@@ -48,8 +58,14 @@ impl NodeTerm {
             return false;
         }
         let names = || BTreeMap::from([("metadata.name".to_owned(), name.to_owned())]);
-        self.labels.iter().all(|requirement| requirement.matches(labels))
-            && (self.fields.is_empty() || self.fields.iter().all(|requirement| requirement.matches(&names())))
+        self.labels
+            .iter()
+            .all(|requirement| requirement.matches(labels))
+            && (self.fields.is_empty()
+                || self
+                    .fields
+                    .iter()
+                    .all(|requirement| requirement.matches(&names())))
     }
 }
 
@@ -65,7 +81,11 @@ fn requirements(expressions: List<'_, NodeSelectorRequirement<'_>>) -> Vec<Requi
             _ => return None,
         };
         let values = expression.values().map(str::to_owned).collect();
-        Some(Requirement { key: expression.key().to_owned(), operator, values })
+        Some(Requirement {
+            key: expression.key().to_owned(),
+            operator,
+            values,
+        })
     };
     expressions.filter_map(one).collect()
 }

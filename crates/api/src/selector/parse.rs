@@ -64,7 +64,13 @@ impl Parser {
         };
         crate::selector::check_label_key(&key)
             .map_err(|why| ParseSelectorError(format!("key: Invalid value: {key:?}: {why}")))?;
-        let plain = |operator| Ok(Requirement { key: key.clone(), operator, values: Vec::new() });
+        let plain = |operator| {
+            Ok(Requirement {
+                key: key.clone(),
+                operator,
+                values: Vec::new(),
+            })
+        };
         if negated {
             return plain(Operator::DoesNotExist);
         }
@@ -87,12 +93,18 @@ impl Parser {
             }
             other @ Token::Symbol(_) => return Err(found(&other, "identifier")),
         };
-        if matches!(operator, Operator::GreaterThan | Operator::LessThan) && value.parse::<i64>().is_err() {
+        if matches!(operator, Operator::GreaterThan | Operator::LessThan)
+            && value.parse::<i64>().is_err()
+        {
             return Err(ParseSelectorError(format!(
                 "values[0]: Invalid value: {value:?}: for 'Gt', 'Lt' operators, the value must be an integer"
             )));
         }
-        Ok(Requirement { key, operator, values: vec![value] })
+        Ok(Requirement {
+            key,
+            operator,
+            values: vec![value],
+        })
     }
 
     fn set(&mut self, key: String, operator: Operator) -> Result<Requirement, ParseSelectorError> {
@@ -120,7 +132,11 @@ impl Parser {
                 other => return Err(found(&other, "identifier")),
             }
         }
-        Ok(Requirement { key, operator, values })
+        Ok(Requirement {
+            key,
+            operator,
+            values,
+        })
     }
 }
 
@@ -129,7 +145,9 @@ fn found(token: &Token, expected: &str) -> ParseSelectorError {
 }
 
 pub(super) fn labels(text: &str) -> Result<Vec<Requirement>, ParseSelectorError> {
-    let mut parser = Parser { tokens: tokens(text).into_iter().peekable() };
+    let mut parser = Parser {
+        tokens: tokens(text).into_iter().peekable(),
+    };
     let mut requirements = Vec::new();
     if parser.peek() == Token::End {
         return Ok(requirements);
@@ -156,7 +174,11 @@ pub(super) fn fields(text: &str) -> Result<Vec<FieldRequirement>, ParseSelectorE
 }
 
 fn field_requirement(term: &str) -> Result<FieldRequirement, ParseSelectorError> {
-    let invalid = || ParseSelectorError(format!("invalid selector: '{term}'; can't understand '{term}'"));
+    let invalid = || {
+        ParseSelectorError(format!(
+            "invalid selector: '{term}'; can't understand '{term}'"
+        ))
+    };
     let position = term.find(['=', '!']).ok_or_else(invalid)?;
     let (field, rest) = term.split_at(position);
     let (negated, value) = if let Some(value) = rest.strip_prefix("!=") {
@@ -166,7 +188,11 @@ fn field_requirement(term: &str) -> Result<FieldRequirement, ParseSelectorError>
     } else {
         return Err(invalid());
     };
-    Ok(FieldRequirement { field: field.to_owned(), value: unescape(value), negated })
+    Ok(FieldRequirement {
+        field: field.to_owned(),
+        value: unescape(value),
+        negated,
+    })
 }
 
 fn split_unescaped(text: &str) -> Vec<String> {

@@ -3,7 +3,10 @@ use std::collections::BTreeMap;
 use super::*;
 
 fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-    pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+    pairs
+        .iter()
+        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+        .collect()
 }
 
 #[test]
@@ -24,19 +27,34 @@ fn label_selectors_match_as_kubernetes_says() {
         ("app=web,size=6", false),
         ("app=", false),
     ] {
-        assert_eq!(LabelSelector::parse(text).unwrap().matches(&web), expected, "{text}");
+        assert_eq!(
+            LabelSelector::parse(text).unwrap().matches(&web),
+            expected,
+            "{text}"
+        );
     }
 }
 
 #[test]
 fn a_broken_label_selector_is_explained() {
-    assert_eq!(LabelSelector::parse("a===b").unwrap_err().to_string(), "found '=', expected: identifier");
+    assert_eq!(
+        LabelSelector::parse("a===b").unwrap_err().to_string(),
+        "found '=', expected: identifier"
+    );
 }
 
 #[test]
 fn field_selectors_unescape_their_values() {
     let selector = FieldSelector::parse(r"metadata.name=a\,b,status.phase!=Running").unwrap();
     assert_eq!(selector.exact("metadata.name"), Some("a,b"));
-    assert!(selector.matches(|field| if field == "metadata.name" { "a,b" } else { "Pending" }));
-    assert!(!selector.matches(|field| if field == "metadata.name" { "a,b" } else { "Running" }));
+    assert!(selector.matches(|field| if field == "metadata.name" {
+        "a,b"
+    } else {
+        "Pending"
+    }));
+    assert!(!selector.matches(|field| if field == "metadata.name" {
+        "a,b"
+    } else {
+        "Running"
+    }));
 }

@@ -1,12 +1,13 @@
-//! The questions that several crates ask of pods, nodes and other objects. Each has its one answer here.
+//! The questions that several crates ask of pods, nodes and other objects. Each has its one answer
+//! here.
 
 use std::net::IpAddr;
 
 use serde_json::Value;
 
 use super::{
-    Condition, Container, ContainerPort, ContainerStatus, Endpoint, FromJson, Job, List, Node, ObjectMeta, Pod,
-    PodSpec, PodStatus, Service, ServicePort,
+    Condition, Container, ContainerPort, ContainerStatus, Endpoint, FromJson, Job, List, Node,
+    ObjectMeta, Pod, PodSpec, PodStatus, Service, ServicePort,
 };
 use crate::workload::pod;
 
@@ -40,7 +41,8 @@ impl<'a> AnyObject<'a> {
 impl<'a> List<'a, Condition<'a>> {
     /// The condition of a type. Without one, all fields of the result are absent.
     pub fn of_type(mut self, r#type: &str) -> Condition<'a> {
-        self.find(|condition| condition.r#type() == r#type).unwrap_or(Condition(&Value::Null))
+        self.find(|condition| condition.r#type() == r#type)
+            .unwrap_or(Condition(&Value::Null))
     }
 }
 
@@ -64,7 +66,10 @@ impl<'a> Node<'a> {
 
     /// The node's addresses of a type, such as `InternalIP`.
     pub fn addresses(self, r#type: &str) -> impl Iterator<Item = &'a str> {
-        self.status().addresses().filter(move |address| address.r#type() == r#type).map(super::NodeAddress::address)
+        self.status()
+            .addresses()
+            .filter(move |address| address.r#type() == r#type)
+            .map(super::NodeAddress::address)
     }
 }
 
@@ -88,39 +93,59 @@ impl<'a> PodSpec<'a> {
 
     /// The names of the ConfigMaps that volumes and variables read. A name may repeat.
     pub fn config_map_names(self) -> impl Iterator<Item = &'a str> {
-        self.sources().map(|(config_map, _)| config_map).filter(|name| !name.is_empty())
+        self.sources()
+            .map(|(config_map, _)| config_map)
+            .filter(|name| !name.is_empty())
     }
 
     /// The names of the Secrets that volumes and variables read. A name may repeat.
     pub fn secret_names(self) -> impl Iterator<Item = &'a str> {
-        self.sources().map(|(_, secret)| secret).filter(|name| !name.is_empty())
+        self.sources()
+            .map(|(_, secret)| secret)
+            .filter(|name| !name.is_empty())
     }
 
     /// The ConfigMap's and the Secret's name in each field that can have one.
     fn sources(self) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let containers = move || self.init_and_main_containers().chain(self.ephemeral_containers());
-        let projections = self.volumes().flat_map(|volume| volume.projected().sources());
+        let containers = move || {
+            self.init_and_main_containers()
+                .chain(self.ephemeral_containers())
+        };
+        let projections = self
+            .volumes()
+            .flat_map(|volume| volume.projected().sources());
         let lists = containers().flat_map(Container::env_from);
         let variables = containers().flat_map(Container::env);
         let keys = variables.filter_map(|variable| variable.value_from().present());
-        (self.volumes().map(|one| (one.config_map().name(), one.secret().secret_name())))
-            .chain(projections.map(|one| (one.config_map().name(), one.secret().name())))
-            .chain(lists.map(|one| (one.config_map_ref().name(), one.secret_ref().name())))
-            .chain(keys.map(|one| (one.config_map_key_ref().name(), one.secret_key_ref().name())))
+        (self
+            .volumes()
+            .map(|one| (one.config_map().name(), one.secret().secret_name())))
+        .chain(projections.map(|one| (one.config_map().name(), one.secret().name())))
+        .chain(lists.map(|one| (one.config_map_ref().name(), one.secret_ref().name())))
+        .chain(keys.map(|one| (one.config_map_key_ref().name(), one.secret_key_ref().name())))
     }
 
     /// The containers that run side by side: the main containers, then the sidecars.
     pub fn main_and_sidecar_containers(self) -> impl Iterator<Item = Container<'a>> {
-        self.containers().chain(self.init_containers().filter(|container| container.is_sidecar()))
+        self.containers().chain(
+            self.init_containers()
+                .filter(|container| container.is_sidecar()),
+        )
     }
 
-    /// The ports of its node that the pod takes: those of the sidecars, then those of the main containers.
+    /// The ports of its node that the pod takes: those of the sidecars, then those of the main
+    /// containers.
     ///
-    /// As in Kubernetes, an init container that runs to its end takes none. With `hostNetwork`, the API server has already
-    /// defaulted each `hostPort` to its `containerPort`.
+    /// As in Kubernetes, an init container that runs to its end takes none. With `hostNetwork`, the
+    /// API server has already defaulted each `hostPort` to its `containerPort`.
     pub fn host_ports(self) -> impl Iterator<Item = HostPort> {
-        let sidecars = self.init_containers().filter(|container| container.is_sidecar());
-        sidecars.chain(self.containers()).flat_map(Container::ports).filter_map(HostPort::of)
+        let sidecars = self
+            .init_containers()
+            .filter(|container| container.is_sidecar());
+        sidecars
+            .chain(self.containers())
+            .flat_map(Container::ports)
+            .filter_map(HostPort::of)
     }
 }
 
@@ -135,7 +160,8 @@ pub enum PortProtocol {
     Sctp,
 }
 
-/// A port of a node that a pod takes. Ports sort by number, then by protocol, so those that may conflict are neighbours.
+/// A port of a node that a pod takes. Ports sort by number, then by protocol, so those that may
+/// conflict are neighbours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
     /// The port of the node; never 0.
@@ -151,20 +177,27 @@ pub struct HostPort {
 impl HostPort {
     fn of(port: ContainerPort<'_>) -> Option<Self> {
         Some(Self {
-            number: u16::try_from(port.host_port()).ok().filter(|number| *number > 0)?,
+            number: u16::try_from(port.host_port())
+                .ok()
+                .filter(|number| *number > 0)?,
             protocol: match port.protocol() {
                 "UDP" => PortProtocol::Udp,
                 "SCTP" => PortProtocol::Sctp,
                 _ => PortProtocol::Tcp,
             },
-            address: port.host_ip().parse().ok().filter(|address: &IpAddr| !address.is_unspecified()),
+            address: port
+                .host_ip()
+                .parse()
+                .ok()
+                .filter(|address: &IpAddr| !address.is_unspecified()),
             container_port: u16::try_from(port.container_port()).ok()?,
         })
     }
 
     /// Whether one node cannot open both ports.
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        let share_an_address = self.address.is_none() || other.address.is_none() || self.address == other.address;
+        let share_an_address =
+            self.address.is_none() || other.address.is_none() || self.address == other.address;
         self.number == other.number && self.protocol == other.protocol && share_an_address
     }
 }
@@ -177,7 +210,8 @@ impl<'a> PodStatus<'a> {
 
     /// The statuses of the init containers, then those of the main containers.
     pub fn init_and_main_statuses(self) -> impl Iterator<Item = ContainerStatus<'a>> {
-        self.init_container_statuses().chain(self.container_statuses())
+        self.init_container_statuses()
+            .chain(self.container_statuses())
     }
 }
 
@@ -191,7 +225,9 @@ impl Container<'_> {
 impl<'a> Job<'a> {
     /// The condition `Complete` or `Failed` of a finished Job.
     pub fn finished(self) -> Option<Condition<'a>> {
-        self.status().conditions().find(|one| one.is_true() && matches!(one.r#type(), "Complete" | "Failed"))
+        self.status()
+            .conditions()
+            .find(|one| one.is_true() && matches!(one.r#type(), "Complete" | "Failed"))
     }
 }
 
@@ -205,7 +241,11 @@ impl Service<'_> {
 impl<'a> ServicePort<'a> {
     /// The protocol, with its default.
     pub fn protocol_or_tcp(self) -> &'a str {
-        if self.protocol().is_empty() { "TCP" } else { self.protocol() }
+        if self.protocol().is_empty() {
+            "TCP"
+        } else {
+            self.protocol()
+        }
     }
 }
 

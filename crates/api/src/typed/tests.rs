@@ -8,7 +8,8 @@ use serde_json::json;
 use super::*;
 use crate::schema::{Field, Schema, Shape};
 
-const HEADER: &str = "//! Generated from `types.txt` and the schema table by a test in `tests.rs`. Do not edit.
+const HEADER: &str =
+    "//! Generated from `types.txt` and the schema table by a test in `tests.rs`. Do not edit.
 
 use super::{FromJson, List, Quantity, ResourceList, StringMap, Timestamp, Value};
 
@@ -17,10 +18,16 @@ accessors! {
 
 /// Each Kubernetes type of `types.txt` with its accessor type, in the order of the file.
 fn listed() -> Vec<(&'static str, &'static str)> {
-    let lines = include_str!("types.txt").lines().filter(|line| !line.starts_with('#'));
+    let lines = include_str!("types.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'));
     let pairs = lines.flat_map(|line| {
-        let (union, sources) = line.split_once(" = ").map_or((None, line), |(name, sources)| (Some(name), sources));
-        sources.split_whitespace().map(move |source| (source, union.unwrap_or(source)))
+        let (union, sources) = line
+            .split_once(" = ")
+            .map_or((None, line), |(name, sources)| (Some(name), sources));
+        sources
+            .split_whitespace()
+            .map(move |source| (source, union.unwrap_or(source)))
     });
     pairs.collect()
 }
@@ -39,7 +46,11 @@ fn shape_name(schema: &Schema, shape: &Shape, is_pointer: bool) -> Option<String
         Shape::List(item) => format!("[{}]", shape_name(schema, item, false)?),
         Shape::Object(id) => match schema.get(*id).short_name() {
             owned @ ("Taint" | "Toleration") => owned.into(),
-            name => listed().into_iter().find(|(source, _)| *source == name)?.1.into(),
+            name => listed()
+                .into_iter()
+                .find(|(source, _)| *source == name)?
+                .1
+                .into(),
         },
         _ => "json".into(),
     })
@@ -55,21 +66,39 @@ fn field_name(json: &str) -> String {
         }
         name.push(letter.to_ascii_lowercase());
     }
-    if name == json { name } else { format!("{name} {json:?}") }
+    if name == json {
+        name
+    } else {
+        format!("{name} {json:?}")
+    }
 }
 
 fn table(schema: &Schema) -> String {
     let mut types: BTreeMap<&str, BTreeMap<&str, &Field>> = BTreeMap::new();
     for (source, name) in listed().into_iter().filter(|(_, name)| *name != "json") {
-        let all = schema.types().map(|(_, one)| one).filter(|one| !one.name.contains(".autoscaling.v1."));
-        let found: Vec<_> = all.filter(|one| one.short_name() == source && !one.name.contains(".events.")).collect();
+        let all = schema
+            .types()
+            .map(|(_, one)| one)
+            .filter(|one| !one.name.contains(".autoscaling.v1."));
+        let found: Vec<_> = all
+            .filter(|one| one.short_name() == source && !one.name.contains(".events."))
+            .collect();
         assert!(!found.is_empty(), "the schema has no type {source}");
         for one in found {
             // A stored body has neither of these two fields.
-            let is_stored =
-                |name: &str| one.fields.get("metadata").is_none() || !["kind", "apiVersion"].contains(&name);
-            for field in one.fields.values().filter(|field| !field.off && is_stored(&field.name)) {
-                types.entry(name).or_default().entry(&field.name).or_insert(field);
+            let is_stored = |name: &str| {
+                one.fields.get("metadata").is_none() || !["kind", "apiVersion"].contains(&name)
+            };
+            for field in one
+                .fields
+                .values()
+                .filter(|field| !field.off && is_stored(&field.name))
+            {
+                types
+                    .entry(name)
+                    .or_default()
+                    .entry(&field.name)
+                    .or_insert(field);
             }
         }
     }
@@ -77,7 +106,9 @@ fn table(schema: &Schema) -> String {
     for (name, fields) in types {
         let mut line = format!("    {name} {{");
         for field in fields.into_values() {
-            let Some(shape) = shape_name(schema, &field.shape, field.pointer) else { continue };
+            let Some(shape) = shape_name(schema, &field.shape, field.pointer) else {
+                continue;
+            };
             let entry = format!(" {}: {shape},", field_name(&field.name));
             if line.len() + entry.len() > 118 {
                 writeln!(out, "{}", std::mem::replace(&mut line, " ".repeat(7))).unwrap();
@@ -96,12 +127,21 @@ fn the_generated_accessors_are_current() {
 
 #[test]
 fn absent_null_and_mistyped_fields_read_as_in_go() {
-    let null = json!({"spec": {"nodeName": null, "containers": null, "priority": null, "affinity": null}});
-    let mistyped = json!({"spec": {"nodeName": 1, "containers": {}, "priority": "high", "affinity": []}});
+    let null =
+        json!({"spec": {"nodeName": null, "containers": null, "priority": null, "affinity": null}});
+    let mistyped =
+        json!({"spec": {"nodeName": 1, "containers": {}, "priority": "high", "affinity": []}});
     for pod in [json!(null), json!({}), null, mistyped] {
         let spec = Pod(&pod).spec();
-        assert_eq!((spec.node_name(), spec.containers().len(), spec.priority()), ("", 0, None), "{pod}");
-        assert!(!spec.affinity().exists() && spec.node_selector().is_empty() && !Pod(&pod).is_ready(), "{pod}");
+        assert_eq!(
+            (spec.node_name(), spec.containers().len(), spec.priority()),
+            ("", 0, None),
+            "{pod}"
+        );
+        assert!(
+            !spec.affinity().exists() && spec.node_selector().is_empty() && !Pod(&pod).is_ready(),
+            "{pod}"
+        );
     }
 }
 
@@ -115,7 +155,13 @@ fn accessors_read_fields_under_their_json_names() {
         "status": {"podIP": "10.0.0.1", "conditions": [{"type": "Initialized"}, {"type": "Ready", "status": "True"}]},
     });
     let pod = Pod(&pod);
-    assert_eq!(pod.spec().main_and_sidecar_containers().map(Container::name).collect::<Vec<_>>(), ["web", "proxy"]);
+    assert_eq!(
+        pod.spec()
+            .main_and_sidecar_containers()
+            .map(Container::name)
+            .collect::<Vec<_>>(),
+        ["web", "proxy"]
+    );
     let limits = pod.spec().containers().next().unwrap().resources().limits();
     assert_eq!(limits.get("cpu"), Some(Quantity::from_millis(500)));
     assert_eq!((pod.status().pod_ip(), pod.is_ready()), ("10.0.0.1", true));

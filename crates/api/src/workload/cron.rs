@@ -1,19 +1,23 @@
 //! The schedule of a CronJob: its grammar, its error messages, and its times in a time zone.
 //!
-//! Source of the grammar: <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/#schedule-syntax>.
-//! A local time that a clock change skips has no run. A local time that it repeats has two.
+//! Source of the grammar:
+//! <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/#schedule-syntax>. A local
+//! time that a clock change skips has no run. A local time that it repeats has two.
 
 use coracle_base::Timestamp;
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-/// How many minutes a search covers: five years, as in Kubernetes. It ends the search for a date such as 31 February.
+/// How many minutes a search covers: five years, as in Kubernetes. It ends the search for a date
+/// such as 31 February.
 const HORIZON: i64 = 5 * 366 * DAY;
 const DAY: i64 = 24 * 60;
 /// The shortest period of `@every`, in seconds: a Job's name holds the minute of its run.
 const PERIOD_MIN: i64 = 60;
-const MONTHS: &[&str] = &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+const MONTHS: &[&str] = &[
+    "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
+];
 const WEEKDAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
 /// A zone of the IANA database that is built into the program, so all members agree on it.
@@ -34,7 +38,11 @@ impl Zone {
     pub fn rfc3339(&self, time: Timestamp) -> String {
         let at = instant(time.as_secs());
         let offset = self.0.to_offset(at);
-        if offset.seconds() == 0 { time.rfc3339() } else { at.display_with_offset(offset).to_string() }
+        if offset.seconds() == 0 {
+            time.rfc3339()
+        } else {
+            at.display_with_offset(offset).to_string()
+        }
     }
 }
 
@@ -65,9 +73,12 @@ impl Schedule {
     /// Kubernetes' sentence about the first error.
     pub fn parse(text: &str) -> Result<Self, String> {
         if let Some(period) = text.strip_prefix("@every ") {
-            let wrong = |_| format!("failed to parse duration {text}: time: invalid duration {period:?}");
+            let wrong =
+                |_| format!("failed to parse duration {text}: time: invalid duration {period:?}");
             let seconds = period.parse::<SignedDuration>().map_err(wrong)?.as_secs();
-            return Ok(Self(Form::Every(seconds.clamp(PERIOD_MIN, i32::MAX.into()))));
+            return Ok(Self(Form::Every(
+                seconds.clamp(PERIOD_MIN, i32::MAX.into()),
+            )));
         }
         let text = match text {
             "@yearly" | "@annually" => "0 0 1 1 *",
@@ -80,7 +91,11 @@ impl Schedule {
         };
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields[..] else {
-            return Err(format!("expected exactly 5 fields, found {}: [{}]", fields.len(), fields.join(" ")));
+            return Err(format!(
+                "expected exactly 5 fields, found {}: [{}]",
+                fields.len(),
+                fields.join(" ")
+            ));
         };
         Ok(Self(Form::Calendar(Calendar {
             minute: Field::parse(minute, 0, 59, &[])?,
@@ -91,7 +106,8 @@ impl Schedule {
         })))
     }
 
-    /// The first run after both `last` and `now`; `None` if five years have none. A period counts from `last`.
+    /// The first run after both `last` and `now`; `None` if five years have none. A period counts
+    /// from `last`.
     pub fn next(&self, zone: &Zone, last: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let after = now.max(last).as_secs();
         let second = match &self.0 {
@@ -104,14 +120,24 @@ impl Schedule {
         Some(timestamp(second))
     }
 
-    /// The runs after `last` and up to `now`, the latest first. A calendar goes back five years at most.
-    pub fn due(&self, zone: &Zone, last: Timestamp, now: Timestamp) -> impl Iterator<Item = Timestamp> {
+    /// The runs after `last` and up to `now`, the latest first. A calendar goes back five years at
+    /// most.
+    pub fn due(
+        &self,
+        zone: &Zone,
+        last: Timestamp,
+        now: Timestamp,
+    ) -> impl Iterator<Item = Timestamp> {
         let last = last.as_secs();
         let now = now.as_secs();
         let oldest = (last.div_euclid(60) + 1).max(now.div_euclid(60) - HORIZON);
         let up_to = move |second: i64| match &self.0 {
-            Form::Every(period) => Some(second - (second - last).rem_euclid(*period)).filter(|run| *run > last),
-            Form::Calendar(calendar) => Some(calendar.find(zone, second.div_euclid(60), oldest, -1)? * 60),
+            Form::Every(period) => {
+                Some(second - (second - last).rem_euclid(*period)).filter(|run| *run > last)
+            }
+            Form::Calendar(calendar) => {
+                Some(calendar.find(zone, second.div_euclid(60), oldest, -1)? * 60)
+            }
         };
         std::iter::successors(up_to(now), move |run| up_to(run - 1)).map(timestamp)
     }
@@ -133,15 +159,24 @@ impl Calendar {
         while (end - minute) * direction >= 0 {
             let offset = offset_at(minute);
             let local = offset.to_datetime(instant(minute * 60));
-            let unit = match (self.has_day(local), self.hour.has(local.hour()), self.minute.has(local.minute())) {
+            let unit = match (
+                self.has_day(local),
+                self.hour.has(local.hour()),
+                self.minute.has(local.minute()),
+            ) {
                 (false, ..) => DAY,
                 (_, false, _) => 60,
                 (.., false) => 1,
                 _ => return Some(minute),
             };
             let within = (i64::from(local.hour()) * 60 + i64::from(local.minute())) % unit;
-            let mut leap = if direction > 0 { unit - within } else { within + 1 };
-            // A clock change moves the end of the day, so the search crosses it with a single minute.
+            let mut leap = if direction > 0 {
+                unit - within
+            } else {
+                within + 1
+            };
+            // A clock change moves the end of the day, so the search crosses it with a single
+            // minute.
             while leap > 1 && offset_at(minute + leap * direction) != offset {
                 leap /= 2;
             }
@@ -155,7 +190,11 @@ impl Calendar {
         let day = self.day.has(local.day());
         let weekday = self.weekday.has(local.weekday().to_sunday_zero_offset());
         self.month.has(local.month())
-            && if self.day.is_wildcard || self.weekday.is_wildcard { day && weekday } else { day || weekday }
+            && if self.day.is_wildcard || self.weekday.is_wildcard {
+                day && weekday
+            } else {
+                day || weekday
+            }
     }
 }
 
@@ -173,17 +212,24 @@ impl Field {
 
     /// `names` stand for the values from `least` on.
     fn parse(text: &str, least: usize, most: usize, names: &[&str]) -> Result<Self, String> {
-        let value = |word: &str| match names.iter().position(|name| name.eq_ignore_ascii_case(word)) {
+        let value = |word: &str| match names
+            .iter()
+            .position(|name| name.eq_ignore_ascii_case(word))
+        {
             Some(index) => Ok(least + index),
             None => number(word),
         };
         let mut field = Self::default();
         for item in text.split(',').filter(|item| !item.is_empty()) {
-            let (range, step) = item.split_once('/').map_or((item, None), |(range, step)| (range, Some(step)));
+            let (range, step) = item
+                .split_once('/')
+                .map_or((item, None), |(range, step)| (range, Some(step)));
             let is_wildcard = matches!(range, "*" | "?");
             let (first, last) = match range.split_once('-') {
                 _ if is_wildcard => (least, most),
-                Some((_, last)) if last.contains('-') => return Err(format!("too many hyphens: {item}")),
+                Some((_, last)) if last.contains('-') => {
+                    return Err(format!("too many hyphens: {item}"));
+                }
                 Some((first, last)) => (value(first)?, value(last)?),
                 None if step.is_some() => (value(range)?, most),
                 None => (value(range)?, value(range)?),
@@ -193,18 +239,26 @@ impl Field {
             }
             let step = step.map_or(Ok(1), number)?;
             if first < least {
-                return Err(format!("beginning of range ({first}) below minimum ({least}): {item}"));
+                return Err(format!(
+                    "beginning of range ({first}) below minimum ({least}): {item}"
+                ));
             }
             if last > most {
-                return Err(format!("end of range ({last}) above maximum ({most}): {item}"));
+                return Err(format!(
+                    "end of range ({last}) above maximum ({most}): {item}"
+                ));
             }
             if first > last {
-                return Err(format!("beginning of range ({first}) beyond end of range ({last}): {item}"));
+                return Err(format!(
+                    "beginning of range ({first}) beyond end of range ({last}): {item}"
+                ));
             }
             if step == 0 {
                 return Err(format!("step of range should be a positive number: {item}"));
             }
-            field.values = (first..=last).step_by(step).fold(field.values, |values, value| values | (1 << value));
+            field.values = (first..=last)
+                .step_by(step)
+                .fold(field.values, |values, value| values | (1 << value));
             field.is_wildcard |= is_wildcard && step == 1;
         }
         Ok(field)
@@ -212,7 +266,9 @@ impl Field {
 }
 
 fn number(word: &str) -> Result<usize, String> {
-    word.parse().map_err(|_| format!("failed to parse int from {word}: strconv.Atoi: parsing {word:?}: invalid syntax"))
+    word.parse().map_err(|_| {
+        format!("failed to parse int from {word}: strconv.Atoi: parsing {word:?}: invalid syntax")
+    })
 }
 
 #[cfg(test)]
@@ -226,9 +282,19 @@ mod tests {
         let zone = Zone::named(zone).unwrap();
         let start = Timestamp::parse(&format!("{after}:00Z")).unwrap();
         let runs: Vec<_> =
-            std::iter::successors(Some(start), |at| schedule.next(&zone, start, *at)).skip(1).take(3).collect();
-        assert!(schedule.due(&zone, start, *runs.last().unwrap_or(&start)).eq(runs.iter().rev().copied()));
-        runs.iter().map(|run| zone.rfc3339(*run)[5..16].to_owned()).collect::<Vec<_>>().join(" ")
+            std::iter::successors(Some(start), |at| schedule.next(&zone, start, *at))
+                .skip(1)
+                .take(3)
+                .collect();
+        assert!(
+            schedule
+                .due(&zone, start, *runs.last().unwrap_or(&start))
+                .eq(runs.iter().rev().copied())
+        );
+        runs.iter()
+            .map(|run| zone.rfc3339(*run)[5..16].to_owned())
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
@@ -243,15 +309,28 @@ mod tests {
             ("@every 0s", "01-01T00:01 01-01T00:02 01-01T00:03"),
             ("0 0 31 2 *", ""),
         ] {
-            assert_eq!(runs(schedule, "UTC", "2026-01-01T00:00"), expected, "{schedule}");
+            assert_eq!(
+                runs(schedule, "UTC", "2026-01-01T00:00"),
+                expected,
+                "{schedule}"
+            );
         }
     }
 
     #[test]
     fn a_clock_change_skips_or_repeats_only_the_runs_in_its_hour() {
-        assert_eq!(runs("30 2 * * *", "Europe/Berlin", "2026-03-28T00:00"), "03-28T02:30 03-30T02:30 03-31T02:30");
-        assert_eq!(runs("30 2 * * *", "Europe/Berlin", "2026-10-24T12:00"), "10-25T02:30 10-25T02:30 10-26T02:30");
-        assert_eq!(runs("0 0 * * 1", "Europe/Berlin", "2026-03-28T00:00"), "03-30T00:00 04-06T00:00 04-13T00:00");
+        assert_eq!(
+            runs("30 2 * * *", "Europe/Berlin", "2026-03-28T00:00"),
+            "03-28T02:30 03-30T02:30 03-31T02:30"
+        );
+        assert_eq!(
+            runs("30 2 * * *", "Europe/Berlin", "2026-10-24T12:00"),
+            "10-25T02:30 10-25T02:30 10-26T02:30"
+        );
+        assert_eq!(
+            runs("0 0 * * 1", "Europe/Berlin", "2026-03-28T00:00"),
+            "03-30T00:00 04-06T00:00 04-13T00:00"
+        );
     }
 
     proptest::proptest! {

@@ -1,6 +1,7 @@
 //! Sets of completion indexes of a Job, and their text form: `1,3-5,7`.
 //!
-//! A set holds intervals, so its size follows the length of its text and not the number of its indexes.
+//! A set holds intervals, so its size follows the length of its text and not the number of its
+//! indexes.
 
 use std::fmt;
 
@@ -16,7 +17,8 @@ impl Indexes {
     ///
     /// # Errors
     ///
-    /// Kubernetes' sentence for a text that is malformed, does not ascend, or has an index that is not below `completions`.
+    /// Kubernetes' sentence for a text that is malformed, does not ascend, or has an index that is
+    /// not below `completions`.
     pub fn parse(text: &str, completions: i64) -> Result<Self, String> {
         if text.is_empty() {
             return Ok(Self::default());
@@ -24,13 +26,16 @@ impl Indexes {
         let mut intervals = Vec::new();
         let mut previous = -1;
         let mut next = |word: &str| {
-            let index: i64 =
-                word.parse().map_err(|_| format!("cannot convert string to integer for index: {word:?}"))?;
+            let index: i64 = word
+                .parse()
+                .map_err(|_| format!("cannot convert string to integer for index: {word:?}"))?;
             if index >= completions.min(i32::MAX.into()) {
                 return Err(format!("too large index: {word:?}"));
             }
             if index <= previous {
-                return Err(format!("non-increasing order, previous: {previous}, current: {index}"));
+                return Err(format!(
+                    "non-increasing order, previous: {previous}, current: {index}"
+                ));
             }
             previous = index;
             Ok(index)
@@ -62,7 +67,13 @@ impl Indexes {
     /// The set with these indexes added.
     #[must_use]
     pub fn with(&self, indexes: impl IntoIterator<Item = i64>) -> Self {
-        Self::joined(self.intervals.iter().copied().chain(indexes.into_iter().map(|index| (index, index))).collect())
+        Self::joined(
+            self.intervals
+                .iter()
+                .copied()
+                .chain(indexes.into_iter().map(|index| (index, index)))
+                .collect(),
+        )
     }
 
     /// The indexes of both sets.
@@ -75,12 +86,19 @@ impl Indexes {
     #[must_use]
     pub fn below(&self, end: i64) -> Self {
         let begun = self.intervals.iter().filter(|(first, _)| *first < end);
-        Self { intervals: begun.map(|&(first, last)| (first, last.min(end - 1))).collect() }
+        Self {
+            intervals: begun
+                .map(|&(first, last)| (first, last.min(end - 1)))
+                .collect(),
+        }
     }
 
     /// The number of indexes.
     pub fn count(&self) -> i64 {
-        self.intervals.iter().map(|(first, last)| last - first + 1).sum()
+        self.intervals
+            .iter()
+            .map(|(first, last)| last - first + 1)
+            .sum()
     }
 
     /// The number of indexes that both sets have.
@@ -91,14 +109,20 @@ impl Indexes {
     /// Whether the set has the index.
     pub fn contains(&self, index: i64) -> bool {
         let at = self.intervals.partition_point(|(_, last)| *last < index);
-        self.intervals.get(at).is_some_and(|(first, _)| *first <= index)
+        self.intervals
+            .get(at)
+            .is_some_and(|(first, _)| *first <= index)
     }
 
     /// The indexes below `end` that the set lacks, ascending.
     pub fn missing(&self, end: i64) -> impl Iterator<Item = i64> {
-        let starts = [0].into_iter().chain(self.intervals.iter().map(|(_, last)| last + 1));
+        let starts = [0]
+            .into_iter()
+            .chain(self.intervals.iter().map(|(_, last)| last + 1));
         let stops = self.intervals.iter().map(|(first, _)| *first).chain([end]);
-        starts.zip(stops).flat_map(move |(start, stop)| start..stop.min(end))
+        starts
+            .zip(stops)
+            .flat_map(move |(start, stop)| start..stop.min(end))
     }
 }
 
@@ -125,7 +149,10 @@ mod tests {
 
     #[test]
     fn three_neighbours_are_an_interval_and_two_are_a_list() {
-        assert_eq!(Indexes::default().with([7, 0, 1, 3, 5, 4]).to_string(), "0,1,3-5,7");
+        assert_eq!(
+            Indexes::default().with([7, 0, 1, 3, 5, 4]).to_string(),
+            "0,1,3-5,7"
+        );
     }
 
     proptest::proptest! {

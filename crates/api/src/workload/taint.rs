@@ -1,6 +1,7 @@
 //! Taints and tolerations. The scheduler, the controllers and the node must agree on them.
 //!
-//! Both types own their text: the scheduler compares them for each node of each pod, which is too often for look-ups in JSON.
+//! Both types own their text: the scheduler compares them for each node of each pod, which is too
+//! often for look-ups in JSON.
 
 use coracle_base::Timestamp;
 use serde_json::Value;
@@ -41,24 +42,36 @@ pub struct Toleration {
 
 /// The tolerations of a pod. This decodes no other field.
 pub fn tolerations_of(pod: &Object) -> Vec<Toleration> {
-    const TOLERATIONS: Fields = Fields::Only(&[("spec", Fields::Only(&[("tolerations", Fields::All)]))]);
+    const TOLERATIONS: Fields =
+        Fields::Only(&[("spec", Fields::Only(&[("tolerations", Fields::All)]))]);
     Pod(&pod.fields(TOLERATIONS)).spec().tolerations().collect()
 }
 
 impl Taint {
     /// A taint with the effect `NoSchedule` and without a value.
     pub fn no_schedule(key: &str) -> Self {
-        Self { key: key.into(), effect: "NoSchedule".into(), ..Self::default() }
+        Self {
+            key: key.into(),
+            effect: "NoSchedule".into(),
+            ..Self::default()
+        }
     }
 
     /// Whether one of the tolerations matches this taint.
     pub fn is_tolerated(&self, tolerations: &[Toleration]) -> bool {
-        tolerations.iter().any(|toleration| toleration.tolerates(self))
+        tolerations
+            .iter()
+            .any(|toleration| toleration.tolerates(self))
     }
 
-    /// The least [`Toleration::seconds`] among the tolerations that match this taint; `None` if none of them has a limit.
+    /// The least [`Toleration::seconds`] among the tolerations that match this taint; `None` if
+    /// none of them has a limit.
     pub fn toleration_seconds(&self, tolerations: &[Toleration]) -> Option<i64> {
-        tolerations.iter().filter(|one| one.tolerates(self)).filter_map(|one| one.seconds).min()
+        tolerations
+            .iter()
+            .filter(|one| one.tolerates(self))
+            .filter_map(|one| one.seconds)
+            .min()
     }
 }
 
@@ -67,14 +80,22 @@ impl Toleration {
     pub fn tolerates(&self, taint: &Taint) -> bool {
         (self.effect.is_empty() || self.effect == taint.effect)
             && (self.key.is_empty() || self.key == taint.key)
-            && self.value.as_ref().is_none_or(|value| !self.key.is_empty() && *value == taint.value)
+            && self
+                .value
+                .as_ref()
+                .is_none_or(|value| !self.key.is_empty() && *value == taint.value)
     }
 }
 
 impl FromJson<'_> for Taint {
     fn from_json(taint: &Value) -> Self {
         let [key, value, effect] = texts(taint);
-        Self { key, value, effect, time_added: FromJson::from_json(&taint["timeAdded"]) }
+        Self {
+            key,
+            value,
+            effect,
+            time_added: FromJson::from_json(&taint["timeAdded"]),
+        }
     }
 }
 
@@ -82,7 +103,12 @@ impl FromJson<'_> for Toleration {
     fn from_json(toleration: &Value) -> Self {
         let [key, value, effect] = texts(toleration);
         let value = (toleration["operator"] != "Exists").then_some(value);
-        Self { key, value, effect, seconds: toleration["tolerationSeconds"].as_i64() }
+        Self {
+            key,
+            value,
+            effect,
+            seconds: toleration["tolerationSeconds"].as_i64(),
+        }
     }
 }
 
@@ -98,17 +124,28 @@ mod tests {
 
     #[test]
     fn a_toleration_matches_by_key_value_and_effect() {
-        let taint = Taint::from_json(&json!({"key": "gpu", "value": "a100", "effect": "NoExecute"}));
+        let taint =
+            Taint::from_json(&json!({"key": "gpu", "value": "a100", "effect": "NoExecute"}));
         for (toleration, matches) in [
             (json!({"operator": "Exists"}), true),
             (json!({"key": "gpu", "operator": "Exists"}), true),
-            (json!({"key": "gpu", "value": "a100", "effect": "NoExecute"}), true),
-            (json!({"key": "gpu", "operator": "Equal", "value": "h100"}), false),
+            (
+                json!({"key": "gpu", "value": "a100", "effect": "NoExecute"}),
+                true,
+            ),
+            (
+                json!({"key": "gpu", "operator": "Equal", "value": "h100"}),
+                false,
+            ),
             (json!({"key": "disk", "operator": "Exists"}), false),
             (json!({"operator": "Exists", "effect": "NoSchedule"}), false),
             (json!({"value": "a100"}), false),
         ] {
-            assert_eq!(taint.is_tolerated(&[Toleration::from_json(&toleration)]), matches, "{toleration}");
+            assert_eq!(
+                taint.is_tolerated(&[Toleration::from_json(&toleration)]),
+                matches,
+                "{toleration}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The attributes of a request under admission, in the version that a webhook's or policy's rule names.
+//! The attributes of a request under admission, in the version that a webhook's or policy's rule
+//! names.
 
 use std::borrow::Cow;
 
@@ -14,7 +15,8 @@ use crate::extension::custom::Custom;
 use crate::request::decode;
 use crate::request::options::DeleteOptions;
 
-/// One operation on one object. The resource, the subresource and the user are those of the [`Context`].
+/// One operation on one object. The resource, the subresource and the user are those of the
+/// [`Context`].
 #[derive(Debug)]
 pub(crate) struct Attributes {
     pub(crate) operation: Operation,
@@ -33,7 +35,8 @@ pub(crate) struct Attributes {
     other_kind: Option<Gvk>,
 }
 
-/// An operation in the version that a rule matched: the variables of CEL, and the parts of an AdmissionReview.
+/// An operation in the version that a rule matched: the variables of CEL, and the parts of an
+/// AdmissionReview.
 #[derive(Debug)]
 pub(crate) struct Versioned<'a> {
     pub(crate) object: Cow<'a, Value>,
@@ -43,50 +46,103 @@ pub(crate) struct Versioned<'a> {
 }
 
 impl Attributes {
-    pub(super) fn new(context: &Context<'_>, operation: Operation, mut object: Value, mut old_object: Value) -> Self {
+    pub(super) fn new(
+        context: &Context<'_>,
+        operation: Operation,
+        mut object: Value,
+        mut old_object: Value,
+    ) -> Self {
         let subresource = context.resource.subresource(&context.path.subresource);
-        let other_kind = subresource.map(|found| &found.gvk).filter(|gvk| **gvk != context.resource.gvk).cloned();
+        let other_kind = subresource
+            .map(|found| &found.gvk)
+            .filter(|gvk| **gvk != context.resource.gvk)
+            .cloned();
         if other_kind.is_none() {
-            for value in [&mut object, &mut old_object].into_iter().filter(|value| !value.is_null()) {
+            for value in [&mut object, &mut old_object]
+                .into_iter()
+                .filter(|value| !value.is_null())
+            {
                 context.resource.from_stored(value);
             }
         }
         let name = match context.path.name.as_str() {
-            "" => {
-                [&object, &old_object].iter().find_map(|value| value["metadata"]["name"].as_str()).unwrap_or_default()
-            }
+            "" => [&object, &old_object]
+                .iter()
+                .find_map(|value| value["metadata"]["name"].as_str())
+                .unwrap_or_default(),
             name => name,
         };
         let name = name.to_owned();
-        let namespace = if context.is_core("namespaces") { name.clone() } else { context.path.namespace.clone() };
-        Self { operation, name, namespace, object, old_object, dry_run: false, options: Value::Null, other_kind }
+        let namespace = if context.is_core("namespaces") {
+            name.clone()
+        } else {
+            context.path.namespace.clone()
+        };
+        Self {
+            operation,
+            name,
+            namespace,
+            object,
+            old_object,
+            dry_run: false,
+            options: Value::Null,
+            other_kind,
+        }
     }
 
     pub(super) fn of_write(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Self {
         let operation = Operation::of_write(old);
-        let kind = if old.is_some() { "UpdateOptions" } else { "CreateOptions" };
-        let param = |name: &str| context.request.param(name).filter(|value| !value.is_empty());
+        let kind = if old.is_some() {
+            "UpdateOptions"
+        } else {
+            "CreateOptions"
+        };
+        let param = |name: &str| {
+            context
+                .request
+                .param(name)
+                .filter(|value| !value.is_empty())
+        };
         let options = json!({"fieldManager": param("fieldManager"), "fieldValidation": param("fieldValidation")});
-        let dry_run = context.request.query.iter().any(|(name, value)| name == "dryRun" && !value.is_empty());
-        Self::new(context, operation, object.clone(), old.cloned().unwrap_or_default()).with(kind, options, dry_run)
+        let dry_run = context
+            .request
+            .query
+            .iter()
+            .any(|(name, value)| name == "dryRun" && !value.is_empty());
+        Self::new(
+            context,
+            operation,
+            object.clone(),
+            old.cloned().unwrap_or_default(),
+        )
+        .with(kind, options, dry_run)
     }
 
     pub(super) fn of_deletion(context: &Context<'_>, old: &Value, options: &DeleteOptions) -> Self {
         let stated = options.uid.is_some() || options.resource_version.is_some();
-        let preconditions = without_nulls(json!({"uid": options.uid, "resourceVersion": options.resource_version}));
+        let preconditions =
+            without_nulls(json!({"uid": options.uid, "resourceVersion": options.resource_version}));
         let shown = json!({
             "gracePeriodSeconds": options.grace_period,
             "propagationPolicy": options.propagation.map(|policy| format!("{policy:?}")),
             "preconditions": stated.then_some(preconditions),
         });
-        Self::new(context, Operation::Delete, Value::Null, old.clone()).with("DeleteOptions", shown, options.dry_run)
+        Self::new(context, Operation::Delete, Value::Null, old.clone()).with(
+            "DeleteOptions",
+            shown,
+            options.dry_run,
+        )
     }
 
     fn with(self, kind: &str, mut options: Value, dry_run: bool) -> Self {
         options["kind"] = kind.into();
         options["apiVersion"] = "meta.k8s.io/v1".into();
         options["dryRun"] = json!(dry_run.then_some(["All"]));
-        Self { options: without_nulls(options), dry_run, ..self }
+        Self {
+            options: without_nulls(options),
+            dry_run,
+            ..self
+        }
     }
 
     /// The new object in the form that the verbs work with.
@@ -103,24 +159,45 @@ impl Attributes {
     }
 
     /// The type of the objects in the version of `matched`. The options of a connection have none.
-    pub(crate) fn type_id(&self, context: &Context<'_>, matched: &Resource) -> Result<TypeId, Status> {
-        self.other_kind.as_ref().map_or(Ok(matched.type_id), |kind| decode::type_of(context.registry, kind))
+    pub(crate) fn type_id(
+        &self,
+        context: &Context<'_>,
+        matched: &Resource,
+    ) -> Result<TypeId, Status> {
+        self.other_kind
+            .as_ref()
+            .map_or(Ok(matched.type_id), |kind| {
+                decode::type_of(context.registry, kind)
+            })
     }
 
-    /// The version of the resource in which a webhook, a policy or a binding matches; see [`Matcher::matches`].
+    /// The version of the resource in which a webhook, a policy or a binding matches; see
+    /// [`Matcher::matches`].
     pub(super) fn matched_by<'a>(
         &self,
         matcher: &Matcher,
         context: &Context<'a>,
     ) -> Result<Option<&'a Resource>, Status> {
-        matcher.matches(context.target(), self.operation, &self.name, [&self.object, &self.old_object])
+        matcher.matches(
+            context.target(),
+            self.operation,
+            &self.name,
+            [&self.object, &self.old_object],
+        )
     }
 
     /// The operation in the version of `matched`, which [`Self::matched_by`] gave.
-    pub(crate) fn versioned(&self, context: &mut Context<'_>, matched: &Resource) -> Result<Versioned<'_>, Status> {
+    pub(crate) fn versioned(
+        &self,
+        context: &mut Context<'_>,
+        matched: &Resource,
+    ) -> Result<Versioned<'_>, Status> {
         let asked = context.resource;
         let kind = |resource: &Resource| {
-            let Gvk { group_version, kind } = self.kind(resource);
+            let Gvk {
+                group_version,
+                kind,
+            } = self.kind(resource);
             json!({"group": group_version.group, "version": group_version.version, "kind": kind})
         };
         let named = |resource: &Resource| {
@@ -128,7 +205,13 @@ impl Attributes {
             let plural = &resource.group_resource.resource;
             json!({"group": of.group, "version": of.version, "resource": plural})
         };
-        let stated = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
+        let stated = |text: &str| {
+            if text.is_empty() {
+                Value::Null
+            } else {
+                text.into()
+            }
+        };
         let mut request = without_nulls(json!({
             "kind": kind(matched),
             "resource": named(matched),
@@ -145,10 +228,15 @@ impl Attributes {
         request["options"] = self.options.clone();
         let object = self.convert(context, Cow::Borrowed(&self.object), asked, matched)?;
         let old_object = self.convert(context, Cow::Borrowed(&self.old_object), asked, matched)?;
-        Ok(Versioned { object, old_object, request })
+        Ok(Versioned {
+            object,
+            old_object,
+            request,
+        })
     }
 
-    /// Takes a mutated object in the version of `matched`: drops unknown fields and applies defaults. Returns whether it differs.
+    /// Takes a mutated object in the version of `matched`: drops unknown fields and applies
+    /// defaults. Returns whether it differs.
     ///
     /// # Errors
     ///
@@ -170,12 +258,19 @@ impl Attributes {
         let mut object = mutated.clone();
         if self.operation != Operation::Connect {
             let type_id = self.type_id(context, matched)?;
-            let decoded = decode_value(&context.schema_of(matched), type_id, mutated, Strictness::Ignore);
+            let decoded = decode_value(
+                &context.schema_of(matched),
+                type_id,
+                mutated,
+                Strictness::Ignore,
+            );
             object = decoded.map_err(Status::internal)?.value;
             set_kind(kind, &mut object);
         }
         if self.other_kind.is_none() {
-            object = self.convert(context, Cow::Owned(object), matched, context.resource)?.into_owned();
+            object = self
+                .convert(context, Cow::Owned(object), matched, context.resource)?
+                .into_owned();
             context.resource.to_stored(&mut object);
             context.strategy.default(&mut object);
             context.resource.from_stored(&mut object);
@@ -203,14 +298,30 @@ impl Attributes {
         }
         from.to_stored(&mut value);
         to.from_stored(&mut value);
-        let decoded = decode_value(context.registry.schema(), to.type_id, &value, Strictness::Ignore);
-        Ok(Cow::Owned(decode::with_kind(to, decoded.map_err(Status::internal)?.value)))
+        let decoded = decode_value(
+            context.registry.schema(),
+            to.type_id,
+            &value,
+            Strictness::Ignore,
+        );
+        Ok(Cow::Owned(decode::with_kind(
+            to,
+            decoded.map_err(Status::internal)?.value,
+        )))
     }
 
     /// 403 about this object, as Kubernetes' admission plugins word it.
     pub(crate) fn forbidden(&self, context: &Context<'_>, why: impl std::fmt::Display) -> Status {
-        let names = [self.name.as_str(), self.object["metadata"]["generateName"].as_str().unwrap_or_default()];
-        let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or("Unknown");
+        let names = [
+            self.name.as_str(),
+            self.object["metadata"]["generateName"]
+                .as_str()
+                .unwrap_or_default(),
+        ];
+        let name = names
+            .into_iter()
+            .find(|name| !name.is_empty())
+            .unwrap_or("Unknown");
         Status::forbidden(&context.resource.published(), name, why)
     }
 }

@@ -1,4 +1,5 @@
-//! Admission of exec, attach, port-forward and proxy. The object is the request's options, such as PodExecOptions.
+//! Admission of exec, attach, port-forward and proxy. The object is the request's options, such as
+//! PodExecOptions.
 
 use coracle_api::Status;
 use coracle_api::json::set_kind;
@@ -29,16 +30,26 @@ pub(crate) fn connect(context: &mut Context<'_>) -> Result<Value, Status> {
 
 fn options(context: &Context<'_>) -> Result<Value, Status> {
     let request = context.request;
-    let values = |name: &'static str| request.query.iter().filter(move |(key, _)| key == name).map(|(_, value)| value);
+    let values = |name: &'static str| {
+        request
+            .query
+            .iter()
+            .filter(move |(key, _)| key == name)
+            .map(|(_, value)| value)
+    };
     let is_set = |name: &str| flag(request, name).then_some(true);
     Ok(without_nulls(match context.path.subresource.as_str() {
         "proxy" => json!({"path": Some(&context.path.rest).filter(|path| !path.is_empty())}),
         "portforward" => {
             let port = |text: &str| {
                 let port = text.parse::<u16>().ok().filter(|port| *port != 0);
-                port.ok_or_else(|| Status::bad_request(format!("unable to parse {text:?} as a port")))
+                port.ok_or_else(|| {
+                    Status::bad_request(format!("unable to parse {text:?} as a port"))
+                })
             };
-            let ports = values("ports").flat_map(|list| list.split(',')).filter(|text| !text.is_empty());
+            let ports = values("ports")
+                .flat_map(|list| list.split(','))
+                .filter(|text| !text.is_empty());
             let ports: Vec<u16> = ports.map(port).collect::<Result<_, _>>()?;
             json!({"ports": Some(ports).filter(|ports| !ports.is_empty())})
         }

@@ -1,6 +1,7 @@
 //! The webhooks and the bound policies of a view, indexed by the resources that their rules name.
 //!
-//! A request asks the index first. One that nothing can match skips the chain, and so copies no object.
+//! A request asks the index first. One that nothing can match skips the chain, and so copies no
+//! object.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use coracle_store::{Derived, View};
 
 use super::matching::{Matcher, Operation, Target};
 
-/// The resources that configure one chain: policies, their bindings, and configurations of webhooks.
+/// The resources that configure one chain: policies, their bindings, and configurations of
+/// webhooks.
 pub(super) type Sources = [&'static GroupResource; 3];
 
 /// The indexes of both chains, kept between requests.
@@ -21,7 +23,8 @@ pub struct AdmissionIndex {
     pub(super) validating: Derived<Index, 3>,
 }
 
-/// The matcher of a webhook, or those of a policy and one of its bindings. A request must match all of them.
+/// The matcher of a webhook, or those of a policy and one of its bindings. A request must match all
+/// of them.
 type Entry = Arc<[Arc<Matcher>]>;
 
 /// The entries of one chain by the plural of a resource, or by `*`.
@@ -31,9 +34,19 @@ pub(super) struct Index(BTreeMap<String, Vec<Entry>>);
 impl Index {
     pub(super) fn of(view: &View, [policies, bindings, webhooks]: Sources) -> Self {
         let mut index = Self::default();
-        let all = |resource| view.list(resource, None).map(|object| (&*object.key().name, object.value(None)));
+        let all = |resource| {
+            view.list(resource, None)
+                .map(|object| (&*object.key().name, object.value(None)))
+        };
         let policies: BTreeMap<_, _> = all(policies)
-            .map(|(name, policy)| (name, Arc::new(Matcher::of_match_resources(&policy["spec"]["matchConstraints"]))))
+            .map(|(name, policy)| {
+                (
+                    name,
+                    Arc::new(Matcher::of_match_resources(
+                        &policy["spec"]["matchConstraints"],
+                    )),
+                )
+            })
             .collect();
         for (_, binding) in all(bindings) {
             if let Some(policy) = policies.get(text(&binding["spec"], "policyName")) {
@@ -51,13 +64,23 @@ impl Index {
 
     fn add(&mut self, entry: Entry) {
         for plural in entry[0].plurals() {
-            self.0.entry(plural.to_owned()).or_default().push(Arc::clone(&entry));
+            self.0
+                .entry(plural.to_owned())
+                .or_default()
+                .push(Arc::clone(&entry));
         }
     }
 
     /// Whether [`Matcher::may_match`] holds for a webhook, or for a policy and its binding.
     pub(super) fn may_match(&self, target: Target<'_>, operation: Operation) -> bool {
-        let mut entries = [&*target.path.resource, "*"].into_iter().filter_map(|plural| self.0.get(plural)).flatten();
-        entries.any(|entry| entry.iter().all(|matcher| matcher.may_match(target, operation)))
+        let mut entries = [&*target.path.resource, "*"]
+            .into_iter()
+            .filter_map(|plural| self.0.get(plural))
+            .flatten();
+        entries.any(|entry| {
+            entry
+                .iter()
+                .all(|matcher| matcher.may_match(target, operation))
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! Which requests a webhook, a policy or a binding is for: rules, selectors and `matchPolicy`.
 //!
-//! Source: <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#matching-requests-rules>.
+//! Source:
+//! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#matching-requests-rules>.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +25,11 @@ pub(crate) enum Operation {
 impl Operation {
     /// An update of `old`, or a creation without one.
     pub(super) fn of_write(old: Option<&Value>) -> Self {
-        if old.is_some() { Self::Update } else { Self::Create }
+        if old.is_some() {
+            Self::Update
+        } else {
+            Self::Create
+        }
     }
 
     /// The operation's name in rules and reviews.
@@ -59,7 +64,9 @@ struct Rule {
 }
 
 fn allows(patterns: &[String], word: &str) -> bool {
-    patterns.iter().any(|pattern| pattern == "*" || pattern == word)
+    patterns
+        .iter()
+        .any(|pattern| pattern == "*" || pattern == word)
 }
 
 impl Rule {
@@ -83,9 +90,14 @@ impl Rule {
         let path = target.path;
         let names_resource = |pattern: &String| {
             let (resource, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
-            (resource == "*" || resource == path.resource) && (subresource == "*" || subresource == path.subresource)
+            (resource == "*" || resource == path.resource)
+                && (subresource == "*" || subresource == path.subresource)
         };
-        let other_scope = if target.resource.namespaced { "Cluster" } else { "Namespaced" };
+        let other_scope = if target.resource.namespaced {
+            "Cluster"
+        } else {
+            "Namespaced"
+        };
         self.scope != other_scope
             && allows(&self.operations, operation.as_str())
             && self.resources.iter().any(names_resource)
@@ -112,15 +124,21 @@ pub(crate) struct Matcher {
 impl Matcher {
     /// Reads a webhook. Without rules it matches nothing.
     pub(crate) fn of_webhook(webhook: &Value) -> Self {
-        Self { rules: Some(Rule::list(webhook, "rules")), ..Self::of_match_resources(webhook) }
+        Self {
+            rules: Some(Rule::list(webhook, "rules")),
+            ..Self::of_match_resources(webhook)
+        }
     }
 
-    /// Reads a policy's `matchConstraints` or a binding's `matchResources`. Without rules, or null, it matches everything.
+    /// Reads a policy's `matchConstraints` or a binding's `matchResources`. Without rules, or null,
+    /// it matches everything.
     pub(crate) fn of_match_resources(value: &Value) -> Self {
         let selector = |field: &str| match &value[field] {
             Value::Null => LabelSelector::everything(),
             // Validation refuses a selector that cannot be read.
-            selector => LabelSelector::from_value(selector).unwrap_or_else(|_| LabelSelector::everything()),
+            selector => {
+                LabelSelector::from_value(selector).unwrap_or_else(|_| LabelSelector::everything())
+            }
         };
         Self {
             rules: Some(Rule::list(value, "resourceRules")).filter(|rules| !rules.is_empty()),
@@ -133,16 +151,27 @@ impl Matcher {
 
     /// The plurals that the rules name, with `*` for all resources.
     pub(super) fn plurals(&self) -> BTreeSet<&str> {
-        let Some(rules) = &self.rules else { return BTreeSet::from(["*"]) };
+        let Some(rules) = &self.rules else {
+            return BTreeSet::from(["*"]);
+        };
         let patterns = rules.iter().flat_map(|rule| &rule.resources);
-        patterns.map(|pattern| pattern.split_once('/').map_or(&**pattern, |(plural, _)| plural)).collect()
+        patterns
+            .map(|pattern| {
+                pattern
+                    .split_once('/')
+                    .map_or(&**pattern, |(plural, _)| plural)
+            })
+            .collect()
     }
 
-    /// False only if [`Self::matches`] holds for no object of the request. It needs neither names nor labels, which mutations change.
+    /// False only if [`Self::matches`] holds for no object of the request. It needs neither names
+    /// nor labels, which mutations change.
     pub(super) fn may_match(&self, target: Target<'_>, operation: Operation) -> bool {
         self.version(target, operation, None).is_some()
             && (!target.resource.namespaced
-                || self.selects_namespace(target.view, &target.path.namespace).unwrap_or(true))
+                || self
+                    .selects_namespace(target.view, &target.path.namespace)
+                    .unwrap_or(true))
     }
 
     /// The version of the resource in which the request matches; `None` where it does not match.
@@ -160,14 +189,17 @@ impl Matcher {
         objects: [&Value; 2],
     ) -> Result<Option<&'a Resource>, Status> {
         // Either object may match, so that a client cannot leave a selection unseen.
-        let selects =
-            |object: &Value| object["metadata"].is_object() && self.objects.matches(&Metadata::of(object).labels);
+        let selects = |object: &Value| {
+            object["metadata"].is_object() && self.objects.matches(&Metadata::of(object).labels)
+        };
         let matched = self.version(target, operation, Some(name));
-        if matched.is_none() || !(self.objects.is_everything() || objects.into_iter().any(selects)) {
+        if matched.is_none() || !(self.objects.is_everything() || objects.into_iter().any(selects))
+        {
             return Ok(None);
         }
         let is_selected = if target.resource.group_resource != NAMESPACES {
-            !target.resource.namespaced || self.selects_namespace(target.view, &target.path.namespace)?
+            !target.resource.namespaced
+                || self.selects_namespace(target.view, &target.path.namespace)?
         } else if target.path.subresource.is_empty() && operation != Operation::Delete {
             self.namespaces.matches(&Metadata::of(objects[0]).labels)
         } else {
@@ -176,20 +208,39 @@ impl Matcher {
         Ok(matched.filter(|_| is_selected))
     }
 
-    /// The version in which the rules cover a request. Without a `name`, a rule for some names includes it and does not exclude it.
-    fn version<'a>(&self, target: Target<'a>, operation: Operation, name: Option<&str>) -> Option<&'a Resource> {
+    /// The version in which the rules cover a request. Without a `name`, a rule for some names
+    /// includes it and does not exclude it.
+    fn version<'a>(
+        &self,
+        target: Target<'a>,
+        operation: Operation,
+        name: Option<&str>,
+    ) -> Option<&'a Resource> {
         let asked = target.resource;
         let subresource = &target.path.subresource;
         let is_equivalent = |other: &&Resource| {
             other.group_resource == asked.group_resource
                 && (subresource.is_empty() || other.subresource(subresource).is_some())
         };
-        let equivalents = || target.registry.equivalents(&asked.group_resource).filter(is_equivalent);
+        let equivalents = || {
+            target
+                .registry
+                .equivalents(&asked.group_resource)
+                .filter(is_equivalent)
+        };
         let find = |rules: &[Rule], if_unnamed: bool| {
             let is_named = |rule: &&Rule| {
-                rule.names.is_empty() || name.map_or(if_unnamed, |name| rule.names.iter().any(|known| known == name))
+                rule.names.is_empty()
+                    || name.map_or(if_unnamed, |name| {
+                        rule.names.iter().any(|known| known == name)
+                    })
             };
-            let covering = || rules.iter().filter(|rule| rule.covers(target, operation)).filter(is_named);
+            let covering = || {
+                rules
+                    .iter()
+                    .filter(|rule| rule.covers(target, operation))
+                    .filter(is_named)
+            };
             if covering().any(|rule| rule.names_version(asked)) {
                 return Some(asked);
             }
@@ -197,7 +248,10 @@ impl Matcher {
                 .filter(|_| self.equivalent)
                 .find_map(|rule| equivalents().find(|other| rule.names_version(other)))
         };
-        let matched = self.rules.as_deref().map_or(Some(asked), |rules| find(rules, true));
+        let matched = self
+            .rules
+            .as_deref()
+            .map_or(Some(asked), |rules| find(rules, true));
         matched.filter(|_| find(&self.excluded, false).is_none())
     }
 

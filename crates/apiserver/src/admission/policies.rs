@@ -1,6 +1,8 @@
-//! Admission policies: the compiled form of policies and bindings, and which of them a request meets with which parameter.
+//! Admission policies: the compiled form of policies and bindings, and which of them a request
+//! meets with which parameter.
 //!
-//! Policies run in the order of their names, then of their bindings' names. A policy applies from the write of its binding on.
+//! Policies run in the order of their names, then of their bindings' names. A policy applies from
+//! the write of its binding on.
 
 mod mutating;
 mod params;
@@ -13,7 +15,8 @@ use coracle_api::json::{items, text};
 use coracle_api::resources::NAMESPACES;
 use coracle_api::{GroupResource, Object, ObjectKey, Resource, Status};
 use coracle_cel::{
-    Activation, Admission, BUDGET, CompileError, Env, Error, MATCH_CONDITIONS_BUDGET, Program, Variable,
+    Activation, Admission, BUDGET, CompileError, Env, Error, MATCH_CONDITIONS_BUDGET, Program,
+    Variable,
 };
 use coracle_kinds::match_conditions::Conditions;
 use coracle_kinds::policy::{compose, env_of};
@@ -27,9 +30,11 @@ use super::attributes::Versioned;
 use super::matching::Matcher;
 use crate::context::Context;
 
-/// The cost of all policies in one pass at most. Kubernetes has a budget for each binding and parameter, and a timeout for the sum.
+/// The cost of all policies in one pass at most. Kubernetes has a budget for each binding and
+/// parameter, and a timeout for the sum.
 const PASS_COST_MAX: u64 = 10 * BUDGET;
-/// The cost of one invocation or mutation beside its expressions, so that a pass has at most 10,000 of them.
+/// The cost of one invocation or mutation beside its expressions, so that a pass has at most 10,000
+/// of them.
 const INVOCATION_COST: u64 = PASS_COST_MAX / 10_000;
 
 /// A policy of either kind. The view's cache keeps it.
@@ -59,7 +64,12 @@ impl From<Value> for Policy {
         // Validation has decided which expressions may use initialisers.
         env = env.with_initialisers();
         let variables = compose(&mut env, spec);
-        let annotation = |one| (text(one, "key").to_owned(), Expression::new(&env, text(one, "valueExpression")));
+        let annotation = |one| {
+            (
+                text(one, "key").to_owned(),
+                Expression::new(&env, text(one, "valueExpression")),
+            )
+        };
         Self {
             matcher: Matcher::of_match_resources(&spec["matchConstraints"]),
             param_kind: spec["paramKind"].clone(),
@@ -67,9 +77,18 @@ impl From<Value> for Policy {
             is_reinvocable: spec["reinvocationPolicy"] == "IfNeeded",
             conditions,
             variables,
-            validations: items(spec, "validations").iter().map(|one| validating::Validation::new(&env, one)).collect(),
-            annotations: items(spec, "auditAnnotations").iter().map(annotation).collect(),
-            mutations: items(spec, "mutations").iter().map(|one| mutating::Mutation::new(&env, one)).collect(),
+            validations: items(spec, "validations")
+                .iter()
+                .map(|one| validating::Validation::new(&env, one))
+                .collect(),
+            annotations: items(spec, "auditAnnotations")
+                .iter()
+                .map(annotation)
+                .collect(),
+            mutations: items(spec, "mutations")
+                .iter()
+                .map(|one| mutating::Mutation::new(&env, one))
+                .collect(),
         }
     }
 }
@@ -108,12 +127,22 @@ struct Expression {
 
 impl Expression {
     fn new(env: &Env, source: &str) -> Self {
-        Self { source: source.to_owned(), program: env.compile(source.trim()) }
+        Self {
+            source: source.to_owned(),
+            program: env.compile(source.trim()),
+        }
     }
 
     fn eval<'a>(&'a self, activation: &Activation<'a>, budget: &mut u64) -> Result<Value, String> {
-        let program = self.program.as_ref().map_err(|error| format!("compilation error: {error}"))?;
-        let result = if *budget == 0 { Err(Error::OutOfBudget) } else { activation.eval(program, budget) };
+        let program = self
+            .program
+            .as_ref()
+            .map_err(|error| format!("compilation error: {error}"))?;
+        let result = if *budget == 0 {
+            Err(Error::OutOfBudget)
+        } else {
+            activation.eval(program, budget)
+        };
         result.map_err(|error| match error {
             Error::OutOfBudget => error.to_string(),
             _ => format!("expression '{}' resulted in error: {error}", self.source),
@@ -153,29 +182,52 @@ impl<'a> Pass<'a> {
         bindings: &GroupResource,
     ) -> Result<Self, Status> {
         let view = context.view;
-        let mut pass = Self { matches: Vec::new(), namespace: None, cost: Cell::new(0) };
-        for binding in view.list(bindings, None).filter_map(|object| view.decode::<Binding>(object)) {
-            let Some(policy) = view.typed::<Policy>(&ObjectKey::new(policies.clone(), "", &binding.policy)) else {
+        let mut pass = Self {
+            matches: Vec::new(),
+            namespace: None,
+            cost: Cell::new(0),
+        };
+        for binding in view
+            .list(bindings, None)
+            .filter_map(|object| view.decode::<Binding>(object))
+        {
+            let Some(policy) =
+                view.typed::<Policy>(&ObjectKey::new(policies.clone(), "", &binding.policy))
+            else {
                 continue;
             };
-            let Some(resource) = attributes.matched_by(&policy.matcher, context)? else { continue };
+            let Some(resource) = attributes.matched_by(&policy.matcher, context)? else {
+                continue;
+            };
             if attributes.matched_by(&binding.matcher, context)?.is_none() {
                 continue;
             }
-            let params = params::collect(context, &policy.param_kind, &binding.param_ref, &attributes.namespace);
+            let params = params::collect(
+                context,
+                &policy.param_kind,
+                &binding.param_ref,
+                &attributes.namespace,
+            );
             pass.spend(INVOCATION_COST * params.as_ref().map_or(1, Vec::len) as u64)?;
             if params.is_ok() || !policy.ignores_failures {
-                pass.matches.push(Match { policy, binding, resource, params });
+                pass.matches.push(Match {
+                    policy,
+                    binding,
+                    resource,
+                    params,
+                });
             }
         }
-        pass.matches.sort_by(|a, b| a.binding.policy.cmp(&b.binding.policy));
+        pass.matches
+            .sort_by(|a, b| a.binding.policy.cmp(&b.binding.policy));
         if context.resource.namespaced && !pass.matches.is_empty() {
             pass.namespace = view.typed(&ObjectKey::new(NAMESPACES, "", &attributes.namespace));
         }
         Ok(pass)
     }
 
-    /// The limit refuses the request under either failure policy. Otherwise a costly object could switch later policies off.
+    /// The limit refuses the request under either failure policy. Otherwise a costly object could
+    /// switch later policies off.
     fn spend(&self, cost: u64) -> Result<(), Status> {
         self.cost.set(self.cost.get() + cost);
         if self.cost.get() > PASS_COST_MAX {
@@ -202,11 +254,21 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether the match conditions hold, or their error. As in Kubernetes, `namespaceObject` is null for them.
-    fn conditions_hold(&self, policy: &Policy, variables: Admission<'_>) -> Result<Result<bool, String>, Status> {
+    /// Whether the match conditions hold, or their error. As in Kubernetes, `namespaceObject` is
+    /// null for them.
+    fn conditions_hold(
+        &self,
+        policy: &Policy,
+        variables: Admission<'_>,
+    ) -> Result<Result<bool, String>, Status> {
         let mut budget = MATCH_CONDITIONS_BUDGET;
-        let hold =
-            policy.conditions.hold_within(&Admission { namespace_object: &Value::Null, ..variables }, &mut budget);
+        let hold = policy.conditions.hold_within(
+            &Admission {
+                namespace_object: &Value::Null,
+                ..variables
+            },
+            &mut budget,
+        );
         self.spend(MATCH_CONDITIONS_BUDGET - budget).and(Ok(hold))
     }
 }
@@ -214,7 +276,11 @@ impl<'a> Pass<'a> {
 /// 403 about the object, with the message as its only cause.
 fn denial(context: &Context<'_>, attributes: &Attributes, message: &str) -> Status {
     let mut status = attributes.forbidden(context, message);
-    let cause = coracle_api::Cause { reason: String::new(), message: message.to_owned(), field: String::new() };
+    let cause = coracle_api::Cause {
+        reason: String::new(),
+        message: message.to_owned(),
+        field: String::new(),
+    };
     status.details.get_or_insert_default().causes.push(cause);
     status
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-/// The state of the mutating chain. An `id` names a webhook, or a policy with its binding and parameter, uniquely.
+/// The state of the mutating chain. An `id` names a webhook, or a policy with its binding and
+/// parameter, uniquely.
 #[derive(Debug, Default)]
 pub(crate) struct Reinvocation {
     round: u8,
@@ -24,7 +25,8 @@ impl Reinvocation {
         self.round == 0 || self.outdated.contains(id)
     }
 
-    /// Notes that a webhook or policy ran, whether it changed the object, and whether its policy is `IfNeeded`.
+    /// Notes that a webhook or policy ran, whether it changed the object, and whether its policy is
+    /// `IfNeeded`.
     pub(crate) fn ran(&mut self, id: &str, changed: bool, if_needed: bool) {
         if changed {
             self.changed();

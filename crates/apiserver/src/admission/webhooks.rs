@@ -1,6 +1,7 @@
 //! Admission webhooks: which ones a request calls, and the effects of their verdicts.
 //!
-//! Mutating webhooks run one after the other, ordered by the name of their configuration. Validating webhooks run in parallel.
+//! Mutating webhooks run one after the other, ordered by the name of their configuration.
+//! Validating webhooks run in parallel.
 
 mod review;
 
@@ -24,7 +25,8 @@ use super::{Attributes, PATCH_ANNOTATION, Reinvocation, annotate, warn};
 use crate::context::Context;
 use crate::extension::webhook::{Reply, WebhookCall};
 
-/// Room for an answer that repeats both objects, as many webhooks do, and replaces one of them in base64.
+/// Room for an answer that repeats both objects, as many webhooks do, and replaces one of them in
+/// base64.
 const ANSWER_BYTES_MAX: usize = 12 << 20;
 const MUTATION_ANNOTATION: &str = "mutation.webhook.admission.k8s.io";
 
@@ -60,7 +62,10 @@ impl From<Value> for Configuration {
             matcher: Matcher::of_webhook(webhook),
             conditions: Conditions::compile(&env, &webhook["matchConditions"]),
             timeout: Duration::from_secs(webhook["timeoutSeconds"].as_u64().unwrap_or_default()),
-            version: items(webhook, "admissionReviewVersions").iter().find_map(known).unwrap_or(REVIEW_VERSIONS[0]),
+            version: items(webhook, "admissionReviewVersions")
+                .iter()
+                .find_map(known)
+                .unwrap_or(REVIEW_VERSIONS[0]),
             ignores_failures: webhook["failurePolicy"] == "Ignore",
             is_reinvocable: webhook["reinvocationPolicy"] == "IfNeeded",
         };
@@ -69,7 +74,11 @@ impl From<Value> for Configuration {
 }
 
 fn configurations(context: &Context<'_>, resource: &GroupResource) -> Vec<Arc<Configuration>> {
-    context.view.list(resource, None).filter_map(|object| context.view.decode(object)).collect()
+    context
+        .view
+        .list(resource, None)
+        .filter_map(|object| context.view.decode(object))
+        .collect()
 }
 
 /// The link of the mutating chain.
@@ -79,12 +88,18 @@ pub(super) fn mutate(
     reinvocation: &mut Reinvocation,
 ) -> Result<(), Status> {
     let configurations = configurations(context, &MUTATING_WEBHOOK_CONFIGURATIONS);
-    for (index, webhook) in configurations.iter().flat_map(|configuration| &configuration.0).enumerate() {
+    for (index, webhook) in configurations
+        .iter()
+        .flat_map(|configuration| &configuration.0)
+        .enumerate()
+    {
         let id = format!("webhook {index}");
         if !reinvocation.is_due(&id) {
             continue;
         }
-        let Some((matched, versioned)) = webhook.select(context, attributes)? else { continue };
+        let Some((matched, versioned)) = webhook.select(context, attributes)? else {
+            continue;
+        };
         let reply = webhook.call(context, &versioned)?;
         let place = format!("round_{}_index_{index}", reinvocation.round());
         let named = json!({"configuration": webhook.configuration, "webhook": webhook.name});
@@ -95,35 +110,60 @@ pub(super) fn mutate(
                 let mut note = named.clone();
                 note["patch"] = patch;
                 note["patchType"] = "JSONPatch".into();
-                annotate(context, format!("{PATCH_ANNOTATION}/{place}"), &note.to_string());
+                annotate(
+                    context,
+                    format!("{PATCH_ANNOTATION}/{place}"),
+                    &note.to_string(),
+                );
                 patched.and_then(|patched| {
-                    attributes.replace(context, matched, &patched).map_err(|status| webhook.bad_patch(&status.message))
+                    attributes
+                        .replace(context, matched, &patched)
+                        .map_err(|status| webhook.bad_patch(&status.message))
                 })
             }
             other => other.map(|_| false),
         };
         let mut note = named;
         note["mutated"] = matches!(changed, Ok(true)).into();
-        annotate(context, format!("{MUTATION_ANNOTATION}/{place}"), &note.to_string());
+        annotate(
+            context,
+            format!("{MUTATION_ANNOTATION}/{place}"),
+            &note.to_string(),
+        );
         reinvocation.ran(&id, changed?, webhook.is_reinvocable);
     }
     Ok(())
 }
 
-/// The link of the validating chain. Of several refusals, the client gets that of the first webhook.
+/// The link of the validating chain. Of several refusals, the client gets that of the first
+/// webhook.
 pub(super) fn validate(context: &mut Context<'_>, attributes: &Attributes) -> Result<(), Status> {
     let configurations = configurations(context, &VALIDATING_WEBHOOK_CONFIGURATIONS);
     let mut selected = Vec::new();
-    for webhook in configurations.iter().flat_map(|configuration| &configuration.0) {
-        selected.extend(webhook.select(context, attributes)?.map(|(_, versioned)| (webhook, versioned)));
+    for webhook in configurations
+        .iter()
+        .flat_map(|configuration| &configuration.0)
+    {
+        selected.extend(
+            webhook
+                .select(context, attributes)?
+                .map(|(_, versioned)| (webhook, versioned)),
+        );
     }
     // All calls are noted before the first missing reply ends the run.
-    let replies: Vec<_> =
-        selected.iter().map(|(webhook, versioned)| (webhook, webhook.call(context, versioned))).collect();
+    let replies: Vec<_> = selected
+        .iter()
+        .map(|(webhook, versioned)| (webhook, webhook.call(context, versioned)))
+        .collect();
     let mut outcome = Ok(());
     for (index, (webhook, reply)) in replies.into_iter().enumerate() {
-        let failed_open = format!("failed-open.validating.webhook.admission.k8s.io/round_0_index_{index}");
-        outcome = outcome.and(webhook.judge(context, &*reply?, Phase::Validating, failed_open).map(drop));
+        let failed_open =
+            format!("failed-open.validating.webhook.admission.k8s.io/round_0_index_{index}");
+        outcome = outcome.and(
+            webhook
+                .judge(context, &*reply?, Phase::Validating, failed_open)
+                .map(drop),
+        );
     }
     outcome
 }
@@ -135,7 +175,9 @@ impl Webhook {
         context: &mut Context<'c>,
         attributes: &'a Attributes,
     ) -> Result<Option<(&'c Resource, Versioned<'a>)>, Status> {
-        let Some(matched) = attributes.matched_by(&self.matcher, context)? else { return Ok(None) };
+        let Some(matched) = attributes.matched_by(&self.matcher, context)? else {
+            return Ok(None);
+        };
         let versioned = attributes.versioned(context, matched)?;
         let variables = Admission {
             object: &versioned.object,
@@ -148,18 +190,25 @@ impl Webhook {
         match self.conditions.hold(&variables) {
             Ok(hold) => Ok(hold.then_some((matched, versioned))),
             Err(_) if self.fails_open(context) => Ok(None),
-            Err(why) => {
-                Err(attributes.forbidden(context, format!("{why} (a match condition of webhook {:?})", self.name)))
-            }
+            Err(why) => Err(attributes.forbidden(
+                context,
+                format!("{why} (a match condition of webhook {:?})", self.name),
+            )),
         }
     }
 
-    /// A node reports itself even while a webhook is down: the webhook's pod needs a ready node to come back.
+    /// A node reports itself even while a webhook is down: the webhook's pod needs a ready node to
+    /// come back.
     fn fails_open(&self, context: &Context<'_>) -> bool {
-        self.ignores_failures || (context.is_core("nodes") && node::name_of(&context.request.user).is_some())
+        self.ignores_failures
+            || (context.is_core("nodes") && node::name_of(&context.request.user).is_some())
     }
 
-    fn call(&self, context: &mut Context<'_>, versioned: &Versioned<'_>) -> Result<Arc<Reply>, Status> {
+    fn call(
+        &self,
+        context: &mut Context<'_>,
+        versioned: &Versioned<'_>,
+    ) -> Result<Arc<Reply>, Status> {
         context.calls.call(|uid| WebhookCall {
             name: self.name.clone(),
             client: Arc::clone(&self.client),
@@ -169,7 +218,8 @@ impl Webhook {
         })
     }
 
-    /// Acts on a reply, and returns its patch. `failed_open` is the key of the annotation for an ignored failure.
+    /// Acts on a reply, and returns its patch. `failed_open` is the key of the annotation for an
+    /// ignored failure.
     fn judge(
         &self,
         context: &mut Context<'_>,
@@ -183,7 +233,12 @@ impl Webhook {
                 annotate(context, failed_open, &self.name);
                 return Ok(None);
             }
-            Err(why) => return Err(Status::internal(format!("failed calling webhook {:?}: {why}", self.name))),
+            Err(why) => {
+                return Err(Status::internal(format!(
+                    "failed calling webhook {:?}: {why}",
+                    self.name
+                )));
+            }
         };
         for (key, value) in verdict.annotations() {
             annotate(context, format!("{}/{key}", self.name), value);
@@ -197,7 +252,10 @@ impl Webhook {
     fn patched(&self, object: &Value, operations: &Value) -> Result<Value, Status> {
         if object.is_null() {
             let why = "attempted to modify the object, which is not supported for this operation";
-            return Err(Status::internal(format!("admission webhook {:?} {why}", self.name)));
+            return Err(Status::internal(format!(
+                "admission webhook {:?} {why}",
+                self.name
+            )));
         }
         patch::json_patch(object, operations).map_err(|error| match error {
             patch::PatchError::Rejected => {
@@ -210,6 +268,9 @@ impl Webhook {
     /// A patch that does not fit fails the request under either failure policy, as in Kubernetes.
     fn bad_patch(&self, why: &str) -> Status {
         let why = why.trim_start_matches("Internal error occurred: ");
-        Status::internal(format!("the patch of admission webhook {:?} cannot be applied: {why}", self.name))
+        Status::internal(format!(
+            "the patch of admission webhook {:?} cannot be applied: {why}",
+            self.name
+        ))
     }
 }

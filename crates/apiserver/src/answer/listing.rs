@@ -1,6 +1,7 @@
 //! A large list, written as it is sent: a piece at a time, out of the objects of one view.
 //!
-//! So a list of tens of megabytes is never in memory as a whole, and its first bytes are on their way at once.
+//! So a list of tens of megabytes is never in memory as a whole, and its first bytes are on their
+//! way at once.
 
 use std::sync::Arc;
 use std::vec::IntoIter;
@@ -12,7 +13,8 @@ use coracle_base::Now;
 use crate::answer::ListMeta;
 use crate::context::Routed;
 
-/// About how large a piece is: it stays in a core's cache from where it is written to where it is encrypted.
+/// About how large a piece is: it stays in a core's cache from where it is written to where it is
+/// encrypted.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// The answer to a LIST: a head, and the pieces of its body as an iterator.
@@ -28,8 +30,21 @@ pub struct Listing {
 }
 
 impl Listing {
-    pub(crate) fn new(head: Response, routed: Routed, now: Now, meta: ListMeta, objects: Vec<Arc<Object>>) -> Self {
-        Self { head, routed, now, meta: Some(meta), objects: objects.into_iter(), ended: false }
+    pub(crate) fn new(
+        head: Response,
+        routed: Routed,
+        now: Now,
+        meta: ListMeta,
+        objects: Vec<Arc<Object>>,
+    ) -> Self {
+        Self {
+            head,
+            routed,
+            now,
+            meta: Some(meta),
+            objects: objects.into_iter(),
+            ended: false,
+        }
     }
 
     /// The answer's status and headers, and nothing of its body.

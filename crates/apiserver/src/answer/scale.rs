@@ -17,10 +17,20 @@ pub(crate) fn scale_of(object: &Value, custom: Option<&Custom>) -> Value {
         paths.read(object)
     } else {
         let selector = LabelSelector::of_workload(&object["spec"]["selector"]).unwrap_or_default();
-        (&object["spec"]["replicas"], &object["status"]["replicas"], selector.to_string())
+        (
+            &object["spec"]["replicas"],
+            &object["status"]["replicas"],
+            selector.to_string(),
+        )
     };
     let mut metadata = json!({});
-    for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
+    for field in [
+        "name",
+        "namespace",
+        "uid",
+        "resourceVersion",
+        "creationTimestamp",
+    ] {
         if let Some(value) = object["metadata"].get(field) {
             metadata[field] = value.clone();
         }

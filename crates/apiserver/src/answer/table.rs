@@ -10,7 +10,13 @@ use crate::request::negotiate::IncludeObject;
 impl Presenter<'_> {
     /// Appends a Table of one object.
     pub(crate) fn write_table(&self, object: &Object, out: &mut Vec<u8>) {
-        self.write_table_head(&ListMeta { revision: object.revision(), ..ListMeta::default() }, out);
+        self.write_table_head(
+            &ListMeta {
+                revision: object.revision(),
+                ..ListMeta::default()
+            },
+            out,
+        );
         self.write_row(object, out);
         out.extend_from_slice(b"]}");
     }

@@ -1,4 +1,5 @@
-//! The audit policy: which requests are recorded, and how much of them. The first rule that fits decides.
+//! The audit policy: which requests are recorded, and how much of them. The first rule that fits
+//! decides.
 //!
 //! Source: `audit.k8s.io/v1` `Policy` and `k8s.io/apiserver/pkg/audit/policy`.
 
@@ -145,17 +146,31 @@ impl Policy {
         let value = yaml::parse(text).map_err(|error| error.to_string())?;
         let policy: Self = serde_json::from_value(value).map_err(|error| error.to_string())?;
         if policy.kind != "Policy" || policy.api_version != "audit.k8s.io/v1" {
-            let Self { api_version, kind, .. } = &policy;
-            return Err(format!("it is a {kind:?} of {api_version:?}, not a Policy of \"audit.k8s.io/v1\""));
+            let Self {
+                api_version, kind, ..
+            } = &policy;
+            return Err(format!(
+                "it is a {kind:?} of {api_version:?}, not a Policy of \"audit.k8s.io/v1\""
+            ));
         }
         for (index, rule) in policy.rules.iter().enumerate() {
-            rule.check().map_err(|why| format!("rules[{index}]: {why}"))?;
+            rule.check()
+                .map_err(|why| format!("rules[{index}]: {why}"))?;
         }
         Ok(policy)
     }
 
-    pub(super) fn recorded(&self, user: &UserInfo, verb: &str, path: &str, target: &Target) -> Option<Recorded> {
-        let rule = self.rules.iter().find(|rule| rule.fits(user, verb, path, target))?;
+    pub(super) fn recorded(
+        &self,
+        user: &UserInfo,
+        verb: &str,
+        path: &str,
+        target: &Target,
+    ) -> Option<Recorded> {
+        let rule = self
+            .rules
+            .iter()
+            .find(|rule| rule.fits(user, verb, path, target))?;
         (rule.level > Level::None).then(|| Recorded {
             level: rule.level,
             omitted: [&*self.omit_stages, &*rule.omit_stages].concat(),
@@ -168,36 +183,53 @@ impl Rule {
     fn check(&self) -> Result<(), String> {
         let for_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
         if for_resources && !self.non_resource_urls.is_empty() {
-            return Err("rules cannot apply to both regular resources and non-resource URLs".into());
+            return Err(
+                "rules cannot apply to both regular resources and non-resource URLs".into(),
+            );
         }
         for url in &self.non_resource_urls {
             let star = url.find('*');
             if url != "*" && (!url.starts_with('/') || star.is_some_and(|at| at + 1 < url.len())) {
-                return Err(format!("nonResourceURLs {url:?} must begin with '/', with a '*' at its end only"));
+                return Err(format!(
+                    "nonResourceURLs {url:?} must begin with '/', with a '*' at its end only"
+                ));
             }
         }
-        match self.resources.iter().find(|set| set.resources.is_empty() && !set.resource_names.is_empty()) {
+        match self
+            .resources
+            .iter()
+            .find(|set| set.resources.is_empty() && !set.resource_names.is_empty())
+        {
             Some(_) => Err("using resourceNames requires at least one resource".into()),
             None => Ok(()),
         }
     }
 
     fn fits(&self, user: &UserInfo, verb: &str, path: &str, target: &Target) -> bool {
-        let has = |list: &[String], value: &str| list.is_empty() || list.iter().any(|item| item == value);
-        let groups = self.user_groups.is_empty() || user.groups.iter().any(|group| self.user_groups.contains(group));
+        let has =
+            |list: &[String], value: &str| list.is_empty() || list.iter().any(|item| item == value);
+        let groups = self.user_groups.is_empty()
+            || user
+                .groups
+                .iter()
+                .any(|group| self.user_groups.contains(group));
         if !has(&self.users, &user.name) || !groups || !has(&self.verbs, verb) {
             return false;
         }
         if !self.namespaces.is_empty() || !self.resources.is_empty() {
-            let Target::Resource(resource) = target else { return false };
+            let Target::Resource(resource) = target else {
+                return false;
+            };
             return has(&self.namespaces, resource.scope())
-                && (self.resources.is_empty() || self.resources.iter().any(|set| set.has(resource)));
+                && (self.resources.is_empty()
+                    || self.resources.iter().any(|set| set.has(resource)));
         }
         let is_path = |url: &String| match url.strip_suffix('*') {
             Some(prefix) => path.starts_with(prefix),
             None => path == url,
         };
-        self.non_resource_urls.is_empty() || (*target == Target::Path && self.non_resource_urls.iter().any(is_path))
+        self.non_resource_urls.is_empty()
+            || (*target == Target::Path && self.non_resource_urls.iter().any(is_path))
     }
 }
 
@@ -212,11 +244,19 @@ impl GroupResources {
         if !self.resource_names.is_empty() && !self.resource_names.contains(&path.name) {
             return false;
         }
-        self.resources.iter().any(|resource| match resource.split_once('/') {
-            None => resource == "*" || (path.subresource.is_empty() && *resource == path.resource),
-            Some(("*", subresource)) => !path.subresource.is_empty() && subresource == path.subresource,
-            Some((resource, "*")) => resource == path.resource,
-            Some((resource, subresource)) => resource == path.resource && subresource == path.subresource,
-        })
+        self.resources
+            .iter()
+            .any(|resource| match resource.split_once('/') {
+                None => {
+                    resource == "*" || (path.subresource.is_empty() && *resource == path.resource)
+                }
+                Some(("*", subresource)) => {
+                    !path.subresource.is_empty() && subresource == path.subresource
+                }
+                Some((resource, "*")) => resource == path.resource,
+                Some((resource, subresource)) => {
+                    resource == path.resource && subresource == path.subresource
+                }
+            })
     }
 }

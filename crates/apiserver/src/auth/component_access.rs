@@ -1,4 +1,5 @@
-//! The RBAC rules of components: which interfaces of the host a pod may import, who may call its exports, and who may use its keys.
+//! The RBAC rules of components: which interfaces of the host a pod may import, who may call its
+//! exports, and who may use its keys.
 
 use coracle_api::resources::KEY_VALUES;
 use coracle_api::{ObjectKey, Request, Status, Uid};
@@ -8,15 +9,23 @@ use coracle_store::View;
 use crate::ServerOptions;
 use crate::auth::service_account::user_named;
 
-/// Checks that a pod's ServiceAccount has the verb `use` on each interface, as a name of `interfaces.coracle.dev` without a version.
+/// Checks that a pod's ServiceAccount has the verb `use` on each interface, as a name of
+/// `interfaces.coracle.dev` without a version.
 ///
 /// # Errors
 ///
 /// A sentence with the rule that is missing.
-pub fn check_imports(options: &ServerOptions, view: &View, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
+pub fn check_imports(
+    options: &ServerOptions,
+    view: &View,
+    pod: &Uid,
+    interfaces: &[String],
+) -> Result<(), String> {
     let pod = view.by_uid(pod).ok_or("the pod is gone")?;
     let namespace = &*pod.key().namespace;
-    let account = Some(pod.attribute("spec.serviceAccountName")).filter(|name| !name.is_empty()).unwrap_or("default");
+    let account = Some(pod.attribute("spec.serviceAccountName"))
+        .filter(|name| !name.is_empty())
+        .unwrap_or("default");
     let access = options.access(view);
     let user = user_named(namespace, account);
     let asked = ResourceAttributes {
@@ -26,9 +35,17 @@ pub fn check_imports(options: &ServerOptions, view: &View, pod: &Uid, interfaces
         namespace,
         ..ResourceAttributes::default()
     };
-    let names = interfaces.iter().filter_map(|interface| interface.split('@').next());
-    let is_refused =
-        |name: &&str| !access.decide(&user, &Attributes::Resource(ResourceAttributes { name, ..asked })).allowed;
+    let names = interfaces
+        .iter()
+        .filter_map(|interface| interface.split('@').next());
+    let is_refused = |name: &&str| {
+        !access
+            .decide(
+                &user,
+                &Attributes::Resource(ResourceAttributes { name, ..asked }),
+            )
+            .allowed
+    };
     let refused: Vec<&str> = names.filter(is_refused).collect();
     if refused.is_empty() {
         return Ok(());
@@ -45,7 +62,12 @@ pub fn check_imports(options: &ServerOptions, view: &View, pod: &Uid, interfaces
 /// # Errors
 ///
 /// A 403 that names the forbidden action.
-pub fn check_call(options: &ServerOptions, view: &View, request: &Request, target: &ObjectKey) -> Result<(), Status> {
+pub fn check_call(
+    options: &ServerOptions,
+    view: &View,
+    request: &Request,
+    target: &ObjectKey,
+) -> Result<(), Status> {
     let access = options.access(view);
     let asked = ResourceAttributes {
         verb: "create",
@@ -56,10 +78,14 @@ pub fn check_call(options: &ServerOptions, view: &View, request: &Request, targe
         name: &target.name,
         node_name: "",
     };
-    access.check(&effective_user(access, request)?, &Attributes::Resource(asked))
+    access.check(
+        &effective_user(access, request)?,
+        &Attributes::Resource(asked),
+    )
 }
 
-/// Checks that a request's user has a verb on `keyvalues.coracle.dev`. The name is a ServiceAccount's, or empty for all of a namespace.
+/// Checks that a request's user has a verb on `keyvalues.coracle.dev`. The name is a
+/// ServiceAccount's, or empty for all of a namespace.
 ///
 /// # Errors
 ///
@@ -75,6 +101,16 @@ pub fn check_key_values(
     let of = KEY_VALUES;
     let group = &*of.group;
     let resource = &*of.resource;
-    let asked = ResourceAttributes { verb, group, resource, namespace, name, ..ResourceAttributes::default() };
-    access.check(&effective_user(access, request)?, &Attributes::Resource(asked))
+    let asked = ResourceAttributes {
+        verb,
+        group,
+        resource,
+        namespace,
+        name,
+        ..ResourceAttributes::default()
+    };
+    access.check(
+        &effective_user(access, request)?,
+        &Attributes::Resource(asked),
+    )
 }

@@ -1,4 +1,5 @@
-//! Where others learn how to check ServiceAccount tokens: OpenID Connect discovery and the public keys
+//! Where others learn how to check ServiceAccount tokens: OpenID Connect discovery and the public
+//! keys
 //! (<https://kubernetes.io/docs/tasks/configure-pod-container/configure-service-account/#service-account-issuer-discovery>).
 
 use coracle_api::cluster::settings::{CLUSTERS, NAME};
@@ -12,27 +13,42 @@ const CONFIGURATION: &str = "/.well-known/openid-configuration";
 const KEYS: &str = "/openid/v1/jwks";
 
 /// Answers one of the two paths; `None` for any other.
-pub(crate) fn answer(options: &ServerOptions, view: &View, request: &Request) -> Option<Result<Response, Status>> {
+pub(crate) fn answer(
+    options: &ServerOptions,
+    view: &View,
+    request: &Request,
+) -> Option<Result<Response, Status>> {
     let (text, content_type) = match request.path.as_str() {
         CONFIGURATION => (configuration(&options.issuer), "application/json"),
-        KEYS => (replaced_keys(view).unwrap_or_else(|| options.token_keys.clone()), "application/jwk-set+json"),
+        KEYS => (
+            replaced_keys(view).unwrap_or_else(|| options.token_keys.clone()),
+            "application/jwk-set+json",
+        ),
         _ => return None,
     };
     if !matches!(request.method, Method::Get | Method::Head) {
         return Some(Err(Status::method_not_allowed()));
     }
     let mut response = Response::text(200, text);
-    response.headers = vec![("content-type", content_type.into()), ("cache-control", "public, max-age=3600".into())];
+    response.headers = vec![
+        ("content-type", content_type.into()),
+        ("cache-control", "public, max-age=3600".into()),
+    ];
     Some(Ok(response))
 }
 
 /// The keys in the cluster's record, which has them after their first replacement.
 fn replaced_keys(view: &View) -> Option<String> {
-    let record = view.object(&ObjectKey::new(CLUSTERS, "", NAME))?.value(None);
-    record["spec"]["publicKeys"]["tokenKeys"].as_str().map(str::to_owned)
+    let record = view
+        .object(&ObjectKey::new(CLUSTERS, "", NAME))?
+        .value(None);
+    record["spec"]["publicKeys"]["tokenKeys"]
+        .as_str()
+        .map(str::to_owned)
 }
 
-/// Clients find the keys where the issuer is: pods reach that name from every node, and the certificate of each member has it.
+/// Clients find the keys where the issuer is: pods reach that name from every node, and the
+/// certificate of each member has it.
 fn configuration(issuer: &str) -> String {
     json!({
         "issuer": issuer,

@@ -17,7 +17,11 @@ use crate::request::{ResourcePath, Verb, decode};
 use crate::step::Step;
 
 /// Answers a review; `None` when the path names no review.
-pub(crate) fn answer(run: &mut Run<'_>, path: &ResourcePath, verb: Verb) -> Option<Result<Step, Status>> {
+pub(crate) fn answer(
+    run: &mut Run<'_>,
+    path: &ResourcePath,
+    verb: Verb,
+) -> Option<Result<Step, Status>> {
     if path.version != "v1" || !path.subresource.is_empty() {
         return None;
     }
@@ -33,7 +37,11 @@ pub(crate) fn answer(run: &mut Run<'_>, path: &ResourcePath, verb: Verb) -> Opti
     if verb != Verb::Create || !path.name.is_empty() {
         return Some(Err(Status::method_not_allowed()));
     }
-    let group = if path.group == "authentication.k8s.io" { "authentication.k8s.io" } else { "authorization.k8s.io" };
+    let group = if path.group == "authentication.k8s.io" {
+        "authentication.k8s.io"
+    } else {
+        "authorization.k8s.io"
+    };
     Some(review(run, path, Gvk::builtin(group, "v1", kind)))
 }
 
@@ -44,13 +52,28 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
     let decoded = decode::read(run.registry, run.request, &gvk, type_id, options.validation)?;
     run.warnings.extend(decoded.warnings);
     let mut value = decoded.value;
-    track_unstored(run.registry, &gvk, "", (&options.manager, run.now.wall), &mut value)?;
+    track_unstored(
+        run.registry,
+        &gvk,
+        "",
+        (&options.manager, run.now.wall),
+        &mut value,
+    )?;
     if gvk.kind == "TokenReview" {
-        let token = value["spec"]["token"].as_str().unwrap_or_default().to_owned();
+        let token = value["spec"]["token"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
         if token.is_empty() {
-            return Err(Status::bad_request("token is required for TokenReview in authentication"));
+            return Err(Status::bad_request(
+                "token is required for TokenReview in authentication",
+            ));
         }
-        let asked = Asked { object: value, encoding, purpose: Purpose::Review(run.options.issuer.clone()) };
+        let asked = Asked {
+            object: value,
+            encoding,
+            purpose: Purpose::Review(run.options.issuer.clone()),
+        };
         return Ok(Step::Call(Callout::CheckToken { token }, Box::new(asked)));
     }
     let user = &run.request.user;
@@ -80,11 +103,19 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
 }
 
 fn subject(spec: &Value) -> UserInfo {
-    let extra = entries(spec, "extra").map(|(key, _)| (key.clone(), strings(&spec["extra"], key))).collect();
-    UserInfo { name: text(spec, "user").into(), uid: text(spec, "uid").into(), groups: strings(spec, "groups"), extra }
+    let extra = entries(spec, "extra")
+        .map(|(key, _)| (key.clone(), strings(&spec["extra"], key)))
+        .collect();
+    UserInfo {
+        name: text(spec, "user").into(),
+        uid: text(spec, "uid").into(),
+        groups: strings(spec, "groups"),
+        extra,
+    }
 }
 
-/// Validates the spec of an access review; `own` asks for the client itself, and a local one has a namespace.
+/// Validates the spec of an access review; `own` asks for the client itself, and a local one has a
+/// namespace.
 fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
     let mut causes = Causes::new();
     let path = FieldPath::new("spec");
@@ -93,14 +124,22 @@ fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
     let printed = || shown("authorization.v1.NonResourceAttributes", of_path);
     let at = path.child("nonResourceAttributes");
     if of_resource.is_object() && of_path.is_object() {
-        causes.invalid(&at, printed(), "cannot be specified in combination with resourceAttributes");
+        causes.invalid(
+            &at,
+            printed(),
+            "cannot be specified in combination with resourceAttributes",
+        );
     }
     if !of_resource.is_object() && !of_path.is_object() {
         let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
         causes.invalid(&path.child("resourceAttributes"), Value::Null, why);
     }
     if !own && text(spec, "user").is_empty() && items(spec, "groups").is_empty() {
-        causes.invalid(&path.child("user"), "", "at least one of user or group must be specified");
+        causes.invalid(
+            &path.child("user"),
+            "",
+            "at least one of user or group must be specified",
+        );
     }
     if let Some(namespace) = namespace {
         let stated = of_resource["namespace"].as_str().unwrap_or_default();
@@ -117,14 +156,35 @@ fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
 
 /// Whether the user may perform the action in the spec.
 fn access(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Value {
-    let asked = if let Some(at) = spec.get("nonResourceAttributes").filter(|at| at.is_object()) {
-        Attributes::Path { verb: text(at, "verb"), path: text(at, "path") }
+    let asked = if let Some(at) = spec
+        .get("nonResourceAttributes")
+        .filter(|at| at.is_object())
+    {
+        Attributes::Path {
+            verb: text(at, "verb"),
+            path: text(at, "path"),
+        }
     } else {
         let at = &spec["resourceAttributes"];
-        let [verb, group, resource, subresource, namespace, name] =
-            ["verb", "group", "resource", "subresource", "namespace", "name"].map(|field| text(at, field));
+        let [verb, group, resource, subresource, namespace, name] = [
+            "verb",
+            "group",
+            "resource",
+            "subresource",
+            "namespace",
+            "name",
+        ]
+        .map(|field| text(at, field));
         let node_name = selected_node(&at["fieldSelector"]);
-        Attributes::Resource(ResourceAttributes { verb, group, resource, subresource, namespace, name, node_name })
+        Attributes::Resource(ResourceAttributes {
+            verb,
+            group,
+            resource,
+            subresource,
+            namespace,
+            name,
+            node_name,
+        })
     };
     let decision = authority.decide(user, &asked);
     let mut status = json!({ "allowed": decision.allowed });
@@ -137,8 +197,13 @@ fn access(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Value {
 /// The `spec.nodeName` that a review's field selector asks for.
 fn selected_node(selector: &Value) -> &str {
     let requirements = selector["requirements"].as_array().into_iter().flatten();
-    let mut of_node = requirements.filter(|one| one["key"] == "spec.nodeName" && one["operator"] == "In");
-    match of_node.next().and_then(|one| one["values"].as_array()).map(Vec::as_slice) {
+    let mut of_node =
+        requirements.filter(|one| one["key"] == "spec.nodeName" && one["operator"] == "In");
+    match of_node
+        .next()
+        .and_then(|one| one["values"].as_array())
+        .map(Vec::as_slice)
+    {
         Some([one]) => one.as_str().unwrap_or_default(),
         _ => "",
     }

@@ -1,6 +1,7 @@
 //! ServiceAccount tokens: their claims and their users.
 //!
-//! The driver has the private key, and signs and verifies. This module makes the claims and checks them against the state
+//! The driver has the private key, and signs and verifies. This module makes the claims and checks
+//! them against the state
 //! (<https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/>).
 
 use std::time::Duration;
@@ -15,22 +16,25 @@ use serde_json::{Value, json};
 /// The default of [`crate::ServerOptions::issuer`].
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// How long tokens stay valid after their bound object begins to terminate: it may still have work to finish.
-/// A token is also valid this long before its beginning.
+/// How long tokens stay valid after their bound object begins to terminate: it may still have work
+/// to finish. A token is also valid this long before its beginning.
 const LEEWAY: Duration = Duration::from_mins(1);
 
-/// The issuer of the tokens in Secrets, which Kubernetes calls legacy tokens, and the prefix of their claims.
+/// The issuer of the tokens in Secrets, which Kubernetes calls legacy tokens, and the prefix of
+/// their claims.
 const SECRET_ISSUER: &str = "kubernetes/serviceaccount";
 const SECRET_CLAIM: &str = "kubernetes.io/serviceaccount/";
 
 /// The prefix of the names of ServiceAccounts as users.
 const USER_PREFIX: &str = "system:serviceaccount:";
 
-/// An object that a token is bound to besides its ServiceAccount, with the kind's name in the claims.
+/// An object that a token is bound to besides its ServiceAccount, with the kind's name in the
+/// claims.
 pub(crate) type Bound<'a> = (&'static str, &'a Object);
 
-/// The claims of a token of an account for these audiences, valid for `seconds` from now; `id` tells it from any other. A
-/// use after `warn_after` seconds shows a client that does not reread its token.
+/// The claims of a token of an account for these audiences, valid for `seconds` from now; `id`
+/// tells it from any other. A use after `warn_after` seconds shows a client that does not reread
+/// its token.
 pub(crate) fn claims(
     account: &Object,
     bound: &[Bound<'_>],
@@ -59,9 +63,12 @@ pub(crate) fn claims(
     })
 }
 
-/// The claims of the token for a Secret of the type `kubernetes.io/service-account-token`. It is valid while the Secret holds it.
+/// The claims of the token for a Secret of the type `kubernetes.io/service-account-token`. It is
+/// valid while the Secret holds it.
 pub fn claims_for_secret(account: &Object, secret: &Object) -> Value {
-    let ObjectKey { namespace, name, .. } = account.key();
+    let ObjectKey {
+        namespace, name, ..
+    } = account.key();
     json!({
         "iss": SECRET_ISSUER,
         // Without an id, a new Secret of the same name would revive a revoked token.
@@ -75,15 +82,25 @@ pub fn claims_for_secret(account: &Object, secret: &Object) -> Value {
 }
 
 fn user_of_secret(claims: &Value, view: &View) -> Result<UserInfo, String> {
-    let claim = |name: &str| claims[format!("{SECRET_CLAIM}{name}")].as_str().unwrap_or_default();
+    let claim = |name: &str| {
+        claims[format!("{SECRET_CLAIM}{name}")]
+            .as_str()
+            .unwrap_or_default()
+    };
     let named = |resource, name| {
         view.object(&ObjectKey::new(resource, claim("namespace"), claim(name)))
             .filter(|object| !object.is_terminating())
     };
     let held = named(SECRETS, "secret.name").and_then(|secret| {
-        let token = BASE64_STANDARD.decode(secret.value(None)["data"]["token"].as_str()?).ok()?;
-        serde_json::from_slice::<Value>(&BASE64_URL_SAFE_NO_PAD.decode(token.split(|byte| *byte == b'.').nth(1)?).ok()?)
-            .ok()
+        let token = BASE64_STANDARD
+            .decode(secret.value(None)["data"]["token"].as_str()?)
+            .ok()?;
+        serde_json::from_slice::<Value>(
+            &BASE64_URL_SAFE_NO_PAD
+                .decode(token.split(|byte| *byte == b'.').nth(1)?)
+                .ok()?,
+        )
+        .ok()
     });
     named(SERVICE_ACCOUNTS, "service-account.name")
         .map(|account| user(claim("namespace"), account, claims))
@@ -92,16 +109,23 @@ fn user_of_secret(claims: &Value, view: &View) -> Result<UserInfo, String> {
 }
 
 fn reference(object: &Object) -> Value {
-    let uid = object.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default();
+    let uid = object
+        .metadata()
+        .uid
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     json!({ "name": object.key().name, "uid": uid })
 }
 
-/// The token's user by its claims, and the matching `audiences`. The caller has verified the signature.
+/// The token's user by its claims, and the matching `audiences`. The caller has verified the
+/// signature.
 ///
 /// # Errors
 ///
-/// When the token has the wrong issuer or audience, is outside its validity, or has lost its account or bound object. The
-/// reason is for the log. A client only learns that the token is unknown.
+/// When the token has the wrong issuer or audience, is outside its validity, or has lost its
+/// account or bound object. The reason is for the log. A client only learns that the token is
+/// unknown.
 pub fn user_of(
     claims: &Value,
     view: &View,
@@ -114,7 +138,11 @@ pub fn user_of(
     if claims["iss"] != issuer {
         return Err("the token is of another issuer".into());
     }
-    let seconds = |claim: &str| claims[claim].as_i64().ok_or_else(|| format!("the token has no {claim}"));
+    let seconds = |claim: &str| {
+        claims[claim]
+            .as_i64()
+            .ok_or_else(|| format!("the token has no {claim}"))
+    };
     if seconds("exp")? < now.as_secs() {
         return Err("service account token has expired".into());
     }
@@ -122,19 +150,38 @@ pub fn user_of(
     if seconds("nbf")? > (now + LEEWAY).as_secs() {
         return Err("service account token is not valid yet".into());
     }
-    let stated = claims["aud"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let shared: Vec<String> = stated.filter(|audience| audiences.contains(audience)).map(str::to_owned).collect();
+    let stated = claims["aud"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str);
+    let shared: Vec<String> = stated
+        .filter(|audience| audiences.contains(audience))
+        .map(str::to_owned)
+        .collect();
     if shared.is_empty() {
-        return Err(format!("token audiences {} is invalid for the target audiences {audiences:?}", claims["aud"]));
+        return Err(format!(
+            "token audiences {} is invalid for the target audiences {audiences:?}",
+            claims["aud"]
+        ));
     }
     let private = &claims["kubernetes.io"];
     let namespace = private["namespace"].as_str().unwrap_or_default();
-    let account = alive(view, now, (&SERVICE_ACCOUNTS, namespace), &private["serviceaccount"])?;
+    let account = alive(
+        view,
+        now,
+        (&SERVICE_ACCOUNTS, namespace),
+        &private["serviceaccount"],
+    )?;
     let mut user = user(namespace, account, claims);
-    for (kind, resource, namespace) in
-        [("pod", &PODS, namespace), ("secret", &SECRETS, namespace), ("node", &NODES, "")]
-    {
-        let Some(reference) = private.get(kind) else { continue };
+    for (kind, resource, namespace) in [
+        ("pod", &PODS, namespace),
+        ("secret", &SECRETS, namespace),
+        ("node", &NODES, ""),
+    ] {
+        let Some(reference) = private.get(kind) else {
+            continue;
+        };
         // A token of a pod names the pod's node, too, and stays valid without it.
         if kind != "node" || private.get("pod").is_none() {
             alive(view, now, (resource, namespace), reference)?;
@@ -142,7 +189,10 @@ pub fn user_of(
         if kind != "secret" {
             for field in ["name", "uid"] {
                 let value = reference[field].as_str().unwrap_or_default();
-                user.extra.insert(format!("authentication.kubernetes.io/{kind}-{field}"), vec![value.to_owned()]);
+                user.extra.insert(
+                    format!("authentication.kubernetes.io/{kind}-{field}"),
+                    vec![value.to_owned()],
+                );
             }
         }
     }
@@ -156,14 +206,29 @@ pub(crate) fn user_named(namespace: &str, account: &str) -> UserInfo {
         format!("system:serviceaccounts:{namespace}"),
         "system:authenticated".to_owned(),
     ];
-    UserInfo { name: format!("{USER_PREFIX}{namespace}:{account}"), groups, ..UserInfo::default() }
+    UserInfo {
+        name: format!("{USER_PREFIX}{namespace}:{account}"),
+        groups,
+        ..UserInfo::default()
+    }
 }
 
 fn user(namespace: &str, account: &Object, claims: &Value) -> UserInfo {
-    let uid = account.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default();
-    let mut user = UserInfo { uid, ..user_named(namespace, &account.key().name) };
+    let uid = account
+        .metadata()
+        .uid
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let mut user = UserInfo {
+        uid,
+        ..user_named(namespace, &account.key().name)
+    };
     if let Some(id) = claims["jti"].as_str() {
-        user.extra.insert("authentication.kubernetes.io/credential-id".into(), vec![format!("JTI={id}")]);
+        user.extra.insert(
+            "authentication.kubernetes.io/credential-id".into(),
+            vec![format!("JTI={id}")],
+        );
     }
     user
 }
@@ -177,9 +242,15 @@ fn alive<'a>(
 ) -> Result<&'a Object, String> {
     let text = |field: &str| reference[field].as_str().unwrap_or_default();
     let key = ObjectKey::new(resource.clone(), namespace, text("name"));
-    let object = view.object(&key).ok_or_else(|| format!("{key} of the token is gone"))?;
+    let object = view
+        .object(&key)
+        .ok_or_else(|| format!("{key} of the token is gone"))?;
     let metadata = object.metadata();
-    if metadata.uid.as_ref().is_none_or(|uid| uid.to_string() != text("uid")) {
+    if metadata
+        .uid
+        .as_ref()
+        .is_none_or(|uid| uid.to_string() != text("uid"))
+    {
         return Err(format!("{key} has another uid than the token names"));
     }
     let deleted = metadata.deletion_timestamp;
@@ -199,8 +270,12 @@ mod tests {
     fn a_token_of_a_clock_that_is_up_to_a_minute_ahead_has_begun() {
         let has_begun = |seconds: i64| {
             let claims = json!({"iss": ISSUER, "aud": [ISSUER], "nbf": seconds, "exp": 3600});
-            let user =
-                user_of(&claims, &Store::new(StoreOptions::default()).view(), Timestamp::EPOCH, (ISSUER, &[ISSUER]));
+            let user = user_of(
+                &claims,
+                &Store::new(StoreOptions::default()).view(),
+                Timestamp::EPOCH,
+                (ISSUER, &[ISSUER]),
+            );
             !user.unwrap_err().contains("not valid yet")
         };
         assert_eq!([60, 61].map(has_begun), [true, false]);

@@ -1,4 +1,5 @@
-//! `metrics.k8s.io`: the usage of nodes and pods. The server asks the nodes on each request and stores nothing.
+//! `metrics.k8s.io`: the usage of nodes and pods. The server asks the nodes on each request and
+//! stores nothing.
 //!
 //! <https://kubernetes.io/docs/tasks/debug/debug-cluster/resource-metrics-pipeline/>
 
@@ -74,7 +75,12 @@ pub(crate) struct Question {
 pub(crate) fn ask(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
     let options = match verb {
         Verb::Get => None,
-        _ => Some(ListOptions::parse(context.request, context.resource, context.strategy, false)?),
+        _ => Some(ListOptions::parse(
+            context.request,
+            context.resource,
+            context.strategy,
+            false,
+        )?),
     };
     let question = Question {
         resource: context.resource.clone(),
@@ -84,7 +90,11 @@ pub(crate) fn ask(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
         name: context.path.name.clone(),
         options,
     };
-    let asked = Asked { object: Value::Null, encoding: context.encoding, purpose: Purpose::Usage(Box::new(question)) };
+    let asked = Asked {
+        object: Value::Null,
+        encoding: context.encoding,
+        purpose: Purpose::Usage(Box::new(question)),
+    };
     Ok(Step::Call(Callout::Usage, Box::new(asked)))
 }
 
@@ -94,10 +104,17 @@ impl Question {
         let usages: Vec<NodeUsage> = match serde_json::from_value(reports) {
             Ok(usages) => usages,
             Err(error) => {
-                return Status::internal(format!("the nodes' usage reports cannot be decoded: {error}")).into();
+                return Status::internal(format!(
+                    "the nodes' usage reports cannot be decoded: {error}"
+                ))
+                .into();
             }
         };
-        let objects = if self.resource.namespaced { self.of_pods(&usages, view) } else { self.of_nodes(&usages, view) };
+        let objects = if self.resource.namespaced {
+            self.of_pods(&usages, view)
+        } else {
+            self.of_nodes(&usages, view)
+        };
         let presenter = Presenter {
             resource: &self.resource,
             strategy: &self.strategy,
@@ -106,11 +123,21 @@ impl Question {
             now,
         };
         match (&self.options, objects.first()) {
-            (Some(_), _) => presenter.list(&ListMeta { revision: view.revision(), ..ListMeta::default() }, &objects),
+            (Some(_), _) => presenter.list(
+                &ListMeta {
+                    revision: view.revision(),
+                    ..ListMeta::default()
+                },
+                &objects,
+            ),
             (None, Some(object)) => presenter.object(200, object),
             (None, None) => {
                 // The metrics server uses these names in its 404.
-                let kind = if self.resource.namespaced { "podmetrics" } else { "nodemetrics" };
+                let kind = if self.resource.namespaced {
+                    "podmetrics"
+                } else {
+                    "nodemetrics"
+                };
                 let name = match self.namespace.as_str() {
                     "" => self.name.clone(),
                     namespace => format!("{namespace}/{}", self.name),
@@ -138,7 +165,9 @@ impl Question {
         for usage in usages {
             let mut pods: BTreeMap<&Uid, Vec<Value>> = BTreeMap::new();
             for ContainerRates { pod, name, rates } in &usage.containers {
-                pods.entry(pod).or_default().push(json!({ "name": name, "usage": quantities(*rates) }));
+                pods.entry(pod)
+                    .or_default()
+                    .push(json!({ "name": name, "usage": quantities(*rates) }));
             }
             objects.extend(pods.into_iter().filter_map(|(uid, containers)| {
                 let pod = view.by_uid(uid).filter(|pod| pod.key().resource == PODS)?;
@@ -150,10 +179,18 @@ impl Question {
     }
 
     /// The metrics of an object, if the request selects it.
-    fn object(&self, of: &Object, usage: &NodeUsage, mut value: Value, view: &View) -> Option<Arc<Object>> {
+    fn object(
+        &self,
+        of: &Object,
+        usage: &NodeUsage,
+        mut value: Value,
+        view: &View,
+    ) -> Option<Arc<Object>> {
         let namespace = &*of.key().namespace;
         let name = &*of.key().name;
-        if (!self.namespace.is_empty() && namespace != self.namespace) || (!self.name.is_empty() && name != self.name) {
+        if (!self.namespace.is_empty() && namespace != self.namespace)
+            || (!self.name.is_empty() && name != self.name)
+        {
             return None;
         }
         let mut metadata = json!({ "name": name, "creationTimestamp": usage.at.rfc3339() });
@@ -169,7 +206,10 @@ impl Question {
         value["window"] = format!("{}s", usage.window.as_millis() as f64 / 1000.0).into();
         let key = ObjectKey::new(self.resource.group_resource.clone(), namespace, name);
         let object = Arc::new(Object::new(key, view.revision(), value, Attributes::new()));
-        self.options.as_ref().is_none_or(|options| options.matches(&object)).then_some(object)
+        self.options
+            .as_ref()
+            .is_none_or(|options| options.matches(&object))
+            .then_some(object)
     }
 }
 

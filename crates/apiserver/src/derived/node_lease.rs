@@ -1,7 +1,8 @@
-//! The Leases of nodes: `kube-node-lease` shows each node's last heartbeat, though heartbeats are never stored.
+//! The Leases of nodes: `kube-node-lease` shows each node's last heartbeat, though heartbeats are
+//! never stored.
 //!
-//! Reads and watches derive them from the heartbeats in memory. A stored Lease with a node's name takes precedence.
-//! Writes do not see derived Leases.
+//! Reads and watches derive them from the heartbeats in memory. A stored Lease with a node's name
+//! takes precedence. Writes do not see derived Leases.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -22,12 +23,14 @@ pub(crate) fn are_among(resource: &GroupResource, namespace: Option<&str>) -> bo
     *resource == LEASES && namespace.is_none_or(|namespace| namespace == NAMESPACE)
 }
 
-/// The time of each node's last heartbeat, shared between the receiver of heartbeats and the request handlers.
+/// The time of each node's last heartbeat, shared between the receiver of heartbeats and the
+/// request handlers.
 #[derive(Clone, Debug, Default)]
 pub struct Heartbeats(Arc<RwLock<BTreeMap<String, Timestamp>>>);
 
 impl Heartbeats {
-    /// Notes a sign of life of a node, if there is such a Node: a stranger's must not fill the memory.
+    /// Notes a sign of life of a node, if there is such a Node: a stranger's must not fill the
+    /// memory.
     pub fn note(&self, view: &View, node: &str, now: Timestamp) {
         let exists = |node: &str| view.object(&ObjectKey::new(NODES, "", node)).is_some();
         if !exists(node) {
@@ -40,13 +43,22 @@ impl Heartbeats {
         }
     }
 
-    /// The Lease of a node, made up; `None` for a Lease of another kind, a node that is not there or was never heard of.
+    /// The Lease of a node, made up; `None` for a Lease of another kind, a node that is not there
+    /// or was never heard of.
     pub(crate) fn lease(&self, view: &View, key: &ObjectKey) -> Option<Arc<Object>> {
         if key.resource != LEASES || &*key.namespace != NAMESPACE {
             return None;
         }
-        let heard = *self.0.read().unwrap_or_else(PoisonError::into_inner).get(&*key.name)?;
-        Self::lease_of(view, view.object(&ObjectKey::new(NODES, "", &key.name))?, heard)
+        let heard = *self
+            .0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&*key.name)?;
+        Self::lease_of(
+            view,
+            view.object(&ObjectKey::new(NODES, "", &key.name))?,
+            heard,
+        )
     }
 
     /// The Lease that a Node has after a heartbeat at this time.
@@ -71,15 +83,29 @@ impl Heartbeats {
         if let Some(created) = metadata.creation_timestamp {
             value["metadata"]["creationTimestamp"] = json!(created.rfc3339());
         }
-        Some(Arc::new(Object::new(key, view.revision(), value, Attributes::new())))
+        Some(Arc::new(Object::new(
+            key,
+            view.revision(),
+            value,
+            Attributes::new(),
+        )))
     }
 
     /// The derived Leases of a resource and namespace (`None`: all), in key order.
-    pub(crate) fn leases(&self, view: &View, resource: &GroupResource, namespace: Option<&str>) -> Vec<Arc<Object>> {
+    pub(crate) fn leases(
+        &self,
+        view: &View,
+        resource: &GroupResource,
+        namespace: Option<&str>,
+    ) -> Vec<Arc<Object>> {
         if !are_among(resource, namespace) {
             return Vec::new();
         }
-        let keys = view.list(&NODES, None).map(|node| ObjectKey::new(LEASES, NAMESPACE, &node.key().name));
-        keys.filter(|key| view.object(key).is_none()).filter_map(|key| self.lease(view, &key)).collect()
+        let keys = view
+            .list(&NODES, None)
+            .map(|node| ObjectKey::new(LEASES, NAMESPACE, &node.key().name));
+        keys.filter(|key| view.object(key).is_none())
+            .filter_map(|key| self.lease(view, &key))
+            .collect()
     }
 }

@@ -5,7 +5,10 @@ use serde_json::{Value, json};
 
 /// The core group alone, or all the others.
 pub(super) fn list(registry: &Registry, core: bool) -> Value {
-    let groups = registry.groups().into_iter().filter(|group| group.is_empty() == core);
+    let groups = registry
+        .groups()
+        .into_iter()
+        .filter(|group| group.is_empty() == core);
     let items: Vec<Value> = groups.map(|group| group_item(registry, group)).collect();
     json!({ "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}, "items": items })
 }
@@ -20,7 +23,11 @@ fn group_item(registry: &Registry, group: &str) -> Value {
             json!({ "version": group_version.version, "resources": resources, "freshness": "Current" })
         })
         .collect();
-    let metadata = if group.is_empty() { json!({}) } else { json!({ "name": group }) };
+    let metadata = if group.is_empty() {
+        json!({})
+    } else {
+        json!({ "name": group })
+    };
     json!({ "metadata": metadata, "versions": versions })
 }
 

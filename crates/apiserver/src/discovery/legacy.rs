@@ -16,7 +16,10 @@ pub(super) fn versions(options: &ServerOptions) -> Value {
 
 /// `/apis`.
 pub(super) fn groups(registry: &Registry) -> Value {
-    let names = registry.groups().into_iter().filter(|name| !name.is_empty());
+    let names = registry
+        .groups()
+        .into_iter()
+        .filter(|name| !name.is_empty());
     let groups: Vec<Value> = names.map(|name| group_of(registry, name)).collect();
     json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups })
 }
@@ -43,15 +46,26 @@ fn group_of(registry: &Registry, name: &str) -> Value {
 
 /// `/api/v1` and `/apis/<group>/<version>`.
 pub(super) fn resources(registry: &Registry, group: &str, version: &str) -> Option<Value> {
-    let group_version = registry.versions_of(group).into_iter().find(|gv| gv.version == version)?.to_string();
+    let group_version = registry
+        .versions_of(group)
+        .into_iter()
+        .find(|gv| gv.version == version)?
+        .to_string();
     let mut list: Vec<Value> = Vec::new();
     for resource in registry.resources_of(group) {
         if resource.gvk.group_version.version == version {
             list.push(entry(resource));
-            list.extend(resource.subresources.iter().map(|subresource| subentry(resource, subresource)));
+            list.extend(
+                resource
+                    .subresources
+                    .iter()
+                    .map(|subresource| subentry(resource, subresource)),
+            );
         }
     }
-    Some(json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": group_version, "resources": list }))
+    Some(
+        json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": group_version, "resources": list }),
+    )
 }
 
 fn entry(resource: &Resource) -> Value {

@@ -1,7 +1,8 @@
 //! `/openapi/v3` with a document for each group and version, and `/openapi/v2`.
 //!
-//! The server makes the built-in documents once, and a document of custom resources for each request that lacks it.
-//! The hash of such a document comes from the revisions of its definitions, so the index needs no document.
+//! The server makes the built-in documents once, and a document of custom resources for each
+//! request that lacks it. The hash of such a document comes from the revisions of its definitions,
+//! so the index needs no document.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -15,7 +16,8 @@ use crate::extension::aggregator;
 use crate::options::ServerOptions;
 use crate::request::negotiate::{clauses, not_acceptable};
 
-/// The documents of the built-in kinds, made when one is first asked for: most programs that embed a cluster never do.
+/// The documents of the built-in kinds, made when one is first asked for: most programs that embed
+/// a cluster never do.
 #[derive(Debug)]
 pub struct OpenApi {
     descriptions: fn() -> String,
@@ -29,14 +31,18 @@ impl Default for OpenApi {
 }
 
 impl OpenApi {
-    /// Documents with descriptions from a text in the form of [`DescriptionTable`]. The server reads the text once and
-    /// keeps only the documents.
+    /// Documents with descriptions from a text in the form of [`DescriptionTable`]. The server
+    /// reads the text once and keeps only the documents.
     pub fn described_by(descriptions: fn() -> String) -> Self {
-        Self { descriptions, documents: OnceLock::new() }
+        Self {
+            descriptions,
+            documents: OnceLock::new(),
+        }
     }
 
     fn documents(&self, version: &str) -> &Documents {
-        self.documents.get_or_init(|| Documents::new(&Registry::builtin(), version, &(self.descriptions)()))
+        self.documents
+            .get_or_init(|| Documents::new(&Registry::builtin(), version, &(self.descriptions)()))
     }
 }
 
@@ -64,10 +70,24 @@ impl Documents {
         for group_version in registry.group_versions() {
             let body = openapi::document(registry, group_version, version, &describe);
             let hash = openapi::hash(&body);
-            by_path.insert(openapi::document_path(group_version), Document { body: body.into(), hash });
+            by_path.insert(
+                openapi::document_path(group_version),
+                Document {
+                    body: body.into(),
+                    hash,
+                },
+            );
         }
-        let descriptions = descriptions.split_inclusive('\n').filter(|line| openapi::describes_custom(line)).collect();
-        Self { version: version.to_owned(), by_path, descriptions, version_2: Mutex::default() }
+        let descriptions = descriptions
+            .split_inclusive('\n')
+            .filter(|line| openapi::describes_custom(line))
+            .collect();
+        Self {
+            version: version.to_owned(),
+            by_path,
+            descriptions,
+            version_2: Mutex::default(),
+        }
     }
 
     fn hash(&self, registry: &Registry, group_version: &GroupVersion) -> String {
@@ -77,7 +97,14 @@ impl Documents {
         }
         let mut sources = format!("{path} {}", self.version).into_bytes();
         for definition in registry.definitions_of(&group_version.group) {
-            sources.extend(definition.object.metadata().uid.iter().flat_map(|uid| uid.as_str().bytes()));
+            sources.extend(
+                definition
+                    .object
+                    .metadata()
+                    .uid
+                    .iter()
+                    .flat_map(|uid| uid.as_str().bytes()),
+            );
             sources.extend(definition.object.revision().0.to_le_bytes());
         }
         openapi::hash(&sources)
@@ -88,13 +115,17 @@ impl Documents {
             return builtin.body.clone();
         }
         let table = DescriptionTable::of(&self.descriptions);
-        openapi::document(registry, group_version, &self.version, &|name, field| table.find(name, field)).into()
+        openapi::document(registry, group_version, &self.version, &|name, field| {
+            table.find(name, field)
+        })
+        .into()
     }
 
     fn index(&self, registry: &Registry, aggregated: Vec<(String, Option<String>)>) -> Vec<u8> {
         let all = registry.group_versions().into_iter();
-        let mut hashes: BTreeMap<_, _> =
-            all.map(|one| (openapi::document_path(one), self.hash(registry, one))).collect();
+        let mut hashes: BTreeMap<_, _> = all
+            .map(|one| (openapi::document_path(one), self.hash(registry, one)))
+            .collect();
         for (path, hash) in aggregated {
             hashes.remove(&path);
             hashes.extend(hash.map(|hash| (path, hash)));
@@ -104,29 +135,42 @@ impl Documents {
 
     fn version_2(&self, registry: &Registry, request: &Request) -> Result<Response, Status> {
         let (encoding, media) = match request.accept.as_deref() {
-            Some(accept) if accept.starts_with("application/com.github.proto-openapi.spec.v2") => {
-                (v2::Encoding::Protobuf, "application/com.github.proto-openapi.spec.v2.v1.0+protobuf")
-            }
+            Some(accept) if accept.starts_with("application/com.github.proto-openapi.spec.v2") => (
+                v2::Encoding::Protobuf,
+                "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
+            ),
             _ if accepts_json(request) => (v2::Encoding::Json, "application/json"),
             _ => return Err(not_acceptable()),
         };
         let hash = openapi::hash(&[&self.index(registry, Vec::new()), media.as_bytes()].concat());
         Ok(answer_with(request, media, &hash, &|| {
-            let last = || self.version_2.lock().unwrap_or_else(PoisonError::into_inner);
+            let last = || {
+                self.version_2
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+            };
             if let Some(document) = last().as_ref().filter(|document| document.hash == hash) {
                 return document.body.clone();
             }
             let all = registry.group_versions().into_iter();
-            let mut documents = all.filter_map(|one| serde_json::from_slice(&self.body(registry, one)).ok());
+            let mut documents =
+                all.filter_map(|one| serde_json::from_slice(&self.body(registry, one)).ok());
             let body = Bytes::from(v2::document(&mut documents, &self.version, encoding));
-            *last() = Some(Document { body: body.clone(), hash: hash.clone() });
+            *last() = Some(Document {
+                body: body.clone(),
+                hash: hash.clone(),
+            });
             body
         }))
     }
 }
 
 /// Answers a path below `/openapi/`.
-pub(crate) fn answer(options: &ServerOptions, view: &View, request: &Request) -> Result<Response, Status> {
+pub(crate) fn answer(
+    options: &ServerOptions,
+    view: &View,
+    request: &Request,
+) -> Result<Response, Status> {
     let registry = &view.registry();
     let path = request.path.trim_end_matches('/');
     if path != "/openapi/v2" && !path.starts_with("/openapi/v3") {
@@ -140,18 +184,29 @@ pub(crate) fn answer(options: &ServerOptions, view: &View, request: &Request) ->
         ["v2"] => return documents.version_2(registry, request),
         ["v3"] => {
             let aggregated = aggregator::openapi_hashes(&options.documents, view);
-            return Ok(Response::text(200, Bytes::from(documents.index(registry, aggregated))));
+            return Ok(Response::text(
+                200,
+                Bytes::from(documents.index(registry, aggregated)),
+            ));
         }
         ["v3", "api", version] => ("", version),
         ["v3", "apis", group, version] => (group, version),
         _ => return Err(Status::unknown_path()),
     };
-    let found =
-        registry.versions_of(group).into_iter().find(|one| one.version == version).ok_or_else(Status::unknown_path)?;
+    let found = registry
+        .versions_of(group)
+        .into_iter()
+        .find(|one| one.version == version)
+        .ok_or_else(Status::unknown_path)?;
     if !accepts_json(request) {
         return Err(not_acceptable());
     }
-    Ok(answer_with(request, "application/json", &documents.hash(registry, found), &|| documents.body(registry, found)))
+    Ok(answer_with(
+        request,
+        "application/json",
+        &documents.hash(registry, found),
+        &|| documents.body(registry, found),
+    ))
 }
 
 fn accepts_json(request: &Request) -> bool {
@@ -160,20 +215,46 @@ fn accepts_json(request: &Request) -> bool {
     accept.trim().is_empty() || clauses(accept).iter().any(|clause| json(clause.media))
 }
 
-/// Answers with a document. A URL with its current hash is cacheable for ever, and one with another hash redirects.
-fn answer_with(request: &Request, media: &str, current: &str, body: &dyn Fn() -> Bytes) -> Response {
+/// Answers with a document. A URL with its current hash is cacheable for ever, and one with another
+/// hash redirects.
+fn answer_with(
+    request: &Request,
+    media: &str,
+    current: &str,
+    body: &dyn Fn() -> Bytes,
+) -> Response {
     let etag = format!("\"{current}\"");
-    let mut headers = vec![("content-type", media.to_owned()), ("etag", etag.clone()), ("vary", "Accept".to_owned())];
+    let mut headers = vec![
+        ("content-type", media.to_owned()),
+        ("etag", etag.clone()),
+        ("vary", "Accept".to_owned()),
+    ];
     match request.param("hash").filter(|hash| !hash.is_empty()) {
         Some(hash) if hash != current => {
             headers.push(("location", format!("{}?hash={current}", request.path)));
-            return Response { status: 301, headers, ..Response::default() };
+            return Response {
+                status: 301,
+                headers,
+                ..Response::default()
+            };
         }
-        Some(_) => headers.push(("cache-control", "public, immutable, max-age=31536000".to_owned())),
+        Some(_) => headers.push((
+            "cache-control",
+            "public, immutable, max-age=31536000".to_owned(),
+        )),
         None => {}
     }
     if request.header("if-none-match") == Some(etag.as_str()) {
-        return Response { status: 304, headers, ..Response::default() };
+        return Response {
+            status: 304,
+            headers,
+            ..Response::default()
+        };
     }
-    Response { status: 200, headers, body: vec![body()], ..Response::default() }
+    Response {
+        status: 200,
+        headers,
+        body: vec![body()],
+        ..Response::default()
+    }
 }

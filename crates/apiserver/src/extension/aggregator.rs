@@ -1,6 +1,7 @@
 //! Aggregated API servers: an APIService hands one version of a group to a server behind a Service.
 //!
-//! This server authenticates and authorizes the request. The driver then passes it on and names the user in headers.
+//! This server authenticates and authorizes the request. The driver then passes it on and names the
+//! user in headers.
 
 mod checker;
 mod discovery;
@@ -34,7 +35,8 @@ pub const FRONT_PROXY: &str = "front-proxy-client";
 pub struct Backend {
     /// Its Service.
     pub endpoint: Endpoint,
-    /// The authorities that vouch for it, in PEM; empty for those of the machine. `None` for `insecureSkipTLSVerify`.
+    /// The authorities that vouch for it, in PEM; empty for those of the machine. `None` for
+    /// `insecureSkipTLSVerify`.
     pub ca_bundle: Option<Bytes>,
 }
 
@@ -57,7 +59,12 @@ struct ApiService {
 impl From<Value> for ApiService {
     fn from(object: Value) -> Self {
         let spec = &object["spec"];
-        let ca_bundle = || STANDARD.decode(text(spec, "caBundle")).unwrap_or_default().into();
+        let ca_bundle = || {
+            STANDARD
+                .decode(text(spec, "caBundle"))
+                .unwrap_or_default()
+                .into()
+        };
         Self {
             name: text(&object["metadata"], "name").to_owned(),
             group: text(spec, "group").to_owned(),
@@ -76,24 +83,32 @@ impl From<Value> for ApiService {
 
 impl ApiService {
     fn all(view: &View) -> impl Iterator<Item = Arc<Self>> {
-        view.list(&API_SERVICES, None).filter_map(|object| view.decode(object))
+        view.list(&API_SERVICES, None)
+            .filter_map(|object| view.decode(object))
     }
 
     fn is_available(&self) -> bool {
         self.condition["status"] == "True"
     }
 
-    /// The server that answers for the version, unless this one does. The built-in versions stay here, because controllers
-    /// read them from the store. Another server may take over the metrics, for as long as it is available.
+    /// The server that answers for the version, unless this one does. The built-in versions stay
+    /// here, because controllers read them from the store. Another server may take over the
+    /// metrics, for as long as it is available.
     fn serving(&self) -> Option<&Backend> {
         let builtin = Registry::builtin();
-        let mut versions = builtin.resources().map(|resource| &resource.gvk.group_version);
-        let is_builtin = versions.any(|served| served.group == self.group && served.version == self.version);
-        self.backend.as_ref().filter(|_| !is_builtin || (self.group == METRICS_GROUP && self.is_available()))
+        let mut versions = builtin
+            .resources()
+            .map(|resource| &resource.gvk.group_version);
+        let is_builtin =
+            versions.any(|served| served.group == self.group && served.version == self.version);
+        self.backend
+            .as_ref()
+            .filter(|_| !is_builtin || (self.group == METRICS_GROUP && self.is_available()))
     }
 }
 
-/// Passes an authorized request on, where an aggregated API server has its path. That server also has its OpenAPI v3 document.
+/// Passes an authorized request on, where an aggregated API server has its path. That server also
+/// has its OpenAPI v3 document.
 ///
 /// # Errors
 ///
@@ -102,23 +117,45 @@ pub(crate) fn pass_on(view: &View, request: &Request) -> Result<Option<TunnelSpe
     if view.count(&API_SERVICES, None) == 0 {
         return Ok(None);
     }
-    let path = request.path.strip_prefix("/openapi/v3/").unwrap_or(&request.path);
+    let path = request
+        .path
+        .strip_prefix("/openapi/v3/")
+        .unwrap_or(&request.path);
     let mut parts = path.split('/').filter(|part| !part.is_empty());
-    let (Some("apis"), Some(group), Some(version)) = (parts.next(), parts.next(), parts.next()) else {
+    let (Some("apis"), Some(group), Some(version)) = (parts.next(), parts.next(), parts.next())
+    else {
         return Ok(None);
     };
-    let service = view.typed::<ApiService>(&ObjectKey::new(API_SERVICES, "", &format!("{version}.{group}")));
-    let Some(service) = service.filter(|service| service.group == group) else { return Ok(None) };
-    let Some(backend) = service.serving().cloned() else { return Ok(None) };
+    let service = view.typed::<ApiService>(&ObjectKey::new(
+        API_SERVICES,
+        "",
+        &format!("{version}.{group}"),
+    ));
+    let Some(service) = service.filter(|service| service.group == group) else {
+        return Ok(None);
+    };
+    let Some(backend) = service.serving().cloned() else {
+        return Ok(None);
+    };
     if !service.is_available() {
-        let why = service.condition["message"].as_str().unwrap_or("it has not been checked yet");
+        let why = service.condition["message"]
+            .as_str()
+            .unwrap_or("it has not been checked yet");
         let message = format!("service unavailable: APIService {:?}: {why}", service.name);
-        return Err(Status::failure(503, Some(Reason::ServiceUnavailable), message));
+        return Err(Status::failure(
+            503,
+            Some(Reason::ServiceUnavailable),
+            message,
+        ));
     }
     let body = match &request.body {
         Body::Empty => Bytes::new(),
         Body::Bytes(bytes) => bytes.clone(),
         Body::Value(value) => value.to_string().into(),
     };
-    Ok(Some(TunnelSpec::Aggregated { backend, user: Box::new(request.user.clone()), body }))
+    Ok(Some(TunnelSpec::Aggregated {
+        backend,
+        user: Box::new(request.user.clone()),
+        body,
+    }))
 }

@@ -1,6 +1,7 @@
 //! Questions to the driver during a request, and the handling of their answers.
 //!
-//! The API server asks as plain data; the driver carries a question out, and a simulation answers it from a script.
+//! The API server asks as plain data; the driver carries a question out, and a simulation answers
+//! it from a script.
 
 use coracle_api::{Response, Status};
 use coracle_base::Now;
@@ -16,20 +17,24 @@ use crate::request::negotiate::Encoding;
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Callout {
-    /// Sign these claims with the key of the cluster's ServiceAccount tokens. The answer is the token, a text.
+    /// Sign these claims with the key of the cluster's ServiceAccount tokens. The answer is the
+    /// token, a text.
     SignToken {
         /// The claims of the token.
         claims: Value,
     },
-    /// Check the signature of a bearer token of any kind. The answer is `{"claims": ...}` for a token of that key,
-    /// `{"user": {"username": ..., "uid": ..., "groups": [...]}}` for any other whose user is known, and null for an unknown one.
+    /// Check the signature of a bearer token of any kind. The answer is `{"claims": ...}` for a
+    /// token of that key, `{"user": {"username": ..., "uid": ..., "groups": [...]}}` for any other
+    /// whose user is known, and null for an unknown one.
     CheckToken {
         /// The token.
         token: String,
     },
-    /// Ask all reachable nodes for their usage. The answer is a list of [`NodeUsage`](crate::NodeUsage).
+    /// Ask all reachable nodes for their usage. The answer is a list of
+    /// [`NodeUsage`](crate::NodeUsage).
     Usage,
-    /// Call these webhooks in parallel. The machine is resumed with [`Resume::Answered`](crate::Resume::Answered).
+    /// Call these webhooks in parallel. The machine is resumed with
+    /// [`Resume::Answered`](crate::Resume::Answered).
     Webhooks(Vec<crate::extension::webhook::WebhookCall>),
 }
 
@@ -57,7 +62,12 @@ pub(crate) enum Purpose {
 
 impl Asked {
     /// The answer to the client.
-    pub(crate) fn answer(mut self, outcome: Result<Value, Status>, view: &View, now: Now) -> Response {
+    pub(crate) fn answer(
+        mut self,
+        outcome: Result<Value, Status>,
+        view: &View,
+        now: Now,
+    ) -> Response {
         let answer = match outcome {
             Ok(answer) => answer,
             Err(status) => return status.into(),
@@ -75,8 +85,17 @@ impl Asked {
 
 /// The status of a TokenReview.
 fn review(spec: &Value, answer: &Value, issuer: &str, view: &View, now: Now) -> Value {
-    let stated: Vec<&str> = spec["audiences"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    let audiences = if stated.is_empty() { vec![issuer] } else { stated };
+    let stated: Vec<&str> = spec["audiences"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .collect();
+    let audiences = if stated.is_empty() {
+        vec![issuer]
+    } else {
+        stated
+    };
     if answer["user"].is_object() {
         // Other tokens are for the API server alone.
         return if audiences.contains(&issuer) {
@@ -89,7 +108,9 @@ fn review(spec: &Value, answer: &Value, issuer: &str, view: &View, now: Now) -> 
         return json!({ "user": {}, "error": "invalid bearer token" });
     }
     match service_account::user_of(&answer["claims"], view, now.wall, (issuer, &audiences)) {
-        Ok((user, shared)) => json!({ "authenticated": true, "user": user.to_value(), "audiences": shared }),
+        Ok((user, shared)) => {
+            json!({ "authenticated": true, "user": user.to_value(), "audiences": shared })
+        }
         Err(why) => json!({ "user": {}, "error": format!("[invalid bearer token, {why}]") }),
     }
 }

@@ -1,7 +1,9 @@
-//! Custom resources: a stored CustomResourceDefinition becomes the same [`Rules`] and schema table that a built-in kind has.
+//! Custom resources: a stored CustomResourceDefinition becomes the same [`Rules`] and schema table
+//! that a built-in kind has.
 //!
-//! The first request for a version compiles it. The verbs work in the version of the request: [`Custom::present`] converts the
-//! objects that they read, and [`Custom::store`] converts the object that they write.
+//! The first request for a version compiles it. The verbs work in the version of the request:
+//! [`Custom::present`] converts the objects that they read, and [`Custom::store`] converts the
+//! object that they write.
 
 mod conversion;
 
@@ -43,7 +45,8 @@ pub(crate) struct Version {
     pub(crate) schema: Arc<Schema>,
     pub(crate) rules: Arc<Rules>,
     pub(crate) scale: Option<ScalePaths>,
-    /// A hash of the version's part of the definition. An object with this stamp needs no pruning and no defaults when it is read.
+    /// A hash of the version's part of the definition. An object with this stamp needs no pruning
+    /// and no defaults when it is read.
     stamp: String,
 }
 
@@ -52,15 +55,31 @@ impl Custom {
     pub(crate) fn of(registry: &Registry, resource: &Resource) -> Option<Self> {
         let definition = Arc::clone(registry.definition(&resource.group_resource)?);
         let compiled = definition.compiled(|| Compiled {
-            versions: definition.versions.iter().map(|_| OnceLock::new()).collect(),
+            versions: definition
+                .versions
+                .iter()
+                .map(|_| OnceLock::new())
+                .collect(),
             webhook: OnceLock::new(),
         });
-        Self { definition, compiled, index: 0 }.in_version(&resource.gvk.group_version.version)
+        Self {
+            definition,
+            compiled,
+            index: 0,
+        }
+        .in_version(&resource.gvk.group_version.version)
     }
 
     pub(crate) fn in_version(&self, name: &str) -> Option<Self> {
-        let index = self.definition.versions.iter().position(|one| one.resource.gvk.group_version.version == name)?;
-        Some(Self { index, ..self.clone() })
+        let index = self
+            .definition
+            .versions
+            .iter()
+            .position(|one| one.resource.gvk.group_version.version == name)?;
+        Some(Self {
+            index,
+            ..self.clone()
+        })
     }
 
     pub(crate) fn resource(&self) -> &Resource {
@@ -73,23 +92,39 @@ impl Custom {
 
     pub(crate) fn version(&self) -> &Version {
         self.compiled.versions[self.index].get_or_init(|| {
-            let stored = self.definition.object.fields(Fields::Only(&[("spec", Fields::All)]));
+            let stored = self
+                .definition
+                .object
+                .fields(Fields::Only(&[("spec", Fields::All)]));
             let version = &stored["spec"]["versions"][self.index];
             let stamp = openapi::hash(&coracle_api::canonical_json(version))[..16].to_owned();
-            let deprecation =
-                deprecation(&self.resource().gvk, version, items(&stored["spec"], "versions")).map(Into::into);
+            let deprecation = deprecation(
+                &self.resource().gvk,
+                version,
+                items(&stored["spec"], "versions"),
+            )
+            .map(Into::into);
             Version {
                 schema: Arc::new(Schema::of_custom(&version["schema"]["openAPIV3Schema"])),
-                rules: Arc::new(Rules { deprecation, ..coracle_kinds::custom::rules(version, &stamp) }),
+                rules: Arc::new(Rules {
+                    deprecation,
+                    ..coracle_kinds::custom::rules(version, &stamp)
+                }),
                 scale: ScalePaths::of(version),
                 stamp,
             }
         })
     }
 
-    /// The object without the fields that this version does not know, and with this version's `apiVersion`.
+    /// The object without the fields that this version does not know, and with this version's
+    /// `apiVersion`.
     fn pruned(&self, object: &Value) -> Result<Value, Status> {
-        let decoded = decode_value(&self.version().schema, Schema::CUSTOM_ROOT, object, Strictness::Ignore);
+        let decoded = decode_value(
+            &self.version().schema,
+            Schema::CUSTOM_ROOT,
+            object,
+            Strictness::Ignore,
+        );
         let mut object = decoded.map_err(Status::internal)?.value;
         set_kind(&self.resource().gvk, &mut object);
         Ok(object)
@@ -97,16 +132,29 @@ impl Custom {
 
     /// The condition under which a new object may be stored: its definition is not terminating.
     pub(crate) fn admit_creation(&self, name: &str) -> Result<DeferredOp, Status> {
-        if self.definition.object.metadata().deletion_timestamp.is_some() {
-            return Err(definition_terminating(&self.definition.group_resource, name));
+        if self
+            .definition
+            .object
+            .metadata()
+            .deletion_timestamp
+            .is_some()
+        {
+            return Err(definition_terminating(
+                &self.definition.group_resource,
+                name,
+            ));
         }
-        Ok(DeferredOp::NotTerminating(self.definition.object.key().clone()))
+        Ok(DeferredOp::NotTerminating(
+            self.definition.object.key().clone(),
+        ))
     }
 
     /// Whether the definition is gone from a view, or has another `spec` there.
     pub(crate) fn is_outdated(&self, view: &View) -> bool {
         let known = self.definition.object.metadata();
-        let found = view.object(self.definition.object.key()).map(|object| object.metadata());
+        let found = view
+            .object(self.definition.object.key())
+            .map(|object| object.metadata());
         found.is_none_or(|found| found.uid != known.uid || found.generation != known.generation)
     }
 }
@@ -118,7 +166,10 @@ fn deprecation(gvk: &Gvk, version: &Value, all: &[Value]) -> Option<String> {
     if let Some(own) = version["deprecationWarning"].as_str() {
         return Some(own.to_owned());
     }
-    let Gvk { group_version, kind } = gvk;
+    let Gvk {
+        group_version,
+        kind,
+    } = gvk;
     let advice = all
         .iter()
         .filter(|other| other["served"] == true && other["deprecated"] != true)
@@ -126,31 +177,51 @@ fn deprecation(gvk: &Gvk, version: &Value, all: &[Value]) -> Option<String> {
         .min_by_key(|name| version_priority(name))
         .filter(|name| version_priority(name) < version_priority(&group_version.version))
         .map(|name| format!("; use {}/{name} {kind}", group_version.group));
-    Some(format!("{group_version} {kind} is deprecated{}", advice.unwrap_or_default()))
+    Some(format!(
+        "{group_version} {kind} is deprecated{}",
+        advice.unwrap_or_default()
+    ))
 }
 
-/// Unlike a built-in object, a custom object must state the `apiVersion` and the `kind` of its path.
+/// Unlike a built-in object, a custom object must state the `apiVersion` and the `kind` of its
+/// path.
 pub(crate) fn check_kind(meta: &TypeMeta, gvk: &Gvk, name: &str) -> Result<(), Status> {
     let stated = &meta.api_version;
     let expected = gvk.api_version();
     if *stated != expected {
-        let why =
-            format!("the API version in the data ({stated}) does not match the expected API version ({expected})");
+        let why = format!(
+            "the API version in the data ({stated}) does not match the expected API version ({expected})"
+        );
         return Err(Status::bad_request(why));
     }
     if meta.kind != gvk.kind {
-        let cause = invalid_cause("kind", &meta.kind.as_str().into(), &format!("must be {}", gvk.kind));
-        return Err(Status::invalid(&gvk.group_version.group, &meta.kind, name, vec![cause]));
+        let cause = invalid_cause(
+            "kind",
+            &meta.kind.as_str().into(),
+            &format!("must be {}", gvk.kind),
+        );
+        return Err(Status::invalid(
+            &gvk.group_version.group,
+            &meta.kind,
+            name,
+            vec![cause],
+        ));
     }
     Ok(())
 }
 
-/// The storage version of a definition, for controllers only. They must delete the objects even if no version is served.
+/// The storage version of a definition, for controllers only. They must delete the objects even if
+/// no version is served.
 ///
 /// # Errors
 ///
-/// 404 for every other request. Behind Kubernetes' sentence it says why the server has no such resource.
-pub(crate) fn unserved<'a>(registry: &'a Registry, path: &ResourcePath, user: &str) -> Result<&'a Resource, Status> {
+/// 404 for every other request. Behind Kubernetes' sentence it says why the server has no such
+/// resource.
+pub(crate) fn unserved<'a>(
+    registry: &'a Registry,
+    path: &ResourcePath,
+    user: &str,
+) -> Result<&'a Resource, Status> {
     let mut status = Status::unknown_path();
     if !registry.may_define(&path.group) {
         if let Some(why) = registry.why_unserved(&path.resource) {
@@ -159,9 +230,13 @@ pub(crate) fn unserved<'a>(registry: &'a Registry, path: &ResourcePath, user: &s
         return Err(status);
     }
     let name = format!("{}.{}", path.resource, path.group);
-    let why = match registry.definition_named(&name).map(|definition| definition.storage()) {
+    let why = match registry
+        .definition_named(&name)
+        .map(|definition| definition.storage())
+    {
         Some(Some(stored))
-            if user.starts_with("system:controller:") && stored.gvk.group_version.version == path.version =>
+            if user.starts_with("system:controller:")
+                && stored.gvk.group_version.version == path.version =>
         {
             return Ok(stored);
         }
@@ -169,6 +244,9 @@ pub(crate) fn unserved<'a>(registry: &'a Registry, path: &ResourcePath, user: &s
         Some(None) => "is not established; its conditions say why".to_owned(),
         None => "does not exist; install it first".to_owned(),
     };
-    status.message = format!("{}: CustomResourceDefinition {name:?} {why}", status.message);
+    status.message = format!(
+        "{}: CustomResourceDefinition {name:?} {why}",
+        status.message
+    );
     Err(status)
 }

@@ -1,6 +1,8 @@
-//! A DELETE of a collection on its way: many small transactions, a round of them under way at one time.
+//! A DELETE of a collection on its way: many small transactions, a round of them under way at one
+//! time.
 //!
-//! It keeps no view between rounds. Each round uses the newest view and retries the objects that changed meanwhile.
+//! It keeps no view between rounds. Each round uses the newest view and retries the objects that
+//! changed meanwhile.
 
 use std::collections::VecDeque;
 
@@ -14,7 +16,8 @@ use crate::context::{Routed, Run};
 use crate::error;
 use crate::verb::delete_collection::delete_one;
 
-/// The most deletions of a collection in one round. They fill one log entry without delaying other requests on the thread.
+/// The most deletions of a collection in one round. They fill one log entry without delaying other
+/// requests on the thread.
 const ROUND_MAX: usize = 512;
 
 /// An object that is to be deleted.
@@ -35,8 +38,19 @@ pub(super) struct Collection {
 
 impl Collection {
     pub(super) fn new(routed: Routed, keys: Vec<ObjectKey>, response: Response) -> Self {
-        let left = keys.into_iter().map(|key| Deletion { key, retries: Retries::default() }).collect();
-        Self { routed, left, proposed: Vec::new(), response }
+        let left = keys
+            .into_iter()
+            .map(|key| Deletion {
+                key,
+                retries: Retries::default(),
+            })
+            .collect();
+        Self {
+            routed,
+            left,
+            proposed: Vec::new(),
+            response,
+        }
     }
 
     /// The next round; it is empty when everything is done.
@@ -72,7 +86,11 @@ impl Collection {
     /// Records the outcomes of a round.
     pub(super) fn record(&mut self, now: Instant, outcomes: Vec<Proposed>) -> Result<(), Status> {
         let proposed = std::mem::take(&mut self.proposed);
-        assert_eq!(proposed.len(), outcomes.len(), "each transaction has one outcome");
+        assert_eq!(
+            proposed.len(),
+            outcomes.len(),
+            "each transaction has one outcome"
+        );
         for (deletion, outcome) in proposed.into_iter().zip(outcomes) {
             match outcome {
                 Proposed::Completed(Ok(_)) => {}
@@ -83,12 +101,21 @@ impl Collection {
         Ok(())
     }
 
-    fn refused(&mut self, now: Instant, mut deletion: Deletion, refused: Refused) -> Result<(), Status> {
+    fn refused(
+        &mut self,
+        now: Instant,
+        mut deletion: Deletion,
+        refused: Refused,
+    ) -> Result<(), Status> {
         if deletion.retries.allow(now, &deletion.key, false, &refused) {
             self.left.push_back(deletion);
             return Ok(());
         }
-        Err(error::refused(self.routed.resource(), &deletion.key, refused))
+        Err(error::refused(
+            self.routed.resource(),
+            &deletion.key,
+            refused,
+        ))
     }
 
     /// The answer, once nothing is left.

@@ -1,6 +1,9 @@
-//! Bodies as values: JSON, YAML or protobuf, checked against the schema table, with Kubernetes' error messages.
+//! Bodies as values: JSON, YAML or protobuf, checked against the schema table, with Kubernetes'
+//! error messages.
 
-use coracle_api::codec::decode::{DecodeError, Decoded, Strictness, TypeMeta, decode_json, decode_value};
+use coracle_api::codec::decode::{
+    DecodeError, Decoded, Strictness, TypeMeta, decode_json, decode_value,
+};
 use coracle_api::codec::protobuf::Envelope;
 use coracle_api::codec::yaml;
 use coracle_api::json::set_kind;
@@ -45,7 +48,10 @@ pub(crate) fn type_of(registry: &Registry, gvk: &Gvk) -> Result<TypeId, Status> 
     let GroupVersion { group, version } = &gvk.group_version;
     let package = internal_package(group);
     let name = coracle_api::schema::full_name(&format!("{package}.{version}.{}", gvk.kind));
-    registry.schema().find(&name).ok_or_else(|| Status::internal(format!("type {name} is not known")))
+    registry
+        .schema()
+        .find(&name)
+        .ok_or_else(|| Status::internal(format!("type {name} is not known")))
 }
 
 /// The `DeleteOptions` of the request's body, or of its query where it has no body.
@@ -61,23 +67,36 @@ pub(crate) fn delete_options(context: &Context<'_>) -> Result<DeleteOptions, Sta
     let type_id = type_of(context.registry, &options)?;
     let value_of = |decoded: Decoded| decoded.value;
     let value = match (&request.body, body_media(request)?) {
-        (Body::Value(body), _) => decode_value(schema, type_id, body, Strictness::Warn).map(value_of),
+        (Body::Value(body), _) => {
+            decode_value(schema, type_id, body, Strictness::Warn).map(value_of)
+        }
         (_, BodyMedia::Json) => decode_json(schema, type_id, body, Strictness::Warn).map(value_of),
-        (_, BodyMedia::Yaml) => decode_value(schema, type_id, &from_yaml(body)?, Strictness::Warn).map(value_of),
+        (_, BodyMedia::Yaml) => {
+            decode_value(schema, type_id, &from_yaml(body)?, Strictness::Warn).map(value_of)
+        }
         (_, BodyMedia::Protobuf) => {
-            let decoded = Envelope::open(body).and_then(|envelope| envelope.decode(schema, type_id));
+            let decoded =
+                Envelope::open(body).and_then(|envelope| envelope.decode(schema, type_id));
             Ok(decoded.map_err(|error| unreadable(&options, &error))?)
         }
     };
-    DeleteOptions::from_value(request, &value.map_err(|error| unreadable(&options, &error))?)
+    DeleteOptions::from_value(
+        request,
+        &value.map_err(|error| unreadable(&options, &error))?,
+    )
 }
 
 /// A protobuf body of its declared kind, in full; none where it cannot be read.
 pub(crate) fn any(registry: &Registry, body: &[u8]) -> Option<Value> {
     let envelope = Envelope::open(body).ok()?;
     let GroupVersion { group, version } = GroupVersion::parse(&envelope.type_meta.api_version)?;
-    let gvk = registry.by_gvk(&group, &version, &envelope.type_meta.kind)?.gvk.clone();
-    let mut value = envelope.decode(registry.schema(), type_of(registry, &gvk).ok()?).ok()?;
+    let gvk = registry
+        .by_gvk(&group, &version, &envelope.type_meta.kind)?
+        .gvk
+        .clone();
+    let mut value = envelope
+        .decode(registry.schema(), type_of(registry, &gvk).ok()?)
+        .ok()?;
     value["kind"] = envelope.type_meta.kind.into();
     value["apiVersion"] = envelope.type_meta.api_version.into();
     Some(value)
@@ -96,7 +115,10 @@ pub(crate) fn read(
         return read_custom(schema, request, gvk, strictness);
     }
     let (meta, decoded) = match (&request.body, body_media(request)?) {
-        (Body::Value(body), _) => (meta_of(body), decode_value(schema, type_id, body, strictness)),
+        (Body::Value(body), _) => (
+            meta_of(body),
+            decode_value(schema, type_id, body, strictness),
+        ),
         (Body::Bytes(body), BodyMedia::Json) => {
             let meta = TypeMeta::of_json(body).map_err(|error| unrecognized(gvk, &error, body))?;
             check_kind(registry, &meta, gvk)?;
@@ -104,21 +126,37 @@ pub(crate) fn read(
         }
         (Body::Bytes(body), BodyMedia::Yaml) => {
             let value = from_yaml(body)?;
-            (meta_of(&value), decode_value(schema, type_id, &value, strictness))
+            (
+                meta_of(&value),
+                decode_value(schema, type_id, &value, strictness),
+            )
         }
         (Body::Bytes(body), BodyMedia::Protobuf) => {
             let envelope = Envelope::open(body).map_err(|error| unreadable(gvk, &error))?;
             check_kind(registry, &envelope.type_meta, gvk)?;
-            let value = envelope.decode(schema, type_id).map_err(|error| unreadable(gvk, &error))?;
-            (envelope.type_meta, Ok(Decoded { value, warnings: Vec::new() }))
+            let value = envelope
+                .decode(schema, type_id)
+                .map_err(|error| unreadable(gvk, &error))?;
+            (
+                envelope.type_meta,
+                Ok(Decoded {
+                    value,
+                    warnings: Vec::new(),
+                }),
+            )
         }
         (Body::Empty, _) => {
-            let error = TypeMeta::of_json(b"").err().unwrap_or(DecodeError::Syntax("EOF".into()));
+            let error = TypeMeta::of_json(b"")
+                .err()
+                .unwrap_or(DecodeError::Syntax("EOF".into()));
             return Err(unrecognized(gvk, &error, b""));
         }
     };
     check_kind(registry, &meta, gvk)?;
-    let Decoded { mut value, warnings } = decoded.map_err(|error| unreadable(gvk, &error))?;
+    let Decoded {
+        mut value,
+        warnings,
+    } = decoded.map_err(|error| unreadable(gvk, &error))?;
     set_kind(gvk, &mut value);
     Ok(Decoded { value, warnings })
 }
@@ -130,11 +168,17 @@ fn read_custom(
     gvk: &Gvk,
     strictness: Strictness,
 ) -> Result<Decoded, Status> {
-    let bytes: &[u8] = if let Body::Bytes(bytes) = &request.body { bytes } else { b"" };
+    let bytes: &[u8] = if let Body::Bytes(bytes) = &request.body {
+        bytes
+    } else {
+        b""
+    };
     let decoded = match (&request.body, body_media(request)) {
         (Body::Value(body), _) => decode_value(schema, Schema::CUSTOM_ROOT, body, strictness),
         (_, Ok(BodyMedia::Json)) => decode_json(schema, Schema::CUSTOM_ROOT, bytes, strictness),
-        (_, Ok(BodyMedia::Yaml)) => decode_value(schema, Schema::CUSTOM_ROOT, &from_yaml(bytes)?, strictness),
+        (_, Ok(BodyMedia::Yaml)) => {
+            decode_value(schema, Schema::CUSTOM_ROOT, &from_yaml(bytes)?, strictness)
+        }
         _ => return Err(unknown_format("application/json, application/yaml")),
     };
     let decoded = decoded.map_err(|error| match error {
@@ -143,17 +187,27 @@ fn read_custom(
     })?;
     let meta = meta_of(&decoded.value);
     if meta.kind.is_empty() {
-        let why = format!("Object 'Kind' is missing in '{}'", String::from_utf8_lossy(bytes));
+        let why = format!(
+            "Object 'Kind' is missing in '{}'",
+            String::from_utf8_lossy(bytes)
+        );
         return Err(unrecognized_because(gvk, &why, bytes));
     }
-    crate::extension::custom::check_kind(&meta, gvk, decoded.value["metadata"]["name"].as_str().unwrap_or_default())?;
+    crate::extension::custom::check_kind(
+        &meta,
+        gvk,
+        decoded.value["metadata"]["name"]
+            .as_str()
+            .unwrap_or_default(),
+    )?;
     Ok(decoded)
 }
 
 /// 415, with the media types that the resource accepts.
 pub(crate) fn unknown_format(accepted: &str) -> Status {
-    let message =
-        format!("the body of the request was in an unknown format - accepted media types include: {accepted}");
+    let message = format!(
+        "the body of the request was in an unknown format - accepted media types include: {accepted}"
+    );
     Status::failure(415, Some(Reason::UnsupportedMediaType), message)
 }
 
@@ -161,7 +215,9 @@ pub(crate) fn unknown_format(accepted: &str) -> Status {
 pub(crate) fn unreadable(gvk: &Gvk, error: &dyn std::fmt::Display) -> Status {
     let kind = &gvk.kind;
     let version = &gvk.group_version.version;
-    Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {error}"))
+    Status::bad_request(format!(
+        "{kind} in version {version:?} cannot be handled as a {kind}: {error}"
+    ))
 }
 
 /// A value with the kind and `apiVersion` of a resource.
@@ -172,22 +228,37 @@ pub(crate) fn with_kind(resource: &Resource, mut value: Value) -> Value {
 
 pub(crate) fn meta_of(value: &Value) -> TypeMeta {
     let text = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
-    TypeMeta { api_version: text("apiVersion"), kind: text("kind") }
+    TypeMeta {
+        api_version: text("apiVersion"),
+        kind: text("kind"),
+    }
 }
 
 /// The body's kind and version, where it states them, must be those that the path is for.
 pub(crate) fn check_kind(registry: &Registry, meta: &TypeMeta, gvk: &Gvk) -> Result<(), Status> {
-    let kind = if meta.kind.is_empty() { gvk.kind.to_string() } else { meta.kind.clone() };
+    let kind = if meta.kind.is_empty() {
+        gvk.kind.to_string()
+    } else {
+        meta.kind.clone()
+    };
     let expected = gvk.api_version();
-    let stated = if meta.api_version.is_empty() { expected.clone() } else { meta.api_version.clone() };
+    let stated = if meta.api_version.is_empty() {
+        expected.clone()
+    } else {
+        meta.api_version.clone()
+    };
     if kind == gvk.kind && stated == expected {
         return Ok(());
     }
     let parsed = GroupVersion::parse(&stated);
     let version = parsed.as_ref().map_or(stated.as_str(), |gv| &gv.version);
-    let known = parsed.as_ref().is_some_and(|gv| registry.by_gvk(&gv.group, &gv.version, &kind).is_some());
+    let known = parsed
+        .as_ref()
+        .is_some_and(|gv| registry.by_gvk(&gv.group, &gv.version, &kind).is_some());
     let why = match parsed.as_ref().filter(|_| known) {
-        None => format!("no kind {kind:?} is registered for version {stated:?} in scheme \"builtin\""),
+        None => {
+            format!("no kind {kind:?} is registered for version {stated:?} in scheme \"builtin\"")
+        }
         Some(_) if kind == gvk.kind => {
             return Err(Status::bad_request(format!(
                 "the API version in the data ({stated}) does not match the expected API version ({expected})"
@@ -199,7 +270,10 @@ pub(crate) fn check_kind(registry: &Registry, meta: &TypeMeta, gvk: &Gvk) -> Res
             gvk.kind
         ),
     };
-    Err(Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {}: {why}", gvk.kind)))
+    Err(Status::bad_request(format!(
+        "{kind} in version {version:?} cannot be handled as a {}: {why}",
+        gvk.kind
+    )))
 }
 
 /// The name of a group's package: its first label, `core` for the core group.
@@ -211,7 +285,11 @@ fn internal_package(group: &str) -> &str {
 }
 
 fn unrecognized(gvk: &Gvk, error: &DecodeError, body: &[u8]) -> Status {
-    unrecognized_because(gvk, &format!("couldn't get version/kind; json parse error: {error}"), body)
+    unrecognized_because(
+        gvk,
+        &format!("couldn't get version/kind; json parse error: {error}"),
+        body,
+    )
 }
 
 fn unrecognized_because(gvk: &Gvk, why: &str, body: &[u8]) -> Status {
@@ -219,15 +297,26 @@ fn unrecognized_because(gvk: &Gvk, why: &str, body: &[u8]) -> Status {
         [] => "<empty>".to_owned(),
         [b'{', ..] => {
             let end = body.len().min(SUMMARY_BYTES);
-            let more = if body.len() > SUMMARY_BYTES { " ..." } else { "" };
+            let more = if body.len() > SUMMARY_BYTES {
+                " ..."
+            } else {
+                ""
+            };
             format!("{}{more}", String::from_utf8_lossy(&body[..end]))
         }
         _ => {
             let hex = hex::encode(&body[..body.len().min(SUMMARY_BYTES)]);
-            if body.len() > SUMMARY_BYTES { format!("{hex} ...") } else { hex }
+            if body.len() > SUMMARY_BYTES {
+                format!("{hex} ...")
+            } else {
+                hex
+            }
         }
     };
-    Status::bad_request(format!("the object provided is unrecognized (must be of type {}): {why} ({shown})", gvk.kind))
+    Status::bad_request(format!(
+        "the object provided is unrecognized (must be of type {}): {why} ({shown})",
+        gvk.kind
+    ))
 }
 
 /// A YAML body as a value.
@@ -238,6 +327,10 @@ fn from_yaml(body: &[u8]) -> Result<Value, Status> {
 /// The answer to a body that is not one YAML document.
 pub(crate) fn not_yaml(error: &yaml::YamlError) -> Status {
     let advice = "; this path takes one object, and POST /coracle/v1/apply takes a whole file";
-    let advice = if error.message == yaml::YamlError::SEVERAL { advice } else { "" };
+    let advice = if error.message == yaml::YamlError::SEVERAL {
+        advice
+    } else {
+        ""
+    };
     Status::bad_request(format!("error decoding YAML: {error}{advice}"))
 }

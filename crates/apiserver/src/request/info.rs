@@ -15,7 +15,8 @@ use crate::request::decode;
 pub struct RequestInfo {
     /// The verb, as in RBAC.
     pub verb: &'static str,
-    /// The stored resource, the namespace and the name; an absent part is empty. The name of a new object comes from the body.
+    /// The stored resource, the namespace and the name; an absent part is empty. The name of a new
+    /// object comes from the body.
     pub key: ObjectKey,
     /// Such as `status`; empty for the object itself.
     pub subresource: String,
@@ -28,7 +29,9 @@ pub struct RequestInfo {
 impl RequestInfo {
     /// `None` for a request that names no served resource.
     pub fn of(registry: &Registry, request: &Request) -> Option<Self> {
-        let Target::Resource(path) = path::parse(&request.path) else { return None };
+        let Target::Resource(path) = path::parse(&request.path) else {
+            return None;
+        };
         let resource = registry.by_path(&path.group, &path.version, &path.resource)?;
         let verb = Verb::of(request, &path)?;
         let body = match &request.body {
@@ -41,7 +44,9 @@ impl RequestInfo {
         };
         let body = body.unwrap_or_default();
         let name = match verb {
-            Verb::Create if path.name.is_empty() => body["metadata"]["name"].as_str().unwrap_or_default(),
+            Verb::Create if path.name.is_empty() => {
+                body["metadata"]["name"].as_str().unwrap_or_default()
+            }
             _ => &path.name,
         };
         Some(Self {
@@ -54,9 +59,14 @@ impl RequestInfo {
     }
 }
 
-/// Whether an object, a merge patch, a JSON patch or the options of a deletion name a `resourceVersion`.
+/// Whether an object, a merge patch, a JSON patch or the options of a deletion name a
+/// `resourceVersion`.
 fn names_version(body: &Value) -> bool {
-    let is_named = |part: &str| body[part]["resourceVersion"].as_str().is_some_and(|version| !version.is_empty());
+    let is_named = |part: &str| {
+        body[part]["resourceVersion"]
+            .as_str()
+            .is_some_and(|version| !version.is_empty())
+    };
     let mut operations = body.as_array().into_iter().flatten();
     is_named("metadata")
         || is_named("preconditions")

@@ -1,4 +1,5 @@
-//! The labels of a request in kube-apiserver's metrics. Only served resources get labels, so a client cannot invent new ones.
+//! The labels of a request in kube-apiserver's metrics. Only served resources get labels, so a
+//! client cannot invent new ones.
 
 use coracle_api::{Method, Registry, Request};
 
@@ -7,7 +8,8 @@ use super::path::{
     Target, {self},
 };
 
-/// The labels of `apiserver_request_total`, without the code. All but the verb are empty for a path that names no served resource.
+/// The labels of `apiserver_request_total`, without the code. All but the verb are empty for a path
+/// that names no served resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RequestLabels {
     /// The HTTP method, or `LIST`, `WATCH` or `APPLY`.
@@ -27,7 +29,10 @@ pub struct RequestLabels {
 impl RequestLabels {
     /// Reads the request's method, path, query and content type.
     pub fn of(registry: &Registry, request: &Request) -> Self {
-        let is_apply = request.content_type.as_ref().is_some_and(|name| name.starts_with("application/apply-patch"));
+        let is_apply = request
+            .content_type
+            .as_ref()
+            .is_some_and(|name| name.starts_with("application/apply-patch"));
         let method = match request.method {
             Method::Get => "GET",
             Method::Head => "HEAD",
@@ -38,9 +43,16 @@ impl RequestLabels {
             Method::Patch => "PATCH",
             Method::Delete => "DELETE",
         };
-        let unserved = Self { verb: method, ..Self::default() };
-        let Target::Resource(path) = path::parse(&request.path) else { return unserved };
-        let Some(resource) = registry.by_path(&path.group, &path.version, &path.resource) else { return unserved };
+        let unserved = Self {
+            verb: method,
+            ..Self::default()
+        };
+        let Target::Resource(path) = path::parse(&request.path) else {
+            return unserved;
+        };
+        let Some(resource) = registry.by_path(&path.group, &path.version, &path.resource) else {
+            return unserved;
+        };
         if !path.subresource.is_empty() && resource.subresource(&path.subresource).is_none() {
             return unserved;
         }
@@ -49,12 +61,28 @@ impl RequestLabels {
             Some(Verb::Watch) => "WATCH",
             _ => method,
         };
-        let scope = match (path.name.is_empty() && request.method != Method::Post, path.namespace.is_empty()) {
+        let scope = match (
+            path.name.is_empty() && request.method != Method::Post,
+            path.namespace.is_empty(),
+        ) {
             (false, _) => "resource",
             (true, false) => "namespace",
             (true, true) => "cluster",
         };
-        let path::ResourcePath { group, version, resource, subresource, .. } = path;
-        Self { verb, group, version, resource, subresource, scope }
+        let path::ResourcePath {
+            group,
+            version,
+            resource,
+            subresource,
+            ..
+        } = path;
+        Self {
+            verb,
+            group,
+            version,
+            resource,
+            subresource,
+            scope,
+        }
     }
 }

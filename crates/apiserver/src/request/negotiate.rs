@@ -5,7 +5,8 @@ use coracle_api::{Reason, Request, Status, StatusDetails};
 /// How an answer is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Media {
-    /// `application/json`. Clients that ask for protobuf get it too, because they follow the response's content type.
+    /// `application/json`. Clients that ask for protobuf get it too, because they follow the
+    /// response's content type.
     Json,
     /// `application/yaml`.
     Yaml,
@@ -48,8 +49,12 @@ pub(crate) struct Encoding {
 
 impl Encoding {
     /// Plain JSON.
-    pub(crate) const JSON: Self =
-        Self { media: Media::Json, form: Form::Object, include: IncludeObject::Metadata, pretty: false };
+    pub(crate) const JSON: Self = Self {
+        media: Media::Json,
+        form: Form::Object,
+        include: IncludeObject::Metadata,
+        pretty: false,
+    };
 
     /// The content type of an answer in it.
     pub(crate) fn content_type(self) -> &'static str {
@@ -72,7 +77,10 @@ pub(crate) struct Clause<'a> {
 impl Clause<'_> {
     /// A parameter's value; empty where it is absent.
     pub(crate) fn param(&self, name: &str) -> &str {
-        self.params.iter().find(|(key, _)| *key == name).map_or("", |(_, value)| value)
+        self.params
+            .iter()
+            .find(|(key, _)| *key == name)
+            .map_or("", |(_, value)| value)
     }
 }
 
@@ -84,8 +92,16 @@ pub(crate) fn clauses(accept: &str) -> Vec<Clause<'_>> {
             let mut parts = clause.split(';').map(str::trim);
             let media = parts.next().filter(|media| !media.is_empty())?;
             let params: Vec<(&str, &str)> = parts.filter_map(|part| part.split_once('=')).collect();
-            let quality = params.iter().find(|(key, _)| *key == "q").and_then(|(_, q)| q.parse().ok()).unwrap_or(1.0);
-            Some(Clause { media, params, quality })
+            let quality = params
+                .iter()
+                .find(|(key, _)| *key == "q")
+                .and_then(|(_, q)| q.parse().ok())
+                .unwrap_or(1.0);
+            Some(Clause {
+                media,
+                params,
+                quality,
+            })
         })
         .collect();
     clauses.sort_by(|a, b| b.quality.total_cmp(&a.quality));
@@ -113,11 +129,18 @@ pub(crate) fn negotiate(request: &Request, shown: Shown) -> Result<Encoding, Sta
     };
     let accept = request.accept.as_deref().unwrap_or_default().trim();
     if accept.is_empty() {
-        return Ok(Encoding { include, pretty, ..Encoding::JSON });
+        return Ok(Encoding {
+            include,
+            pretty,
+            ..Encoding::JSON
+        });
     }
     for clause in clauses(accept) {
         let media = match clause.media {
-            "application/json" | "*/*" | "application/*" | "application/vnd.kubernetes.protobuf" => Media::Json,
+            "application/json"
+            | "*/*"
+            | "application/*"
+            | "application/vnd.kubernetes.protobuf" => Media::Json,
             "application/yaml" => Media::Yaml,
             _ => continue,
         };
@@ -129,7 +152,12 @@ pub(crate) fn negotiate(request: &Request, shown: Shown) -> Result<Encoding, Sta
             "PartialObjectMetadataList" if meta && shown == Shown::List => Form::Partial,
             _ => continue,
         };
-        return Ok(Encoding { media, form, include, pretty });
+        return Ok(Encoding {
+            media,
+            form,
+            include,
+            pretty,
+        });
     }
     Err(not_acceptable())
 }
@@ -138,7 +166,8 @@ pub(crate) fn negotiate(request: &Request, shown: Shown) -> Result<Encoding, Sta
 pub(crate) fn not_acceptable() -> Status {
     let message = "406: Not Acceptable\n\nAvailable representations: application/json, application/yaml, \
         application/vnd.kubernetes.protobuf";
-    Status::failure(406, Some(Reason::NotAcceptable), message).with_details(StatusDetails::default())
+    Status::failure(406, Some(Reason::NotAcceptable), message)
+        .with_details(StatusDetails::default())
 }
 
 /// Whether JSON is indented: by the `pretty` parameter, or because a person seems to look.
@@ -147,7 +176,9 @@ pub(crate) fn pretty(request: &Request) -> bool {
         return super::options::flag(request, "pretty");
     }
     let agent = request.user_agent.as_deref().unwrap_or_default();
-    ["curl", "Wget", "Mozilla/5.0"].iter().any(|person| agent.starts_with(person))
+    ["curl", "Wget", "Mozilla/5.0"]
+        .iter()
+        .any(|person| agent.starts_with(person))
 }
 
 /// The format of a body.
@@ -178,7 +209,14 @@ pub(crate) fn body_media(request: &Request) -> Result<BodyMedia, Status> {
 
 /// `Content-Type` without its parameters.
 pub(crate) fn media_type(request: &Request) -> &str {
-    request.content_type.as_deref().unwrap_or_default().split(';').next().unwrap_or_default().trim()
+    request
+        .content_type
+        .as_deref()
+        .unwrap_or_default()
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
 }
 
 #[cfg(test)]
@@ -190,7 +228,9 @@ mod tests {
     fn asked(accept: &str, shown: Shown) -> Result<(Media, Form), u16> {
         let mut request = Request::new(Method::Get, "/", UserInfo::anonymous());
         request.accept = Some(accept.into());
-        negotiate(&request, shown).map(|e| (e.media, e.form)).map_err(|status| status.code)
+        negotiate(&request, shown)
+            .map(|e| (e.media, e.form))
+            .map_err(|status| status.code)
     }
 
     #[test]
@@ -198,18 +238,33 @@ mod tests {
         let table = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
         assert_eq!(asked(table, Shown::List), Ok((Media::Json, Form::Table)));
         assert_eq!(
-            asked("application/json;as=Table;v=v9;g=meta.k8s.io,application/json", Shown::List),
+            asked(
+                "application/json;as=Table;v=v9;g=meta.k8s.io,application/json",
+                Shown::List
+            ),
             Ok((Media::Json, Form::Object))
         );
-        assert_eq!(asked("application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io", Shown::Object), Err(406));
-        assert_eq!(asked("application/json;as=Table;v=v1;g=meta.k8s.io", Shown::Plain), Err(406));
+        assert_eq!(
+            asked(
+                "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io",
+                Shown::Object
+            ),
+            Err(406)
+        );
+        assert_eq!(
+            asked("application/json;as=Table;v=v1;g=meta.k8s.io", Shown::Plain),
+            Err(406)
+        );
         assert_eq!(asked(table, Shown::Plain), Ok((Media::Json, Form::Object)));
         assert_eq!(asked("text/html", Shown::Object), Err(406));
     }
 
     #[test]
     fn quality_orders_the_clauses() {
-        assert_eq!(asked("application/json;q=0.5, application/yaml", Shown::Object), Ok((Media::Yaml, Form::Object)));
+        assert_eq!(
+            asked("application/json;q=0.5, application/yaml", Shown::Object),
+            Ok((Media::Yaml, Form::Object))
+        );
         assert_eq!(asked("*/*", Shown::Object), Ok((Media::Json, Form::Object)));
     }
 }

@@ -1,18 +1,24 @@
-//! The query as `ListOptions`, `CreateOptions`, `UpdateOptions`, `PatchOptions` and `DeleteOptions`, with Kubernetes' checks.
+//! The query as `ListOptions`, `CreateOptions`, `UpdateOptions`, `PatchOptions` and
+//! `DeleteOptions`, with Kubernetes' checks.
 
 use coracle_api::codec::decode::Strictness;
 use coracle_api::json::strings;
 use coracle_api::{Cause, FieldSelector, LabelSelector, Request, Resource, Revision, Status};
 use coracle_kinds::rules::Rules;
-use coracle_kinds::validation::field::{field_cause, forbidden_cause, not_supported_cause, required_cause};
+use coracle_kinds::validation::field::{
+    field_cause, forbidden_cause, not_supported_cause, required_cause,
+};
 use serde_json::{Value, json};
 
 /// The longest field manager, in characters.
 const FIELD_MANAGER_MAX: usize = 128;
 
-/// Whether a parameter is on: `1`, `true`, or given without a value, as Go's conversion of query flags has it.
+/// Whether a parameter is on: `1`, `true`, or given without a value, as Go's conversion of query
+/// flags has it.
 pub(crate) fn flag(request: &Request, name: &str) -> bool {
-    request.param(name).is_some_and(|value| !matches!(value, "false" | "0" | "False" | "FALSE" | "f" | "F"))
+    request
+        .param(name)
+        .is_some_and(|value| !matches!(value, "false" | "0" | "False" | "FALSE" | "f" | "F"))
 }
 
 /// How a `resourceVersion` is meant.
@@ -49,20 +55,33 @@ pub(crate) struct ListOptions {
 
 impl ListOptions {
     /// Reads and checks the options of a LIST (or a deletecollection), or of a watch.
-    pub(crate) fn parse(request: &Request, resource: &Resource, strategy: &Rules, watch: bool) -> Result<Self, Status> {
+    pub(crate) fn parse(
+        request: &Request,
+        resource: &Resource,
+        strategy: &Rules,
+        watch: bool,
+    ) -> Result<Self, Status> {
         let mut options = Self::selectors(request, resource, strategy)?;
         options.limit = number(request, "limit")?.unwrap_or(0).max(0) as usize;
-        options.timeout_seconds = number(request, "timeoutSeconds")?.and_then(|seconds| seconds.try_into().ok());
-        request.param("continue").unwrap_or_default().clone_into(&mut options.continue_token);
+        options.timeout_seconds =
+            number(request, "timeoutSeconds")?.and_then(|seconds| seconds.try_into().ok());
+        request
+            .param("continue")
+            .unwrap_or_default()
+            .clone_into(&mut options.continue_token);
         options.bookmarks = flag(request, "allowWatchBookmarks");
-        options.send_initial_events = request.param("sendInitialEvents").map(|_| flag(request, "sendInitialEvents"));
+        options.send_initial_events = request
+            .param("sendInitialEvents")
+            .map(|_| flag(request, "sendInitialEvents"));
         options.versions(request, watch)?;
         Ok(options)
     }
 
     fn selectors(request: &Request, resource: &Resource, strategy: &Rules) -> Result<Self, Status> {
         let labels = LabelSelector::parse(request.param("labelSelector").unwrap_or_default())
-            .map_err(|error| Status::bad_request(format!("unable to parse requirement: {error}")))?;
+            .map_err(|error| {
+                Status::bad_request(format!("unable to parse requirement: {error}"))
+            })?;
         let mut fields = FieldSelector::parse(request.param("fieldSelector").unwrap_or_default())
             .map_err(|error| Status::bad_request(error.to_string()))?;
         for requirement in &mut fields.requirements {
@@ -95,23 +114,40 @@ impl ListOptions {
         let matching = request.param("resourceVersionMatch").unwrap_or_default();
         if watch && self.send_initial_events.is_some() {
             if matching != "NotOlderThan" {
-                causes.push(forbidden("sendInitialEvents requires setting resourceVersionMatch to NotOlderThan"));
+                causes.push(forbidden(
+                    "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
+                ));
             }
         } else if watch && !matching.is_empty() {
-            causes.push(forbidden("resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided"));
+            causes.push(forbidden(
+                "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
+            ));
         } else if !watch && self.send_initial_events.is_some() {
-            causes.push(forbidden_cause("sendInitialEvents", "sendInitialEvents is forbidden for list"));
+            causes.push(forbidden_cause(
+                "sendInitialEvents",
+                "sendInitialEvents is forbidden for list",
+            ));
         } else if !matching.is_empty() {
             if version.is_empty() {
-                causes.push(forbidden("resourceVersionMatch is forbidden unless resourceVersion is provided"));
+                causes.push(forbidden(
+                    "resourceVersionMatch is forbidden unless resourceVersion is provided",
+                ));
             }
             if !self.continue_token.is_empty() {
-                causes.push(forbidden("resourceVersionMatch is forbidden when continue is provided"));
+                causes.push(forbidden(
+                    "resourceVersionMatch is forbidden when continue is provided",
+                ));
             }
             if !matches!(matching, "Exact" | "NotOlderThan") {
-                causes.push(not_supported_cause("resourceVersionMatch", matching, &["Exact", "NotOlderThan"]));
+                causes.push(not_supported_cause(
+                    "resourceVersionMatch",
+                    matching,
+                    &["Exact", "NotOlderThan"],
+                ));
             } else if matching == "Exact" && version == "0" {
-                causes.push(forbidden("resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\""));
+                causes.push(forbidden(
+                    "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"",
+                ));
             }
         }
         if !causes.is_empty() {
@@ -123,15 +159,19 @@ impl ListOptions {
             _ => None,
         };
         self.revision = parse_revision(version)?;
-        if !self.continue_token.is_empty() && self.revision.is_some_and(|revision| revision.0 != 0) {
-            return Err(Status::bad_request("specifying resource version is not allowed when using continue"));
+        if !self.continue_token.is_empty() && self.revision.is_some_and(|revision| revision.0 != 0)
+        {
+            return Err(Status::bad_request(
+                "specifying resource version is not allowed when using continue",
+            ));
         }
         Ok(())
     }
 
     /// Whether the selectors take an object.
     pub(crate) fn matches(&self, object: &coracle_api::Object) -> bool {
-        self.labels.matches(&object.metadata().labels) && self.fields.matches(|field| field_of(object, field))
+        self.labels.matches(&object.metadata().labels)
+            && self.fields.matches(|field| field_of(object, field))
     }
 
     /// Whether anything is selected at all.
@@ -146,7 +186,8 @@ pub(crate) fn parse_revision(text: &str) -> Result<Option<Revision>, Status> {
         return Ok(None);
     }
     Revision::parse(text).map(Some).ok_or_else(|| {
-        let message = format!("Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax");
+        let message =
+            format!("Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax");
         let cause = field_cause("FieldValueInvalid", "resourceVersion", message);
         Status::invalid("meta.k8s.io", "ListOptions", "", vec![cause])
     })
@@ -165,17 +206,26 @@ fn check_field(field: &str, resource: &Resource, strategy: &Rules) -> Result<(),
     if matches!(field, "metadata.name" | "metadata.namespace") || strategy.is_selectable(field) {
         return Ok(());
     }
-    Err(Status::bad_request(if strategy.selectable.is_empty() && !resource.type_id.is_custom() {
-        format!("{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
-    } else {
-        strategy.not_selectable.replace("{}", field)
-    }))
+    Err(Status::bad_request(
+        if strategy.selectable.is_empty() && !resource.type_id.is_custom() {
+            format!(
+                "{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\""
+            )
+        } else {
+            strategy.not_selectable.replace("{}", field)
+        },
+    ))
 }
 
 fn number(request: &Request, name: &str) -> Result<Option<i64>, Status> {
-    let Some(text) = request.param(name).filter(|text| !text.is_empty()) else { return Ok(None) };
-    let number: i64 =
-        text.parse().map_err(|_| Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: invalid syntax")))?;
+    let Some(text) = request.param(name).filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let number: i64 = text.parse().map_err(|_| {
+        Status::bad_request(format!(
+            "strconv.ParseInt: parsing {text:?}: invalid syntax"
+        ))
+    })?;
     Ok(Some(number))
 }
 
@@ -193,21 +243,29 @@ pub(crate) struct WriteOptions {
 }
 
 impl WriteOptions {
-    /// Reads and checks; `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`, `apply` whether it is a server-side apply.
+    /// Reads and checks; `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`, `apply`
+    /// whether it is a server-side apply.
     pub(crate) fn parse(request: &Request, kind: &str, apply: bool) -> Result<Self, Status> {
         let mut causes = dry_run_causes(&dry_run_values(request));
         let manager = request.param("fieldManager").unwrap_or_default();
         let force = request.param("force").map(|_| flag(request, "force"));
         if kind == "PatchOptions" && apply && manager.is_empty() {
-            causes.push(required_cause("fieldManager", "is required for apply patch"));
+            causes.push(required_cause(
+                "fieldManager",
+                "is required for apply patch",
+            ));
         } else if kind == "PatchOptions" && !apply && force.is_some() {
-            causes.push(forbidden_cause("force", "may not be specified for non-apply patch"));
+            causes.push(forbidden_cause(
+                "force",
+                "may not be specified for non-apply patch",
+            ));
         }
         if manager.chars().count() > FIELD_MANAGER_MAX {
             let message = format!("Too long: may not be more than {FIELD_MANAGER_MAX} bytes");
             causes.push(field_cause("FieldValueTooLong", "fieldManager", message));
         } else if manager.chars().any(char::is_control) {
-            let message = format!("Invalid value: {manager:?}: should only contain printable characters");
+            let message =
+                format!("Invalid value: {manager:?}: should only contain printable characters");
             causes.push(field_cause("FieldValueInvalid", "fieldManager", message));
         }
         let validation = match request.param("fieldValidation").unwrap_or_default() {
@@ -215,32 +273,60 @@ impl WriteOptions {
             "Ignore" => Strictness::Ignore,
             "Strict" => Strictness::Strict,
             other => {
-                causes.push(not_supported_cause("fieldValidation", other, &["Ignore", "Strict", "Warn"]));
+                causes.push(not_supported_cause(
+                    "fieldValidation",
+                    other,
+                    &["Ignore", "Strict", "Warn"],
+                ));
                 Strictness::Warn
             }
         };
         if !causes.is_empty() {
             return Err(Status::invalid("meta.k8s.io", kind, "", causes));
         }
-        let manager = if manager.is_empty() { default_manager(request) } else { manager.to_owned() };
-        Ok(Self { dry_run: request.param("dryRun").is_some_and(|v| !v.is_empty()), validation, manager, force })
+        let manager = if manager.is_empty() {
+            default_manager(request)
+        } else {
+            manager.to_owned()
+        };
+        Ok(Self {
+            dry_run: request.param("dryRun").is_some_and(|v| !v.is_empty()),
+            validation,
+            manager,
+            force,
+        })
     }
 }
 
 /// The part of the user agent before `/`; `unknown` without one.
 fn default_manager(request: &Request) -> String {
     let agent = request.user_agent.as_deref().unwrap_or_default();
-    let name: String = agent.split('/').next().unwrap_or_default().chars().filter(|c| !c.is_control()).collect();
+    let name: String = agent
+        .split('/')
+        .next()
+        .unwrap_or_default()
+        .chars()
+        .filter(|c| !c.is_control())
+        .collect();
     if !name.is_empty() {
         return name.chars().take(FIELD_MANAGER_MAX).collect();
     }
     // A request made in the process has no user agent: its user is the manager.
     let user = request.user.name.rsplit(':').next().unwrap_or_default();
-    if user.is_empty() { "unknown".into() } else { user.to_owned() }
+    if user.is_empty() {
+        "unknown".into()
+    } else {
+        user.to_owned()
+    }
 }
 
 fn dry_run_values(request: &Request) -> Vec<String> {
-    request.query.iter().filter(|(key, value)| key == "dryRun" && !value.is_empty()).map(|(_, v)| v.clone()).collect()
+    request
+        .query
+        .iter()
+        .filter(|(key, value)| key == "dryRun" && !value.is_empty())
+        .map(|(_, v)| v.clone())
+        .collect()
 }
 
 fn dry_run_causes(values: &[String]) -> Vec<Cause> {
@@ -297,11 +383,16 @@ impl DeleteOptions {
         dry_run.extend(strings(value, "dryRun"));
         let mut causes = dry_run_causes(&dry_run);
         let orphan = value["orphanDependents"].as_bool();
-        let policy = value["propagationPolicy"].as_str().filter(|policy| !policy.is_empty());
+        let policy = value["propagationPolicy"]
+            .as_str()
+            .filter(|policy| !policy.is_empty());
         if orphan.is_some() && policy.is_some() {
-            let message =
-                "Invalid value: \"propagationPolicy\": orphanDependents and deletionPropagation cannot be both set";
-            causes.push(field_cause("FieldValueInvalid", "propagationPolicy", message.into()));
+            let message = "Invalid value: \"propagationPolicy\": orphanDependents and deletionPropagation cannot be both set";
+            causes.push(field_cause(
+                "FieldValueInvalid",
+                "propagationPolicy",
+                message.into(),
+            ));
         }
         let propagation = match (policy, orphan) {
             (Some("Background"), _) | (None, Some(false)) => Some(Propagation::Background),

@@ -38,7 +38,11 @@ pub(crate) struct ResourcePath {
 impl ResourcePath {
     /// The namespace that authorization looks at: a Namespace counts as inside itself.
     pub(crate) fn scope(&self) -> &str {
-        if self.resource == "namespaces" && self.group.is_empty() { &self.name } else { &self.namespace }
+        if self.resource == "namespaces" && self.group.is_empty() {
+            &self.name
+        } else {
+            &self.namespace
+        }
     }
 }
 
@@ -50,7 +54,11 @@ pub(crate) fn parse(path: &str) -> Target {
         ["apis", group, version, rest @ ..] => (*group, *version, rest),
         _ => return Target::Path,
     };
-    let mut found = ResourcePath { group: group.into(), version: version.into(), ..ResourcePath::default() };
+    let mut found = ResourcePath {
+        group: group.into(),
+        version: version.into(),
+        ..ResourcePath::default()
+    };
     if let ["watch", behind @ ..] = rest {
         found.watch = true;
         rest = behind;
@@ -61,7 +69,9 @@ pub(crate) fn parse(path: &str) -> Target {
         (*namespace).clone_into(&mut found.namespace);
         rest = &rest[2..];
     }
-    let [resource, behind @ ..] = rest else { return Target::Path };
+    let [resource, behind @ ..] = rest else {
+        return Target::Path;
+    };
     (*resource).clone_into(&mut found.resource);
     if let Some(name) = behind.first() {
         (*name).clone_into(&mut found.name);
@@ -101,16 +111,37 @@ mod tests {
     #[test]
     fn paths_are_read_as_kubernetes_reads_them() {
         check("/api/v1/pods", "|v1||pods|||");
-        check("/api/v1/namespaces/a/pods/web/status", "|v1|a|pods|web|status|");
+        check(
+            "/api/v1/namespaces/a/pods/web/status",
+            "|v1|a|pods|web|status|",
+        );
         check("/api/v1/namespaces/a", "|v1||namespaces|a||");
-        check("/api/v1/namespaces/a/finalize", "|v1||namespaces|a|finalize|");
-        check("/apis/apps/v1/namespaces/a/deployments/d/scale", "apps|v1|a|deployments|d|scale|");
-        check("/api/v1/namespaces/a/services/http:web:80/proxy/x/y/", "|v1|a|services|http:web:80|proxy|/x/y/");
+        check(
+            "/api/v1/namespaces/a/finalize",
+            "|v1||namespaces|a|finalize|",
+        );
+        check(
+            "/apis/apps/v1/namespaces/a/deployments/d/scale",
+            "apps|v1|a|deployments|d|scale|",
+        );
+        check(
+            "/api/v1/namespaces/a/services/http:web:80/proxy/x/y/",
+            "|v1|a|services|http:web:80|proxy|/x/y/",
+        );
     }
 
     #[test]
     fn discovery_is_no_resource() {
-        for path in ["/", "/api", "/api/v1", "/apis", "/apis/apps", "/apis/apps/v1", "/healthz", "/openapi/v3"] {
+        for path in [
+            "/",
+            "/api",
+            "/api/v1",
+            "/apis",
+            "/apis/apps",
+            "/apis/apps/v1",
+            "/healthz",
+            "/openapi/v3",
+        ] {
             check(path, "-");
         }
     }

@@ -28,14 +28,20 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     let name = check(context, &binding)?;
     admission::validate(context, &binding, None)?;
     let pod_key = ObjectKey::new(PODS, &context.path.namespace, &name);
-    let old = context.view.object(&pod_key).ok_or_else(|| Status::not_found(&PODS, &name))?;
+    let old = context
+        .view
+        .object(&pod_key)
+        .ok_or_else(|| Status::not_found(&PODS, &name))?;
     // The binding decodes only the fields that it reads or changes.
     let mut pod = old.outline();
     let mut metadata = pod.child("metadata");
     let mut spec = pod.child("spec");
     check_pod(old, &spec, &binding)?;
     let claims = check_claims(context.view, old)?;
-    let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
+    let node = binding["target"]["name"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
     add_topology(context.view, &node, &mut binding);
     let answer = Response::from(Status::success(201));
     if options.dry_run {
@@ -44,8 +50,14 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     spec.set("nodeName", &Value::from(node.as_str()));
     copy_metadata(&binding, &mut metadata)?;
     let mut status = pod.value("status");
-    status.as_object_mut().and_then(|status| status.remove("nominatedNodeName"));
-    set_scheduled(&mut status, &metadata.value("generation"), &context.now.wall.rfc3339());
+    status
+        .as_object_mut()
+        .and_then(|status| status.remove("nominatedNodeName"));
+    set_scheduled(
+        &mut status,
+        &metadata.value("generation"),
+        &context.now.wall.rfc3339(),
+    );
     let metadata = metadata.into_text();
     let spec = spec.into_text();
     pod.set_text("metadata", metadata);
@@ -53,51 +65,92 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     pod.set("status", &status);
     let mut attributes = old.attributes().clone();
     attributes.insert("spec.nodeName".into(), node);
-    attributes.entry("status.nominatedNodeName".into()).and_modify(String::clear);
+    attributes
+        .entry("status.nominatedNodeName".into())
+        .and_modify(String::clear);
     let mut transaction = put_body(old.key(), pod.into_text().into(), attributes)?;
     transaction.preconditions.extend(claims);
-    Ok(Step::Propose(Proposal::of_change(old, transaction, Finish::Answer(answer))))
+    Ok(Step::Propose(Proposal::of_change(
+        old,
+        transaction,
+        Finish::Answer(answer),
+    )))
 }
 
-/// Gives the pod's name: the path's, or the binding's own when it was posted to the collection `bindings`.
+/// Gives the pod's name: the path's, or the binding's own when it was posted to the collection
+/// `bindings`.
 fn check(context: &Context<'_>, binding: &Value) -> Result<String, Status> {
     let stated = binding["metadata"]["name"].as_str().unwrap_or_default();
-    let name = if context.path.name.is_empty() { stated } else { &context.path.name };
+    let name = if context.path.name.is_empty() {
+        stated
+    } else {
+        &context.path.name
+    };
     if !stated.is_empty() && stated != name {
-        return Err(Status::bad_request("name in URL does not match name in Binding object"));
+        return Err(Status::bad_request(
+            "name in URL does not match name in Binding object",
+        ));
     }
     let causes = rules_of(&GroupResource::builtin("", "bindings")).validate(binding, None, "");
     // Kubernetes answers with the bare texts here.
-    if causes.is_empty() { Ok(name.to_owned()) } else { Err(Status::failure(500, None, Cause::join(&causes))) }
+    if causes.is_empty() {
+        Ok(name.to_owned())
+    } else {
+        Err(Status::failure(500, None, Cause::join(&causes)))
+    }
 }
 
 fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(), Status> {
     let name = &*pod.key().name;
     let conflict = |why: String| Err(Status::conflict(&BINDINGS, name, why));
-    let stated = |field: &str| binding["metadata"][field].as_str().filter(|text| !text.is_empty());
-    let have = pod.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default();
+    let stated = |field: &str| {
+        binding["metadata"][field]
+            .as_str()
+            .filter(|text| !text.is_empty())
+    };
+    let have = pod
+        .metadata()
+        .uid
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     if let Some(uid) = stated("uid").filter(|uid| *uid != have) {
-        return conflict(format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {have}"));
+        return conflict(format!(
+            "Precondition failed: UID in precondition: {uid}, UID in object meta: {have}"
+        ));
     }
-    if let Some(version) = stated("resourceVersion").filter(|version| *version != pod.revision().to_string()) {
+    if let Some(version) =
+        stated("resourceVersion").filter(|version| *version != pod.revision().to_string())
+    {
         let record = pod.revision();
         return conflict(format!(
             "Precondition failed: ResourceVersion in precondition: {version}, ResourceVersion in object meta: {record}"
         ));
     }
     if pod.metadata().deletion_timestamp.is_some() {
-        return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
+        return conflict(format!(
+            "pod {name} is being deleted, cannot be assigned to a host"
+        ));
     }
-    if let Some(node) = spec.value("nodeName").as_str().filter(|node| !node.is_empty()) {
+    if let Some(node) = spec
+        .value("nodeName")
+        .as_str()
+        .filter(|node| !node.is_empty())
+    {
         return conflict(format!("pod {name} is already assigned to node {node:?}"));
     }
-    if spec.value("schedulingGates").as_array().is_some_and(|gates| !gates.is_empty()) {
+    if spec
+        .value("schedulingGates")
+        .as_array()
+        .is_some_and(|gates| !gates.is_empty())
+    {
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
     Ok(())
 }
 
-/// The preconditions that keep the pod's claims until the binding. Only a bound pod protects a claim from its deletion.
+/// The preconditions that keep the pod's claims until the binding. Only a bound pod protects a
+/// claim from its deletion.
 fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> {
     let unchanged = |key: ObjectKey| match view.object(&key) {
         Some(claim) if claim.is_terminating() => {
@@ -114,7 +167,12 @@ fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> 
 /// The pod gets the annotations and labels of its binding.
 fn copy_metadata(binding: &Value, metadata: &mut Outline<'_>) -> Result<(), Status> {
     for field in ["annotations", "labels"] {
-        let Some(added) = binding["metadata"][field].as_object().filter(|added| !added.is_empty()) else { continue };
+        let Some(added) = binding["metadata"][field]
+            .as_object()
+            .filter(|added| !added.is_empty())
+        else {
+            continue;
+        };
         let mut all = metadata.value(field);
         for (key, value) in added {
             all[key] = value.clone();
@@ -137,8 +195,13 @@ fn set_scheduled(status: &mut Value, generation: &Value, now: &str) {
     if !status["conditions"].is_array() {
         status["conditions"] = json!([]);
     }
-    let Some(conditions) = status["conditions"].as_array_mut() else { return };
-    match conditions.iter_mut().find(|condition| condition["type"] == "PodScheduled") {
+    let Some(conditions) = status["conditions"].as_array_mut() else {
+        return;
+    };
+    match conditions
+        .iter_mut()
+        .find(|condition| condition["type"] == "PodScheduled")
+    {
         Some(found) => *found = condition,
         None => conditions.push(condition),
     }

@@ -26,8 +26,11 @@ pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     admission::mutate(context, &mut eviction, None)?;
     let stated = eviction["metadata"]["name"].as_str().unwrap_or_default();
     if !stated.is_empty() && stated != context.path.name {
-        let cause =
-            invalid_cause("metadata.name", &Value::from(stated), "name in URL does not match name in Eviction object");
+        let cause = invalid_cause(
+            "metadata.name",
+            &Value::from(stated),
+            "name in URL does not match name in Eviction object",
+        );
         return Err(Status::invalid("policy", "Eviction", stated, vec![cause]));
     }
     let mut options = DeleteOptions::from_value(context.request, &eviction["deleteOptions"])?;
@@ -38,7 +41,10 @@ pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     Ok(match delete::plan(context, pod, &options)? {
         Plan::Answer(_) => Step::Respond(Status::success(201).into()),
         Plan::Write(mut proposal) => {
-            proposal.transaction.preconditions.extend(spent.preconditions);
+            proposal
+                .transaction
+                .preconditions
+                .extend(spent.preconditions);
             proposal.transaction.writes.extend(spent.writes);
             proposal.finish = Finish::Answer(Status::success(201).into());
             Step::Propose(proposal)

@@ -23,11 +23,19 @@ pub(super) fn log(context: &mut Context<'_>) -> Result<Step, Status> {
     let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
     if node.is_empty() {
         // No node has a log yet.
-        return Ok(Step::Respond(Response { status: 204, ..Response::default() }));
+        return Ok(Step::Respond(Response {
+            status: 204,
+            ..Response::default()
+        }));
     }
     check_state(&pod, &container, &options)?;
     let pod = identity(object);
-    Ok(Step::Tunnel(TunnelSpec::Log { node: node.to_owned(), pod, container, options }))
+    Ok(Step::Tunnel(TunnelSpec::Log {
+        node: node.to_owned(),
+        pod,
+        container,
+        options,
+    }))
 }
 
 /// Reads `PodLogOptions`.
@@ -37,7 +45,11 @@ fn parse(request: &Request) -> Result<LogOptions, Status> {
         let text = request.param(name).filter(|text| !text.is_empty())?;
         causes.push(match text.parse::<i64>() {
             Ok(number) if number >= least => return Some(number),
-            Ok(number) => invalid_cause(name, &number.into(), &format!("must be greater than or equal to {least}")),
+            Ok(number) => invalid_cause(
+                name,
+                &number.into(),
+                &format!("must be greater than or equal to {least}"),
+            ),
             Err(_) => invalid_cause(name, &text.into(), "must be an integer"),
         });
         None
@@ -49,7 +61,10 @@ fn parse(request: &Request) -> Result<LogOptions, Status> {
     if let Some(text) = request.param("sinceTime").filter(|text| !text.is_empty()) {
         match Timestamp::parse(text) {
             Ok(_) if since.is_some() => {
-                causes.push(forbidden_cause("", "at most one of `sinceTime` or `sinceSeconds` may be specified"));
+                causes.push(forbidden_cause(
+                    "",
+                    "at most one of `sinceTime` or `sinceSeconds` may be specified",
+                ));
             }
             Ok(time) => since_time = Some(time),
             Err(error) => causes.push(invalid_cause("sinceTime", &text.into(), &error.to_string())),
@@ -59,13 +74,27 @@ fn parse(request: &Request) -> Result<LogOptions, Status> {
         None | Some("" | "All") => None,
         Some(one @ ("Stdout" | "Stderr")) => Some(one.to_owned()),
         Some(other) => {
-            causes.push(not_supported_cause("stream", other, &["All", "Stderr", "Stdout"]));
+            causes.push(not_supported_cause(
+                "stream",
+                other,
+                &["All", "Stderr", "Stdout"],
+            ));
             None
         }
     };
-    let instance = request.param("instance").filter(|text| !text.is_empty()).map(str::to_owned);
-    if let Some(other) = instance.as_deref().filter(|one| !["first", "1", "2", "3", "4", "5"].contains(one)) {
-        causes.push(not_supported_cause("instance", other, &["first", "1", "2", "3", "4", "5"]));
+    let instance = request
+        .param("instance")
+        .filter(|text| !text.is_empty())
+        .map(str::to_owned);
+    if let Some(other) = instance
+        .as_deref()
+        .filter(|one| !["first", "1", "2", "3", "4", "5"].contains(one))
+    {
+        causes.push(not_supported_cause(
+            "instance",
+            other,
+            &["first", "1", "2", "3", "4", "5"],
+        ));
     }
     if !causes.is_empty() {
         return Err(Status::invalid("", "PodLogOptions", "", causes));
@@ -88,7 +117,9 @@ pub(super) fn container(pod: &Value, asked: &str) -> Result<String, Status> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let names = |list: &str| -> Vec<String> {
         let containers = pod["spec"][list].as_array().into_iter().flatten();
-        containers.filter_map(|container| container["name"].as_str().map(str::to_owned)).collect()
+        containers
+            .filter_map(|container| container["name"].as_str().map(str::to_owned))
+            .collect()
     };
     let main = names("containers");
     let init = names("initContainers");
@@ -97,24 +128,38 @@ pub(super) fn container(pod: &Value, asked: &str) -> Result<String, Status> {
         if let [only] = main.as_slice() {
             return Ok(only.clone());
         }
-        let mut message =
-            format!("a container name must be specified for pod {name}, choose one of: [{}]", main.join(" "));
+        let mut message = format!(
+            "a container name must be specified for pod {name}, choose one of: [{}]",
+            main.join(" ")
+        );
         if !init.is_empty() {
             let init = init.join(" ");
-            write!(message, " or one of the init containers: [{init}]").expect("a text is written to memory");
+            write!(message, " or one of the init containers: [{init}]")
+                .expect("a text is written to memory");
         }
         return Err(Status::bad_request(message));
     }
-    if main.iter().chain(&init).chain(&ephemeral).any(|one| one == asked) {
+    if main
+        .iter()
+        .chain(&init)
+        .chain(&ephemeral)
+        .any(|one| one == asked)
+    {
         return Ok(asked.to_owned());
     }
-    Err(Status::bad_request(format!("container {asked} is not valid for pod {name}")))
+    Err(Status::bad_request(format!(
+        "container {asked} is not valid for pod {name}"
+    )))
 }
 
 /// A container that never ran has no log, and one that never restarted has no previous one.
 fn check_state(pod: &Value, container: &str, options: &LogOptions) -> Result<(), Status> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-    let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
+    let lists = [
+        "containerStatuses",
+        "initContainerStatuses",
+        "ephemeralContainerStatuses",
+    ];
     let found = lists
         .iter()
         .flat_map(|list| pod["status"][*list].as_array().into_iter().flatten())
@@ -125,16 +170,23 @@ fn check_state(pod: &Value, container: &str, options: &LogOptions) -> Result<(),
     };
     let ended_before = !status["lastState"]["terminated"].is_null();
     if options.previous || options.instance.is_some() {
-        let kept = ended_before || (options.instance.is_some() && !status["state"]["terminated"].is_null());
+        let kept = ended_before
+            || (options.instance.is_some() && !status["state"]["terminated"].is_null());
         return if kept {
             Ok(())
         } else {
-            let why = format!("previous terminated container {container:?} in pod {name:?} not found");
+            let why =
+                format!("previous terminated container {container:?} in pod {name:?} not found");
             Err(Status::bad_request(why))
         };
     }
     let state = &status["state"];
-    let Some(reason) = state["waiting"]["reason"].as_str().filter(|_| !ended_before) else { return Ok(()) };
+    let Some(reason) = state["waiting"]["reason"]
+        .as_str()
+        .filter(|_| !ended_before)
+    else {
+        return Ok(());
+    };
     if !state["running"].is_null() || !state["terminated"].is_null() {
         return Ok(());
     }
@@ -143,11 +195,17 @@ fn check_state(pod: &Value, container: &str, options: &LogOptions) -> Result<(),
         "ImagePullBackOff" => "trying and failing to pull image".to_owned(),
         other => other.to_owned(),
     };
-    Err(Status::bad_request(format!("container {container:?} in pod {name:?} is waiting to start: {why}")))
+    Err(Status::bad_request(format!(
+        "container {container:?} in pod {name:?} is waiting to start: {why}"
+    )))
 }
 
 /// The namespace, the name and the uid by which a node knows a pod.
 pub(super) fn identity(pod: &Object) -> (String, String, Uid) {
     let uid = pod.metadata().uid.clone().unwrap_or_else(|| Uid::from(""));
-    (pod.key().namespace.to_string(), pod.key().name.to_string(), uid)
+    (
+        pod.key().namespace.to_string(),
+        pod.key().name.to_string(),
+        uid,
+    )
 }

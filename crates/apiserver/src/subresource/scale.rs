@@ -29,7 +29,11 @@ pub(super) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
     if let Some(paths) = paths_of(context.custom) {
         paths.require_replicas(&value)?;
     }
-    Ok(Step::Respond(context.presenter().value(200, &scale_of(&value, context.custom))))
+    Ok(Step::Respond(
+        context
+            .presenter()
+            .value(200, &scale_of(&value, context.custom)),
+    ))
 }
 
 /// PUT.
@@ -46,7 +50,10 @@ pub(super) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = WriteOptions::parse(context.request, "PatchOptions", kind == patch::Kind::Apply)?;
     let old = &current(context)?;
     let before = scale_of(&value_of(context, old), context.custom);
-    let scale_type = decode::type_of(context.registry, &Gvk::builtin("autoscaling", "v1", "Scale"))?;
+    let scale_type = decode::type_of(
+        context.registry,
+        &Gvk::builtin("autoscaling", "v1", "Scale"),
+    )?;
     let (patched, applied) = if kind == patch::Kind::Apply {
         let (scale, object) = apply(context, old, scale_type, &options)?;
         (scale, Some(object))
@@ -57,7 +64,8 @@ pub(super) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     store(context, old, scale, applied.as_ref(), &options)
 }
 
-/// Applies the replicas of a Scale to the object, whose managers own that field. Returns the new Scale and the new object.
+/// Applies the replicas of a Scale to the object, whose managers own that field. Returns the new
+/// Scale and the new object.
 fn apply(
     context: &mut Context<'_>,
     old: &Arc<Object>,
@@ -65,7 +73,12 @@ fn apply(
     options: &WriteOptions,
 ) -> Result<(Value, Value), Status> {
     let wanted = apply::body(context.request)?;
-    check_config(context.registry.schema(), scale_type, &wanted, ("autoscaling/v1", "Scale"))?;
+    check_config(
+        context.registry.schema(),
+        scale_type,
+        &wanted,
+        ("autoscaling/v1", "Scale"),
+    )?;
     let mut config = decode::with_kind(context.resource, json!({}));
     if let Some(replicas) = wanted["spec"]["replicas"].as_i64() {
         set_replicas(context.custom, &mut config, replicas)?;
@@ -73,7 +86,10 @@ fn apply(
     let before = value_of(context, old);
     let mut object = apply::applied(context, Some(&before), &config, options)?;
     managed_fields::forget_times(&mut object);
-    Ok((merge_patch(&scale_of(&object, context.custom), &wanted)?, object))
+    Ok((
+        merge_patch(&scale_of(&object, context.custom), &wanted)?,
+        object,
+    ))
 }
 
 fn set_replicas(custom: Option<&Custom>, object: &mut Value, replicas: i64) -> Result<(), Status> {
@@ -98,22 +114,37 @@ fn store(
     set_kind(&Gvk::builtin("autoscaling", "v1", "Scale"), &mut scale);
     let before = scale_of(&value, context.custom);
     admission::mutate(context, &mut scale, Some(&before))?;
-    let mut causes = Vec::from_iter((scale["metadata"]["name"] != name).then(|| required_cause("metadata.name", "")));
-    causes.extend(rules_of(&GroupResource::builtin("autoscaling", "scales")).validate(&scale, None, ""));
+    let mut causes = Vec::from_iter(
+        (scale["metadata"]["name"] != name).then(|| required_cause("metadata.name", "")),
+    );
+    causes.extend(
+        rules_of(&GroupResource::builtin("autoscaling", "scales")).validate(&scale, None, ""),
+    );
     if !causes.is_empty() {
         return Err(Status::invalid("autoscaling", "Scale", &name, causes));
     }
     admission::validate(context, &scale, Some(&before))?;
-    set_replicas(context.custom, &mut value, scale["spec"]["replicas"].as_i64().unwrap_or(0))?;
+    set_replicas(
+        context.custom,
+        &mut value,
+        scale["spec"]["replicas"].as_i64().unwrap_or(0),
+    )?;
     let metadata = metadata_of(&mut value);
     for field in ["resourceVersion", "uid"] {
-        if let Some(stated) = scale["metadata"].get(field).filter(|stated| stated.as_str() != Some("")) {
+        if let Some(stated) = scale["metadata"]
+            .get(field)
+            .filter(|stated| stated.as_str() != Some(""))
+        {
             metadata.insert(field.into(), stated.clone());
         }
     }
     let mut change = managed_fields::Change::Update;
     if let Some(applied) = applied {
-        restore(&mut value["metadata"], &applied["metadata"], "managedFields");
+        restore(
+            &mut value["metadata"],
+            &applied["metadata"],
+            "managedFields",
+        );
         change = managed_fields::Change::Apply;
     }
     whole::propose(context, value, old, options, change, Shape::Scale)

@@ -1,6 +1,8 @@
-//! `serviceaccounts/token`: a token of the account, for the time and the audiences that are asked for.
+//! `serviceaccounts/token`: a token of the account, for the time and the audiences that are asked
+//! for.
 //!
-//! The rules are the TokenRequest API's (<https://kubernetes.io/docs/reference/kubernetes-api/authentication-resources/token-request-v1/>).
+//! The rules are the TokenRequest API's
+//! (<https://kubernetes.io/docs/reference/kubernetes-api/authentication-resources/token-request-v1/>).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +32,8 @@ const KIND: &str = "TokenRequest";
 const SECONDS_DEFAULT: i64 = 3600;
 const SECONDS_MIN: i64 = 600;
 const SECONDS_MAX: i64 = 1 << 32;
-/// The lifetime that kubelets request, and its extension. A client that never rereads its token keeps working for a year.
+/// The lifetime that kubelets request, and its extension. A client that never rereads its token
+/// keeps working for a year.
 const SECONDS_EXTENDED: (i64, i64) = (3607, 365 * 24 * 60 * 60);
 
 /// Answers with the request and, in its status, a signed token.
@@ -39,30 +42,61 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     let mut request = decode::of_kind(context, GROUP, "v1", KIND, options.validation)?;
     let account = existing(context)?;
     let spec = &mut request["spec"];
-    spec["expirationSeconds"] = spec["expirationSeconds"].as_i64().unwrap_or(SECONDS_DEFAULT).into();
+    spec["expirationSeconds"] = spec["expirationSeconds"]
+        .as_i64()
+        .unwrap_or(SECONDS_DEFAULT)
+        .into();
     let gvk = Gvk::builtin(GROUP, "v1", KIND);
-    track_unstored(context.registry, &gvk, "token", (&options.manager, context.now.wall), &mut request)?;
+    track_unstored(
+        context.registry,
+        &gvk,
+        "token",
+        (&options.manager, context.now.wall),
+        &mut request,
+    )?;
     admission::mutate(context, &mut request, None)?;
     complete(context, &mut request)?;
     admission::validate(context, &request, None)?;
     let spec = &request["spec"];
-    let seconds = spec["expirationSeconds"].as_i64().unwrap_or(SECONDS_DEFAULT);
+    let seconds = spec["expirationSeconds"]
+        .as_i64()
+        .unwrap_or(SECONDS_DEFAULT);
     let audiences = strings(spec, "audiences");
     let bound = bound(context, &spec["boundObjectRef"])?;
-    let bound: Vec<Bound<'_>> = bound.iter().map(|(kind, object)| (*kind, &**object)).collect();
+    let bound: Vec<Bound<'_>> = bound
+        .iter()
+        .map(|(kind, object)| (*kind, &**object))
+        .collect();
     let of_pod = bound.iter().any(|(kind, _)| *kind == "pod");
     let issuer = context.options.issuer.as_str();
     let extended = of_pod && seconds == SECONDS_EXTENDED.0 && audiences == [issuer];
-    let (valid, warn_after) = if extended { (SECONDS_EXTENDED.1, Some(seconds)) } else { (seconds, None) };
+    let (valid, warn_after) = if extended {
+        (SECONDS_EXTENDED.1, Some(seconds))
+    } else {
+        (seconds, None)
+    };
     let now = context.now.wall;
-    let claims =
-        service_account::claims(account, &bound, (issuer, &audiences), (now, valid, warn_after), &context.rng.uuid());
+    let claims = service_account::claims(
+        account,
+        &bound,
+        (issuer, &audiences),
+        (now, valid, warn_after),
+        &context.rng.uuid(),
+    );
     let ends = now + Duration::from_secs(seconds.unsigned_abs());
     request["status"] = json!({ "token": "", "expirationTimestamp": ends.rfc3339() });
     if options.dry_run {
-        return Ok(Step::Respond(value_response(context.encoding, 201, &request)));
+        return Ok(Step::Respond(value_response(
+            context.encoding,
+            201,
+            &request,
+        )));
     }
-    let asked = Asked { object: request, encoding: context.encoding, purpose: Purpose::Token };
+    let asked = Asked {
+        object: request,
+        encoding: context.encoding,
+        purpose: Purpose::Token,
+    };
     Ok(Step::Call(Callout::SignToken { claims }, Box::new(asked)))
 }
 
@@ -72,7 +106,10 @@ fn complete(context: &mut Context<'_>, request: &mut Value) -> Result<(), Status
     let namespace = context.path.namespace.as_str();
     let metadata = metadata_of(request);
     for (field, expected) in [("name", name), ("namespace", namespace)] {
-        let stated = metadata.get(field).and_then(Value::as_str).unwrap_or_default();
+        let stated = metadata
+            .get(field)
+            .and_then(Value::as_str)
+            .unwrap_or_default();
         if !stated.is_empty() && stated != expected {
             let why = format!("must match the service account {field} if specified");
             let cause = invalid_cause(&format!("metadata.{field}"), &stated.into(), &why);
@@ -80,7 +117,10 @@ fn complete(context: &mut Context<'_>, request: &mut Value) -> Result<(), Status
         }
         metadata.insert(field.into(), expected.into());
     }
-    metadata.insert("creationTimestamp".into(), context.now.wall.rfc3339().into());
+    metadata.insert(
+        "creationTimestamp".into(),
+        context.now.wall.rfc3339().into(),
+    );
     metadata.insert("uid".into(), context.rng.uuid().into());
     let spec = &mut request["spec"];
     if spec.get("boundObjectRef").is_none() {
@@ -89,8 +129,16 @@ fn complete(context: &mut Context<'_>, request: &mut Value) -> Result<(), Status
     if spec["audiences"].as_array().is_none_or(Vec::is_empty) {
         spec["audiences"] = json!([context.options.issuer]);
     }
-    let causes = wrong(spec["expirationSeconds"].as_i64().unwrap_or(SECONDS_DEFAULT));
-    if causes.is_empty() { Ok(()) } else { Err(Status::invalid(GROUP, KIND, "", causes)) }
+    let causes = wrong(
+        spec["expirationSeconds"]
+            .as_i64()
+            .unwrap_or(SECONDS_DEFAULT),
+    );
+    if causes.is_empty() {
+        Ok(())
+    } else {
+        Err(Status::invalid(GROUP, KIND, "", causes))
+    }
 }
 
 fn wrong(seconds: i64) -> Vec<Cause> {
@@ -99,11 +147,19 @@ fn wrong(seconds: i64) -> Vec<Cause> {
         SECONDS_MIN..=SECONDS_MAX => return Vec::new(),
         _ => "may not specify a duration larger than 2^32 seconds",
     };
-    vec![invalid_cause("spec.expirationSeconds", &seconds.into(), why)]
+    vec![invalid_cause(
+        "spec.expirationSeconds",
+        &seconds.into(),
+        why,
+    )]
 }
 
-/// The objects that the token is bound to: the object that is named, and a pod's node for information.
-fn bound(context: &Context<'_>, reference: &Value) -> Result<Vec<(&'static str, Arc<Object>)>, Status> {
+/// The objects that the token is bound to: the object that is named, and a pod's node for
+/// information.
+fn bound(
+    context: &Context<'_>,
+    reference: &Value,
+) -> Result<Vec<(&'static str, Arc<Object>)>, Status> {
     if !reference.is_object() {
         return Ok(Vec::new());
     }
@@ -121,11 +177,19 @@ fn bound(context: &Context<'_>, reference: &Value) -> Result<Vec<(&'static str, 
             return Err(Status::bad_request(message));
         }
     };
-    let namespace = if word == "node" { "" } else { &context.path.namespace };
-    let get = |resource: GroupResource, namespace: &str, name: &str| {
-        context.view.object(&ObjectKey::new(resource, namespace, name)).cloned()
+    let namespace = if word == "node" {
+        ""
+    } else {
+        &context.path.namespace
     };
-    let object = get(resource.clone(), namespace, name).ok_or_else(|| Status::not_found(&resource, name))?;
+    let get = |resource: GroupResource, namespace: &str, name: &str| {
+        context
+            .view
+            .object(&ObjectKey::new(resource, namespace, name))
+            .cloned()
+    };
+    let object =
+        get(resource.clone(), namespace, name).ok_or_else(|| Status::not_found(&resource, name))?;
     let mut bound = Vec::new();
     if word == "pod" {
         let spec = &object.value(None)["spec"];
@@ -135,11 +199,23 @@ fn bound(context: &Context<'_>, reference: &Value) -> Result<Vec<(&'static str, 
                 context.path.name
             )));
         }
-        bound.extend(spec["nodeName"].as_str().and_then(|node| Some(("node", get(NODES, "", node)?))));
+        bound.extend(
+            spec["nodeName"]
+                .as_str()
+                .and_then(|node| Some(("node", get(NODES, "", node)?))),
+        );
     }
-    let uid = object.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default();
+    let uid = object
+        .metadata()
+        .uid
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     if !text("uid").is_empty() && text("uid") != uid {
-        let kinds = GroupResource { group: "".into(), resource: kind.to_owned().into() };
+        let kinds = GroupResource {
+            group: "".into(),
+            resource: kind.to_owned().into(),
+        };
         let why = format!(
             "the UID in the bound object reference ({}) does not match the UID in record. The object might have been deleted and then recreated",
             text("uid")

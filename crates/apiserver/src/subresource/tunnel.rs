@@ -19,7 +19,10 @@ pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = admission::connect(context)?;
     let pod = existing(context)?;
     let node = node_of(context)?;
-    let ports = items(&options, "ports").iter().filter_map(|port| u16::try_from(port.as_u64()?).ok()).collect();
+    let ports = items(&options, "ports")
+        .iter()
+        .filter_map(|port| u16::try_from(port.as_u64()?).ok())
+        .collect();
     let pod = log::identity(pod);
     Ok(Step::Tunnel(TunnelSpec::PortForward { node, pod, ports }))
 }
@@ -28,13 +31,22 @@ pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {
 pub(super) fn proxy(context: &mut Context<'_>) -> Result<Step, Status> {
     let resource = context.resource.group_resource.resource.to_string();
     if text(&admission::connect(context)?, "path") != context.path.rest {
-        return Err(error::not_here("a mutation of the path of a proxied request"));
+        return Err(error::not_here(
+            "a mutation of the path of a proxied request",
+        ));
     }
     let given = context.path.name.clone();
-    let (https, name, port) = split_name(&given)
-        .ok_or_else(|| Status::bad_request(format!("invalid {} request {given:?}", resource.trim_end_matches('s'))))?;
+    let (https, name, port) = split_name(&given).ok_or_else(|| {
+        Status::bad_request(format!(
+            "invalid {} request {given:?}",
+            resource.trim_end_matches('s')
+        ))
+    })?;
     let key = context.key_of(name);
-    let object = context.view.object(&key).ok_or_else(|| Status::not_found(&key.resource, name))?;
+    let object = context
+        .view
+        .object(&key)
+        .ok_or_else(|| Status::not_found(&key.resource, name))?;
     if resource == "pods" {
         let pod = value_of(context, object);
         if pod["status"]["podIP"].as_str().is_none_or(str::is_empty) {
@@ -45,16 +57,24 @@ pub(super) fn proxy(context: &mut Context<'_>) -> Result<Step, Status> {
             ));
         }
     }
-    let path = if context.path.rest.is_empty() { "/".into() } else { context.path.rest.clone() };
+    let path = if context.path.rest.is_empty() {
+        "/".into()
+    } else {
+        context.path.rest.clone()
+    };
     if resource == "nodes" {
         if context.request.method != coracle_api::Method::Get {
             return Err(Status::method_not_allowed());
         }
-        let own = value_of(context, object)["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].to_string();
+        let own = value_of(context, object)["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]
+            .to_string();
         if port.is_some_and(|port| port != own && port != KUBELET_PORT) {
             return Err(error::not_here("the proxy to another port of a node"));
         }
-        return Ok(Step::Tunnel(TunnelSpec::NodeMetrics { node: name.to_owned(), path }));
+        return Ok(Step::Tunnel(TunnelSpec::NodeMetrics {
+            node: name.to_owned(),
+            path,
+        }));
     }
     Ok(Step::Tunnel(TunnelSpec::Proxy {
         namespace: context.path.namespace.clone(),
@@ -87,26 +107,46 @@ pub(super) fn session(context: &mut Context<'_>) -> Result<Step, Status> {
     let wants = |name: &str| options[name] == true;
     let tty = wants("tty");
     // A terminal has one output.
-    let streams =
-        SessionStreams { stdin: wants("stdin"), stdout: wants("stdout"), stderr: wants("stderr") && !tty, tty };
+    let streams = SessionStreams {
+        stdin: wants("stdin"),
+        stdout: wants("stdout"),
+        stderr: wants("stderr") && !tty,
+        tty,
+    };
     if !(streams.stdin || streams.stdout || streams.stderr) {
-        return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
+        return Err(Status::bad_request(
+            "you must specify at least 1 of stdin, stdout, stderr",
+        ));
     }
     let command = strings(&options, "command");
     let is_exec = context.path.subresource == "exec";
     if is_exec && command.is_empty() {
-        return Err(Status::bad_request("you must specify at least one command for the container"));
+        return Err(Status::bad_request(
+            "you must specify at least one command for the container",
+        ));
     }
     let pod = log::identity(object);
-    Ok(Step::Tunnel(TunnelSpec::Session { node, pod, container, command: is_exec.then_some(command), streams }))
+    Ok(Step::Tunnel(TunnelSpec::Session {
+        node,
+        pod,
+        container,
+        command: is_exec.then_some(command),
+        streams,
+    }))
 }
 
 /// The node that the pod of the path runs on.
 fn node_of(context: &Context<'_>) -> Result<String, Status> {
     let pod = value_of(context, existing(context)?);
-    match pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
+    match pod["spec"]["nodeName"]
+        .as_str()
+        .filter(|node| !node.is_empty())
+    {
         Some(node) => Ok(node.to_owned()),
-        None => Err(Status::bad_request(format!("pod {} does not have a host assigned", context.path.name))),
+        None => Err(Status::bad_request(format!(
+            "pod {} does not have a host assigned",
+            context.path.name
+        ))),
     }
 }
 

@@ -46,7 +46,10 @@ pub(crate) fn apply(context: &mut Context<'_>, options: &WriteOptions) -> Result
         None if context.path.subresource.is_empty() => {
             create::instead_of_update(context, value, options, Change::Apply)
         }
-        None => Err(Status::not_found(&context.resource.published(), &context.path.name)),
+        None => Err(Status::not_found(
+            &context.resource.published(),
+            &context.path.name,
+        )),
     }
 }
 
@@ -62,7 +65,8 @@ pub(crate) fn applied(
     let apply = ApplyOptions {
         manager: &options.manager,
         force: options.force == Some(true),
-        replaces_kubectl: context.path.subresource.is_empty() && context.request.param(REPLACE_KUBECTL) == Some("true"),
+        replaces_kubectl: context.path.subresource.is_empty()
+            && context.request.param(REPLACE_KUBECTL) == Some("true"),
         api_version: &resource.gvk.api_version(),
         kind: &resource.gvk.kind,
         subresource: &context.path.subresource,
@@ -70,14 +74,26 @@ pub(crate) fn applied(
         status_subresource: resource.subresource("status").is_some(),
     };
     let mut converter = Converter::new(context);
-    let applied = applying::apply_across(schema, resource.type_id, before, config, &apply, &mut converter);
+    let applied = applying::apply_across(
+        schema,
+        resource.type_id,
+        before,
+        config,
+        &apply,
+        &mut converter,
+    );
     converter.outcome?;
     applied.map_err(|error| refusal(context.request, error))
 }
 
 fn refusal(request: &Request, error: ApplyError) -> Status {
-    let ApplyError::Misfits { misfits, .. } = &error else { return error.into() };
-    let field = misfits.first().map(|misfit| misfit.path().to_owned()).unwrap_or_default();
+    let ApplyError::Misfits { misfits, .. } = &error else {
+        return error.into();
+    };
+    let field = misfits
+        .first()
+        .map(|misfit| misfit.path().to_owned())
+        .unwrap_or_default();
     Stage::Schema.mark(request, error.into(), &field)
 }
 

@@ -29,13 +29,16 @@ pub(crate) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     propose(context, value, &options, managed_fields::Change::Update)
 }
 
-/// The body's namespace must be the path's, or absent. The server drops the namespace of a cluster-scoped object.
+/// The body's namespace must be the path's, or absent. The server drops the namespace of a
+/// cluster-scoped object.
 pub(crate) fn check_namespace(context: &Context<'_>, value: &Value) -> Result<(), Status> {
     let stated = value["metadata"]["namespace"].as_str().unwrap_or_default();
     if !context.resource.namespaced || stated.is_empty() || stated == context.path.namespace {
         return Ok(());
     }
-    Err(Status::bad_request("the namespace of the provided object does not match the namespace sent on the request"))
+    Err(Status::bad_request(
+        "the namespace of the provided object does not match the namespace sent on the request",
+    ))
 }
 
 /// The body's name must be the path's.
@@ -46,14 +49,16 @@ pub(crate) fn check_name(context: &Context<'_>, value: &Value) -> Result<(), Sta
         return Ok(());
     }
     Err(Status::bad_request(if name.is_empty() {
-        format!("the name of the object ({url} based on URL) was undeterminable: name must be provided")
+        format!(
+            "the name of the object ({url} based on URL) was undeterminable: name must be provided"
+        )
     } else {
         format!("the name of the object ({name}) does not match the name on the URL ({url})")
     }))
 }
 
-/// Creates the object of a PUT or an apply that found none. As in Kubernetes, a stated uid is a precondition, and a stated
-/// `resourceVersion` is not.
+/// Creates the object of a PUT or an apply that found none. As in Kubernetes, a stated uid is a
+/// precondition, and a stated `resourceVersion` is not.
 pub(crate) fn instead_of_update(
     context: &mut Context<'_>,
     mut value: Value,
@@ -61,7 +66,11 @@ pub(crate) fn instead_of_update(
     change: managed_fields::Change,
 ) -> Result<Step, Status> {
     let metadata = metadata_of(&mut value);
-    if let Some(uid) = metadata.get("uid").and_then(Value::as_str).filter(|uid| !uid.is_empty()) {
+    if let Some(uid) = metadata
+        .get("uid")
+        .and_then(Value::as_str)
+        .filter(|uid| !uid.is_empty())
+    {
         return Err(error::uid_mismatch(&context.key(), uid, ""));
     }
     metadata.remove("resourceVersion");
@@ -77,9 +86,16 @@ pub(crate) fn propose(
 ) -> Result<Step, Status> {
     crate::bounds::admit(context, &value, None)?;
     // The check of a whole manifest tries objects before their namespace exists.
-    let assumes_namespace =
-        options.dry_run && context.request.param(coracle_api::manifest::ASSUME_NAMESPACE) == Some("true");
-    let namespace_key = if assumes_namespace { None } else { check_namespace_is_there(context, &value)? };
+    let assumes_namespace = options.dry_run
+        && context
+            .request
+            .param(coracle_api::manifest::ASSUME_NAMESPACE)
+            == Some("true");
+    let namespace_key = if assumes_namespace {
+        None
+    } else {
+        check_namespace_is_there(context, &value)?
+    };
     let stated_version = states_version(&value);
     let mut generated_name = fill_metadata(context, &mut value);
     change.default(context.strategy, &mut value);
@@ -93,8 +109,16 @@ pub(crate) fn propose(
     }
     let strategy = context.strategy;
     strategy.prepare_create(&mut context.for_strategy(), &mut value)?;
-    let name = value["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    let mut causes = meta::check_new(&value, scope(context), strategy.name_rule, strategy.finalizers);
+    let name = value["metadata"]["name"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
+    let mut causes = meta::check_new(
+        &value,
+        scope(context),
+        strategy.name_rule,
+        strategy.finalizers,
+    );
     causes.extend(strategy.validate(&value, None, ""));
     if !causes.is_empty() {
         return Err(error::invalid(context.resource, &name, causes));
@@ -103,29 +127,55 @@ pub(crate) fn propose(
     admission::builtin::validate(context, &value, None)?;
     admission::validate(context, &value, None)?;
     if stated_version {
-        return Err(Status::failure(500, None, "resourceVersion should not be set on objects to be created"));
+        return Err(Status::failure(
+            500,
+            None,
+            "resourceVersion should not be set on objects to be created",
+        ));
     }
     let key = context.key_of(&name);
     if context.view.object(&key).is_some() && !generated_name {
         return Err(Status::already_exists(&context.resource.published(), &name));
     }
-    let mut deferred_ops: Vec<DeferredOp> = namespace_key.map(DeferredOp::NotTerminating).into_iter().collect();
-    deferred_ops.extend(context.custom.map(|custom| custom.admit_creation(&name)).transpose()?);
+    let mut deferred_ops: Vec<DeferredOp> = namespace_key
+        .map(DeferredOp::NotTerminating)
+        .into_iter()
+        .collect();
+    deferred_ops.extend(
+        context
+            .custom
+            .map(|custom| custom.admit_creation(&name))
+            .transpose()?,
+    );
     deferred_ops.extend(admission::builtin::deferred_ops(context, &value, None)?);
     let preconditions = vec![Precondition::Absent(key.clone())];
-    let transaction = Transaction { preconditions, deferred_ops, ..put(strategy, &key, value)? };
+    let transaction = Transaction {
+        preconditions,
+        deferred_ops,
+        ..put(strategy, &key, value)?
+    };
     if options.dry_run {
         let mut value = tried(context, &key, &transaction)?;
         metadata_of(&mut value).remove("resourceVersion");
         return Ok(Step::Respond(context.presenter().unstored(201, &value)));
     }
-    let finish = Finish::Written { code: 201, shape: Shape::Object };
-    Ok(Step::Propose(Box::new(Proposal { transaction, key, finish, generated_name })))
+    let finish = Finish::Written {
+        code: 201,
+        shape: Shape::Object,
+    };
+    Ok(Step::Propose(Box::new(Proposal {
+        transaction,
+        key,
+        finish,
+        generated_name,
+    })))
 }
 
-/// A client's pod can reach a new namespace before the controller has made the ServiceAccount `default`. Kubernetes waits then, too.
+/// A client's pod can reach a new namespace before the controller has made the ServiceAccount
+/// `default`. Kubernetes waits then, too.
 ///
-/// Controllers do not wait: they retry, and their waiting requests could delay the one that makes the account.
+/// Controllers do not wait: they retry, and their waiting requests could delay the one that makes
+/// the account.
 fn waits_for_account(context: &Context<'_>, value: &Value) -> bool {
     context.resource.group_resource == coracle_api::resources::PODS
         && context.options.components.service_account_admission
@@ -134,9 +184,17 @@ fn waits_for_account(context: &Context<'_>, value: &Value) -> bool {
         && coracle_kinds::builtin::lacks_default_account(context.view, value)
 }
 
-/// Runs mutating admission, which sees the object before the server names and stamps it. Returns whether the name is generated.
-fn mutate(context: &mut Context<'_>, value: &mut Value, generated_name: bool) -> Result<bool, Status> {
-    for field in ["uid", "creationTimestamp", "generation"].into_iter().chain(generated_name.then_some("name")) {
+/// Runs mutating admission, which sees the object before the server names and stamps it. Returns
+/// whether the name is generated.
+fn mutate(
+    context: &mut Context<'_>,
+    value: &mut Value,
+    generated_name: bool,
+) -> Result<bool, Status> {
+    for field in ["uid", "creationTimestamp", "generation"]
+        .into_iter()
+        .chain(generated_name.then_some("name"))
+    {
         metadata_of(value).remove(field);
     }
     admission::mutate(context, value, None)?;
@@ -150,17 +208,27 @@ fn mutate(context: &mut Context<'_>, value: &mut Value, generated_name: bool) ->
 }
 
 /// The object that a transaction would store: with the addresses and ports that it would be given.
-pub(crate) fn tried(context: &Context<'_>, key: &ObjectKey, transaction: &Transaction) -> Result<Value, Status> {
+pub(crate) fn tried(
+    context: &Context<'_>,
+    key: &ObjectKey,
+    transaction: &Transaction,
+) -> Result<Value, Status> {
     store_quota::admit(context, key, transaction)?;
-    let applied =
-        context.view.try_out(transaction).map_err(|refused| error::refused(context.resource, key, refused))?;
+    let applied = context
+        .view
+        .try_out(transaction)
+        .map_err(|refused| error::refused(context.resource, key, refused))?;
     let object = applied.objects.into_iter().next().flatten();
-    object.map(|object| value_of(context, &object)).ok_or_else(|| Status::internal("the write left no object"))
+    object
+        .map(|object| value_of(context, &object))
+        .ok_or_else(|| Status::internal("the write left no object"))
 }
 
 /// Whether an object states the `resourceVersion` that it is of; `0` stands for none.
 pub(crate) fn states_version(value: &Value) -> bool {
-    value["metadata"]["resourceVersion"].as_str().is_some_and(|version| !matches!(version, "" | "0"))
+    value["metadata"]["resourceVersion"]
+        .as_str()
+        .is_some_and(|version| !matches!(version, "" | "0"))
 }
 
 /// A stored object's value with its kind, `apiVersion` and `resourceVersion`.
@@ -169,26 +237,42 @@ pub(crate) fn value_of(context: &Context<'_>, object: &Arc<Object>) -> Value {
 }
 
 /// `NamespaceLifecycle`: the namespace is there and not terminating. Gives its key.
-fn check_namespace_is_there(context: &Context<'_>, value: &Value) -> Result<Option<ObjectKey>, Status> {
+fn check_namespace_is_there(
+    context: &Context<'_>,
+    value: &Value,
+) -> Result<Option<ObjectKey>, Status> {
     if !context.resource.namespaced {
         return Ok(None);
     }
     let namespace = &context.path.namespace;
     let key = ObjectKey::new(coracle_api::resources::NAMESPACES, "", namespace);
-    let Some(object) = context.view.object(&key) else { return Err(Status::not_found(&key.resource, namespace)) };
+    let Some(object) = context.view.object(&key) else {
+        return Err(Status::not_found(&key.resource, namespace));
+    };
     if object.metadata().deletion_timestamp.is_some() {
         let name = value["metadata"]["name"].as_str().unwrap_or_default();
-        return Err(error::namespace_terminating(&context.resource.group_resource, name, namespace));
+        return Err(error::namespace_terminating(
+            &context.resource.group_resource,
+            name,
+            namespace,
+        ));
     }
     Ok(Some(key))
 }
 
-/// Sets the server-owned fields, and a name where one is to be generated. Gives whether it made the name up.
+/// Sets the server-owned fields, and a name where one is to be generated. Gives whether it made the
+/// name up.
 fn fill_metadata(context: &mut Context<'_>, value: &mut Value) -> bool {
     let now = context.now.wall.rfc3339();
     let uid = context.rng.uuid();
     let metadata = metadata_of(value);
-    for field in ["selfLink", "generation", "deletionTimestamp", "deletionGracePeriodSeconds", "resourceVersion"] {
+    for field in [
+        "selfLink",
+        "generation",
+        "deletionTimestamp",
+        "deletionGracePeriodSeconds",
+        "resourceVersion",
+    ] {
         metadata.remove(field);
     }
     metadata.insert("uid".into(), uid.into());
@@ -201,13 +285,22 @@ fn fill_metadata(context: &mut Context<'_>, value: &mut Value) -> bool {
     if context.strategy.has_generation() {
         metadata.insert("generation".into(), 1.into());
     }
-    let named = metadata.get("name").and_then(Value::as_str).is_some_and(|name| !name.is_empty());
-    let base = metadata.get("generateName").and_then(Value::as_str).unwrap_or_default();
+    let named = metadata
+        .get("name")
+        .and_then(Value::as_str)
+        .is_some_and(|name| !name.is_empty());
+    let base = metadata
+        .get("generateName")
+        .and_then(Value::as_str)
+        .unwrap_or_default();
     if named || base.is_empty() {
         return false;
     }
     let base: String = base.chars().take(GENERATE_NAME_BASE_MAX).collect();
-    metadata.insert("name".into(), format!("{base}{}", context.rng.name_suffix(GENERATE_NAME_SUFFIX)).into());
+    metadata.insert(
+        "name".into(),
+        format!("{base}{}", context.rng.name_suffix(GENERATE_NAME_SUFFIX)).into(),
+    );
     true
 }
 
@@ -216,9 +309,15 @@ pub(crate) fn metadata_of(value: &mut Value) -> &mut Map<String, Value> {
     if !value["metadata"].is_object() {
         value["metadata"] = Value::Object(Map::new());
     }
-    value["metadata"].as_object_mut().expect("it was made an object")
+    value["metadata"]
+        .as_object_mut()
+        .expect("it was made an object")
 }
 
 fn scope(context: &Context<'_>) -> meta::Scope {
-    if context.resource.namespaced { meta::Scope::Namespaced } else { meta::Scope::Cluster }
+    if context.resource.namespaced {
+        meta::Scope::Namespaced
+    } else {
+        meta::Scope::Cluster
+    }
 }

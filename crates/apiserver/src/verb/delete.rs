@@ -1,6 +1,7 @@
 //! DELETE of one object: preconditions, grace, finalizers, and the response.
 //!
-//! Source of the algorithm: `BeforeDelete` and `updateForGracefulDeletionAndFinalizers` of `k8s.io/apiserver`.
+//! Source of the algorithm: `BeforeDelete` and `updateForGracefulDeletionAndFinalizers` of
+//! `k8s.io/apiserver`.
 
 mod finalizers;
 mod grace;
@@ -25,7 +26,9 @@ use crate::verb::get::current;
 /// Deletes the object that the path names.
 pub(crate) fn delete(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = decode::delete_options(context)?;
-    if options.propagation.is_none() && context.resource.group_resource == coracle_api::resources::JOBS {
+    if options.propagation.is_none()
+        && context.resource.group_resource == coracle_api::resources::JOBS
+    {
         let warning = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them \
                        or set propagationPolicy=Orphan to suppress this warning";
         context.warnings.push(warning.to_owned());
@@ -47,7 +50,11 @@ pub(crate) enum Plan {
 }
 
 /// Plans the deletion of an object.
-pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &DeleteOptions) -> Result<Plan, Status> {
+pub(crate) fn plan(
+    context: &mut Context<'_>,
+    object: &Arc<Object>,
+    options: &DeleteOptions,
+) -> Result<Plan, Status> {
     check_preconditions(context, object, options)?;
     let before = value_of(context, object);
     let strategy = context.strategy;
@@ -59,7 +66,9 @@ pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &De
     let mut value = before.clone();
     let grace = if context.is_core("namespaces") {
         grace::of_namespace(context.now, &mut value)
-    } else if object.key().resource == CUSTOM_RESOURCE_DEFINITIONS && object.metadata().deletion_timestamp.is_none() {
+    } else if object.key().resource == CUSTOM_RESOURCE_DEFINITIONS
+        && object.metadata().deletion_timestamp.is_none()
+    {
         coracle_kinds::builtin::begin_deletion(&mut value, context.now);
         Grace::Running
     } else {
@@ -90,17 +99,31 @@ pub(crate) fn plan(context: &mut Context<'_>, object: &Arc<Object>, options: &De
     let key = object.key();
     let (transaction, finish) = if kept {
         let code = if options.orphan_false { 202 } else { 200 };
-        (put(strategy, key, value)?, Finish::Written { code, shape: Shape::Object })
+        (
+            put(strategy, key, value)?,
+            Finish::Written {
+                code,
+                shape: Shape::Object,
+            },
+        )
     } else if context.strategy.returns_deleted {
         (removal(key), Finish::Removed(Box::new(value)))
     } else {
         (removal(key), Finish::Answer(success(context, object)))
     };
-    Ok(Plan::Write(Proposal::of_change(object, transaction, finish)))
+    Ok(Plan::Write(Proposal::of_change(
+        object,
+        transaction,
+        finish,
+    )))
 }
 
 fn gone(context: &Context<'_>, object: &Arc<Object>, value: &Value) -> Response {
-    if context.strategy.returns_deleted { context.presenter().unstored(200, value) } else { success(context, object) }
+    if context.strategy.returns_deleted {
+        context.presenter().unstored(200, value)
+    } else {
+        success(context, object)
+    }
 }
 
 /// `Status` with success, naming the deleted object.
@@ -110,20 +133,34 @@ fn success(context: &Context<'_>, object: &Arc<Object>) -> Response {
         name: object.key().name.to_string(),
         group: group.to_string(),
         kind: resource.to_string(),
-        uid: object.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default(),
+        uid: object
+            .metadata()
+            .uid
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         ..StatusDetails::default()
     };
     Status::success(0).with_details(details).into()
 }
 
-fn check_preconditions(context: &Context<'_>, object: &Object, options: &DeleteOptions) -> Result<(), Status> {
+fn check_preconditions(
+    context: &Context<'_>,
+    object: &Object,
+    options: &DeleteOptions,
+) -> Result<(), Status> {
     // These messages name the kind where others name the plural.
     let kind = GroupResource {
         group: context.resource.gvk.group_version.group.clone(),
         resource: context.resource.gvk.kind.clone(),
     };
     let ObjectKey { name, .. } = object.key();
-    let have = object.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default();
+    let have = object
+        .metadata()
+        .uid
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     if let Some(asked) = options.uid.as_ref().filter(|asked| **asked != have) {
         let why = format!(
             "the UID in the precondition ({asked}) does not match the UID in record ({have}). \
@@ -132,7 +169,11 @@ fn check_preconditions(context: &Context<'_>, object: &Object, options: &DeleteO
         return Err(Status::conflict(&kind, name, why));
     }
     let version = object.revision().to_string();
-    if let Some(asked) = options.resource_version.as_ref().filter(|asked| **asked != version) {
+    if let Some(asked) = options
+        .resource_version
+        .as_ref()
+        .filter(|asked| **asked != version)
+    {
         let why = format!(
             "the ResourceVersion in the precondition ({asked}) does not match the ResourceVersion in record ({version}). \
              The object might have been modified"

@@ -26,15 +26,26 @@ pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Statu
     if deletion.dry_run && !admission::may_see(context, Operation::Delete) {
         return Ok(Step::Respond(answer));
     }
-    let keys = page.objects.iter().map(|object| object.key().clone()).collect();
+    let keys = page
+        .objects
+        .iter()
+        .map(|object| object.key().clone())
+        .collect();
     Ok(Step::DeleteAll(keys, answer))
 }
 
 /// The deletion of one of them; `None` when it is gone or going already.
-pub(crate) fn delete_one(context: &mut Context<'_>, key: &ObjectKey) -> Result<Option<Box<Proposal>>, Status> {
+pub(crate) fn delete_one(
+    context: &mut Context<'_>,
+    key: &ObjectKey,
+) -> Result<Option<Box<Proposal>>, Status> {
     let options = decode::delete_options(context)?;
-    let Some(object) = &context.object(key)? else { return Ok(None) };
-    let Plan::Write(mut proposal) = delete::plan(context, object, &options)? else { return Ok(None) };
+    let Some(object) = &context.object(key)? else {
+        return Ok(None);
+    };
+    let Plan::Write(mut proposal) = delete::plan(context, object, &options)? else {
+        return Ok(None);
+    };
     if let Some(custom) = context.custom {
         custom.store(context.calls, context.view, &mut proposal)?;
     }

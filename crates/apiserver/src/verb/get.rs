@@ -16,8 +16,11 @@ pub(crate) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
         return Ok(step);
     }
     let synthetic = context.heartbeats.lease(context.view, &context.key());
-    let synthetic = synthetic
-        .or_else(|| derived::objects(context, context.view).into_iter().find(|entry| *entry.key() == context.key()));
+    let synthetic = synthetic.or_else(|| {
+        derived::objects(context, context.view)
+            .into_iter()
+            .find(|entry| *entry.key() == context.key())
+    });
     let object = current(context).or_else(|status| synthetic.ok_or(status))?;
     Ok(Step::Respond(context.presenter().object(200, &object)))
 }
@@ -32,7 +35,10 @@ pub(crate) fn current(context: &mut Context<'_>) -> Result<Arc<Object>, Status> 
 /// The object that the path names, as it is stored, or 404.
 pub(crate) fn existing<'a>(context: &Context<'a>) -> Result<&'a Arc<Object>, Status> {
     let key = context.key();
-    context.view.object(&key).ok_or_else(|| Status::not_found(&context.resource.published(), &key.name))
+    context
+        .view
+        .object(&key)
+        .ok_or_else(|| Status::not_found(&context.resource.published(), &key.name))
 }
 
 /// Waits for a state at least this late; 504 when that was tried.

@@ -39,29 +39,52 @@ pub(crate) struct Page {
     pub(crate) objects: Vec<Arc<Object>>,
 }
 
-/// Reads a page. An error is a whole response, because the one about an expired token carries a new token.
+/// Reads a page. An error is a whole response, because the one about an expired token carries a new
+/// token.
 pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<Page, Response> {
     let namespace = Some(context.path.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let token = Token::decode(&options.continue_token, namespace)?;
     let earlier = view_of(context, options, token.as_ref())?;
     let view = earlier.as_ref().unwrap_or(context.view);
-    let after = token.as_ref().map(|token| (token.namespace.as_str(), token.name.as_str()));
-    let limit = if options.limit == 0 { usize::MAX } else { options.limit };
+    let after = token
+        .as_ref()
+        .map(|token| (token.namespace.as_str(), token.name.as_str()));
+    let limit = if options.limit == 0 {
+        usize::MAX
+    } else {
+        options.limit
+    };
     let mut objects: Vec<Arc<Object>> = Vec::new();
     let mut more = false;
-    let mut synthetic = context.heartbeats.leases(view, &context.resource.group_resource, namespace);
+    let mut synthetic =
+        context
+            .heartbeats
+            .leases(view, &context.resource.group_resource, namespace);
     synthetic.extend(crate::derived::objects(context, view));
     let mut presented: Vec<Arc<Object>>;
     let mut found = candidates(context, options, view, namespace, after);
-    // A field selector sees a custom object as the client does: converted, and with the current defaults.
-    if context.custom.is_some() && options.fields.requirements.iter().any(|one| !one.field.starts_with("metadata.")) {
-        presented = found.filter(|object| options.labels.matches(&object.metadata().labels)).cloned().collect();
+    // A field selector sees a custom object as the client does: converted, and with the current
+    // defaults.
+    if context.custom.is_some()
+        && options
+            .fields
+            .requirements
+            .iter()
+            .any(|one| !one.field.starts_with("metadata."))
+    {
+        presented = found
+            .filter(|object| options.labels.matches(&object.metadata().labels))
+            .cloned()
+            .collect();
         context.present(&mut presented)?;
         found = Box::new(presented.iter());
     }
     if !synthetic.is_empty() {
-        let behind = |key: &ObjectKey| after.is_none_or(|after| (&*key.namespace, &*key.name) > after);
-        let mut all: Vec<_> = found.chain(synthetic.iter().filter(|object| behind(object.key()))).collect();
+        let behind =
+            |key: &ObjectKey| after.is_none_or(|after| (&*key.namespace, &*key.name) > after);
+        let mut all: Vec<_> = found
+            .chain(synthetic.iter().filter(|object| behind(object.key())))
+            .collect();
         all.sort_by(|a, b| a.key().cmp(b.key()));
         found = Box::new(all.into_iter());
     }
@@ -76,7 +99,10 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         objects.push(object.clone());
     }
     context.present(&mut objects)?;
-    let mut meta = ListMeta { revision: view.revision(), ..ListMeta::default() };
+    let mut meta = ListMeta {
+        revision: view.revision(),
+        ..ListMeta::default()
+    };
     if more && let Some(last) = objects.last() {
         let last_namespace = &*last.key().namespace;
         let last_name = &*last.key().name;
@@ -84,7 +110,9 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
         if !options.selects() {
             let resource = &context.resource.group_resource;
             let last = (last_namespace, last_name);
-            let synthetic = synthetic.iter().filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
+            let synthetic = synthetic
+                .iter()
+                .filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
             meta.remaining = view.list_after(resource, namespace, last).count() + synthetic.count();
         }
     }
@@ -92,13 +120,19 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
 }
 
 /// The earlier state that is asked for; `None` for the current one.
-fn view_of(context: &Context<'_>, options: &ListOptions, token: Option<&Token>) -> Result<Option<View>, Response> {
+fn view_of(
+    context: &Context<'_>,
+    options: &ListOptions,
+    token: Option<&Token>,
+) -> Result<Option<View>, Response> {
     let revision = match (token, options.revision) {
         (Some(token), _) => token.revision,
         (None, Some(revision)) if exact(options) => Some(revision),
         _ => None,
     };
-    let Some(revision) = revision.filter(|revision| *revision != context.view.revision()) else { return Ok(None) };
+    let Some(revision) = revision.filter(|revision| *revision != context.view.revision()) else {
+        return Ok(None);
+    };
     if revision > context.view.revision() {
         // Only a made-up token gets here.
         return Err(error::too_large(revision.0, context.view.revision().0).into());
@@ -112,8 +146,12 @@ fn view_of(context: &Context<'_>, options: &ListOptions, token: Option<&Token>) 
 
 /// A page at a stated revision is at exactly that one, as before `resourceVersionMatch` existed.
 fn exact(options: &ListOptions) -> bool {
-    let stated = options.revision.is_some_and(|revision| revision != Revision(0));
-    stated && (options.revision_match == Some(Match::Exact) || (options.revision_match.is_none() && options.limit > 0))
+    let stated = options
+        .revision
+        .is_some_and(|revision| revision != Revision(0));
+    stated
+        && (options.revision_match == Some(Match::Exact)
+            || (options.revision_match.is_none() && options.limit > 0))
 }
 
 /// The objects that may match, in key order: one by its name, those of an indexed field, or all.
@@ -125,17 +163,31 @@ fn candidates<'a>(
     after: Option<(&str, &str)>,
 ) -> Box<dyn Iterator<Item = &'a Arc<Object>> + 'a> {
     let resource = &context.resource.group_resource;
-    let behind =
-        |object: &Arc<Object>| after.is_none_or(|after| (&*object.key().namespace, &*object.key().name) > after);
-    let inside = |object: &Arc<Object>| namespace.is_none_or(|namespace| &*object.key().namespace == namespace);
+    let behind = |object: &Arc<Object>| {
+        after.is_none_or(|after| (&*object.key().namespace, &*object.key().name) > after)
+    };
+    let inside = |object: &Arc<Object>| {
+        namespace.is_none_or(|namespace| &*object.key().namespace == namespace)
+    };
     if let Some(name) = options.fields.exact("metadata.name")
         && (namespace.is_some() || !context.resource.namespaced)
     {
-        return Box::new(view.object(&context.key_of(name)).filter(|object| behind(object)).into_iter());
+        return Box::new(
+            view.object(&context.key_of(name))
+                .filter(|object| behind(object))
+                .into_iter(),
+        );
     }
-    for requirement in options.fields.requirements.iter().filter(|requirement| !requirement.negated) {
+    for requirement in options
+        .fields
+        .requirements
+        .iter()
+        .filter(|requirement| !requirement.negated)
+    {
         if let Some(found) = view.by_attribute(resource, &requirement.field, &requirement.value) {
-            let mut found: Vec<&Arc<Object>> = found.filter(|object| inside(object) && behind(object)).collect();
+            let mut found: Vec<&Arc<Object>> = found
+                .filter(|object| inside(object) && behind(object))
+                .collect();
             found.sort_by(|a, b| a.key().cmp(b.key()));
             return Box::new(found.into_iter());
         }

@@ -1,4 +1,5 @@
-//! PATCH: JSON patch, merge patch and strategic merge patch; server-side apply has a module of its own.
+//! PATCH: JSON patch, merge patch and strategic merge patch; server-side apply has a module of its
+//! own.
 
 mod pod_status;
 
@@ -43,13 +44,16 @@ pub(crate) fn kind_of(request: &Request) -> Result<Kind, Status> {
         "application/apply-patch+yaml" => Kind::Apply,
         _ => {
             let message = "415: Unsupported Media Type";
-            return Err(Status::failure(415, Some(Reason::UnsupportedMediaType), message)
-                .with_details(StatusDetails::default()));
+            return Err(
+                Status::failure(415, Some(Reason::UnsupportedMediaType), message)
+                    .with_details(StatusDetails::default()),
+            );
         }
     })
 }
 
-/// The same for the request's resource: a custom one takes no strategic merge patch, on any subresource.
+/// The same for the request's resource: a custom one takes no strategic merge patch, on any
+/// subresource.
 pub(crate) fn kind_for(context: &Context<'_>) -> Result<Kind, Status> {
     match kind_of(context.request) {
         Ok(Kind::Strategic) | Err(_) if context.custom.is_some() => Err(decode::unknown_format(
@@ -80,18 +84,34 @@ pub(crate) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     let mut value = decoded(context, kind, &patched, type_id, options.validation)?;
     context.resource.to_stored(&mut value);
     check_names(context, &value)?;
-    update::propose_from(context, value, (old, before), &options, managed_fields::Change::Update, Shape::Object)
+    update::propose_from(
+        context,
+        value,
+        (old, before),
+        &options,
+        managed_fields::Change::Update,
+        Shape::Object,
+    )
 }
 
 /// Applies the request's patch to a value. `type_id` guides a strategic merge patch.
-pub(crate) fn patched(context: &Context<'_>, kind: Kind, before: &Value, type_id: TypeId) -> Result<Value, Status> {
+pub(crate) fn patched(
+    context: &Context<'_>,
+    kind: Kind,
+    before: &Value,
+    type_id: TypeId,
+) -> Result<Value, Status> {
     let patch = body(context.request)?;
     let schema = context.registry.schema();
     let after = match kind {
         Kind::Json => patches::json_patch(before, &patch)?,
         Kind::Strategic => patches::strategic_merge(schema, type_id, before, &patch)?,
         Kind::Merge => patches::merge_patch(before, &patch)?,
-        Kind::Apply => return Err(crate::error::not_here("server-side apply of this subresource")),
+        Kind::Apply => {
+            return Err(crate::error::not_here(
+                "server-side apply of this subresource",
+            ));
+        }
     };
     Ok(after)
 }
@@ -118,7 +138,12 @@ pub(crate) fn decoded(
             _ => patched.to_string(),
         };
         let message = format!("Invalid value: {}: {why}", Value::from(shown));
-        Err(Status::invalid("", "", "", vec![field_cause("FieldValueInvalid", "patch", message)]))
+        Err(Status::invalid(
+            "",
+            "",
+            "",
+            vec![field_cause("FieldValueInvalid", "patch", message)],
+        ))
     };
     match decode_value(context.registry.schema(), type_id, patched, validation) {
         Ok(decoded) => {
@@ -142,8 +167,9 @@ pub(crate) fn check_names(context: &Context<'_>, value: &Value) -> Result<(), St
     let namespace = &context.path.namespace;
     let stated = value["metadata"]["namespace"].as_str().unwrap_or_default();
     if context.resource.namespaced && !stated.is_empty() && stated != namespace {
-        let message =
-            format!("the namespace of the object ({stated}) does not match the namespace on the request ({namespace})");
+        let message = format!(
+            "the namespace of the object ({stated}) does not match the namespace on the request ({namespace})"
+        );
         return Err(Status::bad_request(message));
     }
     Ok(())

@@ -21,7 +21,12 @@ use crate::verb::create::{
 use crate::{admission, error, managed_fields};
 
 /// The fields that a client cannot change. The server copies them from the stored object.
-const SERVER_FIELDS: [&str; 4] = ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];
+const SERVER_FIELDS: [&str; 4] = [
+    "creationTimestamp",
+    "deletionTimestamp",
+    "deletionGracePeriodSeconds",
+    "generation",
+];
 
 /// Replaces the object that the path names, or its `subresource`.
 pub(crate) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
@@ -32,14 +37,27 @@ pub(crate) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
     let key = context.key();
     let Some(old) = &context.object(&key)? else {
         if context.resource.create_on_update && context.path.subresource.is_empty() {
-            return create::instead_of_update(context, value, &options, managed_fields::Change::Update);
+            return create::instead_of_update(
+                context,
+                value,
+                &options,
+                managed_fields::Change::Update,
+            );
         }
         return Err(Status::not_found(&context.resource.published(), &key.name));
     };
-    propose(context, value, old, &options, managed_fields::Change::Update, Shape::Object)
+    propose(
+        context,
+        value,
+        old,
+        &options,
+        managed_fields::Change::Update,
+        Shape::Object,
+    )
 }
 
-/// Proposes a change of `old` to `value`; both are whole objects. An unchanged object causes no write.
+/// Proposes a change of `old` to `value`; both are whole objects. An unchanged object causes no
+/// write.
 pub(crate) fn propose(
     context: &mut Context<'_>,
     value: Value,
@@ -79,7 +97,8 @@ pub(crate) fn propose_from(
     let subresource = &context.path.subresource;
     causes.extend(strategy.validate(&value, Some(&before), subresource));
     if !causes.is_empty() && context.custom.is_none() {
-        // An object that was stored under other rules can still be changed, and deleted. A custom resource ratchets by its schema.
+        // An object that was stored under other rules can still be changed, and deleted. A custom
+        // resource ratchets by its schema.
         let stored = strategy.validate(&before, Some(&before), subresource);
         // A full list may hide a new cause behind the old ones.
         if causes.len() < coracle_kinds::validation::field::KEPT_MAX {
@@ -89,7 +108,9 @@ pub(crate) fn propose_from(
     if !causes.is_empty() {
         return Err(error::invalid(context.resource, &context.path.name, causes));
     }
-    context.warnings.extend(strategy.warnings(&value, Some(&before), subresource));
+    context
+        .warnings
+        .extend(strategy.warnings(&value, Some(&before), subresource));
     admission::builtin::validate(context, &value, Some(&before))?;
     if shape == Shape::Object {
         admission::validate(context, &value, Some(&before))?;
@@ -100,42 +121,83 @@ pub(crate) fn propose_from(
         if options.dry_run {
             return Ok(Step::Respond(shown(context, &value, shape)));
         }
-        return Ok(Step::Propose(Proposal::of_change(old, removal(&key), Finish::Removed(Box::new(value)))));
+        return Ok(Step::Propose(Proposal::of_change(
+            old,
+            removal(&key),
+            Finish::Removed(Box::new(value)),
+        )));
     }
     let deferred_ops = admission::builtin::deferred_ops(context, &value, Some(&before))?;
-    let transaction = Transaction { deferred_ops, ..put(strategy, &key, value)? };
+    let transaction = Transaction {
+        deferred_ops,
+        ..put(strategy, &key, value)?
+    };
     if options.dry_run {
         let mut value = create::tried(context, &key, &transaction)?;
         metadata_of(&mut value).insert("resourceVersion".into(), old.revision().to_string().into());
         return Ok(Step::Respond(shown(context, &value, shape)));
     }
-    // An update without a change still migrates a custom object to the current storage version and schema.
+    // An update without a change still migrates a custom object to the current storage version and
+    // schema.
     let is_as_stored = || {
-        context.view.object(&key).is_some_and(|stored| Arc::ptr_eq(stored, old))
+        context
+            .view
+            .object(&key)
+            .is_some_and(|stored| Arc::ptr_eq(stored, old))
             && context.custom.is_none_or(Custom::is_storage)
     };
     if transaction.deferred_ops.is_empty() && unchanged(&transaction, old) && is_as_stored() {
         return Ok(Step::Respond(context.presenter().shaped(200, old, shape)));
     }
-    Ok(Step::Propose(Proposal::of_change(old, transaction, Finish::Written { code: 200, shape })))
+    Ok(Step::Propose(Proposal::of_change(
+        old,
+        transaction,
+        Finish::Written { code: 200, shape },
+    )))
 }
 
-/// Checks the stated revision and uid, and restores the fields that a client cannot change. Every verb's update passes here.
+/// Checks the stated revision and uid, and restores the fields that a client cannot change. Every
+/// verb's update passes here.
 ///
-/// A patch or an apply inherits the stored revision, unless it removes the revision or sets it to `0`.
-fn take_over(context: &Context<'_>, value: &mut Value, before: &Value, old: &Arc<Object>) -> Result<(), Status> {
+/// A patch or an apply inherits the stored revision, unless it removes the revision or sets it to
+/// `0`.
+fn take_over(
+    context: &Context<'_>,
+    value: &mut Value,
+    before: &Value,
+    old: &Arc<Object>,
+) -> Result<(), Status> {
     let key = old.key();
-    let have = old.metadata().uid.as_ref().map(|uid| uid.as_str().to_owned()).unwrap_or_default();
+    let have = old
+        .metadata()
+        .uid
+        .as_ref()
+        .map(|uid| uid.as_str().to_owned())
+        .unwrap_or_default();
     let states_version = create::states_version(value);
     let metadata = metadata_of(value);
-    let text = |name: &str| metadata.get(name).and_then(Value::as_str).unwrap_or_default();
+    let text = |name: &str| {
+        metadata
+            .get(name)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+    };
     if !text("uid").is_empty() && text("uid") != have {
         return Err(error::uid_mismatch(key, text("uid"), &have));
     }
     if !states_version && !context.strategy.unconditional_update {
-        let cause = invalid_cause("metadata.resourceVersion", &0.into(), "must be specified for an update");
+        let cause = invalid_cause(
+            "metadata.resourceVersion",
+            &0.into(),
+            "must be specified for an update",
+        );
         let resource = context.resource.published();
-        return Err(Status::invalid(&resource.group, &resource.resource, &key.name, vec![cause]));
+        return Err(Status::invalid(
+            &resource.group,
+            &resource.resource,
+            &key.name,
+            vec![cause],
+        ));
     }
     if states_version && text("resourceVersion") != old.revision().to_string() {
         return Err(Status::modified(&context.resource.published(), &key.name));
@@ -159,7 +221,10 @@ fn take_over(context: &Context<'_>, value: &mut Value, before: &Value, old: &Arc
 }
 
 fn raise_generation(context: &Context<'_>, value: &mut Value, before: &Value) {
-    let Some(generation) = before["metadata"]["generation"].as_i64().filter(|generation| *generation > 0) else {
+    let Some(generation) = before["metadata"]["generation"]
+        .as_i64()
+        .filter(|generation| *generation > 0)
+    else {
         return;
     };
     if context.path.subresource != "status" && context.strategy.generation_changed(value, before) {
@@ -176,13 +241,22 @@ fn removes(value: &Value) -> bool {
     metadata["deletionTimestamp"].is_string()
         && metadata["deletionGracePeriodSeconds"].as_i64().unwrap_or(0) == 0
         && !held(&metadata["finalizers"])
-        && !(value["kind"] == "Namespace" && value["apiVersion"] == "v1" && held(&value["spec"]["finalizers"]))
+        && !(value["kind"] == "Namespace"
+            && value["apiVersion"] == "v1"
+            && held(&value["spec"]["finalizers"]))
 }
 
 fn unchanged(transaction: &Transaction, old: &Arc<Object>) -> bool {
     match transaction.writes.as_slice() {
-        [Write::Put { body, attributes, .. }] => {
-            body == old.body() && attributes.iter().all(|(name, value)| old.attribute(name) == value)
+        [
+            Write::Put {
+                body, attributes, ..
+            },
+        ] => {
+            body == old.body()
+                && attributes
+                    .iter()
+                    .all(|(name, value)| old.attribute(name) == value)
         }
         _ => false,
     }
@@ -191,6 +265,8 @@ fn unchanged(transaction: &Transaction, old: &Arc<Object>) -> bool {
 fn shown(context: &Context<'_>, value: &Value, shape: Shape) -> coracle_api::Response {
     match shape {
         Shape::Object => context.presenter().unstored(200, value),
-        Shape::Scale => context.presenter().value(200, &crate::answer::scale::scale_of(value, context.custom)),
+        Shape::Scale => context
+            .presenter()
+            .value(200, &crate::answer::scale::scale_of(value, context.custom)),
     }
 }

@@ -11,7 +11,8 @@ use crate::step::Step;
 use crate::verb::get::at_least;
 use crate::watcher::{Begin, Watcher};
 
-/// A watch without a `timeoutSeconds` ends after this many seconds at least, and at random up to twice as many.
+/// A watch without a `timeoutSeconds` ends after this many seconds at least, and at random up to
+/// twice as many.
 const TIMEOUT_MIN_SECONDS: u64 = 1800;
 /// No watch lasts longer than this, regardless of the client's timeout: a day.
 const TIMEOUT_MAX_SECONDS: u64 = 86_400;

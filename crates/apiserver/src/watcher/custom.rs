@@ -1,4 +1,5 @@
-//! The events of a watch on a custom resource, whose objects may need a conversion webhook before the client can see them.
+//! The events of a watch on a custom resource, whose objects may need a conversion webhook before
+//! the client can see them.
 
 use std::sync::Arc;
 
@@ -21,9 +22,13 @@ pub(super) struct Converter {
 }
 
 impl Watcher {
-    /// The calls of a conversion webhook that the next events wait for. The driver asks after each poll.
+    /// The calls of a conversion webhook that the next events wait for. The driver asks after each
+    /// poll.
     pub fn calls(&self) -> Vec<WebhookCall> {
-        self.converter.as_ref().map(|converter| converter.calls.wanted()).unwrap_or_default()
+        self.converter
+            .as_ref()
+            .map(|converter| converter.calls.wanted())
+            .unwrap_or_default()
     }
 
     /// Takes the outcomes of [`Self::calls`], in their order. The driver polls again after this.
@@ -33,8 +38,15 @@ impl Watcher {
         }
     }
 
-    /// Sends one batch of changes. The watch ends once its definition has changed, and the client resumes under the new one.
-    pub(super) fn emit_converted(&mut self, converter: &mut Converter, view: &View, now: Now, output: &mut Output) {
+    /// Sends one batch of changes. The watch ends once its definition has changed, and the client
+    /// resumes under the new one.
+    pub(super) fn emit_converted(
+        &mut self,
+        converter: &mut Converter,
+        view: &View,
+        now: Now,
+        output: &mut Output,
+    ) {
         if converter.calls.is_waiting() {
             return;
         }
@@ -51,16 +63,23 @@ impl Watcher {
         now: Now,
         output: &mut Output,
     ) -> Result<(), Status> {
-        let Converter { custom, calls, waiting } = converter;
-        // The old schema would prune new fields. The deletions before the end of a definition are still sent.
+        let Converter {
+            custom,
+            calls,
+            waiting,
+        } = converter;
+        // The old schema would prune new fields. The deletions before the end of a definition are
+        // still sent.
         if custom.is_outdated(view) && view.object(custom.definition.object.key()).is_some() {
             output.closed = true;
             return Ok(());
         }
         let (stored, position) = waiting.take().map_or_else(|| self.next_batch(view), Ok)?;
         let mut changes = stored.clone();
-        let mut objects: Vec<_> =
-            changes.iter_mut().flat_map(|change| change.old.iter_mut().chain(&mut change.new)).collect();
+        let mut objects: Vec<_> = changes
+            .iter_mut()
+            .flat_map(|change| change.old.iter_mut().chain(&mut change.new))
+            .collect();
         let presented = custom.present(calls, &mut objects);
         if calls.is_waiting() {
             *waiting = Some((stored, position));
@@ -72,7 +91,11 @@ impl Watcher {
             self.emit(change, now, output);
         }
         self.position = position;
-        if self.initial.as_ref().is_some_and(std::collections::VecDeque::is_empty) {
+        if self
+            .initial
+            .as_ref()
+            .is_some_and(std::collections::VecDeque::is_empty)
+        {
             self.emit_initial(now, output);
         }
         output.full = self.initial.is_some() || self.position < view.revision();
@@ -90,7 +113,11 @@ impl Watcher {
                 && let Some(object) = initial.pop_front()
             {
                 bytes += object.body().len();
-                batch.push(Change { revision: object.revision(), old: None, new: Some(object) });
+                batch.push(Change {
+                    revision: object.revision(),
+                    old: None,
+                    new: Some(object),
+                });
             }
             return Ok((batch, position));
         }
@@ -103,8 +130,11 @@ impl Watcher {
                 return Ok((batch, position));
             }
             position = change.revision;
-            let inside =
-                |object: &&Arc<Object>| self.namespace.as_deref().is_none_or(|own| *object.key().namespace == *own);
+            let inside = |object: &&Arc<Object>| {
+                self.namespace
+                    .as_deref()
+                    .is_none_or(|own| *object.key().namespace == *own)
+            };
             if let Some(object) = change.new.as_ref().or(change.old.as_ref()).filter(inside) {
                 bytes += object.body().len();
                 batch.push(change);

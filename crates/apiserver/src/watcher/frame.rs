@@ -20,11 +20,15 @@ impl Watcher {
     pub(super) fn event(&mut self, kind: &str, object: &Object, now: Now) -> Bytes {
         let mut out = start(kind, object.body().len());
         match self.encoding.form {
-            Form::Object => self.presenter(now).write_whole(object, Some(&self.resource.gvk), &mut out),
+            Form::Object => {
+                self.presenter(now)
+                    .write_whole(object, Some(&self.resource.gvk), &mut out)
+            }
             Form::Partial => write_partial(object, &mut out),
             Form::Table => {
                 let columns = !self.columns_sent;
-                self.presenter(now).write_event_table(object, columns, &mut out);
+                self.presenter(now)
+                    .write_event_table(object, columns, &mut out);
                 self.columns_sent = true;
             }
         }
@@ -39,7 +43,8 @@ impl Watcher {
         let mut out = start("BOOKMARK", 128);
         let object = match self.encoding.form {
             Form::Table => {
-                self.presenter(now).write_bookmark_table(&metadata, &mut out);
+                self.presenter(now)
+                    .write_bookmark_table(&metadata, &mut out);
                 return end(out);
             }
             Form::Partial => {

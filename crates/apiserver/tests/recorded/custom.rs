@@ -1,4 +1,5 @@
-//! Custom resources beyond the recording: schemas that change, CEL rules, apply, and the published documents.
+//! Custom resources beyond the recording: schemas that change, CEL rules, apply, and the published
+//! documents.
 
 mod versions;
 
@@ -16,7 +17,8 @@ fn yaml(text: &str) -> Value {
     coracle_api::codec::yaml::parse(text.as_bytes()).unwrap()
 }
 
-/// Version `v1`, served and stored. `spec` has the keywords of the schema of `spec`, in YAML's flow style.
+/// Version `v1`, served and stored. `spec` has the keywords of the schema of `spec`, in YAML's flow
+/// style.
 fn version(spec: &str) -> Value {
     let properties = json!({
         "spec": yaml(&format!("{{type: object, {spec}}}")),
@@ -27,7 +29,8 @@ fn version(spec: &str) -> Value {
 }
 
 fn definition(versions: &[Value]) -> Value {
-    let names = json!({"kind": "Foo", "plural": "foos", "shortNames": ["fo"], "categories": ["all"]});
+    let names =
+        json!({"kind": "Foo", "plural": "foos", "shortNames": ["fo"], "categories": ["all"]});
     json!({"metadata": {"name": "foos.ex.io"}, "spec": {"group": "ex.io", "scope": "Namespaced", "names": names, "versions": versions}})
 }
 
@@ -38,10 +41,14 @@ fn foo(name: &str, spec: &str) -> Value {
 /// The causes of a refusal; none for a success.
 #[track_caller]
 fn causes(response: Response) -> Vec<String> {
-    let Some(status) = response.failure() else { return Vec::new() };
+    let Some(status) = response.failure() else {
+        return Vec::new();
+    };
     assert_eq!(status.code, 422, "{status}");
     let causes = status.details.unwrap().causes.into_iter();
-    causes.map(|cause| format!("{}: {}", cause.field, cause.message)).collect()
+    causes
+        .map(|cause| format!("{}: {}", cause.field, cause.message))
+        .collect()
 }
 
 const ACCEPTED: [&str; 0] = [];
@@ -49,9 +56,13 @@ const ACCEPTED: [&str; 0] = [];
 impl Server {
     /// Does the work of the naming controller for a new definition.
     pub(crate) fn establish(&mut self, definition: &Value) {
-        let conditions = ["NamesAccepted", "Established"].map(|name| json!({"type": name, "status": "True"}));
+        let conditions =
+            ["NamesAccepted", "Established"].map(|name| json!({"type": name, "status": "True"}));
         let status = json!({"status": {"acceptedNames": definition["spec"]["names"], "conditions": conditions}});
-        let path = format!("{DEFINITIONS}/{}/status", definition["metadata"]["name"].as_str().unwrap());
+        let path = format!(
+            "{DEFINITIONS}/{}/status",
+            definition["metadata"]["name"].as_str().unwrap()
+        );
         assert_eq!(causes(self.merge(&path, status)), ACCEPTED);
     }
 
@@ -65,18 +76,29 @@ impl Server {
 
     #[track_caller]
     fn redefine(&mut self, versions: &[Value]) {
-        assert_eq!(causes(self.merge(DEFINITION, json!({"spec": {"versions": versions}}))), ACCEPTED);
+        assert_eq!(
+            causes(self.merge(DEFINITION, json!({"spec": {"versions": versions}}))),
+            ACCEPTED
+        );
     }
 
     /// A server-side apply. `manager` may be followed by more of the query.
     fn apply_as(&mut self, manager: &str, path: &str, config: Value) -> Response {
         let patch = request(Method::Patch, &format!("{path}?fieldManager={manager}"));
-        self.response(patch.content_type("application/apply-patch+yaml").json(config))
+        self.response(
+            patch
+                .content_type("application/apply-patch+yaml")
+                .json(config),
+        )
     }
 
     #[track_caller]
     fn try_foo(&mut self, spec: &str) -> Vec<String> {
-        causes(self.send(Method::Post, &format!("{FOOS}?dryRun=All"), foo("tried", spec)))
+        causes(self.send(
+            Method::Post,
+            &format!("{FOOS}?dryRun=All"),
+            foo("tried", spec),
+        ))
     }
 
     #[track_caller]
@@ -86,40 +108,62 @@ impl Server {
 
     fn apply_foo(&mut self, manager: &str, spec: &str) -> Response {
         let request = request(Method::Patch, FOO).query("fieldManager", manager);
-        self.response(request.content_type("application/apply-patch+yaml").json(foo("a", spec)))
+        self.response(
+            request
+                .content_type("application/apply-patch+yaml")
+                .json(foo("a", spec)),
+        )
     }
 }
 
 #[test]
 fn an_applied_empty_object_meets_its_requirement_and_gets_its_defaults() {
     let automated = "{type: object, properties: {heal: {type: boolean}, prune: {type: boolean, default: false}}}";
-    let mut server =
-        Server::defining(&[version(&format!("required: [automated], properties: {{automated: {automated}}}"))]);
+    let mut server = Server::defining(&[version(&format!(
+        "required: [automated], properties: {{automated: {automated}}}"
+    ))]);
     let [_, second] = ["{automated: {heal: true}}", "{automated: {}}"].map(|spec| {
-        let apply =
-            request(Method::Patch, &format!("{FOO}?fieldManager=m")).content_type("application/apply-patch+yaml");
+        let apply = request(Method::Patch, &format!("{FOO}?fieldManager=m"))
+            .content_type("application/apply-patch+yaml");
         server.response(apply.json(foo("a", spec))).value()
     });
-    assert_eq!(second["spec"], json!({"automated": {"prune": false}}), "{second}");
+    assert_eq!(
+        second["spec"],
+        json!({"automated": {"prune": false}}),
+        "{second}"
+    );
 }
 
 #[test]
 fn discovery_and_scale_answer_as_a_real_server_did() {
     let mut scaled = version("properties: {size: {type: integer}}");
-    scaled["subresources"]["scale"] =
-        yaml("{specReplicasPath: .spec.size, statusReplicasPath: .status.size, labelSelectorPath: .status.sel}");
+    scaled["subresources"]["scale"] = yaml(
+        "{specReplicasPath: .spec.size, statusReplicasPath: .status.size, labelSelectorPath: .status.sel}",
+    );
     let mut server = Server::defining(&[scaled]);
     let recorded = r#"[{"name":"foos","singularName":"foo","namespaced":true,"kind":"Foo","verbs":["delete","deletecollection","get","list","patch","create","update","watch"],"shortNames":["fo"],"categories":["all"],"storageVersionHash":"Ic0/Fpq4BGQ="},
         {"name":"foos/status","singularName":"","namespaced":true,"kind":"Foo","verbs":["get","patch","update"]},
         {"name":"foos/scale","singularName":"","namespaced":true,"group":"autoscaling","version":"v1","kind":"Scale","verbs":["get","patch","update"]}]"#;
     assert_eq!(server.get("/apis/ex.io/v1")["resources"], yaml(recorded));
     server.ok(Method::Post, FOOS, foo("a", "{size: 1}"));
-    server.merge(&format!("{FOO}/status"), yaml("{metadata: {labels: {a: b}}, status: {size: 9, sel: a=b}}"));
-    let scale = server.merge(&format!("{FOO}/scale"), yaml("{spec: {replicas: 3}}")).value();
-    assert_eq!(json!([scale["spec"], scale["status"]]), yaml("[{replicas: 3}, {replicas: 9, selector: a=b}]"));
+    server.merge(
+        &format!("{FOO}/status"),
+        yaml("{metadata: {labels: {a: b}}, status: {size: 9, sel: a=b}}"),
+    );
+    let scale = server
+        .merge(&format!("{FOO}/scale"), yaml("{spec: {replicas: 3}}"))
+        .value();
+    assert_eq!(
+        json!([scale["spec"], scale["status"]]),
+        yaml("[{replicas: 3}, {replicas: 9, selector: a=b}]")
+    );
     let stored = server.get(FOO);
     assert_eq!(
-        json!([stored["spec"], stored["metadata"]["generation"], stored["metadata"]["labels"]]),
+        json!([
+            stored["spec"],
+            stored["metadata"]["generation"],
+            stored["metadata"]["labels"]
+        ]),
         yaml("[{size: 3}, 2, null]")
     );
 
@@ -140,12 +184,42 @@ fn each_keyword_refuses_a_value_in_the_words_of_kubernetes() {
             "3000000000",
             "Checked value must be of type integer with format int32 in spec.x",
         ),
-        ("type: string, format: date", "'2026-01-31'", "soon", r#"spec.x in body must be of type date: "soon""#),
-        ("type: string, pattern: '^a+$'", "aa", "ab", "spec.x in body should match '^a+$'"),
-        ("type: string, minLength: 2", "ää", "ä", "should be at least 2 chars long"),
-        ("type: number, maximum: 2.0, exclusiveMaximum: true", "1.5", "2", "should be less than 2"),
-        ("type: number, enum: [1.0]", "1.0", "2", r#"Unsupported value: 2: supported values: "1""#),
-        ("type: number, multipleOf: 0.1", "0.3", "0.35", "should be a multiple of 0.1"),
+        (
+            "type: string, format: date",
+            "'2026-01-31'",
+            "soon",
+            r#"spec.x in body must be of type date: "soon""#,
+        ),
+        (
+            "type: string, pattern: '^a+$'",
+            "aa",
+            "ab",
+            "spec.x in body should match '^a+$'",
+        ),
+        (
+            "type: string, minLength: 2",
+            "ää",
+            "ä",
+            "should be at least 2 chars long",
+        ),
+        (
+            "type: number, maximum: 2.0, exclusiveMaximum: true",
+            "1.5",
+            "2",
+            "should be less than 2",
+        ),
+        (
+            "type: number, enum: [1.0]",
+            "1.0",
+            "2",
+            r#"Unsupported value: 2: supported values: "1""#,
+        ),
+        (
+            "type: number, multipleOf: 0.1",
+            "0.3",
+            "0.35",
+            "should be a multiple of 0.1",
+        ),
         (
             "type: array, items: {type: integer}, x-kubernetes-list-type: set",
             "[1, 2]",
@@ -164,8 +238,18 @@ fn each_keyword_refuses_a_value_in_the_words_of_kubernetes() {
             "{a: b, c: d}",
             "must have at most 1 item",
         ),
-        ("type: integer, oneOf: [{minimum: 1}, {minimum: 2}]", "1", "2", "(oneOf). Found 2 valid alternatives"),
-        ("type: integer, not: {enum: [2]}", "1", "2", r#""spec.x" must not validate the schema (not)"#),
+        (
+            "type: integer, oneOf: [{minimum: 1}, {minimum: 2}]",
+            "1",
+            "2",
+            "(oneOf). Found 2 valid alternatives",
+        ),
+        (
+            "type: integer, not: {enum: [2]}",
+            "1",
+            "2",
+            r#""spec.x" must not validate the schema (not)"#,
+        ),
         (
             "type: object, x-kubernetes-embedded-resource: true, x-kubernetes-preserve-unknown-fields: true",
             "{apiVersion: v1, kind: Pod, metadata: {labels: {a: b}}}",
@@ -174,9 +258,16 @@ fn each_keyword_refuses_a_value_in_the_words_of_kubernetes() {
         ),
     ] {
         let mut server = Server::defining(&[version(&format!("properties: {{x: {{{schema}}}}}"))]);
-        assert_eq!(server.try_foo(&format!("{{x: {valid}}}")), ACCEPTED, "{schema}");
+        assert_eq!(
+            server.try_foo(&format!("{{x: {valid}}}")),
+            ACCEPTED,
+            "{schema}"
+        );
         let found = server.try_foo(&format!("{{x: {invalid}}}"));
-        assert!(found.len() == 1 && found[0].ends_with(cause), "{schema}: {found:?}");
+        assert!(
+            found.len() == 1 && found[0].ends_with(cause),
+            "{schema}: {found:?}"
+        );
     }
 }
 
@@ -185,9 +276,17 @@ fn null_is_dropped_before_the_defaults_apply_unless_it_is_nullable() {
     let mut defined = version(
         "properties: {a: {type: string}, b: {type: string, default: x}, c: {type: string, default: x, nullable: true}}",
     );
-    defined["schema"]["openAPIV3Schema"]["properties"]["status"]["default"] = yaml("{phase: Pending}");
-    let created = Server::defining(&[defined]).ok(Method::Post, FOOS, foo("a", "{a: null, b: null, c: null}"));
-    assert_eq!(json!([created["spec"], created["status"]]), yaml("[{b: x, c: null}, {phase: Pending}]"));
+    defined["schema"]["openAPIV3Schema"]["properties"]["status"]["default"] =
+        yaml("{phase: Pending}");
+    let created = Server::defining(&[defined]).ok(
+        Method::Post,
+        FOOS,
+        foo("a", "{a: null, b: null, c: null}"),
+    );
+    assert_eq!(
+        json!([created["spec"], created["status"]]),
+        yaml("[{b: x, c: null}, {phase: Pending}]")
+    );
 }
 
 #[test]
@@ -198,9 +297,17 @@ fn a_field_selector_finds_an_object_that_is_older_than_the_default() {
     later["selectableFields"] = yaml("[{jsonPath: .spec.color}]");
     server.redefine(&[later]);
     server.ok(Method::Post, FOOS, foo("b", "{color: blue}"));
-    assert_eq!(names(&server.get(&format!("{FOOS}?fieldSelector=spec.color=red"))), ["a"]);
+    assert_eq!(
+        names(&server.get(&format!("{FOOS}?fieldSelector=spec.color=red"))),
+        ["a"]
+    );
     let mut watcher = server.watch(&format!("{FOOS}?watch=1&fieldSelector=spec.color=red"));
-    let specs: Value = server.poll(&mut watcher).0.iter().map(|event| event["object"]["spec"].clone()).collect();
+    let specs: Value = server
+        .poll(&mut watcher)
+        .0
+        .iter()
+        .map(|event| event["object"]["spec"].clone())
+        .collect();
     assert_eq!(specs, yaml("[{color: red}]"));
 }
 
@@ -212,15 +319,30 @@ fn an_update_may_keep_an_invalid_value_but_a_new_required_field_refuses_every_ch
              x-kubernetes-list-map-keys: [k], items: {{type: object, required: [k], properties: {{k: {{type: string}}, v: {{type: integer, {limit}}}}}}}}}}}"
         )
     };
-    for limit in ["maximum: 5", "x-kubernetes-validations: [{rule: self <= 5}]"] {
+    for limit in [
+        "maximum: 5",
+        "x-kubernetes-validations: [{rule: self <= 5}]",
+    ] {
         let mut server = Server::defining(&[version(&schema(""))]);
         server.ok(Method::Post, FOOS, foo("a", "{list: [{k: a, v: 7}]}"));
         server.redefine(&[version(&schema(limit))]);
-        assert_eq!(server.change_foo("{other: 1, list: [{k: b, v: 1}, {k: a, v: 7}]}"), ACCEPTED);
-        assert!(server.change_foo("{list: [{k: a, v: 6}]}")[0].starts_with("spec.list[0].v: Invalid value: 6"));
+        assert_eq!(
+            server.change_foo("{other: 1, list: [{k: b, v: 1}, {k: a, v: 7}]}"),
+            ACCEPTED
+        );
+        assert!(
+            server.change_foo("{list: [{k: a, v: 6}]}")[0]
+                .starts_with("spec.list[0].v: Invalid value: 6")
+        );
         server.redefine(&[version(&format!("required: [added], {}", schema("")))]);
-        assert_eq!(server.change_foo("{other: 2}"), ["spec.added: Required value"]);
-        assert_eq!(causes(server.merge(FOO, yaml("{metadata: {labels: {a: b}}}"))), ACCEPTED);
+        assert_eq!(
+            server.change_foo("{other: 2}"),
+            ["spec.added: Required value"]
+        );
+        assert_eq!(
+            causes(server.merge(FOO, yaml("{metadata: {labels: {a: b}}}"))),
+            ACCEPTED
+        );
     }
 }
 
@@ -232,11 +354,20 @@ fn rules_see_the_old_value_and_choose_their_message_reason_and_field() {
             {rule: "oldSelf.hasValue() || self.size == 1", optionalOldSelf: true, message: start small},
             {rule: self.size < 9, messageExpression: "self.name + ' is too large'", reason: FieldValueForbidden, fieldPath: .size}]"#,
     )]);
-    assert_eq!(server.try_foo("{size: 2}"), ["spec: Invalid value: start small"]);
+    assert_eq!(
+        server.try_foo("{size: 2}"),
+        ["spec: Invalid value: start small"]
+    );
     server.ok(Method::Post, FOOS, foo("a", "{size: 1, name: it}"));
     assert_eq!(server.change_foo("{size: 2}"), ACCEPTED);
-    assert_eq!(server.change_foo("{size: 2}"), ["spec: Invalid value: failed rule: self.size > oldSelf.size"]);
-    assert_eq!(server.change_foo("{size: 9}"), ["spec.size: Forbidden: it is too large"]);
+    assert_eq!(
+        server.change_foo("{size: 2}"),
+        ["spec: Invalid value: failed rule: self.size > oldSelf.size"]
+    );
+    assert_eq!(
+        server.change_foo("{size: 9}"),
+        ["spec.size: Forbidden: it is too large"]
+    );
 }
 
 #[test]
@@ -255,9 +386,18 @@ fn a_definition_that_cannot_be_served_is_refused() {
             "type: integer, default: 1, x-kubernetes-validations: [{rule: self > 1}]",
             "default: Invalid value: 1: failed rule: self > 1",
         ),
-        ("type: object, default: {a: 1}", "must not have unknown fields"),
-        ("type: integer, anyOf: [{type: integer}]", "anyOf[0].type: Forbidden: must be empty to be structural"),
-        ("type: array, items: [{type: string}]", "items must be a schema object and not an array"),
+        (
+            "type: object, default: {a: 1}",
+            "must not have unknown fields",
+        ),
+        (
+            "type: integer, anyOf: [{type: integer}]",
+            "anyOf[0].type: Forbidden: must be empty to be structural",
+        ),
+        (
+            "type: array, items: [{type: string}]",
+            "items must be a schema object and not an array",
+        ),
     ] {
         let found = causes(server.send(
             Method::Post,
@@ -270,18 +410,29 @@ fn a_definition_that_cannot_be_served_is_refused() {
             "{found:?}"
         );
     }
-    let own = yaml(&definition(&[version("")]).to_string().replace("ex.io", "coracle.dev"));
-    assert!(causes(server.send(Method::Post, DEFINITIONS, own))[0].ends_with("is a group of the server itself"));
+    let own = yaml(
+        &definition(&[version("")])
+            .to_string()
+            .replace("ex.io", "coracle.dev"),
+    );
+    assert!(
+        causes(server.send(Method::Post, DEFINITIONS, own))[0]
+            .ends_with("is a group of the server itself")
+    );
 }
 
 #[test]
 fn a_hostile_object_ends_in_a_short_refusal() {
     let large = "x".repeat(1 << 20);
     let mut defined = version("properties: {list: {type: array, items: {type: string}}}");
-    defined["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]["list"]["items"]["default"] = large.into();
+    defined["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]["list"]["items"]["default"] =
+        large.into();
     let mut object = foo("a", "{}");
     object["spec"]["list"] = vec![Value::Null; 20_000].into();
-    assert_eq!(causes(Server::defining(&[defined]).send(Method::Post, FOOS, object)).len(), 100);
+    assert_eq!(
+        causes(Server::defining(&[defined]).send(Method::Post, FOOS, object)).len(),
+        100
+    );
 }
 
 #[test]
@@ -292,10 +443,18 @@ fn apply_merges_by_the_list_and_map_types_of_the_schema() {
          open: {type: object, x-kubernetes-preserve-unknown-fields: true, properties: {known: {type: integer}}}}",
     )]);
     server.apply_foo("one", "{sets: {a: [1]}, whole: {a: 1}, open: {a: 1}}");
-    let both = server.apply_foo("two", "{sets: {a: [2]}, open: {b: 2}}").value();
-    assert_eq!(both["spec"], yaml("{sets: {a: [1, 2]}, whole: {a: 1}, open: {a: 1, b: 2}}"));
+    let both = server
+        .apply_foo("two", "{sets: {a: [2]}, open: {b: 2}}")
+        .value();
+    assert_eq!(
+        both["spec"],
+        yaml("{sets: {a: [1, 2]}, whole: {a: 1}, open: {a: 1, b: 2}}")
+    );
     assert_eq!(server.apply_foo("two", "{whole: {b: 2}}").status, 409);
-    assert_eq!(server.apply_foo("one", "{}").value()["spec"], yaml("{sets: {a: [2]}, open: {b: 2}}"));
+    assert_eq!(
+        server.apply_foo("one", "{}").value()["spec"],
+        yaml("{sets: {a: [2]}, open: {b: 2}}")
+    );
     assert!(
         server
             .apply_foo("one", "{other: 1}")
@@ -304,28 +463,53 @@ fn apply_merges_by_the_list_and_map_types_of_the_schema() {
             .message
             .ends_with(".spec.other: field not declared in schema")
     );
-    let mut twice =
-        request(Method::Patch, FOO).query("fieldManager", "one").content_type("application/apply-patch+yaml");
+    let mut twice = request(Method::Patch, FOO)
+        .query("fieldManager", "one")
+        .content_type("application/apply-patch+yaml");
     twice.body = bytes("spec:\n  a: 1\n  a: 2\n");
-    assert!(server.response(twice).failure().unwrap().message.ends_with(r#"line 3: key "a" already set in map"#));
+    assert!(
+        server
+            .response(twice)
+            .failure()
+            .unwrap()
+            .message
+            .ends_with(r#"line 3: key "a" already set in map"#)
+    );
 }
 
 #[test]
 fn the_openapi_documents_follow_the_definition() {
     let mut server = Server::defining(&[version("")]);
     let address = |server: &mut Server| {
-        server.get("/openapi/v3")["paths"]["apis/ex.io/v1"]["serverRelativeURL"].as_str().unwrap().to_owned()
+        server.get("/openapi/v3")["paths"]["apis/ex.io/v1"]["serverRelativeURL"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     };
     let before = address(&mut server);
-    server.redefine(&[version("required: [a], properties: {a: {type: string, nullable: true, description: A.}}")]);
+    server.redefine(&[version(
+        "required: [a], properties: {a: {type: string, nullable: true, description: A.}}",
+    )]);
     assert_eq!(server.send(Method::Get, &before, Value::Null).status, 301);
     let after = address(&mut server);
     let v3 = &server.get(&after)["components"]["schemas"]["io.ex.v1.Foo"];
-    assert_eq!(v3["x-kubernetes-group-version-kind"], yaml("[{group: ex.io, version: v1, kind: Foo}]"));
-    assert_eq!(v3["properties"]["spec"]["properties"]["a"]["nullable"], true);
+    assert_eq!(
+        v3["x-kubernetes-group-version-kind"],
+        yaml("[{group: ex.io, version: v1, kind: Foo}]")
+    );
+    assert_eq!(
+        v3["properties"]["spec"]["properties"]["a"]["nullable"],
+        true
+    );
     let v2 = &server.get("/openapi/v2")["definitions"];
-    assert_eq!(v2["io.ex.v1.Foo"]["properties"]["spec"], yaml("{type: object, properties: {a: {description: A.}}}"));
-    assert_eq!(v2["io.k8s.api.core.v1.Pod"]["properties"]["spec"]["$ref"], "#/definitions/io.k8s.api.core.v1.PodSpec");
+    assert_eq!(
+        v2["io.ex.v1.Foo"]["properties"]["spec"],
+        yaml("{type: object, properties: {a: {description: A.}}}")
+    );
+    assert_eq!(
+        v2["io.k8s.api.core.v1.Pod"]["properties"]["spec"]["$ref"],
+        "#/definitions/io.k8s.api.core.v1.PodSpec"
+    );
 }
 
 #[test]
@@ -339,23 +523,55 @@ fn a_request_for_a_resource_that_is_not_served_says_why() {
     };
     assert_eq!(why(&mut server, FOOS), "does not exist; install it first");
     let created = server.ok(Method::Post, DEFINITIONS, definition(&[version("")]));
-    assert_eq!(why(&mut server, FOOS), "is not established; its conditions say why");
+    assert_eq!(
+        why(&mut server, FOOS),
+        "is not established; its conditions say why"
+    );
     let earlier = server.view();
     server.establish(&created);
-    assert_eq!(why(&mut server, "/apis/ex.io/v2/foos"), r#"does not serve version "v2""#);
-    assert!(earlier.registry().by_name("fo").is_none(), "an older view keeps its own registry");
+    assert_eq!(
+        why(&mut server, "/apis/ex.io/v2/foos"),
+        r#"does not serve version "v2""#
+    );
+    assert!(
+        earlier.registry().by_name("fo").is_none(),
+        "an older view keeps its own registry"
+    );
 }
 
 #[test]
 fn of_two_groups_with_the_same_plural_the_first_by_name_wins() {
     let mut server = Server::defining(&[version("")]);
-    let younger =
-        server.ok(Method::Post, DEFINITIONS, yaml(&definition(&[version("")]).to_string().replace("ex.io", "a.io")));
+    let younger = server.ok(
+        Method::Post,
+        DEFINITIONS,
+        yaml(
+            &definition(&[version("")])
+                .to_string()
+                .replace("ex.io", "a.io"),
+        ),
+    );
     server.establish(&younger);
-    let groups =
-        server.get("/apis")["groups"].as_array().unwrap().iter().map(|group| group["name"].clone()).collect::<Vec<_>>();
-    assert!(groups.ends_with(&["a.io".into(), "ex.io".into()]), "{groups:?}");
-    assert_eq!(server.view().registry().by_name("foos").unwrap().group_resource.group, "a.io");
+    let groups = server.get("/apis")["groups"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|group| group["name"].clone())
+        .collect::<Vec<_>>();
+    assert!(
+        groups.ends_with(&["a.io".into(), "ex.io".into()]),
+        "{groups:?}"
+    );
+    assert_eq!(
+        server
+            .view()
+            .registry()
+            .by_name("foos")
+            .unwrap()
+            .group_resource
+            .group,
+        "a.io"
+    );
 }
 
 #[test]
@@ -365,7 +581,10 @@ fn no_object_is_created_once_the_deletion_of_its_definition_is_in_the_log() {
     server.meanwhile(deletion);
     let refusal = r#"foos.ex.io "a" is forbidden: create not allowed while custom resource definition is terminating"#;
     for _ in ["racing", "afterwards"] {
-        assert_eq!(server.fails(Method::Post, FOOS, foo("a", "{}")), (403, refusal.to_owned()));
+        assert_eq!(
+            server.fails(Method::Post, FOOS, foo("a", "{}")),
+            (403, refusal.to_owned())
+        );
     }
 }
 
@@ -375,17 +594,42 @@ fn a_definition_in_protobuf_keeps_its_items_and_additional_properties() {
     let varint = |number: usize| [number as u8 | 0x80, (number >> 7) as u8];
     let field = |number: usize, parts: &[&[u8]]| {
         let content = parts.concat();
-        [&varint(number << 3 | 2)[..], &varint(content.len()), &content].concat()
+        [
+            &varint(number << 3 | 2)[..],
+            &varint(content.len()),
+            &content,
+        ]
+        .concat()
     };
     let text = |number, text: &str| field(number, &[text.as_bytes()]);
-    let map = field(1, &[&text(5, "object"), &field(30, &[&[1 << 3, 1], &field(2, &[&text(5, "string")])])]);
-    let property = field(29, &[&text(1, "list"), &field(2, &[&text(5, "array"), &field(24, &[&map])])]);
+    let map = field(
+        1,
+        &[
+            &text(5, "object"),
+            &field(30, &[&[1 << 3, 1], &field(2, &[&text(5, "string")])]),
+        ],
+    );
+    let property = field(
+        29,
+        &[
+            &text(1, "list"),
+            &field(2, &[&text(5, "array"), &field(24, &[&map])]),
+        ],
+    );
     let schema = field(4, &[&field(1, &[&text(5, "object"), &property])]);
     let version = field(7, &[&text(1, "v1"), &[3 << 3, 1], &schema]);
     let names = field(3, &[&text(1, "foos"), &text(4, "Foo")]);
-    let spec = field(2, &[&text(1, "ex.io"), &names, &text(4, "Cluster"), &version]);
-    let body = [&b"k8s\0"[..], &field(2, &[&field(1, &[&text(1, "foos.ex.io")]), &spec])].concat();
-    let mut sent = request(Method::Post, DEFINITIONS).content_type("application/vnd.kubernetes.protobuf");
+    let spec = field(
+        2,
+        &[&text(1, "ex.io"), &names, &text(4, "Cluster"), &version],
+    );
+    let body = [
+        &b"k8s\0"[..],
+        &field(2, &[&field(1, &[&text(1, "foos.ex.io")]), &spec]),
+    ]
+    .concat();
+    let mut sent =
+        request(Method::Post, DEFINITIONS).content_type("application/vnd.kubernetes.protobuf");
     sent.body = coracle_api::Body::Bytes(body.into());
     let created = Server::new().response(sent).value();
     assert_eq!(
@@ -398,25 +642,47 @@ fn a_definition_in_protobuf_keeps_its_items_and_additional_properties() {
 #[test]
 fn an_apply_of_a_scale_contends_for_the_replicas_of_the_object() {
     let mut scaled = version("properties: {size: {type: integer}, other: {type: integer}}");
-    scaled["subresources"]["scale"] = yaml("{specReplicasPath: .spec.size, statusReplicasPath: .status.size}");
+    scaled["subresources"]["scale"] =
+        yaml("{specReplicasPath: .spec.size, statusReplicasPath: .status.size}");
     let mut server = Server::defining(&[scaled]);
     let path = format!("{FOO}/scale");
     let scale = yaml("{apiVersion: autoscaling/v1, kind: Scale, spec: {replicas: 3}}");
     server.apply_as("chart", FOO, foo("a", "{size: 1, other: 1}"));
-    assert_eq!(server.apply_as("scaler", &path, foo("a", "{size: 3}")).status, 400);
+    assert_eq!(
+        server
+            .apply_as("scaler", &path, foo("a", "{size: 3}"))
+            .status,
+        400
+    );
     assert_eq!(server.apply_as("scaler", &path, scale.clone()).status, 409);
-    assert_eq!(server.apply_as("scaler&force=true", &path, scale).value()["spec"]["replicas"], 3);
+    assert_eq!(
+        server.apply_as("scaler&force=true", &path, scale).value()["spec"]["replicas"],
+        3
+    );
     assert_eq!(server.get(FOO)["spec"], yaml("{size: 3, other: 1}"));
-    let refusal = server.apply_as("chart", FOO, foo("a", "{size: 1}")).failure().unwrap();
-    assert!(refusal.message.ends_with(r#""scaler" with subresource "scale": .spec.size"#), "{refusal}");
+    let refusal = server
+        .apply_as("chart", FOO, foo("a", "{size: 1}"))
+        .failure()
+        .unwrap();
+    assert!(
+        refusal
+            .message
+            .ends_with(r#""scaler" with subresource "scale": .spec.size"#),
+        "{refusal}"
+    );
 }
 
 #[test]
 fn openapi_v2_shows_a_kind_that_keeps_unknown_fields_as_a_bare_object() {
     let mut open = version("");
     open["schema"]["openAPIV3Schema"]["x-kubernetes-preserve-unknown-fields"] = true.into();
-    let expected = yaml("{type: object, x-kubernetes-group-version-kind: [{group: ex.io, version: v1, kind: Foo}]}");
-    assert_eq!(Server::defining(&[open]).get("/openapi/v2")["definitions"]["io.ex.v1.Foo"], expected);
+    let expected = yaml(
+        "{type: object, x-kubernetes-group-version-kind: [{group: ex.io, version: v1, kind: Foo}]}",
+    );
+    assert_eq!(
+        Server::defining(&[open]).get("/openapi/v2")["definitions"]["io.ex.v1.Foo"],
+        expected
+    );
 }
 
 #[test]
@@ -428,7 +694,10 @@ fn an_apply_is_refused_for_a_null_that_a_create_drops() {
     // The first round would create the object, and the second would change it.
     for _ in 0..2 {
         let refusal = r#"spec.volumes: Invalid value: "null": spec.volumes in body must be of type array: "null""#;
-        assert_eq!(causes(server.apply_foo("helm", "{volumes: null}")), [refusal]);
+        assert_eq!(
+            causes(server.apply_foo("helm", "{volumes: null}")),
+            [refusal]
+        );
         assert_eq!(
             server.apply_foo("helm", "{mode: null, note: null}").value()["spec"],
             yaml("{mode: safe, note: null}")
@@ -438,20 +707,31 @@ fn an_apply_is_refused_for_a_null_that_a_create_drops() {
 
 #[test]
 fn an_enum_refuses_null_even_where_it_lists_null() {
-    let mut server =
-        Server::defining(&[version("properties: {x: {type: string, nullable: true, enum: [A, B, null]}}")]);
+    let mut server = Server::defining(&[version(
+        "properties: {x: {type: string, nullable: true, enum: [A, B, null]}}",
+    )]);
     assert_eq!(server.try_foo("{x: A}"), ACCEPTED);
-    assert_eq!(server.try_foo("{x: null}"), [r#"spec.x: Unsupported value: null: supported values: "A", "B", "null""#]);
+    assert_eq!(
+        server.try_foo("{x: null}"),
+        [r#"spec.x: Unsupported value: null: supported values: "A", "B", "null""#]
+    );
 }
 
 #[test]
 fn the_scale_of_a_custom_object_takes_no_strategic_merge_patch() {
     let mut scaled = version("properties: {size: {type: integer}}");
-    scaled["subresources"]["scale"] = yaml("{specReplicasPath: .spec.size, statusReplicasPath: .status.size}");
+    scaled["subresources"]["scale"] =
+        yaml("{specReplicasPath: .spec.size, statusReplicasPath: .status.size}");
     let mut server = Server::defining(&[scaled]);
     server.ok(Method::Post, FOOS, foo("a", "{size: 1}"));
-    let patch = request(Method::Patch, &format!("{FOO}/scale")).content_type("application/strategic-merge-patch+json");
-    assert_eq!(server.response(patch.json(yaml("{spec: {replicas: 3}}"))).status, 415);
+    let patch = request(Method::Patch, &format!("{FOO}/scale"))
+        .content_type("application/strategic-merge-patch+json");
+    assert_eq!(
+        server
+            .response(patch.json(yaml("{spec: {replicas: 3}}")))
+            .status,
+        415
+    );
 }
 
 /// kube-apiserver 1.34.3 answers so, and the sources of 1.36 agree.
@@ -468,8 +748,13 @@ fn a_whole_number_is_checked_against_the_whole_part_of_a_bound() {
 
 #[test]
 fn an_apply_drops_a_null_without_a_type_and_a_merge_patch_those_in_its_lists() {
-    let mut server = Server::defining(&[version("properties: {x: {x-kubernetes-preserve-unknown-fields: true}}")]);
-    assert_eq!(server.apply_foo("m", "{x: null}").value()["spec"], json!({}));
+    let mut server = Server::defining(&[version(
+        "properties: {x: {x-kubernetes-preserve-unknown-fields: true}}",
+    )]);
+    assert_eq!(
+        server.apply_foo("m", "{x: null}").value()["spec"],
+        json!({})
+    );
     assert_eq!(server.change_foo("{x: [{a: null, b: 1}, null]}"), ACCEPTED);
     assert_eq!(server.get(FOO)["spec"]["x"], json!([{"b": 1}, null]));
 }
@@ -477,10 +762,13 @@ fn an_apply_drops_a_null_without_a_type_and_a_merge_patch_those_in_its_lists() {
 #[test]
 fn a_rule_takes_no_leap_second_for_a_time() {
     let rule = "x-kubernetes-validations: [{rule: '!format.datetime().validate(self).hasValue()'}]";
-    let mut server =
-        Server::defining(&[version(&format!("properties: {{x: {{type: string, maxLength: 30, {rule}}}}}"))]);
+    let mut server = Server::defining(&[version(&format!(
+        "properties: {{x: {{type: string, maxLength: 30, {rule}}}}}"
+    ))]);
     assert_eq!(
-        ["59", "60"].map(|second| server.try_foo(&format!("{{x: '2016-12-31T23:59:{second}Z'}}")).len()),
+        ["59", "60"].map(|second| server
+            .try_foo(&format!("{{x: '2016-12-31T23:59:{second}Z'}}"))
+            .len()),
         [0, 1]
     );
 }

@@ -16,8 +16,15 @@ fn service(name: &str, addresses: &[&str]) -> Value {
 /// A server with a Service that has two external addresses, which no other may have from now on.
 fn denying() -> Server {
     let mut server = Server::new();
-    server.ok(Method::Post, SERVICES, service("web", &["192.0.2.1", "192.0.2.2"]));
-    server.set(ClusterSettings { deny_service_external_ips: true, ..ClusterSettings::default() });
+    server.ok(
+        Method::Post,
+        SERVICES,
+        service("web", &["192.0.2.1", "192.0.2.2"]),
+    );
+    server.set(ClusterSettings {
+        deny_service_external_ips: true,
+        ..ClusterSettings::default()
+    });
     server
 }
 
@@ -28,7 +35,10 @@ fn a_service_gets_no_external_address_where_they_are_denied() {
         let why = "Use of external IPs is denied by admission control";
         (403, format!("services {name:?} is forbidden: {why}"))
     };
-    assert_eq!(server.fails(Method::Post, SERVICES, service("mine", &["192.0.2.1"])), denied("mine"));
+    assert_eq!(
+        server.fails(Method::Post, SERVICES, service("mine", &["192.0.2.1"])),
+        denied("mine")
+    );
     server.ok(Method::Post, SERVICES, service("plain", &[]));
     for addresses in [&["192.0.2.3"][..], &["192.0.2.1", "192.0.2.2", "192.0.2.3"]] {
         let patched = server.merge(WEB, json!({"spec": {"externalIPs": addresses}}));
@@ -41,8 +51,10 @@ fn a_service_gets_no_external_address_where_they_are_denied() {
 fn a_service_keeps_the_external_addresses_that_it_has_and_may_give_them_up() {
     let mut server = denying();
     for addresses in [&["192.0.2.2", "192.0.2.1"][..], &["192.0.2.2"], &[]] {
-        let patched =
-            server.merge(WEB, json!({"metadata": {"labels": {"a": "b"}}, "spec": {"externalIPs": addresses}}));
+        let patched = server.merge(
+            WEB,
+            json!({"metadata": {"labels": {"a": "b"}}, "spec": {"externalIPs": addresses}}),
+        );
         assert!(patched.is_success(), "{:?}", patched.failure());
     }
     let patched = server.merge(WEB, json!({"spec": {"externalIPs": ["192.0.2.2"]}}));
@@ -55,13 +67,26 @@ fn every_right_in_a_namespace_gives_no_external_address_until_a_cluster_role_all
     let ann = server.user("ann", &["*"], "*", Some("default"));
     let refused = server.send_as(&ann, Method::Post, SERVICES, service("web", &["192.0.2.1"]));
     assert_eq!(
-        refused.failure().map(|status| status.message).unwrap_or_default(),
+        refused
+            .failure()
+            .map(|status| status.message)
+            .unwrap_or_default(),
         "services \"web\" is forbidden: User \"ann\" cannot add spec.externalIPs, or ports at them: \
          that needs a ClusterRoleBinding to a role with the verb \"create\" on \"services/externalips\""
     );
-    assert_eq!(server.send_as(&ann, Method::Post, SERVICES, service("web", &[])).status, 201);
+    assert_eq!(
+        server
+            .send_as(&ann, Method::Post, SERVICES, service("web", &[]))
+            .status,
+        201
+    );
     let patch = json!({"spec": {"externalIPs": ["192.0.2.1"]}});
-    assert_eq!(server.send_as(&ann, Method::Patch, WEB, patch.clone()).status, 403);
+    assert_eq!(
+        server
+            .send_as(&ann, Method::Patch, WEB, patch.clone())
+            .status,
+        403
+    );
     server.user("ann", &["create"], "services/externalips", None);
     assert_eq!(server.send_as(&ann, Method::Patch, WEB, patch).status, 200);
 }
@@ -77,7 +102,11 @@ fn a_user_cannot_move_an_administrators_external_address_to_another_port() {
         json!({"ports": [{"port": 80, "targetPort": 8080}]}),
         json!({"ports": [{"port": 6443}], "externalIPs": null}),
     ]
-    .map(|spec| server.send_as(&ann, Method::Patch, WEB, json!({"spec": spec})).status);
+    .map(|spec| {
+        server
+            .send_as(&ann, Method::Patch, WEB, json!({"spec": spec}))
+            .status
+    });
     assert_eq!(codes, [403, 403, 200, 200]);
 }
 
@@ -87,7 +116,8 @@ fn only_a_controller_of_the_whole_cluster_gives_a_load_balancer_an_address() {
     let ann = server.user("ann", &["*"], "*", Some("default"));
     let controller = server.user("balancer", &["patch"], "services/status", None);
     let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
-    let spec = json!({"type": "LoadBalancer", "loadBalancerClass": "a.b/c", "ports": [{"port": 80}]});
+    let spec =
+        json!({"type": "LoadBalancer", "loadBalancerClass": "a.b/c", "ports": [{"port": 80}]});
     let created = server.send_as(
         &ann,
         Method::Post,
@@ -95,7 +125,18 @@ fn only_a_controller_of_the_whole_cluster_gives_a_load_balancer_an_address() {
         json!({"metadata": {"name": "web"}, "spec": spec, "status": status}),
     );
     assert_eq!(created.value()["status"], json!({"loadBalancer": {}}));
-    let mut patch =
-        |user| server.send_as(user, Method::Patch, &format!("{WEB}/status"), json!({"status": status})).status;
-    assert_eq!([patch(&ann), patch(&controller), patch(&ann)], [403, 200, 200]);
+    let mut patch = |user| {
+        server
+            .send_as(
+                user,
+                Method::Patch,
+                &format!("{WEB}/status"),
+                json!({"status": status}),
+            )
+            .status
+    };
+    assert_eq!(
+        [patch(&ann), patch(&controller), patch(&ann)],
+        [403, 200, 200]
+    );
 }

@@ -9,8 +9,14 @@ use crate::harness::{MAPS, Server, names};
 fn a_404_says_that_a_kind_of_kubernetes_has_another_version_or_is_not_served() {
     let mut server = Server::new();
     for (path, words) in [
-        ("/apis/extensions/v1beta1/ingresses", "Coracle serves ingresses only in networking.k8s.io/v1"),
-        ("/api/v1/componentstatuses", "Coracle does not serve componentstatuses"),
+        (
+            "/apis/extensions/v1beta1/ingresses",
+            "Coracle serves ingresses only in networking.k8s.io/v1",
+        ),
+        (
+            "/api/v1/componentstatuses",
+            "Coracle does not serve componentstatuses",
+        ),
     ] {
         let message = format!("the server could not find the requested resource: {words}");
         assert_eq!(server.fails(Get, path, Value::Null), (404, message));
@@ -19,11 +25,16 @@ fn a_404_says_that_a_kind_of_kubernetes_has_another_version_or_is_not_served() {
 
 #[test]
 fn the_last_of_many_warnings_counts_those_that_would_break_a_client() {
-    let mut object: Value = (0..100).map(|number| (format!("unknown{number}"), number)).collect();
+    let mut object: Value = (0..100)
+        .map(|number| (format!("unknown{number}"), number))
+        .collect();
     object["metadata"] = json!({"name": "a"});
     let response = Server::new().send(Post, MAPS, object);
     assert!(response.is_success() && response.headers.len() < 70);
-    assert_eq!(response.headers.last().unwrap().1, r#"299 - "further warnings are not shown: 36""#);
+    assert_eq!(
+        response.headers.last().unwrap().1,
+        r#"299 - "further warnings are not shown: 36""#
+    );
 }
 
 #[test]
@@ -33,8 +44,15 @@ fn an_ip_address_comes_and_goes_with_its_service() {
     let service = json!({"metadata": {"name": "web"}, "spec": {"clusterIP": "10.43.0.7", "ports": [{"port": 80}]}});
     server.ok(Post, "/api/v1/namespaces/default/services", service);
     assert_eq!(names(&server.get(ADDRESSES)), ["10.43.0.7"]);
-    assert_eq!(server.get(&format!("{ADDRESSES}/10.43.0.7"))["spec"]["parentRef"]["name"], "web");
-    server.ok(Delete, "/api/v1/namespaces/default/services/web", Value::Null);
+    assert_eq!(
+        server.get(&format!("{ADDRESSES}/10.43.0.7"))["spec"]["parentRef"]["name"],
+        "web"
+    );
+    server.ok(
+        Delete,
+        "/api/v1/namespaces/default/services/web",
+        Value::Null,
+    );
     assert!(names(&server.get(ADDRESSES)).is_empty());
 }
 

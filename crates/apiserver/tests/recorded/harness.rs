@@ -8,7 +8,8 @@ use base64::Engine as _;
 use coracle_api::cluster::settings::ClusterSettings;
 use coracle_api::{Attributes, Body, Method, Request, Response, UserInfo, canonical_json};
 use coracle_apiserver::{
-    Callout, Heartbeats, Next, Proposed, RequestMachine, Resume, ServerOptions, TunnelSpec, Watcher, WebhookScript,
+    Callout, Heartbeats, Next, Proposed, RequestMachine, Resume, ServerOptions, TunnelSpec,
+    Watcher, WebhookScript,
 };
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_store::{Applied, Entry, Refused, Store, StoreOptions, Transaction, View, Write};
@@ -29,9 +30,14 @@ pub(crate) enum Reply {
 fn answer(callout: Callout) -> Value {
     let base64 = base64::engine::general_purpose::URL_SAFE_NO_PAD;
     match callout {
-        Callout::SignToken { claims } => format!("head.{}.signature", base64.encode(claims.to_string())).into(),
+        Callout::SignToken { claims } => {
+            format!("head.{}.signature", base64.encode(claims.to_string())).into()
+        }
         Callout::CheckToken { token } => {
-            let claims = token.split('.').nth(1).and_then(|claims| base64.decode(claims).ok());
+            let claims = token
+                .split('.')
+                .nth(1)
+                .and_then(|claims| base64.decode(claims).ok());
             let claims = claims.and_then(|claims| serde_json::from_slice::<Value>(&claims).ok());
             claims.map_or(Value::Null, |claims| json!({ "claims": claims }))
         }
@@ -68,7 +74,10 @@ impl Server {
             options: Arc::new(ServerOptions::default()),
             heartbeats: Heartbeats::default(),
             rng: Rng::seeded(7),
-            now: Now { mono: Instant::from_nanos(1), wall },
+            now: Now {
+                mono: Instant::from_nanos(1),
+                wall,
+            },
             usage: json!([]),
             webhooks: BTreeMap::new(),
             reviews: Vec::new(),
@@ -79,7 +88,11 @@ impl Server {
             let body = json!({"metadata": {"name": name}});
             server.ok(Method::Post, "/api/v1/namespaces", body);
             let account = json!({"metadata": {"name": "default"}});
-            server.ok(Method::Post, &format!("/api/v1/namespaces/{name}/serviceaccounts"), account);
+            server.ok(
+                Method::Post,
+                &format!("/api/v1/namespaces/{name}/serviceaccounts"),
+                account,
+            );
         }
         server
     }
@@ -120,15 +133,23 @@ impl Server {
                     if let Some(other) = self.meanwhile.take() {
                         self.apply(other).unwrap();
                     }
-                    let completed = transactions.into_iter().map(|one| Proposed::Completed(self.apply(one)));
+                    let completed = transactions
+                        .into_iter()
+                        .map(|one| Proposed::Completed(self.apply(one)));
                     resume = Resume::CompletedAll(completed.collect());
                 }
                 Next::WaitFor(_) => resume = Resume::NotReached,
                 Next::Call(Callout::Usage) => resume = Resume::Called(Ok(self.usage.clone())),
                 Next::Call(Callout::Webhooks(calls)) => {
                     let played = calls.iter().map(|call| {
-                        self.reviews.push((call.name.clone(), serde_json::from_slice(&call.body).unwrap()));
-                        self.webhooks.get(&call.name).unwrap_or(&WebhookScript::unreachable()).play(call)
+                        self.reviews.push((
+                            call.name.clone(),
+                            serde_json::from_slice(&call.body).unwrap(),
+                        ));
+                        self.webhooks
+                            .get(&call.name)
+                            .unwrap_or(&WebhookScript::unreachable())
+                            .play(call)
                     });
                     let (took, outcomes): (Vec<_>, _) = played.unzip();
                     self.advance(took.into_iter().max().unwrap());
@@ -151,7 +172,10 @@ impl Server {
 
     /// Applies a transaction as an entry of its own.
     pub(crate) fn apply(&mut self, transaction: Transaction) -> Result<Applied, Refused> {
-        let entry = Entry { transactions: vec![transaction], ..Entry::at(self.now.wall) };
+        let entry = Entry {
+            transactions: vec![transaction],
+            ..Entry::at(self.now.wall)
+        };
         self.applied += 1;
         self.store.apply(1, &entry).remove(0)
     }
@@ -179,7 +203,11 @@ impl Server {
     #[track_caller]
     pub(crate) fn ok(&mut self, method: Method, path: &str, body: Value) -> Value {
         let response = self.send(method, path, body);
-        assert!(response.is_success(), "{path}: {}", String::from_utf8_lossy(&response.bytes()));
+        assert!(
+            response.is_success(),
+            "{path}: {}",
+            String::from_utf8_lossy(&response.bytes())
+        );
         response.value()
     }
 
@@ -187,7 +215,9 @@ impl Server {
     #[track_caller]
     pub(crate) fn fails(&mut self, method: Method, path: &str, body: Value) -> (u16, String) {
         let response = self.send(method, path, body);
-        let status = response.failure().unwrap_or_else(|| panic!("{path} succeeded"));
+        let status = response
+            .failure()
+            .unwrap_or_else(|| panic!("{path} succeeded"));
         (response.status, status.message)
     }
 
@@ -200,36 +230,80 @@ impl Server {
     /// A merge patch.
     #[track_caller]
     pub(crate) fn merge(&mut self, path: &str, patch: Value) -> Response {
-        self.response(request(Method::Patch, path).content_type("application/merge-patch+json").json(patch))
+        self.response(
+            request(Method::Patch, path)
+                .content_type("application/merge-patch+json")
+                .json(patch),
+        )
     }
 
     /// A user's request with a body. A PATCH is a merge patch.
     #[track_caller]
-    pub(crate) fn send_as(&mut self, user: &UserInfo, method: Method, path: &str, body: Value) -> Response {
-        let content_type = if method == Method::Patch { "application/merge-patch+json" } else { "application/json" };
+    pub(crate) fn send_as(
+        &mut self,
+        user: &UserInfo,
+        method: Method,
+        path: &str,
+        body: Value,
+    ) -> Response {
+        let content_type = if method == Method::Patch {
+            "application/merge-patch+json"
+        } else {
+            "application/json"
+        };
         let request = request(method, path).content_type(content_type).json(body);
-        self.response(Request { user: user.clone(), ..request })
+        self.response(Request {
+            user: user.clone(),
+            ..request
+        })
     }
 
-    /// A user with these verbs on a resource of the core group: in one namespace, or in the whole cluster.
-    pub(crate) fn user(&mut self, name: &str, verbs: &[&str], resource: &str, namespace: Option<&str>) -> UserInfo {
+    /// A user with these verbs on a resource of the core group: in one namespace, or in the whole
+    /// cluster.
+    pub(crate) fn user(
+        &mut self,
+        name: &str,
+        verbs: &[&str],
+        resource: &str,
+        namespace: Option<&str>,
+    ) -> UserInfo {
         let group = "rbac.authorization.k8s.io";
         let metadata = json!({"name": format!("{name}-{}", self.applied)});
-        let role =
-            json!({"metadata": metadata, "rules": [{"verbs": verbs, "apiGroups": [""], "resources": [resource]}]});
-        self.ok(Method::Post, &format!("/apis/{group}/v1/clusterroles"), role);
+        let role = json!({"metadata": metadata, "rules": [{"verbs": verbs, "apiGroups": [""], "resources": [resource]}]});
+        self.ok(
+            Method::Post,
+            &format!("/apis/{group}/v1/clusterroles"),
+            role,
+        );
         let binding = json!({"metadata": metadata, "subjects": [{"kind": "User", "name": name}],
             "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": metadata["name"]}});
-        let bindings = namespace.map_or("clusterrolebindings".into(), |name| format!("namespaces/{name}/rolebindings"));
-        self.ok(Method::Post, &format!("/apis/{group}/v1/{bindings}"), binding);
-        UserInfo { name: name.into(), ..UserInfo::default() }
+        let bindings = namespace.map_or("clusterrolebindings".into(), |name| {
+            format!("namespaces/{name}/rolebindings")
+        });
+        self.ok(
+            Method::Post,
+            &format!("/apis/{group}/v1/{bindings}"),
+            binding,
+        );
+        UserInfo {
+            name: name.into(),
+            ..UserInfo::default()
+        }
     }
 
     /// Replaces the cluster's settings.
     pub(crate) fn set(&mut self, settings: ClusterSettings) {
         let body = canonical_json(&settings.body()).into();
-        let put = Write::Put { key: ClusterSettings::key(), body, attributes: Attributes::new() };
-        self.apply(Transaction { writes: vec![put], ..Transaction::default() }).unwrap();
+        let put = Write::Put {
+            key: ClusterSettings::key(),
+            body,
+            attributes: Attributes::new(),
+        };
+        self.apply(Transaction {
+            writes: vec![put],
+            ..Transaction::default()
+        })
+        .unwrap();
     }
 
     /// A watch.
@@ -246,10 +320,19 @@ impl Server {
         let mut events = Vec::new();
         loop {
             let poll = watcher.poll(&self.store.view(), self.now);
-            events.extend(poll.frames.iter().map(|frame| serde_json::from_slice::<Value>(frame).unwrap()));
+            events.extend(
+                poll.frames
+                    .iter()
+                    .map(|frame| serde_json::from_slice::<Value>(frame).unwrap()),
+            );
             let calls = watcher.calls();
             if !calls.is_empty() {
-                watcher.answered(calls.iter().map(|call| self.webhooks[&call.name].play(call).1).collect());
+                watcher.answered(
+                    calls
+                        .iter()
+                        .map(|call| self.webhooks[&call.name].play(call).1)
+                        .collect(),
+                );
             } else if poll.closed || poll.wake_at != Some(self.now.mono) {
                 return (events, poll.closed);
             }
@@ -300,5 +383,10 @@ pub(crate) fn config_map(name: &str, value: &str) -> Value {
 
 /// The names of a list.
 pub(crate) fn names(list: &Value) -> Vec<String> {
-    list["items"].as_array().unwrap().iter().map(|item| item["metadata"]["name"].as_str().unwrap().into()).collect()
+    list["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|item| item["metadata"]["name"].as_str().unwrap().into())
+        .collect()
 }

@@ -14,13 +14,30 @@ fn ingress(name: &str, class: &str, host: &str) -> Value {
     json!({"metadata": {"name": name}, "spec": {"ingressClassName": class, "rules": [{"host": host}]}})
 }
 
-/// The namespace `other` has the oldest Ingresses. Then `default` has claimed a host and a wildcard.
+/// The namespace `other` has the oldest Ingresses. Then `default` has claimed a host and a
+/// wildcard.
 fn server() -> Server {
     let mut server = Server::new();
-    server.ok(Method::Post, "/api/v1/namespaces", json!({"metadata": {"name": "other"}}));
-    server.ok(Method::Post, CLASSES, json!({"metadata": {"name": "ours"}, "spec": {"controller": CONTROLLER}}));
-    server.ok(Method::Post, OTHER, ingress("old", "ours", "www.old.example"));
-    server.ok(Method::Post, OTHER, ingress("foreign", "nginx", "shop.example"));
+    server.ok(
+        Method::Post,
+        "/api/v1/namespaces",
+        json!({"metadata": {"name": "other"}}),
+    );
+    server.ok(
+        Method::Post,
+        CLASSES,
+        json!({"metadata": {"name": "ours"}, "spec": {"controller": CONTROLLER}}),
+    );
+    server.ok(
+        Method::Post,
+        OTHER,
+        ingress("old", "ours", "www.old.example"),
+    );
+    server.ok(
+        Method::Post,
+        OTHER,
+        ingress("foreign", "nginx", "shop.example"),
+    );
     server.ok(Method::Post, SHOP, ingress("shop", "ours", "shop.example"));
     server.ok(Method::Post, SHOP, ingress("all", "ours", "*.shop.example"));
     server
@@ -29,17 +46,40 @@ fn server() -> Server {
 #[test]
 fn another_namespace_gets_a_host_neither_by_a_new_ingress_nor_by_a_change_of_an_older_one() {
     let mut server = server();
-    for host in ["shop.example", "*.example", "*.shop.example", "login.shop.example"] {
+    for host in [
+        "shop.example",
+        "*.example",
+        "*.shop.example",
+        "login.shop.example",
+    ] {
         let (code, message) = server.fails(Method::Post, OTHER, ingress("new", "ours", host));
-        assert!(code == 403 && message.contains(host) && message.contains(SHARED_HOSTS), "{code} {message}");
+        assert!(
+            code == 403 && message.contains(host) && message.contains(SHARED_HOSTS),
+            "{code} {message}"
+        );
     }
-    for (name, spec) in
-        [("old", json!({"rules": [{"host": "shop.example"}]})), ("foreign", json!({"ingressClassName": "ours"}))]
-    {
-        assert_eq!(server.merge(&format!("{OTHER}/{name}"), json!({"spec": spec})).status, 403, "{name}");
+    for (name, spec) in [
+        ("old", json!({"rules": [{"host": "shop.example"}]})),
+        ("foreign", json!({"ingressClassName": "ours"})),
+    ] {
+        assert_eq!(
+            server
+                .merge(&format!("{OTHER}/{name}"), json!({"spec": spec}))
+                .status,
+            403,
+            "{name}"
+        );
     }
-    server.ok(Method::Post, OTHER, ingress("second", "ours", "*.old.example"));
-    server.ok(Method::Post, SHOP, ingress("second", "ours", "shop.example"));
+    server.ok(
+        Method::Post,
+        OTHER,
+        ingress("second", "ours", "*.old.example"),
+    );
+    server.ok(
+        Method::Post,
+        SHOP,
+        ingress("second", "ours", "shop.example"),
+    );
 }
 
 #[test]
@@ -47,7 +87,15 @@ fn a_host_is_free_once_it_is_shared_or_its_ingress_is_gone() {
     let mut server = server();
     let shared = json!({"metadata": {"annotations": {SHARED_HOSTS: "shop.example"}}});
     assert_eq!(server.merge(&format!("{CLASSES}/ours"), shared).status, 200);
-    server.ok(Method::Post, OTHER, ingress("shared", "ours", "shop.example"));
+    server.ok(
+        Method::Post,
+        OTHER,
+        ingress("shared", "ours", "shop.example"),
+    );
     server.ok(Method::Delete, &format!("{SHOP}/all"), json!({}));
-    server.ok(Method::Post, OTHER, ingress("freed", "ours", "login.shop.example"));
+    server.ok(
+        Method::Post,
+        OTHER,
+        ingress("freed", "ours", "login.shop.example"),
+    );
 }

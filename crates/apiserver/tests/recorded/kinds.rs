@@ -1,9 +1,12 @@
-//! Every kind against the answers of a kube-apiserver 1.36.2 that ran alone: defaults, validation, patches, apply, tables.
+//! Every kind against the answers of a kube-apiserver 1.36.2 that ran alone: defaults, validation,
+//! patches, apply, tables.
 //!
-//! `tests/data/kinds` has a file a kind, also for kinds that are not served yet: their files count from their first day.
-//! `tests/data/different.txt` lists the answers that differ, each with its reason.
+//! `tests/data/kinds` has a file a kind, also for kinds that are not served yet: their files count
+//! from their first day. `tests/data/different.txt` lists the answers that differ, each with its
+//! reason.
 //!
-//! With `TRANSCRIPT=<folder>` in the environment the files are made again from a recording: `requests.jsonl` and `answers.jsonl`.
+//! With `TRANSCRIPT=<folder>` in the environment the files are made again from a recording:
+//! `requests.jsonl` and `answers.jsonl`.
 
 mod answer;
 mod case;
@@ -30,9 +33,15 @@ const NAMESPACE: &str = "t5eed5eed";
 fn known() -> BTreeMap<&'static str, &'static str> {
     let mut reason = "";
     let mut known = BTreeMap::new();
-    for line in DIFFERENT.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for line in DIFFERENT
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+    {
         match line.strip_prefix("    ") {
-            Some(case) => assert!(known.insert(case, reason).is_none(), "{case} is listed twice"),
+            Some(case) => assert!(
+                known.insert(case, reason).is_none(),
+                "{case} is listed twice"
+            ),
             None => reason = line,
         }
     }
@@ -42,8 +51,14 @@ fn known() -> BTreeMap<&'static str, &'static str> {
 /// Whether the resource of a kind's path is served.
 fn is_served(kind: &Kind) -> bool {
     let parts: Vec<&str> = kind.path.split('/').skip(1).collect();
-    let (group, version) = if parts[0] == "api" { ("", parts[1]) } else { (parts[1], parts[2]) };
-    Registry::builtin().by_path(group, version, parts[parts.len() - 1]).is_some()
+    let (group, version) = if parts[0] == "api" {
+        ("", parts[1])
+    } else {
+        (parts[1], parts[2])
+    };
+    Registry::builtin()
+        .by_path(group, version, parts[parts.len() - 1])
+        .is_some()
 }
 
 /// Runs a case, and gives its comparable answer.
@@ -57,10 +72,19 @@ fn ask(server: &mut Server, kind: &Kind, case: &Case) -> Answer {
         "DELETE" => Method::Delete,
         other => panic!("unknown method {other}"),
     };
-    let mut sent = case.body.as_ref().map(|body| body.to_string().replace("$NS", NAMESPACE)).unwrap_or_default();
+    let mut sent = case
+        .body
+        .as_ref()
+        .map(|body| body.to_string().replace("$NS", NAMESPACE))
+        .unwrap_or_default();
     if sent.contains("$VERSION") {
         let now = server.get(path.split('?').next().unwrap_or_default());
-        sent = sent.replace("$VERSION", now["metadata"]["resourceVersion"].as_str().unwrap_or_default());
+        sent = sent.replace(
+            "$VERSION",
+            now["metadata"]["resourceVersion"]
+                .as_str()
+                .unwrap_or_default(),
+        );
     }
     let mut request: Request = request(method, &path);
     request.user_agent = Some("transcript/1".into());
@@ -73,16 +97,29 @@ fn ask(server: &mut Server, kind: &Kind, case: &Case) -> Answer {
     if kind.name == "CustomResourceDefinition" && case.name == "create-rich" {
         server.establish(&response.value());
     }
-    let masks = Masks { sent: &sent, namespace: NAMESPACE, service: kind.name == "Service" };
+    let masks = Masks {
+        sent: &sent,
+        namespace: NAMESPACE,
+        service: kind.name == "Service",
+    };
     Answer::of(&response, case, &masks)
 }
 
-/// Runs all cases of a kind, and gives those whose answers differ, each with a line for each difference.
+/// Runs all cases of a kind, and gives those whose answers differ, each with a line for each
+/// difference.
 fn differences(kind: &Kind) -> Vec<(String, String)> {
     let mut server = Server::new();
-    server.ok(Method::Post, "/api/v1/namespaces", json!({"metadata": {"name": NAMESPACE}}));
+    server.ok(
+        Method::Post,
+        "/api/v1/namespaces",
+        json!({"metadata": {"name": NAMESPACE}}),
+    );
     let accounts = format!("/api/v1/namespaces/{NAMESPACE}/serviceaccounts");
-    server.ok(Method::Post, &accounts, json!({"metadata": {"name": "default"}}));
+    server.ok(
+        Method::Post,
+        &accounts,
+        json!({"metadata": {"name": "default"}}),
+    );
     let mut different = Vec::new();
     for case in &kind.cases {
         let found = ask(&mut server, kind, case);
@@ -103,7 +140,12 @@ fn every_kind_answers_as_a_real_api_server_does() {
     if let Ok(folder) = std::env::var("TRANSCRIPT") {
         for kind in transcript::read(&folder) {
             let text = kind.write();
-            assert_eq!(Kind::parse(&kind.name, &text).cases, kind.cases, "{} reads back equal", kind.name);
+            assert_eq!(
+                Kind::parse(&kind.name, &text).cases,
+                kind.cases,
+                "{} reads back equal",
+                kind.name
+            );
             std::fs::write(format!("{FOLDER}/{}.txt", kind.name), text).unwrap();
         }
     }
@@ -111,7 +153,10 @@ fn every_kind_answers_as_a_real_api_server_does() {
     let mut report = String::new();
     let mut served = 0;
     let mut asked = 0;
-    let mut files: Vec<_> = std::fs::read_dir(FOLDER).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<_> = std::fs::read_dir(FOLDER)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     files.sort();
     for file in files {
         let name = file.file_stem().and_then(|name| name.to_str()).unwrap();
@@ -131,7 +176,10 @@ fn every_kind_answers_as_a_real_api_server_does() {
     for (case, reason) in known {
         writeln!(report, "{case}: is equal, though: {reason}").unwrap();
     }
-    assert!(served > 20 && asked > 1000, "{served} kinds were asked {asked} times");
+    assert!(
+        served > 20 && asked > 1000,
+        "{served} kinds were asked {asked} times"
+    );
     assert!(report.is_empty(), "{report}");
 }
 

@@ -11,7 +11,11 @@ pub(crate) fn mask(value: &mut Value) {
             for (key, value) in map.iter_mut() {
                 match key.as_str() {
                     "uid" if value.as_str().is_some_and(is_uuid) => *value = "UID".into(),
-                    "resourceVersion" if value.as_str().is_some_and(|text| text.parse::<u64>().is_ok()) => {
+                    "resourceVersion"
+                        if value
+                            .as_str()
+                            .is_some_and(|text| text.parse::<u64>().is_ok()) =>
+                    {
                         *value = "RV".into();
                     }
                     "continue" => *value = "CONTINUE".into(),
@@ -30,7 +34,8 @@ pub(crate) fn mask(value: &mut Value) {
 fn mask_cells(cells: &mut Value) {
     for cell in cells.as_array_mut().into_iter().flatten() {
         let age = cell.as_str().is_some_and(|text| {
-            text.ends_with(|c: char| "smhdy".contains(c)) && text.starts_with(|c: char| c.is_ascii_digit())
+            text.ends_with(|c: char| "smhdy".contains(c))
+                && text.starts_with(|c: char| c.is_ascii_digit())
         });
         if age {
             *cell = "AGE".into();
@@ -58,7 +63,11 @@ pub(crate) fn masked(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
     while !rest.is_empty() {
-        if let Some(after) = rest.get(..36).filter(|start| is_uuid(start)).map(|start| &rest[start.len()..]) {
+        if let Some(after) = rest
+            .get(..36)
+            .filter(|start| is_uuid(start))
+            .map(|start| &rest[start.len()..])
+        {
             out.push_str("UID");
             rest = after;
             continue;
@@ -75,7 +84,9 @@ pub(crate) fn masked(text: &str) -> String {
             let after = &rest[mark.len()..];
             let end = match word {
                 "SCHEME" => after.len(),
-                _ => after.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(after.len()),
+                _ => after
+                    .find(|c: char| !c.is_ascii_alphanumeric())
+                    .unwrap_or(after.len()),
             };
             rest = &after[end..];
             continue;
@@ -89,8 +100,12 @@ pub(crate) fn masked(text: &str) -> String {
 
 /// The masked claims of a signed token, without its signature.
 fn claims_of(text: &str) -> Option<Value> {
-    let [_, claims, _] = text.split('.').collect::<Vec<_>>()[..] else { return None };
-    let bytes = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(claims).ok()?;
+    let [_, claims, _] = text.split('.').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let bytes = base64::engine::general_purpose::URL_SAFE_NO_PAD
+        .decode(claims)
+        .ok()?;
     let mut claims: Value = serde_json::from_slice(&bytes).ok()?;
     for time in ["exp", "iat", "nbf"] {
         claims[time] = "TIME".into();
@@ -100,7 +115,8 @@ fn claims_of(text: &str) -> Option<Value> {
 }
 
 fn is_service_address(text: &str) -> bool {
-    (text.starts_with("10.43.") || text.starts_with("10.101.")) && text.parse::<std::net::Ipv4Addr>().is_ok()
+    (text.starts_with("10.43.") || text.starts_with("10.101."))
+        && text.parse::<std::net::Ipv4Addr>().is_ok()
 }
 
 fn is_uuid(text: &str) -> bool {

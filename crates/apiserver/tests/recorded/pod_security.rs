@@ -11,39 +11,78 @@ const PODS: &str = "/api/v1/namespaces/safe/pods";
 /// A server with a namespace that has these labels.
 fn server(labels: &[(&str, &str)]) -> Server {
     let mut server = Server::new();
-    server.ok(Method::Post, "/api/v1/namespaces", json!({"metadata": {"name": "safe", "labels": named(labels)}}));
-    server.ok(Method::Post, "/api/v1/namespaces/safe/serviceaccounts", json!({"metadata": {"name": "default"}}));
+    server.ok(
+        Method::Post,
+        "/api/v1/namespaces",
+        json!({"metadata": {"name": "safe", "labels": named(labels)}}),
+    );
+    server.ok(
+        Method::Post,
+        "/api/v1/namespaces/safe/serviceaccounts",
+        json!({"metadata": {"name": "default"}}),
+    );
     server
 }
 
 fn named(labels: &[(&str, &str)]) -> Value {
-    labels.iter().map(|(name, value)| (format!("pod-security.kubernetes.io/{name}"), Value::from(*value))).collect()
+    labels
+        .iter()
+        .map(|(name, value)| {
+            (
+                format!("pod-security.kubernetes.io/{name}"),
+                Value::from(*value),
+            )
+        })
+        .collect()
 }
 
 fn pod(name: &str, spec: Value) -> Value {
     let mut pod = json!({"metadata": {"name": name}, "spec": {"containers": [{"name": "c", "image": "i:1"}]}});
-    pod["spec"].as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
+    pod["spec"]
+        .as_object_mut()
+        .unwrap()
+        .extend(spec.as_object().unwrap().clone());
     pod
 }
 
 fn warnings(response: &Response) -> Vec<String> {
-    let texts = response.headers.iter().filter(|(name, _)| *name == "warning").map(|(_, value)| value);
-    texts.map(|text| text["299 - \"".len()..text.len() - 1].replace("\\\"", "\"")).collect()
+    let texts = response
+        .headers
+        .iter()
+        .filter(|(name, _)| *name == "warning")
+        .map(|(_, value)| value);
+    texts
+        .map(|text| text["299 - \"".len()..text.len() - 1].replace("\\\"", "\""))
+        .collect()
 }
 
 fn annotation<'a>(response: &'a Response, name: &str) -> Option<&'a str> {
     let name = format!("pod-security.kubernetes.io/{name}");
-    response.annotations.iter().find(|(found, _)| *found == name).map(|(_, value)| value.as_str())
+    response
+        .annotations
+        .iter()
+        .find(|(found, _)| *found == name)
+        .map(|(_, value)| value.as_str())
 }
 
 #[test]
 fn a_pod_beyond_the_enforced_level_is_refused() {
-    let mut server = server(&[("enforce", "baseline"), ("enforce-version", "v1.30"), ("audit", "restricted")]);
+    let mut server = server(&[
+        ("enforce", "baseline"),
+        ("enforce-version", "v1.30"),
+        ("audit", "restricted"),
+    ]);
     let refused = server.send(Method::Post, PODS, pod("p", json!({"hostPID": true})));
     let why = "violates PodSecurity \"baseline:v1.30\": host namespaces (hostPID=true)";
-    assert_eq!(refused.failure().unwrap().message, format!("pods \"p\" is forbidden: {why}"));
+    assert_eq!(
+        refused.failure().unwrap().message,
+        format!("pods \"p\" is forbidden: {why}")
+    );
     assert_eq!((refused.status, warnings(&refused)), (403, vec![]));
-    assert_eq!(annotation(&refused, "enforce-policy"), Some("baseline:v1.30"));
+    assert_eq!(
+        annotation(&refused, "enforce-policy"),
+        Some("baseline:v1.30")
+    );
     assert!(annotation(&refused, "audit-violations").unwrap().starts_with(
         "would violate PodSecurity \"restricted:latest\": host namespaces (hostPID=true), allowPrivilegeEscalation != false"
     ));
@@ -55,12 +94,22 @@ fn a_pod_beyond_the_enforced_level_is_refused() {
 fn the_audit_log_names_the_level_of_a_pod_whose_namespace_asks_nothing() {
     let mut server = server(&[("enforce-version", "v1.30")]);
     let created = server.send(Method::Post, PODS, pod("p", json!({"hostPID": true})));
-    assert_eq!((created.status, annotation(&created, "enforce-policy")), (201, Some("privileged:latest")));
+    assert_eq!(
+        (created.status, annotation(&created, "enforce-policy")),
+        (201, Some("privileged:latest"))
+    );
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod("", json!({}))["spec"]});
     let spec = json!({"selector": {"matchLabels": {"a": "b"}}, "template": template});
     let deployment = json!({"metadata": {"name": "d"}, "spec": spec});
-    let created = server.send(Method::Post, "/apis/apps/v1/namespaces/safe/deployments", deployment);
-    assert_eq!((created.status, annotation(&created, "enforce-policy")), (201, None));
+    let created = server.send(
+        Method::Post,
+        "/apis/apps/v1/namespaces/safe/deployments",
+        deployment,
+    );
+    assert_eq!(
+        (created.status, annotation(&created, "enforce-policy")),
+        (201, None)
+    );
 }
 
 #[test]
@@ -68,11 +117,18 @@ fn a_template_beyond_the_level_is_accepted_with_a_warning() {
     let mut server = server(&[("enforce", "baseline")]);
     let mut template = pod("", json!({"hostNetwork": true}));
     template["metadata"] = json!({"labels": {"a": "b"}});
-    let deployment =
-        json!({"metadata": {"name": "d"}, "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template}});
-    let accepted = server.send(Method::Post, "/apis/apps/v1/namespaces/safe/deployments", deployment);
-    let expected = "would violate PodSecurity \"baseline:latest\": host namespaces (hostNetwork=true)";
-    assert_eq!((accepted.status, warnings(&accepted)), (201, vec![expected.to_owned()]));
+    let deployment = json!({"metadata": {"name": "d"}, "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template}});
+    let accepted = server.send(
+        Method::Post,
+        "/apis/apps/v1/namespaces/safe/deployments",
+        deployment,
+    );
+    let expected =
+        "would violate PodSecurity \"baseline:latest\": host namespaces (hostNetwork=true)";
+    assert_eq!(
+        (accepted.status, warnings(&accepted)),
+        (201, vec![expected.to_owned()])
+    );
     assert_eq!(annotation(&accepted, "enforce-policy"), None);
 }
 
@@ -83,9 +139,16 @@ fn a_label_that_names_no_level_is_refused_unless_it_was_there() {
     let wrong = server.merge("/api/v1/namespaces/safe", labels(&[("enforce", "strict")]));
     let text = "Namespace \"safe\" is invalid: metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: \"strict\": must \
                 be one of privileged, baseline, restricted";
-    assert_eq!((wrong.status, wrong.failure().unwrap().message.as_str()), (422, text));
-    let created = json!({"metadata": {"name": "other", "labels": named(&[("warn-version", "1.30")])}});
-    assert_eq!(server.fails(Method::Post, "/api/v1/namespaces", created).0, 422);
+    assert_eq!(
+        (wrong.status, wrong.failure().unwrap().message.as_str()),
+        (422, text)
+    );
+    let created =
+        json!({"metadata": {"name": "other", "labels": named(&[("warn-version", "1.30")])}});
+    assert_eq!(
+        server.fails(Method::Post, "/api/v1/namespaces", created).0,
+        422
+    );
 }
 
 #[test]
@@ -94,7 +157,10 @@ fn a_stricter_level_names_the_pods_that_violate_it_and_lets_them_be() {
     for (name, spec) in [
         ("b", json!({"hostPID": true})),
         ("a", json!({"hostPID": true})),
-        ("c", json!({"hostIPC": true, "volumes": [{"name": "v", "hostPath": {"path": "/"}}]})),
+        (
+            "c",
+            json!({"hostIPC": true, "volumes": [{"name": "v", "hostPath": {"path": "/"}}]}),
+        ),
         ("d", json!({})),
     ] {
         server.ok(Method::Post, PODS, pod(name, spec));
@@ -111,8 +177,21 @@ fn a_stricter_level_names_the_pods_that_violate_it_and_lets_them_be() {
     );
     assert!(warnings(&server.merge("/api/v1/namespaces/safe", level)).is_empty());
     let path = format!("{PODS}/a");
-    assert_eq!(server.merge(&path, json!({"metadata": {"labels": {"x": "y"}}})).status, 200);
-    assert_eq!(server.merge(&format!("{path}/status"), json!({"status": {"phase": "Running"}})).status, 200);
+    assert_eq!(
+        server
+            .merge(&path, json!({"metadata": {"labels": {"x": "y"}}}))
+            .status,
+        200
+    );
+    assert_eq!(
+        server
+            .merge(
+                &format!("{path}/status"),
+                json!({"status": {"phase": "Running"}})
+            )
+            .status,
+        200
+    );
     let mut other = server.get(&path);
     other["spec"]["containers"][0]["image"] = "i:2".into();
     assert_eq!(server.fails(Method::Put, &path, other).0, 403);
@@ -121,14 +200,30 @@ fn a_stricter_level_names_the_pods_that_violate_it_and_lets_them_be() {
 #[test]
 fn the_clusters_level_applies_without_a_label_and_spares_kube_system() {
     let mut server = server(&[("enforce", "privileged")]);
-    server.set(ClusterSettings { pod_security: PodSecurityLevel::Baseline, ..ClusterSettings::default() });
-    let mounting = pod("p", json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]}));
-    let codes = ["default", "kube-system", "safe"]
-        .map(|name| server.send(Method::Post, &format!("/api/v1/namespaces/{name}/pods"), mounting.clone()).status);
+    server.set(ClusterSettings {
+        pod_security: PodSecurityLevel::Baseline,
+        ..ClusterSettings::default()
+    });
+    let mounting = pod(
+        "p",
+        json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]}),
+    );
+    let codes = ["default", "kube-system", "safe"].map(|name| {
+        server
+            .send(
+                Method::Post,
+                &format!("/api/v1/namespaces/{name}/pods"),
+                mounting.clone(),
+            )
+            .status
+    });
     assert_eq!(codes, [403, 201, 201]);
     let unlabelled = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": null}}});
     let warned = warnings(&server.merge("/api/v1/namespaces/safe", unlabelled));
-    assert_eq!(warned.last().map(String::as_str), Some("p: hostPath volumes"));
+    assert_eq!(
+        warned.last().map(String::as_str),
+        Some("p: hostPath volumes")
+    );
 }
 
 #[test]
@@ -137,17 +232,44 @@ fn every_right_in_a_namespace_does_not_lower_its_level() {
     let ann = server.user("ann", &["*"], "*", Some("safe"));
     let label = |name: &str, value: Value| json!({"metadata": {"labels": {format!("pod-security.kubernetes.io/{name}"): value}}});
     let path = "/api/v1/namespaces/safe";
-    for patch in
-        [label("enforce", json!("privileged")), label("enforce", Value::Null), label("enforce-version", json!("v1.0"))]
-    {
+    for patch in [
+        label("enforce", json!("privileged")),
+        label("enforce", Value::Null),
+        label("enforce-version", json!("v1.0")),
+    ] {
         for path in [path, &format!("{path}/status")] {
-            assert_eq!(server.send_as(&ann, Method::Patch, path, patch.clone()).status, 403, "{path} {patch}");
+            assert_eq!(
+                server
+                    .send_as(&ann, Method::Patch, path, patch.clone())
+                    .status,
+                403,
+                "{path} {patch}"
+            );
         }
     }
-    let finalized =
-        server.send_as(&ann, Method::Put, &format!("{path}/finalize"), json!({"metadata": {"name": "safe"}}));
+    let finalized = server.send_as(
+        &ann,
+        Method::Put,
+        &format!("{path}/finalize"),
+        json!({"metadata": {"name": "safe"}}),
+    );
     assert_eq!(finalized.status, 403);
-    assert_eq!(server.send_as(&ann, Method::Patch, path, label("enforce", json!("restricted"))).status, 200);
+    assert_eq!(
+        server
+            .send_as(
+                &ann,
+                Method::Patch,
+                path,
+                label("enforce", json!("restricted"))
+            )
+            .status,
+        200
+    );
     server.user("ann", &["patch"], "namespaces", None);
-    assert_eq!(server.send_as(&ann, Method::Patch, path, label("enforce", Value::Null)).status, 200);
+    assert_eq!(
+        server
+            .send_as(&ann, Method::Patch, path, label("enforce", Value::Null))
+            .status,
+        200
+    );
 }

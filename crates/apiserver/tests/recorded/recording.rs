@@ -1,7 +1,7 @@
 //! The requests in `tests/data/requests.txt` against the answers in `tests/data/answers.txt`.
 //!
-//! The answers are those of a kube-apiserver 1.36 with its controllers, masked. With `RECORDING=<file>` in the environment the
-//! answers are made anew out of a raw recording.
+//! The answers are those of a kube-apiserver 1.36 with its controllers, masked. With
+//! `RECORDING=<file>` in the environment the answers are made anew out of a raw recording.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,8 +19,14 @@ const ANSWERS: &str = include_str!("../data/answers.txt");
 
 /// Answers that differ, each with its reason.
 const DIFFERENT: &[(&str, &str)] = &[
-    ("table roles", "the default roles are made by the control plane, which this server is without"),
-    ("jwks", "tokens are signed with ES256 here, so the key is of another type"),
+    (
+        "table roles",
+        "the default roles are made by the control plane, which this server is without",
+    ),
+    (
+        "jwks",
+        "tokens are signed with ES256 here, so the key is of another type",
+    ),
     ("oidc", "tokens are signed with ES256 here"),
 ];
 
@@ -53,8 +59,15 @@ impl Answer {
         let mut lines = head.lines();
         let head = lines.next().unwrap_or_default().trim().to_owned();
         let headers = lines.map(str::to_owned).collect();
-        let documents = body.lines().filter(|line| !line.is_empty()).map(|line| serde_json::from_str(line).unwrap());
-        Self { head, headers, documents: documents.collect() }
+        let documents = body
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(|line| serde_json::from_str(line).unwrap());
+        Self {
+            head,
+            headers,
+            documents: documents.collect(),
+        }
     }
 }
 
@@ -113,12 +126,25 @@ fn documents(text: &str) -> Vec<Value> {
 }
 
 fn answer_of(response: &Response, headers: bool) -> Answer {
-    let content_type = response.headers.iter().find(|(name, _)| *name == "content-type").map_or("", |(_, value)| value);
-    let mut answer =
-        Answer { head: format!("{} {content_type}", response.status).trim().to_owned(), ..Answer::default() };
+    let content_type = response
+        .headers
+        .iter()
+        .find(|(name, _)| *name == "content-type")
+        .map_or("", |(_, value)| value);
+    let mut answer = Answer {
+        head: format!("{} {content_type}", response.status)
+            .trim()
+            .to_owned(),
+        ..Answer::default()
+    };
     if headers {
-        let compared = response.headers.iter().filter(|(name, _)| HEADERS.contains(name));
-        answer.headers = compared.map(|(name, value)| masked_header(name, value)).collect();
+        let compared = response
+            .headers
+            .iter()
+            .filter(|(name, _)| HEADERS.contains(name));
+        answer.headers = compared
+            .map(|(name, value)| masked_header(name, value))
+            .collect();
         answer.headers.sort();
     } else {
         answer.documents = documents(&String::from_utf8_lossy(&response.bytes()));
@@ -137,9 +163,18 @@ fn masked_header(name: &str, value: &str) -> String {
 /// The answer in a block of a raw recording.
 fn recorded(block: &str) -> Answer {
     let (body, last) = block.trim_end().rsplit_once('\n').unwrap_or(("", block));
-    let head = last.trim().trim_start_matches('<').trim_end_matches('>').trim().to_owned();
+    let head = last
+        .trim()
+        .trim_start_matches('<')
+        .trim_end_matches('>')
+        .trim()
+        .to_owned();
     if !body.starts_with("HTTP/") {
-        return Answer { head, documents: documents(body), ..Answer::default() };
+        return Answer {
+            head,
+            documents: documents(body),
+            ..Answer::default()
+        };
     }
     let mut headers: Vec<String> = body
         .lines()
@@ -148,7 +183,11 @@ fn recorded(block: &str) -> Answer {
         .map(|(name, value)| masked_header(name, value.trim()))
         .collect();
     headers.sort();
-    Answer { head, headers, documents: Vec::new() }
+    Answer {
+        head,
+        headers,
+        documents: Vec::new(),
+    }
 }
 
 fn run(server: &mut Server, request: Request, headers: bool) -> Answer {
@@ -162,13 +201,20 @@ fn run(server: &mut Server, request: Request, headers: bool) -> Answer {
                 told.extend(server.poll(&mut watcher).0);
             }
             told.iter_mut().for_each(mask);
-            Answer { head: format!("200 {}", watcher.content_type()), documents: told, ..Answer::default() }
+            Answer {
+                head: format!("200 {}", watcher.content_type()),
+                documents: told,
+                ..Answer::default()
+            }
         }
     }
 }
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "the environment says when the answers are made anew")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the environment says when the answers are made anew"
+)]
 fn every_answer_is_that_of_a_real_api_server() {
     if let Ok(path) = std::env::var("RECORDING") {
         return remake(&path);
@@ -182,14 +228,23 @@ fn every_answer_is_that_of_a_real_api_server() {
         assert_eq!(name, answer_name);
         let expected = Answer::parse(&answer);
         controllers_write(&mut server, &name);
-        let Some(request) = parse_request(&block) else { continue };
+        let Some(request) = parse_request(&block) else {
+            continue;
+        };
         let found = run(&mut server, request, !expected.headers.is_empty());
         match (found == expected, different.get(name.as_str())) {
             (true, None) | (false, Some(_)) => {}
-            (true, Some(reason)) => writeln!(report, "\n{name}: is equal, though: {reason}").unwrap(),
+            (true, Some(reason)) => {
+                writeln!(report, "\n{name}: is equal, though: {reason}").unwrap()
+            }
             (false, None) => {
-                writeln!(report, "\n{name}\n--- recorded\n{}\n--- answered\n{}", expected.text(), found.text())
-                    .unwrap();
+                writeln!(
+                    report,
+                    "\n{name}\n--- recorded\n{}\n--- answered\n{}",
+                    expected.text(),
+                    found.text()
+                )
+                .unwrap();
             }
         }
     }
@@ -202,20 +257,33 @@ fn controllers_write(server: &mut Server, name: &str) {
     for (before, block) in blocks(CONTROLLERS) {
         if before == name {
             let request = parse_request(&block).unwrap();
-            let seconds = request.header("advance").map_or(0, |seconds| seconds.parse().unwrap());
+            let seconds = request
+                .header("advance")
+                .map_or(0, |seconds| seconds.parse().unwrap());
             server.advance(Duration::from_secs(seconds));
             let response = server.response(request);
-            assert!(response.is_success(), "before {name}: {}", String::from_utf8_lossy(&response.bytes()));
+            assert!(
+                response.is_success(),
+                "before {name}: {}",
+                String::from_utf8_lossy(&response.bytes())
+            );
         }
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "it reads a recording and writes the answers")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "it reads a recording and writes the answers"
+)]
 fn remake(path: &str) {
     let raw = std::fs::read_to_string(path).unwrap();
     let mut text = String::new();
     for (name, block) in blocks(&raw) {
         writeln!(text, ">>> {name}\n{}\n", recorded(&block).text()).unwrap();
     }
-    std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/answers.txt"), text).unwrap();
+    std::fs::write(
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/answers.txt"),
+        text,
+    )
+    .unwrap();
 }

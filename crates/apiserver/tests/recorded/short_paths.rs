@@ -26,7 +26,12 @@ fn with_pod() -> Server {
 }
 
 fn stored(server: &Server) -> Arc<Object> {
-    Arc::clone(server.view().object(&ObjectKey::new(resources::PODS, "default", "p")).unwrap())
+    Arc::clone(
+        server
+            .view()
+            .object(&ObjectKey::new(resources::PODS, "default", "p"))
+            .unwrap(),
+    )
 }
 
 #[test]
@@ -48,14 +53,22 @@ fn a_patch_of_the_status_alone_equals_one_that_also_names_the_spec() {
         state(json!({"running": {}})),
         Value::Null,
     ];
-    for (kind, managers) in [("strategic-merge", 1), ("strategic-merge", 3), ("merge", 2), ("merge", 20)] {
+    for (kind, managers) in [
+        ("strategic-merge", 1),
+        ("strategic-merge", 3),
+        ("merge", 2),
+        ("merge", 20),
+    ] {
         let mut short = with_pod();
         let mut general = with_pod();
         let uid = short.get(POD)["metadata"]["uid"].clone();
         for (index, status) in statuses.iter().chain(&statuses).enumerate() {
             let send = |server: &mut Server, patch: Value| {
                 server.advance(Duration::from_millis(400));
-                let mut request = request(Patch, &format!("{POD}/status?fieldManager=m{}", index % managers));
+                let mut request = request(
+                    Patch,
+                    &format!("{POD}/status?fieldManager=m{}", index % managers),
+                );
                 request = request.content_type(if kind == "merge" {
                     "application/merge-patch+json"
                 } else {
@@ -67,7 +80,10 @@ fn a_patch_of_the_status_alone_equals_one_that_also_names_the_spec() {
                 (response.status, body, response.headers, stored(server))
             };
             assert_eq!(
-                send(&mut short, json!({"metadata": {"uid": uid}, "status": status})),
+                send(
+                    &mut short,
+                    json!({"metadata": {"uid": uid}, "status": status})
+                ),
                 send(&mut general, json!({"spec": {}, "status": status})),
                 "{kind}: {status}"
             );
@@ -77,7 +93,11 @@ fn a_patch_of_the_status_alone_equals_one_that_also_names_the_spec() {
 
 fn with_bound_pod() -> Server {
     let mut server = with_pod();
-    server.ok(Post, &format!("{POD}/binding"), json!({"metadata": {"name": "p"}, "target": {"name": "n1"}}));
+    server.ok(
+        Post,
+        &format!("{POD}/binding"),
+        json!({"metadata": {"name": "p"}, "target": {"name": "n1"}}),
+    );
     server
 }
 
@@ -85,7 +105,13 @@ fn with_bound_pod() -> Server {
 fn report(server: &mut Server, node: &str, mut patch: Value) -> u16 {
     patch["metadata"]["uid"] = server.get(POD)["metadata"]["uid"].clone();
     let request = coracle_api::Request::new(Patch, format!("{POD}/status"), UserInfo::node(node));
-    server.response(request.content_type("application/strategic-merge-patch+json").json(patch)).status
+    server
+        .response(
+            request
+                .content_type("application/strategic-merge-patch+json")
+                .json(patch),
+        )
+        .status
 }
 
 /// Gives the stored pod a `selfLink`. Only the general path decodes the metadata, and so drops it.
@@ -93,9 +119,17 @@ fn mark(server: &mut Server) {
     let old = stored(server);
     let mut pod = old.value(None);
     pod["metadata"]["selfLink"] = "kept".into();
-    let write =
-        Write::Put { key: old.key().clone(), body: Object::body_of(&mut pod), attributes: old.attributes().clone() };
-    server.apply(Transaction { writes: vec![write], ..Transaction::default() }).unwrap();
+    let write = Write::Put {
+        key: old.key().clone(),
+        body: Object::body_of(&mut pod),
+        attributes: old.attributes().clone(),
+    };
+    server
+        .apply(Transaction {
+            writes: vec![write],
+            ..Transaction::default()
+        })
+        .unwrap();
 }
 
 #[test]
@@ -108,7 +142,8 @@ fn the_report_of_a_node_takes_the_short_path() {
         json!({"type": kind, "status": "True", "lastProbeTime": null, "lastTransitionTime": now,
             "reason": null, "message": null, "observedGeneration": 1})
     };
-    let mount = json!({"name": "v", "mountPath": "/v", "readOnly": true, "recursiveReadOnly": "Disabled"});
+    let mount =
+        json!({"name": "v", "mountPath": "/v", "readOnly": true, "recursiveReadOnly": "Disabled"});
     let container = json!({"name": "c", "image": "i", "imageID": "", "ready": true, "started": true, "restartCount": 0,
         "lastState": {}, "state": {"running": {"startedAt": now}}, "containerID": "fake://c", "resources": {},
         "volumeMounts": [mount]});
@@ -121,11 +156,19 @@ fn the_report_of_a_node_takes_the_short_path() {
         assert_eq!(stored(&server).attribute("status.phase"), phase);
         assert_eq!(server.get(POD)["metadata"]["selfLink"], "kept");
     }
-    assert_eq!(report(&mut server, "n1", json!({"spec": {}, "status": {"reason": "r"}})), 200);
+    assert_eq!(
+        report(
+            &mut server,
+            "n1",
+            json!({"spec": {}, "status": {"reason": "r"}})
+        ),
+        200
+    );
     assert!(server.get(POD)["metadata"]["selfLink"].is_null());
 }
 
-/// Reports a new status, and says how the server took it: by the `short` path, by the `general` one, or with a refusal.
+/// Reports a new status, and says how the server took it: by the `short` path, by the `general`
+/// one, or with a refusal.
 fn path_of_a_report(server: &mut Server) -> &'static str {
     mark(server);
     let reason = format!("at {}", server.view().revision());
@@ -139,7 +182,9 @@ fn path_of_a_report(server: &mut Server) -> &'static str {
 /// A list of one rule for all operations on a resource, with further fields.
 fn rules(resource: &str, more: Value) -> Value {
     let mut rule = json!({"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": [resource]});
-    rule.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
+    rule.as_object_mut()
+        .unwrap()
+        .extend(more.as_object().cloned().unwrap_or_default());
     json!([rule])
 }
 
@@ -156,20 +201,50 @@ fn a_report_leaves_the_short_path_only_for_a_webhook_that_may_match_it() {
             ("pods", Null, "short"),
             ("*", Null, "short"),
             ("nodes/status", Null, "short"),
-            ("pods/status", status_with(json!({"operations": ["CREATE", "DELETE"]})), "short"),
-            ("pods/status", status_with(json!({"apiGroups": ["example.com"]})), "short"),
-            ("pods/status", status_with(json!({"scope": "Cluster"})), "short"),
+            (
+                "pods/status",
+                status_with(json!({"operations": ["CREATE", "DELETE"]})),
+                "short",
+            ),
+            (
+                "pods/status",
+                status_with(json!({"apiGroups": ["example.com"]})),
+                "short",
+            ),
+            (
+                "pods/status",
+                status_with(json!({"scope": "Cluster"})),
+                "short",
+            ),
             ("pods/status", only_in("other"), "short"),
-            ("pods/status", json!({"objectSelector": {"matchLabels": {"a": "c"}}}), "general"),
-            ("pods/status", json!({"objectSelector": {"matchLabels": {"a": "b"}}}), "refused"),
+            (
+                "pods/status",
+                json!({"objectSelector": {"matchLabels": {"a": "c"}}}),
+                "general",
+            ),
+            (
+                "pods/status",
+                json!({"objectSelector": {"matchLabels": {"a": "b"}}}),
+                "refused",
+            ),
             ("pods/status", only_in("default"), "refused"),
             ("pods/*", Null, "refused"),
             ("*/status", Null, "refused"),
             ("*/*", Null, "refused"),
         ] {
             let mut server = with_bound_pod();
-            hook(&mut server, (phase, "a"), resource, more.clone(), Script::deny("no"));
-            assert_eq!(path_of_a_report(&mut server), path, "{phase} {resource} {more}");
+            hook(
+                &mut server,
+                (phase, "a"),
+                resource,
+                more.clone(),
+                Script::deny("no"),
+            );
+            assert_eq!(
+                path_of_a_report(&mut server),
+                path,
+                "{phase} {resource} {more}"
+            );
         }
     }
 }
@@ -183,20 +258,53 @@ fn a_report_leaves_the_short_path_only_where_both_a_policy_and_its_binding_may_m
         rules[0]["operations"] = json!(["UPDATE"]);
         json!({list: rules})
     };
-    for policy in [json!({"validations": [{"expression": "false"}]}), json!({"mutations": [fails]})] {
+    for policy in [
+        json!({"validations": [{"expression": "false"}]}),
+        json!({"mutations": [fails]}),
+    ] {
         for (resource, narrowed, path) in [
             ("configmaps", Null, "short"),
-            ("pods/status", updates("resourceRules", rules("configmaps", Null)), "short"),
-            ("pods/status", updates("excludeResourceRules", rules("pods/*", Null)), "short"),
+            (
+                "pods/status",
+                updates("resourceRules", rules("configmaps", Null)),
+                "short",
+            ),
+            (
+                "pods/status",
+                updates("excludeResourceRules", rules("pods/*", Null)),
+                "short",
+            ),
             ("pods/status", only_in("other"), "short"),
-            ("pods/status", updates("excludeResourceRules", named("p")), "general"),
-            ("pods/status", updates("excludeResourceRules", named("other")), "refused"),
-            ("pods/status", updates("resourceRules", named("p")), "refused"),
+            (
+                "pods/status",
+                updates("excludeResourceRules", named("p")),
+                "general",
+            ),
+            (
+                "pods/status",
+                updates("excludeResourceRules", named("other")),
+                "refused",
+            ),
+            (
+                "pods/status",
+                updates("resourceRules", named("p")),
+                "refused",
+            ),
             ("pods/status", Null, "refused"),
         ] {
             let mut server = with_bound_pod();
-            bind(&mut server, "p", resource, policy.clone(), json!({"matchResources": narrowed}));
-            assert_eq!(path_of_a_report(&mut server), path, "{policy} {resource} {narrowed}");
+            bind(
+                &mut server,
+                "p",
+                resource,
+                policy.clone(),
+                json!({"matchResources": narrowed}),
+            );
+            assert_eq!(
+                path_of_a_report(&mut server),
+                path,
+                "{policy} {resource} {narrowed}"
+            );
         }
     }
 }
@@ -205,20 +313,38 @@ fn a_report_leaves_the_short_path_only_where_both_a_policy_and_its_binding_may_m
 fn the_next_report_follows_each_change_of_a_webhook_a_policy_or_a_namespace() {
     const POLICY: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/p";
     let mut server = with_bound_pod();
-    bind(&mut server, "p", "configmaps", json!({"validations": [{"expression": "false"}]}), Null);
+    bind(
+        &mut server,
+        "p",
+        "configmaps",
+        json!({"validations": [{"expression": "false"}]}),
+        Null,
+    );
     assert_eq!(path_of_a_report(&mut server), "short");
 
     let guarded = json!({"namespaceSelector": {"matchLabels": {"guarded": "yes"}}});
-    hook(&mut server, (VALIDATING, "a"), "pods/status", guarded, Script::deny("no"));
+    hook(
+        &mut server,
+        (VALIDATING, "a"),
+        "pods/status",
+        guarded,
+        Script::deny("no"),
+    );
     assert_eq!(path_of_a_report(&mut server), "short");
     assert!(
-        server.merge("/api/v1/namespaces/default", json!({"metadata": {"labels": {"guarded": "yes"}}})).is_success()
+        server
+            .merge(
+                "/api/v1/namespaces/default",
+                json!({"metadata": {"labels": {"guarded": "yes"}}})
+            )
+            .is_success()
     );
     assert_eq!(path_of_a_report(&mut server), "refused");
     server.ok(Delete, &format!("{VALIDATING}/a"), json!({}));
     assert_eq!(path_of_a_report(&mut server), "short");
 
-    let widened = json!({"spec": {"matchConstraints": {"resourceRules": rules("pods/status", Null)}}});
+    let widened =
+        json!({"spec": {"matchConstraints": {"resourceRules": rules("pods/status", Null)}}});
     assert!(server.merge(POLICY, widened).is_success());
     assert_eq!(path_of_a_report(&mut server), "refused");
 }
@@ -242,8 +368,16 @@ fn a_node_reports_only_its_own_pod_and_within_the_bounds() {
     for (node, patch, code) in [
         ("n2", json!({"status": {"phase": "Running"}}), 403),
         ("n1", json!({"metadata": {"labels": {"a": "c"}}}), 403),
-        ("n1", json!({"status": {"resourceClaimStatuses": [{"name": "a", "resourceClaimName": "other"}]}}), 403),
-        ("n1", json!({"status": {"message": "x".repeat(3 << 20)}}), 413),
+        (
+            "n1",
+            json!({"status": {"resourceClaimStatuses": [{"name": "a", "resourceClaimName": "other"}]}}),
+            403,
+        ),
+        (
+            "n1",
+            json!({"status": {"message": "x".repeat(3 << 20)}}),
+            413,
+        ),
     ] {
         assert_eq!(report(&mut server, node, patch), code);
     }
@@ -253,16 +387,28 @@ fn a_node_reports_only_its_own_pod_and_within_the_bounds() {
 #[test]
 fn a_status_for_another_uid_is_refused() {
     let patch = json!({"metadata": {"uid": "other"}, "status": {"phase": "Running"}});
-    assert!(!with_pod().merge(&format!("{POD}/status"), patch).is_success());
+    assert!(
+        !with_pod()
+            .merge(&format!("{POD}/status"), patch)
+            .is_success()
+    );
 }
 
 #[test]
 fn a_binding_stores_the_canonical_text_of_the_bound_pod() {
     let mut server = with_pod();
     let mut expected = stored(&server).value(None);
-    let metadata = json!({"name": "p", "labels": {"metadata": "x"}, "annotations": {"note": "\"}"}});
-    server.ok(Post, &format!("{POD}/binding"), json!({"metadata": metadata, "target": {"name": "n1"}}));
-    expected["metadata"].as_object_mut().unwrap().remove("resourceVersion");
+    let metadata =
+        json!({"name": "p", "labels": {"metadata": "x"}, "annotations": {"note": "\"}"}});
+    server.ok(
+        Post,
+        &format!("{POD}/binding"),
+        json!({"metadata": metadata, "target": {"name": "n1"}}),
+    );
+    expected["metadata"]
+        .as_object_mut()
+        .unwrap()
+        .remove("resourceVersion");
     expected["metadata"]["labels"]["metadata"] = "x".into();
     expected["metadata"]["annotations"]["note"] = "\"}".into();
     expected["spec"]["nodeName"] = "n1".into();
@@ -270,6 +416,10 @@ fn a_binding_stores_the_canonical_text_of_the_bound_pod() {
         "lastTransitionTime": server.now.wall.rfc3339(), "observedGeneration": 1}]);
     let bound = stored(&server);
     assert_eq!(bound.body().to_vec(), canonical_json(&expected));
-    assert!(server.merge(POD, json!({"metadata": {"labels": {"a": "c"}}})).is_success());
+    assert!(
+        server
+            .merge(POD, json!({"metadata": {"labels": {"a": "c"}}}))
+            .is_success()
+    );
     assert_eq!(bound.attributes(), stored(&server).attributes());
 }

@@ -10,48 +10,87 @@ use crate::harness::{Server, request};
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 
 fn pem(label: &str) -> String {
-    BASE64_STANDARD.encode(format!("-----BEGIN {label}-----\nMAA=\n-----END {label}-----\n"))
+    BASE64_STANDARD.encode(format!(
+        "-----BEGIN {label}-----\nMAA=\n-----END {label}-----\n"
+    ))
 }
 
-/// The code and the stored status after a patch by a user that may write all requests and has one right on signers.
+/// The code and the stored status after a patch by a user that may write all requests and has one
+/// right on signers.
 fn write(verb: &str, signer: &str, subresource: &str, status: &Value) -> (u16, Value) {
     let mut server = Server::new();
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
     let metadata = json!({"name": "x"});
     let spec = json!({"request": pem("CERTIFICATE REQUEST"), "signerName": "example.com/a", "usages": ["any"]});
-    server.ok(Method::Post, REQUESTS, json!({"metadata": metadata, "spec": spec}));
+    server.ok(
+        Method::Post,
+        REQUESTS,
+        json!({"metadata": metadata, "spec": spec}),
+    );
     let rules = json!([
         {"apiGroups": ["*"], "resources": ["*"], "verbs": ["patch"]},
         {"apiGroups": ["certificates.k8s.io"], "resources": ["signers"], "resourceNames": [signer], "verbs": [verb]},
     ]);
-    server.ok(Method::Post, &format!("{rbac}/clusterroles"), json!({"metadata": metadata, "rules": rules}));
+    server.ok(
+        Method::Post,
+        &format!("{rbac}/clusterroles"),
+        json!({"metadata": metadata, "rules": rules}),
+    );
     let binding = json!({
         "metadata": metadata, "roleRef": {"kind": "ClusterRole", "name": "x"}, "subjects": [{"kind": "User", "name": "jo"}],
     });
-    server.ok(Method::Post, &format!("{rbac}/clusterrolebindings"), binding);
+    server.ok(
+        Method::Post,
+        &format!("{rbac}/clusterrolebindings"),
+        binding,
+    );
     let mut patch = request(Method::Patch, &format!("{REQUESTS}/x{subresource}"))
         .content_type("application/merge-patch+json")
         .json(json!({"status": status}));
-    patch.user = UserInfo { name: "jo".into(), ..UserInfo::default() };
-    (server.response(patch).status, server.get(&format!("{REQUESTS}/x"))["status"].take())
+    patch.user = UserInfo {
+        name: "jo".into(),
+        ..UserInfo::default()
+    };
+    (
+        server.response(patch).status,
+        server.get(&format!("{REQUESTS}/x"))["status"].take(),
+    )
 }
 
 #[test]
 fn only_an_approver_of_the_signer_approves() {
     let approved = json!({"conditions": [{"type": "Approved", "status": "True"}]});
     for signer in ["example.com/a", "example.com/*"] {
-        assert_eq!(write("approve", signer, "/approval", &approved).1["conditions"][0]["type"], "Approved");
+        assert_eq!(
+            write("approve", signer, "/approval", &approved).1["conditions"][0]["type"],
+            "Approved"
+        );
     }
-    assert_eq!(write("approve", "example.com/b", "/approval", &approved), (403, json!({})));
+    assert_eq!(
+        write("approve", "example.com/b", "/approval", &approved),
+        (403, json!({}))
+    );
     for (subresource, code) in [("/approval", 403), ("/status", 422), ("", 200)] {
-        assert_eq!(write("sign", "example.com/a", subresource, &approved), (code, json!({})));
+        assert_eq!(
+            write("sign", "example.com/a", subresource, &approved),
+            (code, json!({}))
+        );
     }
 }
 
 #[test]
 fn only_the_signer_writes_the_certificate() {
     let issued = json!({"certificate": pem("CERTIFICATE")});
-    assert_eq!(write("approve", "example.com/a", "/status", &issued), (403, json!({})));
-    assert_eq!(write("approve", "example.com/a", "/approval", &issued), (200, json!({})));
-    assert_eq!(write("sign", "example.com/a", "/status", &issued), (200, issued));
+    assert_eq!(
+        write("approve", "example.com/a", "/status", &issued),
+        (403, json!({}))
+    );
+    assert_eq!(
+        write("approve", "example.com/a", "/approval", &issued),
+        (200, json!({}))
+    );
+    assert_eq!(
+        write("sign", "example.com/a", "/status", &issued),
+        (200, issued)
+    );
 }

@@ -1,4 +1,5 @@
-//! Rules that all writes have in common: warnings, stated versions, dry runs, and objects that were stored under other rules.
+//! Rules that all writes have in common: warnings, stated versions, dry runs, and objects that were
+//! stored under other rules.
 
 use coracle_api::resources::{INGRESSES, SERVICES};
 use coracle_api::{Attributes, Method, ObjectKey, canonical_json};
@@ -15,8 +16,16 @@ const SERVICES_PATH: &str = "/api/v1/namespaces/default/services";
 #[track_caller]
 fn apply(server: &mut Server, path: &str, body: Value) -> Value {
     let request = request(Method::Patch, &format!("{path}?fieldManager=m"));
-    let response = server.response(request.content_type("application/apply-patch+yaml").json(body));
-    assert!(response.is_success(), "{path}: {}", String::from_utf8_lossy(&response.bytes()));
+    let response = server.response(
+        request
+            .content_type("application/apply-patch+yaml")
+            .json(body),
+    );
+    assert!(
+        response.is_success(),
+        "{path}: {}",
+        String::from_utf8_lossy(&response.bytes())
+    );
     response.value()
 }
 
@@ -29,7 +38,11 @@ fn only_an_object_that_is_accepted_has_warnings() {
     };
     for (name, status, expected) in [("p", 201, 1), ("P", 422, 0)] {
         let response = server.send(Method::Post, PODS, pod(name));
-        let warnings = response.headers.iter().filter(|(name, _)| *name == "warning").count();
+        let warnings = response
+            .headers
+            .iter()
+            .filter(|(name, _)| *name == "warning")
+            .count();
         assert_eq!((response.status, warnings), (status, expected));
     }
 }
@@ -37,12 +50,15 @@ fn only_an_object_that_is_accepted_has_warnings() {
 #[test]
 fn version_zero_states_no_version() {
     let mut server = Server::new();
-    let lease = json!({"metadata": {"name": "l", "resourceVersion": "0"}, "spec": {"holderIdentity": "a"}});
+    let lease =
+        json!({"metadata": {"name": "l", "resourceVersion": "0"}, "spec": {"holderIdentity": "a"}});
     server.ok(Method::Post, LEASES, lease.clone());
     let (code, message) = server.fails(Method::Put, &format!("{LEASES}/l"), lease);
     assert_eq!(code, 422);
     assert!(
-        message.ends_with("metadata.resourceVersion: Invalid value: 0: must be specified for an update"),
+        message.ends_with(
+            "metadata.resourceVersion: Invalid value: 0: must be specified for an update"
+        ),
         "{message}"
     );
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "resourceVersion": "0"}});
@@ -53,8 +69,7 @@ fn version_zero_states_no_version() {
 fn an_apply_creates_an_object_whatever_version_it_states() {
     let mut server = Server::new();
     let mut apply = |query: &str| {
-        let map =
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "resourceVersion": "999999"}});
+        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "resourceVersion": "999999"}});
         let patch = request(Method::Patch, &format!("{MAPS}/m?fieldManager=m{query}"));
         server.response(patch.content_type("application/apply-patch+yaml").json(map))
     };
@@ -62,7 +77,11 @@ fn an_apply_creates_an_object_whatever_version_it_states() {
     let created = apply("");
     assert_eq!(created.status, 201);
     assert_ne!(created.value()["metadata"]["resourceVersion"], "999999");
-    assert_eq!(apply("").status, 409, "the version is a precondition once the object exists");
+    assert_eq!(
+        apply("").status,
+        409,
+        "the version is a precondition once the object exists"
+    );
 }
 
 #[test]
@@ -70,7 +89,11 @@ fn no_patch_without_a_version_takes_a_held_lease() {
     let mut server = Server::new();
     let path = format!("{LEASES}/l");
     let held = json!({"holderIdentity": "a"});
-    server.ok(Method::Post, LEASES, json!({"metadata": {"name": "l"}, "spec": held}));
+    server.ok(
+        Method::Post,
+        LEASES,
+        json!({"metadata": {"name": "l"}, "spec": held}),
+    );
     for version in [json!("0"), json!(""), Value::Null] {
         let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
             "metadata": {"name": "l", "resourceVersion": version}, "spec": {"holderIdentity": "b"}});
@@ -82,31 +105,53 @@ fn no_patch_without_a_version_takes_a_held_lease() {
             ("strategic-merge-patch+json", "", &lease),
             ("json-patch+json", "", &operations),
         ] {
-            let patch = request(Method::Patch, &format!("{path}{query}")).content_type(&format!("application/{kind}"));
+            let patch = request(Method::Patch, &format!("{path}{query}"))
+                .content_type(&format!("application/{kind}"));
             let response = server.response(patch.json(body.clone()));
             let field = response.value()["details"]["causes"][0]["field"].take();
-            assert_eq!((response.status, field), (422, json!("metadata.resourceVersion")), "{kind} with {version}");
+            assert_eq!(
+                (response.status, field),
+                (422, json!("metadata.resourceVersion")),
+                "{kind} with {version}"
+            );
         }
     }
     assert_eq!(server.get(&path)["spec"], held);
-    assert_eq!(server.merge(&path, json!({"spec": {"holderIdentity": "b"}})).status, 200);
+    assert_eq!(
+        server
+            .merge(&path, json!({"spec": {"holderIdentity": "b"}}))
+            .status,
+        200
+    );
 }
 
 #[test]
 fn a_dry_run_shows_the_address_that_a_service_would_get() {
     let mut server = Server::new();
-    let service = json!({"metadata": {"name": "s"}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
+    let service =
+        json!({"metadata": {"name": "s"}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
     let path = format!("{SERVICES_PATH}?dryRun=All");
     let tried = server.ok(Method::Post, &path, service.clone());
-    assert!(tried["spec"]["clusterIP"].is_string() && tried["spec"]["ports"][0]["nodePort"].is_number(), "{tried}");
-    assert!(server.view().object(&ObjectKey::new(SERVICES, "default", "s")).is_none());
+    assert!(
+        tried["spec"]["clusterIP"].is_string() && tried["spec"]["ports"][0]["nodePort"].is_number(),
+        "{tried}"
+    );
+    assert!(
+        server
+            .view()
+            .object(&ObjectKey::new(SERVICES, "default", "s"))
+            .is_none()
+    );
     let stored = server.ok(Method::Post, SERVICES_PATH, service.clone());
     let mut other = service;
     other["metadata"]["name"] = "t".into();
     other["spec"]["clusterIP"] = stored["spec"]["clusterIP"].clone();
     let (code, message) = server.fails(Method::Post, &path, other);
     assert_eq!(code, 422);
-    assert!(message.ends_with("provided IP is already allocated"), "{message}");
+    assert!(
+        message.ends_with("provided IP is already allocated"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -118,7 +163,10 @@ fn a_service_gives_up_its_node_ports_with_its_type_and_its_ports() {
     stored["spec"]["type"] = "ClusterIP".into();
     stored["spec"]["ports"].as_array_mut().unwrap().remove(1);
     let changed = server.ok(Method::Put, &format!("{SERVICES_PATH}/s"), stored);
-    assert_eq!(changed["spec"]["ports"], json!([{"name": "a", "port": 80, "protocol": "TCP", "targetPort": 80}]));
+    assert_eq!(
+        changed["spec"]["ports"],
+        json!([{"name": "a", "port": 80, "protocol": "TCP", "targetPort": 80}])
+    );
     assert!(server.view().allocations("node-ports").is_empty());
 }
 
@@ -141,14 +189,23 @@ fn an_entry_of_a_map_stays_though_it_is_applied_without_a_value() {
     for _ in 0..2 {
         let applied = apply(&mut server, &format!("{MAPS}/m"), map.clone());
         let metadata = &applied["metadata"];
-        assert_eq!((&applied["data"], &applied["immutable"]), (&json!({"a": "", "b": "x"}), &Value::Null));
-        assert_eq!((&metadata["labels"], &metadata["annotations"]), (&json!({"l": ""}), &json!({"a": ""})));
+        assert_eq!(
+            (&applied["data"], &applied["immutable"]),
+            (&json!({"a": "", "b": "x"}), &Value::Null)
+        );
+        assert_eq!(
+            (&metadata["labels"], &metadata["annotations"]),
+            (&json!({"l": ""}), &json!({"a": ""}))
+        );
     }
     let resources = json!({"limits": {"memory": null, "cpu": "1"}});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
         "spec": {"containers": [{"name": "c", "image": "i", "resources": resources}]}});
     let applied = apply(&mut server, &format!("{PODS}/p"), pod);
-    assert_eq!(applied["spec"]["containers"][0]["resources"]["limits"], json!({"memory": "0", "cpu": "1"}));
+    assert_eq!(
+        applied["spec"]["containers"][0]["resources"]["limits"],
+        json!({"memory": "0", "cpu": "1"})
+    );
 }
 
 #[test]
@@ -160,8 +217,14 @@ fn a_field_that_is_applied_as_null_has_its_default_again() {
             "spec": {"replicas": replicas, "selector": {"matchLabels": {"a": "b"}}, "template": template}})
     };
     let path = "/apis/apps/v1/namespaces/default/deployments/d";
-    assert_eq!(apply(&mut server, path, deployment(json!(3)))["spec"]["replicas"], 3);
-    assert_eq!(apply(&mut server, path, deployment(Value::Null))["spec"]["replicas"], 1);
+    assert_eq!(
+        apply(&mut server, path, deployment(json!(3)))["spec"]["replicas"],
+        3
+    );
+    assert_eq!(
+        apply(&mut server, path, deployment(Value::Null))["spec"]["replicas"],
+        1
+    );
 }
 
 #[test]
@@ -172,10 +235,24 @@ fn what_was_stored_under_other_rules_can_still_be_changed() {
     let object = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "metadata": {"name": "old", "namespace": "default", "uid": "u", "creationTimestamp": "2026-01-01T00:00:00Z"},
         "spec": {"rules": [{"host": "UPPER", "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}]}});
-    let write = Write::Put { key, body: canonical_json(&object).into(), attributes: Attributes::new() };
-    server.apply(Transaction { writes: vec![write], ..Transaction::default() }).unwrap();
+    let write = Write::Put {
+        key,
+        body: canonical_json(&object).into(),
+        attributes: Attributes::new(),
+    };
+    server
+        .apply(Transaction {
+            writes: vec![write],
+            ..Transaction::default()
+        })
+        .unwrap();
     let path = "/apis/networking.k8s.io/v1/namespaces/default/ingresses/old";
-    assert_eq!(server.merge(path, json!({"metadata": {"labels": {"a": "b"}}})).status, 200);
+    assert_eq!(
+        server
+            .merge(path, json!({"metadata": {"labels": {"a": "b"}}}))
+            .status,
+        200
+    );
     let worse = json!({"spec": {"rules": [{"host": "*"}]}});
     assert_eq!(server.merge(path, worse).status, 422);
 }
@@ -193,11 +270,20 @@ fn a_review_is_no_table() {
 #[test]
 fn a_patch_sets_the_member_that_it_replaces_though_there_is_none() {
     let mut server = Server::new();
-    server.ok(Method::Post, MAPS, json!({"metadata": {"name": "m"}, "data": {"a": "1"}}));
+    server.ok(
+        Method::Post,
+        MAPS,
+        json!({"metadata": {"name": "m"}, "data": {"a": "1"}}),
+    );
     let patch = |path: &str| {
         let body = json!([{"op": "replace", "path": path, "value": "2"}]);
-        request(Method::Patch, &format!("{MAPS}/m")).content_type("application/json-patch+json").json(body)
+        request(Method::Patch, &format!("{MAPS}/m"))
+            .content_type("application/json-patch+json")
+            .json(body)
     };
-    assert_eq!(server.response(patch("/data/b")).value()["data"], json!({"a": "1", "b": "2"}));
+    assert_eq!(
+        server.response(patch("/data/b")).value()["data"],
+        json!({"a": "1", "b": "2"})
+    );
     assert_eq!(server.response(patch("/binaryData/b")).status, 422);
 }

@@ -1,4 +1,5 @@
-//! Checks the literals of lists and maps, and the initialisers `Object{..}` and `JSONPatch{..}` of mutating policies.
+//! Checks the literals of lists and maps, and the initialisers `Object{..}` and `JSONPatch{..}` of
+//! mutating policies.
 
 use std::sync::Arc;
 
@@ -12,33 +13,81 @@ use crate::types::{Kind, Object};
 
 fn initialiser(name: &str) -> Option<Type> {
     if name == "JSONPatch" {
-        let fields = vec![("op", Type::STRING), ("from", Type::STRING), ("path", Type::STRING), ("value", Type::DYN)];
+        let fields = vec![
+            ("op", Type::STRING),
+            ("from", Type::STRING),
+            ("path", Type::STRING),
+            ("value", Type::DYN),
+        ];
         return Some(Type::object(name, fields));
     }
-    let object = Object { name: name.into(), fields: Box::default(), is_open: true };
-    (name == "Object" || name.starts_with("Object.")).then(|| Type::new(Kind::Object(Arc::new(object))))
+    let object = Object {
+        name: name.into(),
+        fields: Box::default(),
+        is_open: true,
+    };
+    (name == "Object" || name.starts_with("Object."))
+        .then(|| Type::new(Kind::Object(Arc::new(object))))
 }
 
 impl<'e> Checker<'e> {
     /// A list if an entry has one operand, and a map if it has two.
-    pub(super) fn collection(&mut self, expr: &'e Expr<'e>, optional: &[bool], width: usize) -> Checked<'e> {
+    pub(super) fn collection(
+        &mut self,
+        expr: &'e Expr<'e>,
+        optional: &[bool],
+        width: usize,
+    ) -> Checked<'e> {
         let operands = self.check_all(&expr.operands);
-        let column = |first: usize| expr.operands.iter().zip(&operands).skip(first).step_by(width);
+        let column = |first: usize| {
+            expr.operands
+                .iter()
+                .zip(&operands)
+                .skip(first)
+                .step_by(width)
+        };
         let value = self.common_type(&mut column(width - 1), optional);
         let (of, cost) = match width {
             1 => (value.list(), LIST_COST),
-            _ => (Type::map(self.common_type(&mut column(0), &[]), value), MAP_COST),
+            _ => (
+                Type::map(self.common_type(&mut column(0), &[]), value),
+                MAP_COST,
+            ),
         };
-        let element_size = column(width - 1).map(|(_, value)| value.size_max()).max().or(Some(0));
-        let estimate = Estimate { size: Some(optional.len() as u64), element_size, ..Estimate::sum(cost, &operands) };
-        let is_constant = !optional.contains(&true) && operands.iter().all(|operand| operand.node.is_constant());
+        let element_size = column(width - 1)
+            .map(|(_, value)| value.size_max())
+            .max()
+            .or(Some(0));
+        let estimate = Estimate {
+            size: Some(optional.len() as u64),
+            element_size,
+            ..Estimate::sum(cost, &operands)
+        };
+        let is_constant =
+            !optional.contains(&true) && operands.iter().all(|operand| operand.node.is_constant());
         let cost = if is_constant { 0 } else { cost };
-        let aggregate =
-            Box::new(Aggregate { operands: nodes(operands), optional: optional.into(), of: Type::DYN, cost });
-        Checked { node: if width == 1 { Node::List(aggregate) } else { Node::Map(aggregate) }, of, estimate }
+        let aggregate = Box::new(Aggregate {
+            operands: nodes(operands),
+            optional: optional.into(),
+            of: Type::DYN,
+            cost,
+        });
+        Checked {
+            node: if width == 1 {
+                Node::List(aggregate)
+            } else {
+                Node::Map(aggregate)
+            },
+            of,
+            estimate,
+        }
     }
 
-    fn common_type(&mut self, parts: &mut dyn Iterator<Item = (&Expr<'_>, &Checked<'e>)>, optional: &[bool]) -> Type {
+    fn common_type(
+        &mut self,
+        parts: &mut dyn Iterator<Item = (&Expr<'_>, &Checked<'e>)>,
+        optional: &[bool],
+    ) -> Type {
         let mut first_and_common: Option<(Type, Type)> = None;
         for (index, (expr, part)) in parts.enumerate() {
             let of = self.content(&part.of, optional.get(index) == Some(&true), expr.at);
@@ -75,7 +124,12 @@ impl<'e> Checker<'e> {
         of.clone()
     }
 
-    pub(super) fn object(&mut self, expr: &'e Expr<'e>, name: &str, optional: &[bool]) -> Checked<'e> {
+    pub(super) fn object(
+        &mut self,
+        expr: &'e Expr<'e>,
+        name: &str,
+        optional: &[bool],
+    ) -> Checked<'e> {
         let Some(of) = initialiser(name).filter(|_| self.env.has_initialisers) else {
             return self.undeclared(expr.at, name);
         };
@@ -85,12 +139,23 @@ impl<'e> Checker<'e> {
             let value = self.check(&pair[1]);
             let actual = self.content(&value.of, *is_optional, pair[1].at);
             self.check_field(&of, &field, &actual, pair[0].at);
-            operands.extend([Checked::literal(Literal::String(crate::types::unescape(&field).into())), value]);
+            operands.extend([
+                Checked::literal(Literal::String(crate::types::unescape(&field).into())),
+                value,
+            ]);
         }
         let estimate = Estimate::sum(OBJECT_COST, &operands);
-        let aggregate =
-            Aggregate { operands: nodes(operands), optional: optional.into(), of: of.clone(), cost: OBJECT_COST };
-        Checked { node: Node::Map(Box::new(aggregate)), of, estimate }
+        let aggregate = Aggregate {
+            operands: nodes(operands),
+            optional: optional.into(),
+            of: of.clone(),
+            cost: OBJECT_COST,
+        };
+        Checked {
+            node: Node::Map(Box::new(aggregate)),
+            of,
+            estimate,
+        }
     }
 
     fn check_field(&mut self, object: &Type, field: &str, actual: &Type, at: usize) {
@@ -99,7 +164,9 @@ impl<'e> Checker<'e> {
             None => format!("undefined field '{field}'"),
             Some(expected) if self.inference.fits(actual, expected) => return,
             Some(expected) => {
-                format!("expected type of field '{field}' is '{expected}' but provided type is '{actual}'")
+                format!(
+                    "expected type of field '{field}' is '{expected}' but provided type is '{actual}'"
+                )
             }
         };
         self.report(at, message);

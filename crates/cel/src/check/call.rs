@@ -23,9 +23,16 @@ use crate::{Pattern, Type};
 impl<'e> Checker<'e> {
     pub(super) fn function(&mut self, name: &str, expr: &'e Expr<'e>) -> Checked<'e> {
         match (name, &expr.operands[..]) {
-            ("has", [Expr { form: Form::Select(field), operands, .. }]) => {
-                self.select(&operands[0], field, Access::Presence, expr.at)
-            }
+            (
+                "has",
+                [
+                    Expr {
+                        form: Form::Select(field),
+                        operands,
+                        ..
+                    },
+                ],
+            ) => self.select(&operands[0], field, Access::Presence, expr.at),
             ("has", [other]) => self.report(other.at, "invalid argument to has() macro".into()),
             ("_&&_" | "_||_", terms) => {
                 let operands = self.check_all(terms);
@@ -50,7 +57,15 @@ impl<'e> Checker<'e> {
             let qualified = format!("{namespace}.{name}");
             if qualified == "cel.bind"
                 && self.env.has_bind
-                && let [_, Expr { form: Form::Identifier(name), .. }, value, body] = &expr.operands[..]
+                && let [
+                    _,
+                    Expr {
+                        form: Form::Identifier(name),
+                        ..
+                    },
+                    value,
+                    body,
+                ] = &expr.operands[..]
             {
                 return self.local(name, value, body);
             }
@@ -65,14 +80,22 @@ impl<'e> Checker<'e> {
                     estimate: Estimate::sum(1, &[]),
                 };
             }
-            if library::find(&qualified).is_some() && (namespace != "jsonpatch" || self.env.has_initialisers) {
+            if library::find(&qualified).is_some()
+                && (namespace != "jsonpatch" || self.env.has_initialisers)
+            {
                 return self.call(&qualified, false, &expr.operands[1..], expr.at);
             }
         }
         self.call(name, true, &expr.operands, expr.at)
     }
 
-    fn call(&mut self, name: &str, is_method: bool, exprs: &'e [Expr<'e>], at: usize) -> Checked<'e> {
+    fn call(
+        &mut self,
+        name: &str,
+        is_method: bool,
+        exprs: &'e [Expr<'e>],
+        at: usize,
+    ) -> Checked<'e> {
         let alike = self.alike.len();
         let mut operands = self.check_all(exprs);
         if name == "format" {
@@ -83,10 +106,28 @@ impl<'e> Checker<'e> {
         self.apply(name, is_method, operands, at)
     }
 
-    fn prepare_literals(&mut self, name: &str, operands: &mut [Checked<'e>], exprs: &[Expr<'_>], at: usize) {
+    fn prepare_literals(
+        &mut self,
+        name: &str,
+        operands: &mut [Checked<'e>],
+        exprs: &[Expr<'_>],
+        at: usize,
+    ) {
         match (name, operands) {
-            ("matches" | "find" | "findAll", [_, Checked { node: Node::Literal(literal), .. }, ..]) => {
-                let Literal::String(source) = literal else { return };
+            (
+                "matches" | "find" | "findAll",
+                [
+                    _,
+                    Checked {
+                        node: Node::Literal(literal),
+                        ..
+                    },
+                    ..,
+                ],
+            ) => {
+                let Literal::String(source) = literal else {
+                    return;
+                };
                 if self.env.defers_costly_patterns && weight_of_text(source) > source.len() {
                     return;
                 }
@@ -95,14 +136,26 @@ impl<'e> Checker<'e> {
                     return;
                 }
                 let pattern = Pattern::new(source);
-                self.pattern_weight += pattern.as_ref().map_or(WEIGHT_MAX, |pattern| pattern.weight);
+                self.pattern_weight += pattern
+                    .as_ref()
+                    .map_or(WEIGHT_MAX, |pattern| pattern.weight);
                 match pattern {
                     Ok(pattern) => *literal = Literal::Pattern(Arc::new(pattern)),
-                    Err(_) if name == "matches" => drop(self.report(exprs[1].at, "invalid matches argument".into())),
+                    Err(_) if name == "matches" => {
+                        drop(self.report(exprs[1].at, "invalid matches argument".into()))
+                    }
                     Err(message) => self.bad_constant = Some(message),
                 }
             }
-            ("duration" | "timestamp", [Checked { node: Node::Literal(Literal::String(text)), .. }]) => {
+            (
+                "duration" | "timestamp",
+                [
+                    Checked {
+                        node: Node::Literal(Literal::String(text)),
+                        ..
+                    },
+                ],
+            ) => {
                 let is_valid = match name {
                     "duration" => library::time::duration(text).is_some(),
                     _ => library::time::timestamp(text).is_some(),
@@ -113,7 +166,16 @@ impl<'e> Checker<'e> {
             }
             (
                 "format",
-                [Checked { node: Node::Literal(Literal::String(text)), .. }, Checked { node: Node::List(list), .. }],
+                [
+                    Checked {
+                        node: Node::Literal(Literal::String(text)),
+                        ..
+                    },
+                    Checked {
+                        node: Node::List(list),
+                        ..
+                    },
+                ],
             ) => {
                 if let Err(message) = printf::check(text, list.operands.len()) {
                     self.report(at, message);
@@ -130,47 +192,85 @@ impl<'e> Checker<'e> {
         mut operands: Vec<Checked<'e>>,
         at: usize,
     ) -> Checked<'e> {
-        let Some((function, overloads)) = library::find(name) else { return self.undeclared(at, name) };
+        let Some((function, overloads)) = library::find(name) else {
+            return self.undeclared(at, name);
+        };
         let mut result = None;
         let mut classes = Vec::new();
-        for overload in overloads.iter().filter(|o| o.is_method == is_method && o.parameters.len() == operands.len()) {
+        for overload in overloads
+            .iter()
+            .filter(|o| o.is_method == is_method && o.parameters.len() == operands.len())
+        {
             let first = self.inference.reserve(overload.type_parameters);
-            let parameters = overload.parameters.iter().map(|parameter| instantiate(parameter, first));
-            if self.inference.all_fit(&mut operands.iter().map(|operand| &operand.of).zip(parameters)) {
-                let of = self.inference.resolve(&instantiate(&overload.result, first));
-                result = Some(if result.is_none_or(|other| other == of) { of } else { Type::DYN });
+            let parameters = overload
+                .parameters
+                .iter()
+                .map(|parameter| instantiate(parameter, first));
+            if self
+                .inference
+                .all_fit(&mut operands.iter().map(|operand| &operand.of).zip(parameters))
+            {
+                let of = self
+                    .inference
+                    .resolve(&instantiate(&overload.result, first));
+                result = Some(if result.is_none_or(|other| other == of) {
+                    of
+                } else {
+                    Type::DYN
+                });
                 classes.push(function.cost.of_overload(&overload.parameters));
             }
         }
         let Some(of) = result else {
             let mut names = operands.iter().map(|operand| operand.of.short_name());
-            let receiver = if is_method { names.next().unwrap_or_default() + "." } else { String::new() };
+            let receiver = if is_method {
+                names.next().unwrap_or_default() + "."
+            } else {
+                String::new()
+            };
             let arguments = names.collect::<Vec<_>>().join(", ");
-            return self
-                .report(at, format!("found no matching overload for '{name}' applied to '{receiver}({arguments})'"));
+            return self.report(
+                at,
+                format!(
+                    "found no matching overload for '{name}' applied to '{receiver}({arguments})'"
+                ),
+            );
         };
         let estimate = match &operands[..] {
-            [condition, then, otherwise] if name == "_?_:_" => estimate::conditional(condition, then, otherwise),
+            [condition, then, otherwise] if name == "_?_:_" => {
+                estimate::conditional(condition, then, otherwise)
+            }
             _ => estimate::call(&classes, &operands, self.root),
         };
         if name == "sum" {
             operands.push(Checked::literal(Literal::Scalar(library::lists::zero(&of))));
         }
         // Kubernetes charges one unit where only the run knows the overload.
-        let cost = if classes.iter().all(|class| *class == classes[0]) { classes[0] } else { Cost::Unit };
-        Checked { node: self.node(function, cost, nodes(operands)), of, estimate }
+        let cost = if classes.iter().all(|class| *class == classes[0]) {
+            classes[0]
+        } else {
+            Cost::Unit
+        };
+        Checked {
+            node: self.node(function, cost, nodes(operands)),
+            of,
+            estimate,
+        }
     }
 
     fn node(&mut self, function: &'static Function, cost: Cost, mut operands: Box<[Node]>) -> Node {
         match (function.name, &mut *operands) {
             ("_?_:_", _) => return Node::Conditional(operands),
-            ("or" | "orValue", _) => return Node::Alternative(function.name == "orValue", operands),
+            ("or" | "orValue", _) => {
+                return Node::Alternative(function.name == "orValue", operands);
+            }
             ("@in", [wanted, Node::List(list)]) if list.cost == 0 => {
                 let wanted = std::mem::replace(wanted, Node::Literal(Literal::Scalar(Val::Null)));
                 return Node::OneOf(Box::new(wanted), std::mem::take(&mut list.operands));
             }
             (
-                "bool" | "bytes" | "double" | "duration" | "dyn" | "int" | "string" | "timestamp" | "uint",
+                "bool" | "bytes" | "double" | "duration" | "dyn" | "int" | "string" | "timestamp"
+                | "uint",
                 [Node::Literal(literal)],
             ) => {
                 if let Some(converted) = self.convert(function, literal) {
@@ -184,20 +284,22 @@ impl<'e> Checker<'e> {
 
     fn convert(&mut self, function: &Function, literal: &Literal) -> Option<Literal> {
         let arena = Bump::new();
-        Some(Literal::Scalar(match (function.run)(&Meter::new(&arena), &[literal.value()]) {
-            Ok(Val::Str(text)) => return Some(Literal::String(text.into())),
-            Ok(Val::Bytes(bytes)) => return Some(Literal::Bytes(bytes.into())),
-            Ok(Val::Bool(value)) => Val::Bool(value),
-            Ok(Val::Int(value)) => Val::Int(value),
-            Ok(Val::Uint(value)) => Val::Uint(value),
-            Ok(Val::Double(value)) => Val::Double(value),
-            Ok(Val::Duration(value)) => Val::Duration(value),
-            Ok(Val::Timestamp(at, offset)) => Val::Timestamp(at, offset),
-            Err(Fault::Failed(message)) => {
-                self.bad_constant.get_or_insert_with(|| message.to_owned());
-                return None;
-            }
-            _ => return None,
-        }))
+        Some(Literal::Scalar(
+            match (function.run)(&Meter::new(&arena), &[literal.value()]) {
+                Ok(Val::Str(text)) => return Some(Literal::String(text.into())),
+                Ok(Val::Bytes(bytes)) => return Some(Literal::Bytes(bytes.into())),
+                Ok(Val::Bool(value)) => Val::Bool(value),
+                Ok(Val::Int(value)) => Val::Int(value),
+                Ok(Val::Uint(value)) => Val::Uint(value),
+                Ok(Val::Double(value)) => Val::Double(value),
+                Ok(Val::Duration(value)) => Val::Duration(value),
+                Ok(Val::Timestamp(at, offset)) => Val::Timestamp(at, offset),
+                Err(Fault::Failed(message)) => {
+                    self.bad_constant.get_or_insert_with(|| message.to_owned());
+                    return None;
+                }
+                _ => return None,
+            },
+        ))
     }
 }

@@ -1,7 +1,8 @@
 //! The static estimate of an expression's cost, from the bounds of the schema.
 //!
-//! Published definitions fit Kubernetes' budget only as Kubernetes estimates them. So this module keeps Kubernetes' blind spots.
-//! A key of a map has the size 0, and a part of a computed value has the size of `self`. The limits at run time cover both.
+//! Published definitions fit Kubernetes' budget only as Kubernetes estimates them. So this module
+//! keeps Kubernetes' blind spots. A key of a map has the size 0, and a part of a computed value has
+//! the size of `self`. The limits at run time cover both.
 
 use super::Checked;
 use crate::Type;
@@ -21,7 +22,11 @@ pub(super) enum Origin<'e> {
 }
 
 impl<'e> Origin<'e> {
-    pub(super) fn step(self, root: &'e Type, down: impl FnOnce(&'e Type) -> Option<&'e Type>) -> Self {
+    pub(super) fn step(
+        self,
+        root: &'e Type,
+        down: impl FnOnce(&'e Type) -> Option<&'e Type>,
+    ) -> Self {
         match self {
             Self::Computed => Self::At(root),
             Self::At(of) => down(of).map_or(Self::Lost, Self::At),
@@ -42,29 +47,43 @@ pub(super) struct Estimate<'e> {
 
 impl<'e> Estimate<'e> {
     pub(super) fn at(cost: u64, origin: Origin<'e>) -> Self {
-        Self { cost, origin, ..Self::default() }
+        Self {
+            cost,
+            origin,
+            ..Self::default()
+        }
     }
 
     /// The cost of these operands, and `cost` more.
     pub(super) fn sum(cost: u64, operands: &[Checked<'_>]) -> Self {
-        Self::at(operands.iter().fold(cost, |sum, operand| sum.saturating_add(operand.estimate.cost)), Origin::Computed)
+        Self::at(
+            operands.iter().fold(cost, |sum, operand| {
+                sum.saturating_add(operand.estimate.cost)
+            }),
+            Origin::Computed,
+        )
     }
 }
 
 fn is_scalar(of: &Type) -> bool {
     match &of.kind {
         Kind::Optional(inner) => is_scalar(inner),
-        kind => matches!(kind, Kind::Bool | Kind::Int | Kind::Uint | Kind::Double | Kind::Duration | Kind::Timestamp),
+        kind => matches!(
+            kind,
+            Kind::Bool | Kind::Int | Kind::Uint | Kind::Double | Kind::Duration | Kind::Timestamp
+        ),
     }
 }
 
 impl Checked<'_> {
     pub(super) fn size_max(&self) -> u64 {
-        self.estimate.size.unwrap_or_else(|| match self.estimate.origin {
-            Origin::At(of) => of.size_max,
-            _ if is_scalar(&self.of) => 1,
-            _ => u64::MAX,
-        })
+        self.estimate
+            .size
+            .unwrap_or_else(|| match self.estimate.origin {
+                Origin::At(of) => of.size_max,
+                _ if is_scalar(&self.of) => 1,
+                _ => u64::MAX,
+            })
     }
 
     fn element_size_max(&self) -> u64 {
@@ -95,7 +114,10 @@ pub(super) fn call<'e>(classes: &[Cost], operands: &[Checked<'e>], root: &'e Typ
         cost = cost.max(price);
         size = size.max(result_size);
     }
-    let mut estimate = Estimate { size, ..Estimate::sum(cost, operands) };
+    let mut estimate = Estimate {
+        size,
+        ..Estimate::sum(cost, operands)
+    };
     if classes.contains(&Cost::Index) {
         estimate.origin = operands[0].estimate.origin.step(root, Type::element);
     } else if classes.contains(&Cost::Append) || classes.contains(&Cost::Identity) {
@@ -105,27 +127,44 @@ pub(super) fn call<'e>(classes: &[Cost], operands: &[Checked<'e>], root: &'e Typ
 }
 
 fn price_and_size(class: Cost, operands: &[Checked<'_>]) -> (u64, Option<u64>) {
-    let Some(first) = operands.first() else { return (1, None) };
+    let Some(first) = operands.first() else {
+        return (1, None);
+    };
     let size = |index: usize| operands.get(index).map_or(0, Checked::size_max);
     let constant = |index: usize| operands.get(index).and_then(Checked::constant);
     let a = size(0);
     let b = size(1);
     let result = match class {
-        Cost::Identity | Cost::ToString | Cost::Copy | Cost::Match | Cost::Square | Cost::Rebuild => Some(a),
+        Cost::Identity
+        | Cost::ToString
+        | Cost::Copy
+        | Cost::Match
+        | Cost::Square
+        | Cost::Rebuild => Some(a),
         Cost::Index => first.estimate.element_size,
         Cost::Concatenate | Cost::Append => Some(a.saturating_add(b)),
         Cost::ToBytes => Some(a.saturating_mul(4)),
         Cost::Quote => Some(a.saturating_add(1).saturating_mul(2)),
         Cost::Split => Some(constant(2).unwrap_or(a)),
         Cost::Range => Some(constant(0).unwrap_or(u64::MAX)),
-        Cost::Slice => Some(constant(2).unwrap_or(a).saturating_sub(constant(1).unwrap_or(0))),
+        Cost::Slice => Some(
+            constant(2)
+                .unwrap_or(a)
+                .saturating_sub(constant(1).unwrap_or(0)),
+        ),
         Cost::Join => {
             let item = first.of.element().map_or(0, |_| first.element_size_max());
-            Some(a.saturating_mul(item).saturating_add(b.saturating_mul(a.saturating_sub(1))))
+            Some(
+                a.saturating_mul(item)
+                    .saturating_add(b.saturating_mul(a.saturating_sub(1))),
+            )
         }
         // A field may be empty, and the empty string occurs between all characters.
         Cost::Replace => Some(match operands[1].estimate.size {
-            None | Some(0) => a.saturating_add(1).saturating_mul(size(2)).saturating_add(a),
+            None | Some(0) => a
+                .saturating_add(1)
+                .saturating_mul(size(2))
+                .saturating_add(a),
             Some(old) if size(2) <= old => a,
             Some(old) => a.div_ceil(old).saturating_mul(size(2)),
         }),
@@ -134,16 +173,25 @@ fn price_and_size(class: Cost, operands: &[Checked<'_>]) -> (u64, Option<u64>) {
     let price = match (class, first.of.element()) {
         (Cost::Equal, _) if matches!(first.of.kind, Kind::Opaque(_)) => class.price(a, b).min(1),
         (Cost::Range | Cost::Slice | Cost::Join, _) => class.price(result.unwrap_or(a), 0),
-        (Cost::Traverse, Some(item)) if item.is_text() => a.saturating_mul(1 + pass(first.element_size_max())),
+        (Cost::Traverse, Some(item)) if item.is_text() => {
+            a.saturating_mul(1 + pass(first.element_size_max()))
+        }
         (Cost::Traverse, Some(_)) => a,
         _ => class.price(a, b),
     };
     (price, result)
 }
 
-pub(super) fn conditional<'e>(condition: &Checked<'e>, then: &Checked<'e>, otherwise: &Checked<'e>) -> Estimate<'e> {
+pub(super) fn conditional<'e>(
+    condition: &Checked<'e>,
+    then: &Checked<'e>,
+    otherwise: &Checked<'e>,
+) -> Estimate<'e> {
     Estimate {
-        cost: condition.estimate.cost.saturating_add(then.estimate.cost.max(otherwise.estimate.cost)),
+        cost: condition
+            .estimate
+            .cost
+            .saturating_add(then.estimate.cost.max(otherwise.estimate.cost)),
         origin: Origin::Computed,
         size: Some(then.size_max().max(otherwise.size_max())),
         element_size: larger_element(then, otherwise),
@@ -151,7 +199,11 @@ pub(super) fn conditional<'e>(condition: &Checked<'e>, then: &Checked<'e>, other
 }
 
 /// `parts` are the filter, if there is one, and the body.
-pub(super) fn comprehension<'e>(kind: Macro, range: &Checked<'e>, parts: &[Checked<'e>]) -> Estimate<'e> {
+pub(super) fn comprehension<'e>(
+    kind: Macro,
+    range: &Checked<'e>,
+    parts: &[Checked<'e>],
+) -> Estimate<'e> {
     let count = range.size_max();
     let (turns, once, size) = match kind {
         Macro::All | Macro::Exists => (count, 1, 1),
@@ -161,11 +213,18 @@ pub(super) fn comprehension<'e>(kind: Macro, range: &Checked<'e>, parts: &[Check
         Macro::TransformMap | Macro::TransformMapEntry => (count, MAP_COST + 1, count),
         Macro::OptMap | Macro::OptFlatMap => (1, LIST_COST, parts[0].size_max()),
     };
-    let cost = Estimate::sum(kind.cost_of_step(), parts).cost.saturating_mul(turns);
+    let cost = Estimate::sum(kind.cost_of_step(), parts)
+        .cost
+        .saturating_mul(turns);
     Estimate {
-        cost: cost.saturating_add(once).saturating_add(range.estimate.cost),
+        cost: cost
+            .saturating_add(once)
+            .saturating_add(range.estimate.cost),
         origin: Origin::Computed,
         size: Some(size),
-        element_size: parts.last().filter(|_| kind == Macro::List).map(Checked::size_max),
+        element_size: parts
+            .last()
+            .filter(|_| kind == Macro::List)
+            .map(Checked::size_max),
     }
 }

@@ -1,6 +1,7 @@
 //! Infers type parameters by unification. `dyn` fits every type.
 //!
-//! An expression can double the size of a type with each call, so the steps and the depth here have bounds.
+//! An expression can double the size of a type with each call, so the steps and the depth here have
+//! bounds.
 
 use std::mem::discriminant;
 
@@ -25,7 +26,13 @@ fn is_as_general(a: &Type, b: &Type) -> bool {
     match a.kind {
         Kind::Dyn | Kind::Parameter(_) => true,
         _ if a.arguments().is_empty() => a == b,
-        _ => is_same_container(a, b) && a.arguments().iter().zip(b.arguments()).all(|(a, b)| is_as_general(a, b)),
+        _ => {
+            is_same_container(a, b)
+                && a.arguments()
+                    .iter()
+                    .zip(b.arguments())
+                    .all(|(a, b)| is_as_general(a, b))
+        }
     }
 }
 
@@ -34,7 +41,11 @@ fn is_same_container(a: &Type, b: &Type) -> bool {
 }
 
 fn mentions(of: &Type, parameter: usize) -> bool {
-    of.kind == Kind::Parameter(parameter) || of.arguments().iter().any(|argument| mentions(argument, parameter))
+    of.kind == Kind::Parameter(parameter)
+        || of
+            .arguments()
+            .iter()
+            .any(|argument| mentions(argument, parameter))
 }
 
 /// The type with its parameters renumbered from `first` on.
@@ -46,7 +57,11 @@ pub(super) fn instantiate(of: &Type, first: usize) -> Type {
 }
 
 fn erase(of: &Type) -> Type {
-    if matches!(of.kind, Kind::Parameter(_)) { Type::DYN } else { of.with_arguments(&mut erase) }
+    if matches!(of.kind, Kind::Parameter(_)) {
+        Type::DYN
+    } else {
+        of.with_arguments(&mut erase)
+    }
 }
 
 impl Inference {
@@ -55,7 +70,11 @@ impl Inference {
     }
 
     fn step(&mut self, parts: usize) -> bool {
-        self.steps = if parts > PARTS_MAX { STEPS_MAX } else { self.steps } + 1;
+        self.steps = if parts > PARTS_MAX {
+            STEPS_MAX
+        } else {
+            self.steps
+        } + 1;
         !self.is_exhausted()
     }
 
@@ -117,9 +136,11 @@ impl Inference {
                         | Kind::Timestamp
                 )
             }
-            _ if is_same_container(a, b) => {
-                a.arguments().iter().zip(b.arguments()).all(|(a, b)| self.unify(a, b, depth + 1))
-            }
+            _ if is_same_container(a, b) => a
+                .arguments()
+                .iter()
+                .zip(b.arguments())
+                .all(|(a, b)| self.unify(a, b, depth + 1)),
             _ => a == b,
         }
     }
@@ -149,9 +170,9 @@ impl Inference {
             return Type::ERROR;
         }
         match of.kind {
-            Kind::Parameter(index) => {
-                self.bound[index].clone().map_or_else(|| of.clone(), |to| self.resolve_since(&to, start))
-            }
+            Kind::Parameter(index) => self.bound[index]
+                .clone()
+                .map_or_else(|| of.clone(), |to| self.resolve_since(&to, start)),
             _ => of.with_arguments(&mut |argument| self.resolve_since(argument, start)),
         }
     }

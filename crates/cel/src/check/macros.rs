@@ -1,4 +1,5 @@
-//! Checks the macros that bind variables: the comprehensions with one or two variables, `sortBy`, `optMap` and `optFlatMap`.
+//! Checks the macros that bind variables: the comprehensions with one or two variables, `sortBy`,
+//! `optMap` and `optFlatMap`.
 
 use super::estimate::{
     Origin, {self},
@@ -28,7 +29,11 @@ pub(super) fn shape(name: &str, arguments: usize) -> Option<(Macro, usize)> {
 }
 
 impl<'e> Checker<'e> {
-    pub(super) fn comprehension(&mut self, (kind, variables): (Macro, usize), expr: &'e Expr<'e>) -> Checked<'e> {
+    pub(super) fn comprehension(
+        &mut self,
+        (kind, variables): (Macro, usize),
+        expr: &'e Expr<'e>,
+    ) -> Checked<'e> {
         let range = self.check(&expr.operands[0]);
         let (names, exprs) = expr.operands[1..].split_at(variables);
         let key = self.bind(kind, names, &range, expr.operands[0].at);
@@ -44,21 +49,40 @@ impl<'e> Checker<'e> {
         let estimate = estimate::comprehension(kind, &range, &parts);
         let body = parts.swap_remove(parts.len() - 1).node;
         let filter = parts.pop().map(|filter| filter.node);
-        let comprehension = Comprehension { kind, has_two_variables: variables == 2, range: range.node, filter, body };
-        Checked { node: Node::Macro(Box::new(comprehension)), of, estimate }
+        let comprehension = Comprehension {
+            kind,
+            has_two_variables: variables == 2,
+            range: range.node,
+            filter,
+            body,
+        };
+        Checked {
+            node: Node::Macro(Box::new(comprehension)),
+            of,
+            estimate,
+        }
     }
 
     /// `cel.bind(name, value, body)`.
-    pub(super) fn local(&mut self, name: &'e str, value: &'e Expr<'e>, body: &'e Expr<'e>) -> Checked<'e> {
+    pub(super) fn local(
+        &mut self,
+        name: &'e str,
+        value: &'e Expr<'e>,
+        body: &'e Expr<'e>,
+    ) -> Checked<'e> {
         let value = self.check(value);
         self.locals.push((name, value.of, value.estimate.origin));
         let mut body = self.check(body);
         self.locals.pop();
         body.estimate.cost = body.estimate.cost.saturating_add(value.estimate.cost);
-        Checked { node: Node::Bind(Box::new([value.node, body.node])), ..body }
+        Checked {
+            node: Node::Bind(Box::new([value.node, body.node])),
+            ..body
+        }
     }
 
-    /// Declares two variables, the outer one without a name if the macro has only one. Returns the type of the range's keys.
+    /// Declares two variables, the outer one without a name if the macro has only one. Returns the
+    /// type of the range's keys.
     fn bind(&mut self, kind: Macro, exprs: &'e [Expr<'e>], range: &Checked<'e>, at: usize) -> Type {
         let is_for_optional = matches!(kind, Macro::OptMap | Macro::OptFlatMap);
         let (key, value) = match (&range.of.kind, is_for_optional) {
@@ -86,12 +110,22 @@ impl<'e> Checker<'e> {
             }
         }
         if !names[1].is_empty() && names[0] == names[1] {
-            self.report(exprs[1].at, format!("duplicate variable name: {}", names[1]));
+            self.report(
+                exprs[1].at,
+                format!("duplicate variable name: {}", names[1]),
+            );
         }
         let origin = range.estimate.origin;
-        let key_origin =
-            origin.step(self.root, |of| of.arguments().first().filter(|_| matches!(of.kind, Kind::Map(_))));
-        let value_origin = if is_for_optional { Origin::Computed } else { origin.step(self.root, Type::element) };
+        let key_origin = origin.step(self.root, |of| {
+            of.arguments()
+                .first()
+                .filter(|_| matches!(of.kind, Kind::Map(_)))
+        });
+        let value_origin = if is_for_optional {
+            Origin::Computed
+        } else {
+            origin.step(self.root, Type::element)
+        };
         let first = (names[0], key.clone(), key_origin);
         let second = (names[exprs.len() - 1], value, value_origin);
         self.locals.extend(match range.of.kind {
@@ -102,7 +136,14 @@ impl<'e> Checker<'e> {
         key
     }
 
-    fn result_of(&mut self, kind: Macro, range: &Type, key: Type, parts: &[Checked<'e>], exprs: &[Expr<'_>]) -> Type {
+    fn result_of(
+        &mut self,
+        kind: Macro,
+        range: &Type,
+        key: Type,
+        parts: &[Checked<'e>],
+        exprs: &[Expr<'_>],
+    ) -> Type {
         if parts.len() == 2 || matches!(kind, Macro::All | Macro::Exists) {
             self.expect(exprs[0].at, &Type::BOOL, &parts[0].of);
         }
@@ -114,7 +155,10 @@ impl<'e> Checker<'e> {
             Macro::TransformMap => return Type::map(key, body),
             Macro::OptMap => return body.optional(),
             Macro::SortBy => {
-                let keys = Checked { of: body.list(), ..Checked::literal(Literal::Scalar(Val::Null)) };
+                let keys = Checked {
+                    of: body.list(),
+                    ..Checked::literal(Literal::Scalar(Val::Null))
+                };
                 self.apply("sort", true, vec![keys], at);
                 return range.clone();
             }

@@ -72,7 +72,10 @@ pub(crate) fn order_of_versions<'a>(m: &Meter<'a>, a: &str, b: &str) -> Outcome<
 /// Drops a leading `v` and leading zeros, and adds a missing minor or patch number.
 fn normalize(text: &str) -> String {
     let mut parts = ["0"; 3];
-    for (part, mut given) in parts.iter_mut().zip(text.strip_prefix('v').unwrap_or(text).splitn(3, '.')) {
+    for (part, mut given) in parts
+        .iter_mut()
+        .zip(text.strip_prefix('v').unwrap_or(text).splitn(3, '.'))
+    {
         while matches!(given.as_bytes(), [b'0', b'0'..=b'9', ..]) {
             given = &given[1..];
         }

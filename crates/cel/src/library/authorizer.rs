@@ -1,4 +1,5 @@
-//! `authorizer`: a chain of calls builds a [`Check`], and `check` asks the caller's [`Authorizer`](crate::Authorizer).
+//! `authorizer`: a chain of calls builds a [`Check`], and `check` asks the caller's
+//! [`Authorizer`](crate::Authorizer).
 
 use coracle_api::name;
 use serde_json::Value;
@@ -69,9 +70,12 @@ fn narrowed<'a>(m: &Meter<'a>, check: Check<'a>) -> Outcome<'a> {
     Ok(At(Resource, m.keep(check)?))
 }
 
-/// The value of `authorizer`, or with an AdmissionRequest the value of `authorizer.requestResource`.
+/// The value of `authorizer`, or with an AdmissionRequest the value of
+/// `authorizer.requestResource`.
 pub(crate) fn begin<'a>(m: &Meter<'a>, request: Option<&'a Value>) -> Outcome<'a, Val<'a>> {
-    let Some(request) = request else { return Ok(At(Start, m.keep(Check::default())?)) };
+    let Some(request) = request else {
+        return Ok(At(Start, m.keep(Check::default())?));
+    };
     let text = |value: &'a Value| value.as_str().unwrap_or_default();
     let check = Check {
         group: text(&request["resource"]["group"]),

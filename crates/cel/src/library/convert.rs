@@ -66,7 +66,10 @@ pub(crate) fn text(value: Val<'_>) -> Option<Cow<'_, str>> {
         Int(value) => value.to_string(),
         Uint(value) => value.to_string(),
         Double(value) => shortest(value),
-        Duration(nanos) => format!("{}s", (nanos / time::SECOND) as f64 + (nanos % time::SECOND) as f64 / 1e9),
+        Duration(nanos) => format!(
+            "{}s",
+            (nanos / time::SECOND) as f64 + (nanos % time::SECOND) as f64 / 1e9
+        ),
         Timestamp(at, offset) => time::text(at, offset),
         Ip(address) => address.to_string(),
         Cidr(address, prefix) => format!("{address}/{prefix}"),
@@ -77,8 +80,13 @@ pub(crate) fn text(value: Val<'_>) -> Option<Cow<'_, str>> {
 /// A number as Go's `%g` writes it.
 fn shortest(value: f64) -> String {
     let scientific = format!("{value:e}");
-    match scientific.split_once('e').and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?))) {
-        Some((digits, exponent)) if !(-4..6).contains(&exponent) => format!("{digits}e{exponent:+03}"),
+    match scientific
+        .split_once('e')
+        .and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?)))
+    {
+        Some((digits, exponent)) if !(-4..6).contains(&exponent) => {
+            format!("{digits}e{exponent:+03}")
+        }
         None if value.is_infinite() => format!("{value:+}").replace('i', "I"),
         _ => value.to_string(),
     }

@@ -15,15 +15,30 @@ const FORMATS: [(&str, Validator); 13] = [
     ("dns1123Subdomain", name::dns_subdomain),
     ("dns1035Label", name::dns_1035_label),
     ("qualifiedName", name::qualified_name),
-    ("dns1123LabelPrefix", |text| NameRule::Label.check(text, Prefix::Yes)),
-    ("dns1123SubdomainPrefix", |text| NameRule::Subdomain.check(text, Prefix::Yes)),
-    ("dns1035LabelPrefix", |text| NameRule::Dns1035Label.check(text, Prefix::Yes)),
+    ("dns1123LabelPrefix", |text| {
+        NameRule::Label.check(text, Prefix::Yes)
+    }),
+    ("dns1123SubdomainPrefix", |text| {
+        NameRule::Subdomain.check(text, Prefix::Yes)
+    }),
+    ("dns1035LabelPrefix", |text| {
+        NameRule::Dns1035Label.check(text, Prefix::Yes)
+    }),
     ("labelValue", name::label_value),
     ("uri", |text| url::check(text).err().into_iter().collect()),
-    ("uuid", |text| unless(is_uuid(text), "does not match the UUID format")),
+    ("uuid", |text| {
+        unless(is_uuid(text), "does not match the UUID format")
+    }),
     ("byte", |text| unless(is_base64(text), "invalid base64")),
-    ("date", |text| unless(time::date(text).is_some(), "invalid date")),
-    ("datetime", |text| unless(time::timestamp(&text.to_ascii_uppercase()).is_some(), "invalid datetime")),
+    ("date", |text| {
+        unless(time::date(text).is_some(), "invalid date")
+    }),
+    ("datetime", |text| {
+        unless(
+            time::timestamp(&text.to_ascii_uppercase()).is_some(),
+            "invalid datetime",
+        )
+    }),
 ];
 
 functions! { m;
@@ -38,20 +53,30 @@ functions! { m;
 }
 
 pub(crate) fn named(name: &str) -> Option<&'static str> {
-    FORMATS.iter().map(|format| format.0).find(|known| *known == name)
+    FORMATS
+        .iter()
+        .map(|format| format.0)
+        .find(|known| *known == name)
 }
 
 fn unless(is_valid: bool, problem: &str) -> Vec<String> {
-    if is_valid { Vec::new() } else { vec![problem.to_owned()] }
+    if is_valid {
+        Vec::new()
+    } else {
+        vec![problem.to_owned()]
+    }
 }
 
-/// Whether a text has the format `byte`: padded base64 that is not empty. Its unused bits may have any value.
+/// Whether a text has the format `byte`: padded base64 that is not empty. Its unused bits may have
+/// any value.
 pub fn is_base64(text: &str) -> bool {
     let digits = text.trim_end_matches('=');
     !digits.is_empty()
         && text.len().is_multiple_of(4)
         && text.len() - digits.len() <= 2
-        && digits.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/'))
+        && digits
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/'))
 }
 
 /// Whether a text has the format `uri`: an absolute URL or an absolute path.
@@ -59,7 +84,8 @@ pub fn is_uri(text: &str) -> bool {
     url::check(text).is_ok()
 }
 
-/// Whether a text has the format `duration`: Go's notation, or any text with a number before a unit of time.
+/// Whether a text has the format `duration`: Go's notation, or any text with a number before a unit
+/// of time.
 pub fn is_duration(text: &str) -> bool {
     time::schema_duration(text).is_some()
 }
@@ -68,7 +94,10 @@ pub fn is_duration(text: &str) -> bool {
 fn is_uuid(text: &str) -> bool {
     let rest = [8, 4, 4, 4, 12].into_iter().try_fold(text, |rest, length| {
         let (digits, rest) = rest.split_at_checked(length)?;
-        digits.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| rest.strip_prefix('-').unwrap_or(rest))
+        digits
+            .bytes()
+            .all(|byte| byte.is_ascii_hexdigit())
+            .then(|| rest.strip_prefix('-').unwrap_or(rest))
     });
     rest == Some("") && !text.ends_with('-')
 }

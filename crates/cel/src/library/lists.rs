@@ -26,7 +26,8 @@ functions! { m;
     }
     "sum", "T: int uint double duration: list(T).() T", Traverse {
         [List(list), _] if list.len() > 0 => list.iter(m).skip(1).try_fold(list.at(m, 0)?, |sum, item| add(sum, item?))?,
-        // The checker passes the zero of the static type, because an empty list has no type at run time.
+        // The checker passes the zero of the static type, because an empty list has no type at run
+        // time.
         [List(_), zero] => zero,
     }
     "min", "T: ordered: list(T).() T", Traverse { [List(list)] => extreme(m, list, Ordering::Less, "min")? }
@@ -79,8 +80,16 @@ fn compare<'a>(m: &Meter<'a>, a: Val<'a>, b: Val<'a>) -> Outcome<'a, Ordering> {
 
 fn extreme<'a>(m: &Meter<'a>, list: Items<'a>, wanted: Ordering, name: &str) -> Outcome<'a> {
     let mut items = list.iter(m);
-    let first = items.next().ok_or_else(|| fault!(m, "{name} called on empty list"))??;
-    items.try_fold(first, |best, item| if compare(m, item?, best)? == wanted { item } else { Ok(best) })
+    let first = items
+        .next()
+        .ok_or_else(|| fault!(m, "{name} called on empty list"))??;
+    items.try_fold(first, |best, item| {
+        if compare(m, item?, best)? == wanted {
+            item
+        } else {
+            Ok(best)
+        }
+    })
 }
 
 /// Whether `items` has an item that is a member of `set`, or with `false` an item that is not.
@@ -96,7 +105,9 @@ fn any<'a>(m: &Meter<'a>, items: Items<'a>, set: Items<'a>, is_member: bool) -> 
 fn unwrap<'a>(m: &Meter<'a>, list: Items<'a>) -> Outcome<'a> {
     let mut values = Vec::new();
     for item in list.iter(m) {
-        let Optional(content) = item? else { return Err(NO_OVERLOAD) };
+        let Optional(content) = item? else {
+            return Err(NO_OVERLOAD);
+        };
         values.extend(content);
     }
     m.list(&values)
@@ -125,7 +136,9 @@ fn flatten<'a>(
 ) -> Outcome<'a, Vec<Val<'a>>> {
     for item in list.iter(m) {
         match item? {
-            List(inner) if levels > 0 => flat = flatten(m, inner, levels - 1, deeper(depth)?, flat)?,
+            List(inner) if levels > 0 => {
+                flat = flatten(m, inner, levels - 1, deeper(depth)?, flat)?
+            }
             item => flat.push(item),
         }
         m.fits(size_of_val(&flat[..]))?;

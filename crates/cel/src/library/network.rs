@@ -39,7 +39,9 @@ functions! { m;
 }
 
 fn address(text: &str) -> Option<IpAddr> {
-    text.parse().ok().filter(|address: &IpAddr| address.to_canonical() == *address)
+    text.parse()
+        .ok()
+        .filter(|address: &IpAddr| address.to_canonical() == *address)
 }
 
 fn range(text: &str) -> Option<(IpAddr, u8)> {
@@ -57,8 +59,13 @@ fn to_address<'a>(m: &Meter<'a>, value: Val<'a>) -> Outcome<'a, IpAddr> {
             Some((first, _)) if first.parse::<Ipv6Addr>().is_ok() => {
                 fault!(m, "IP address {text:?} with zone value is not allowed")
             }
-            _ if text.parse::<Ipv6Addr>().is_ok() => fault!(m, "IPv4-mapped IPv6 address {text:?} is not allowed"),
-            _ => fault!(m, "IP Address {text:?} parse error during conversion from string: unable to parse IP"),
+            _ if text.parse::<Ipv6Addr>().is_ok() => {
+                fault!(m, "IPv4-mapped IPv6 address {text:?} is not allowed")
+            }
+            _ => fault!(
+                m,
+                "IP Address {text:?} parse error during conversion from string: unable to parse IP"
+            ),
         }),
         _ => Err(NO_OVERLOAD),
     }
@@ -67,9 +74,12 @@ fn to_address<'a>(m: &Meter<'a>, value: Val<'a>) -> Outcome<'a, IpAddr> {
 fn to_range<'a>(m: &Meter<'a>, value: Val<'a>) -> Outcome<'a, (IpAddr, u8)> {
     match value {
         Cidr(address, prefix) => Ok((address, prefix)),
-        Str(text) => {
-            range(text).ok_or_else(|| fault!(m, "network address parse error during conversion from string: {text:?}"))
-        }
+        Str(text) => range(text).ok_or_else(|| {
+            fault!(
+                m,
+                "network address parse error during conversion from string: {text:?}"
+            )
+        }),
         _ => Err(NO_OVERLOAD),
     }
 }
@@ -83,7 +93,11 @@ fn is_link_local(address: IpAddr) -> bool {
 
 fn mask(address: IpAddr, prefix: u8) -> IpAddr {
     match address {
-        IpAddr::V4(address) => (address & Ipv4Addr::from_bits(!u32::MAX.unbounded_shr(prefix.into()))).into(),
-        IpAddr::V6(address) => (address & Ipv6Addr::from_bits(!u128::MAX.unbounded_shr(prefix.into()))).into(),
+        IpAddr::V4(address) => {
+            (address & Ipv4Addr::from_bits(!u32::MAX.unbounded_shr(prefix.into()))).into()
+        }
+        IpAddr::V6(address) => {
+            (address & Ipv6Addr::from_bits(!u128::MAX.unbounded_shr(prefix.into()))).into()
+        }
     }
 }

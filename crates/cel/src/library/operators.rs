@@ -103,9 +103,19 @@ fn look_up<'a>(m: &Meter<'a>, from: Val<'a>, key: Val<'a>) -> Outcome<'a, Option
                 Int(index) => usize::try_from(index),
                 Uint(index) => usize::try_from(index),
                 Double(index) if index.fract() == 0.0 => usize::try_from(index as i64),
-                _ => return Err(fault!(m, "unsupported index type '{}' in list", key.type_name())),
+                _ => {
+                    return Err(fault!(
+                        m,
+                        "unsupported index type '{}' in list",
+                        key.type_name()
+                    ));
+                }
             };
-            index.ok().filter(|index| *index < list.len()).map(|index| list.at(m, index)).transpose()
+            index
+                .ok()
+                .filter(|index| *index < list.len())
+                .map(|index| list.at(m, index))
+                .transpose()
         }
         _ => Ok(None),
     }

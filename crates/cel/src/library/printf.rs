@@ -1,4 +1,5 @@
-//! `'%s: %d'.format([..])`, in version 2 of cel-go's string library, which writes numbers for the locale en-US.
+//! `'%s: %d'.format([..])`, in version 2 of cel-go's string library, which writes numbers for the
+//! locale en-US.
 
 use super::convert;
 use super::strings::quote;
@@ -27,13 +28,19 @@ fn next_piece<'t>(rest: &mut &'t str) -> Result<Piece<'t>, String> {
             (digits[..digits.len() - after.len()].parse::<u8>(), after)
         }
     };
-    let precision = precision.or(Err("could not parse formatting clause: error while parsing precision"))?;
+    let precision = precision.or(Err(
+        "could not parse formatting clause: error while parsing precision",
+    ))?;
     let letter = clause.chars().next().ok_or("unexpected end of string")?;
     *rest = &clause[letter.len_utf8()..];
     match letter {
         '%' => Ok(Piece::Text("%")),
-        's' | 'd' | 'f' | 'e' | 'b' | 'x' | 'X' | 'o' => Ok(Piece::Clause(letter, precision.into())),
-        _ => Err(format!("could not parse formatting clause: unrecognized formatting clause \"{letter}\"")),
+        's' | 'd' | 'f' | 'e' | 'b' | 'x' | 'X' | 'o' => {
+            Ok(Piece::Clause(letter, precision.into()))
+        }
+        _ => Err(format!(
+            "could not parse formatting clause: unrecognized formatting clause \"{letter}\""
+        )),
     }
 }
 
@@ -47,7 +54,9 @@ pub(crate) fn check(mut text: &str, arguments: usize) -> Result<(), String> {
         }
     }
     if clauses < arguments {
-        return Err(format!("too many arguments supplied to string.format (expected {clauses}, got {arguments})"));
+        return Err(format!(
+            "too many arguments supplied to string.format (expected {clauses}, got {arguments})"
+        ));
     }
     Ok(())
 }
@@ -59,7 +68,9 @@ pub(super) fn format<'a>(m: &Meter<'a>, mut text: &str, list: List<'a>) -> Outco
         match next_piece(&mut text).map_err(|message| fault!(m, "{message}"))? {
             Piece::Text(text) => out.push_str(text),
             Piece::Clause(letter, precision) => {
-                let value = arguments.next().ok_or_else(|| fault!(m, "index {} out of range", list.len()))??;
+                let value = arguments
+                    .next()
+                    .ok_or_else(|| fault!(m, "index {} out of range", list.len()))??;
                 m.work(value.steps() * 8)?;
                 let written = clause(m, letter, precision, value)?;
                 m.reserve(written.len())?;
@@ -70,12 +81,21 @@ pub(super) fn format<'a>(m: &Meter<'a>, mut text: &str, list: List<'a>) -> Outco
     m.string(&out)
 }
 
-fn clause<'a>(m: &Meter<'a>, letter: char, precision: usize, value: Val<'a>) -> Outcome<'a, String> {
+fn clause<'a>(
+    m: &Meter<'a>,
+    letter: char,
+    precision: usize,
+    value: Val<'a>,
+) -> Outcome<'a, String> {
     Ok(match (letter, value) {
         ('s', _) => plain(m, value, 0)?,
         ('X', _) => clause(m, 'x', 0, value)?.to_ascii_uppercase(),
         ('d' | 'b' | 'x' | 'o', Int(number)) => {
-            format!("{}{}", if number < 0 { "-" } else { "" }, clause(m, letter, 0, Uint(number.unsigned_abs()))?)
+            format!(
+                "{}{}",
+                if number < 0 { "-" } else { "" },
+                clause(m, letter, 0, Uint(number.unsigned_abs()))?
+            )
         }
         ('d', Uint(number)) => number.to_string(),
         ('b', Uint(number)) => format!("{number:b}"),
@@ -84,20 +104,34 @@ fn clause<'a>(m: &Meter<'a>, letter: char, precision: usize, value: Val<'a>) -> 
         ('b', Bool(value)) => u8::from(value).to_string(),
         ('x', Str(text)) => clause(m, 'x', 0, Bytes(text.as_bytes()))?,
         ('x', Bytes(bytes)) => hex::encode(bytes),
-        ('f' | 'e', Str(name @ ("NaN" | "Infinity" | "-Infinity"))) => name.replace("Infinity", "∞"),
-        ('f' | 'e', Double(number)) if !number.is_finite() => number.to_string().replace("inf", "∞"),
+        ('f' | 'e', Str(name @ ("NaN" | "Infinity" | "-Infinity"))) => {
+            name.replace("Infinity", "∞")
+        }
+        ('f' | 'e', Double(number)) if !number.is_finite() => {
+            number.to_string().replace("inf", "∞")
+        }
         ('f', Double(number)) => {
             let mut text = format!("{number:.precision$}");
-            let whole = usize::from(number.is_sign_negative()) + 1..=text.find('.').unwrap_or(text.len());
-            whole.rev().step_by(3).skip(1).for_each(|at| text.insert(at, ','));
+            let whole =
+                usize::from(number.is_sign_negative()) + 1..=text.find('.').unwrap_or(text.len());
+            whole
+                .rev()
+                .step_by(3)
+                .skip(1)
+                .for_each(|at| text.insert(at, ','));
             text
         }
         ('e', Double(number)) => {
             let text = format!("{number:.precision$e}");
             let (digits, exponent) = text.split_once('e').unwrap_or_default();
-            let (sign, exponent) = exponent.strip_prefix('-').map_or(("", exponent), |exponent| ("⁻", exponent));
+            let (sign, exponent) = exponent
+                .strip_prefix('-')
+                .map_or(("", exponent), |exponent| ("⁻", exponent));
             let raise = |digit: u8| "⁰¹²³⁴⁵⁶⁷⁸⁹".chars().nth(usize::from(digit - b'0'));
-            let exponent: String = format!("{exponent:0>2}").bytes().filter_map(raise).collect();
+            let exponent: String = format!("{exponent:0>2}")
+                .bytes()
+                .filter_map(raise)
+                .collect();
             format!("{digits}×10{sign}{exponent}")
         }
         _ => {
@@ -109,7 +143,11 @@ fn clause<'a>(m: &Meter<'a>, letter: char, precision: usize, value: Val<'a>) -> 
                 'o' => "octal clause can only be used on integers",
                 _ => "only integers, byte buffers, and strings can be formatted as hex",
             };
-            return Err(fault!(m, "error during formatting: {rule}, was given {}", value.type_name()));
+            return Err(fault!(
+                m,
+                "error during formatting: {rule}, was given {}",
+                value.type_name()
+            ));
         }
     })
 }
@@ -127,12 +165,22 @@ fn plain<'a>(m: &Meter<'a>, value: Val<'a>, depth: usize) -> Outcome<'a, String>
         Map(map) => {
             let mut entries = Vec::new();
             for (key, value) in map.entries(m)? {
-                entries.push(format!("{}:{}", plain(m, key, 1)?, plain(m, value, deeper(depth)?)?));
+                entries.push(format!(
+                    "{}:{}",
+                    plain(m, key, 1)?,
+                    plain(m, value, deeper(depth)?)?
+                ));
             }
             format!("{{{}}}", entries.join(", "))
         }
         _ => convert::text(value)
-            .ok_or_else(|| fault!(m, "error during formatting: no formatting function for {}", value.type_name()))?
+            .ok_or_else(|| {
+                fault!(
+                    m,
+                    "error during formatting: no formatting function for {}",
+                    value.type_name()
+                )
+            })?
             .into_owned(),
     };
     m.reserve(size_of::<String>() + text.len())?;

@@ -1,6 +1,8 @@
-//! A quantity with the form in which Kubernetes holds it: digits times a power of ten, in 64 bits or as a long decimal.
+//! A quantity with the form in which Kubernetes holds it: digits times a power of ten, in 64 bits
+//! or as a long decimal.
 //!
-//! The form follows from the text, and shows in two functions: `1.5Gi` is no integer there, although `1536Mi` is.
+//! The form follows from the text, and shows in two functions: `1.5Gi` is no integer there,
+//! although `1536Mi` is.
 
 use std::str::FromStr;
 
@@ -35,30 +37,49 @@ impl FromStr for Amount {
         let exponent = if let Some(steps) = position(&["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"]) {
             (fraction.is_empty() && digits + 3 * (steps + 1) <= BINARY_DIGITS).then_some(0)
         } else {
-            let named =
-                position(&["n", "u", "m", "", "k", "M", "G", "T", "P", "E"]).map(|steps| NANO + 3 * steps as i32);
-            let exponent = named.or_else(|| suffix.get(1..)?.parse().ok()).filter(|_| digits <= DIGITS);
-            exponent.map(|exponent| exponent.saturating_sub(fraction.len() as i32)).filter(|exponent| *exponent >= NANO)
+            let named = position(&["n", "u", "m", "", "k", "M", "G", "T", "P", "E"])
+                .map(|steps| NANO + 3 * steps as i32);
+            let exponent = named
+                .or_else(|| suffix.get(1..)?.parse().ok())
+                .filter(|_| digits <= DIGITS);
+            exponent
+                .map(|exponent| exponent.saturating_sub(fraction.len() as i32))
+                .filter(|exponent| *exponent >= NANO)
         };
-        Ok(Self { value, exponent: exponent.unwrap_or(NANO).min(DIGITS as i32), is_long: exponent.is_none() })
+        Ok(Self {
+            value,
+            exponent: exponent.unwrap_or(NANO).min(DIGITS as i32),
+            is_long: exponent.is_none(),
+        })
     }
 }
 
 impl Amount {
     pub(crate) fn from_units(units: i64) -> Self {
-        Self { value: Quantity::from_units(units), exponent: 0, is_long: false }
+        Self {
+            value: Quantity::from_units(units),
+            exponent: 0,
+            is_long: false,
+        }
     }
 
-    /// The parser caps an amount at the largest integer, so that value stands for all larger amounts.
+    /// The parser caps an amount at the largest integer, so that value stands for all larger
+    /// amounts.
     pub(crate) fn integer(self) -> Option<i64> {
-        Some(self.value.units())
-            .filter(|units| !self.is_long && self.exponent >= 0 && units.unsigned_abs() < i64::MAX.unsigned_abs())
+        Some(self.value.units()).filter(|units| {
+            !self.is_long && self.exponent >= 0 && units.unsigned_abs() < i64::MAX.unsigned_abs()
+        })
     }
 
     /// The digits times the power of ten. Both are rounded first, so `700m` is not 0.7.
     pub(crate) fn approximate(self) -> f64 {
         let power = 10_i64.pow(self.exponent.unsigned_abs()) as f64;
-        self.digits() as f64 * if self.exponent < 0 { 1.0 / power } else { power }
+        self.digits() as f64
+            * if self.exponent < 0 {
+                1.0 / power
+            } else {
+                power
+            }
     }
 
     pub(crate) fn plus(self, other: Self) -> Self {
@@ -81,7 +102,14 @@ impl Amount {
             (false, true, _) => other.exponent,
             _ => self.exponent.min(other.exponent),
         };
-        let sum = Self { value, exponent, is_long };
-        Self { is_long: is_long || i64::try_from(sum.digits()).is_err(), ..sum }
+        let sum = Self {
+            value,
+            exponent,
+            is_long,
+        };
+        Self {
+            is_long: is_long || i64::try_from(sum.digits()).is_err(),
+            ..sum
+        }
     }
 }

@@ -59,7 +59,8 @@ functions! { m;
     }
     "split", "string.(string) list(string); string.(string, int) list(string)", Split {
         [Str(text), Str(separator), ref count @ ..] => {
-            // Rust also finds the empty separator before the first character and after the last; Go does not.
+            // Rust also finds the empty separator before the first character and after the last; Go
+            // does not.
             let parts = text.splitn(limit(count)?.saturating_add(usize::from(separator.is_empty())), separator);
             let parts = parts.skip(usize::from(separator.is_empty())).filter(|part| !part.is_empty() || !separator.is_empty());
             m.list(&m.gather(&mut parts.map(|part| Ok(Str(part))))?)?
@@ -114,7 +115,9 @@ fn limit(argument: &[Val<'_>]) -> Outcome<'static, usize> {
 fn join<'a>(m: &Meter<'a>, list: crate::value::List<'a>, separator: &str) -> Outcome<'a> {
     let mut joined = String::new();
     for (index, item) in list.iter(m).enumerate() {
-        let Str(text) = item? else { return Err(NO_OVERLOAD) };
+        let Str(text) = item? else {
+            return Err(NO_OVERLOAD);
+        };
         m.work((separator.len() + text.len()) / BYTES_PER_STEP)?;
         joined.extend([if index == 0 { "" } else { separator }, text]);
         m.fits(joined.len())?;
@@ -133,19 +136,28 @@ pub(super) fn quote(text: &str) -> String {
     quoted + "\""
 }
 
-fn search<'a>(m: &Meter<'a>, text: &str, pattern: Val<'a>, run: &dyn Fn(&Regex) -> Outcome<'a>) -> Outcome<'a> {
+fn search<'a>(
+    m: &Meter<'a>,
+    text: &str,
+    pattern: Val<'a>,
+    run: &dyn Fn(&Regex) -> Outcome<'a>,
+) -> Outcome<'a> {
     let computed;
     let pattern = match pattern {
         Val::Pattern(pattern) => pattern,
         Str(source) => {
-            // A pattern that is no constant compiles at each call: a step is a few dozen nanoseconds of that.
+            // A pattern that is no constant compiles at each call: a step is a few dozen
+            // nanoseconds of that.
             m.work(500 + crate::pattern::weight_of_text(source).saturating_mul(16))?;
-            computed = Pattern::new(source).map_err(|message| fault!(m, "Illegal regex: {message}"))?;
+            computed =
+                Pattern::new(source).map_err(|message| fault!(m, "Illegal regex: {message}"))?;
             m.work(computed.weight * 8)?;
             &computed
         }
         _ => return Err(NO_OVERLOAD),
     };
     m.work(text.len().saturating_mul(pattern.positions) / BYTES_PER_STEP)?;
-    run(pattern.regex().ok_or_else(|| fault!(m, "Illegal regex: {}", pattern.source()))?)
+    run(pattern
+        .regex()
+        .ok_or_else(|| fault!(m, "Illegal regex: {}", pattern.source()))?)
 }

@@ -1,6 +1,7 @@
 //! URLs as Go's `net/url` reads them: an absolute URL or an absolute path.
 //!
-//! The `url` crate follows the browsers' standard. It drops default ports, rewrites hosts and paths, and refuses a bare path.
+//! The `url` crate follows the browsers' standard. It drops default ports, rewrites hosts and
+//! paths, and refuses a bare path.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +48,8 @@ pub(crate) fn check(text: &str) -> Result<(), String> {
     parse(text, false).map(drop)
 }
 
-/// `is_link` reads the text as Go's `Parse` does: `#` begins a fragment, and `//` a host even without a scheme.
+/// `is_link` reads the text as Go's `Parse` does: `#` begins a fragment, and `//` a host even
+/// without a scheme.
 fn parse(text: &str, is_link: bool) -> Result<Url<'_>, String> {
     parts(text, is_link).map_err(|reason| format!("parse {text:?}: {reason}"))
 }
@@ -60,18 +62,40 @@ fn parts(text: &str, is_link: bool) -> Result<Url<'_>, String> {
     if text.contains(|c: char| c.is_ascii_control()) {
         return Err("net/url: invalid control character in URL".into());
     }
-    let is_scheme = |word: &str| word.starts_with(char::is_alphabetic) && word.chars().all(|c| is_among(c, "+-."));
+    let is_scheme = |word: &str| {
+        word.starts_with(char::is_alphabetic) && word.chars().all(|c| is_among(c, "+-."))
+    };
     let (scheme, after_scheme) = match text.split_once(':') {
         Some(("", _)) => return Err("missing protocol scheme".into()),
         Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
         _ if text.starts_with('/') || text == "*" => ("", text),
-        _ => return Err(if text.is_empty() { "empty url" } else { "invalid URI for request" }.into()),
+        _ => {
+            return Err(if text.is_empty() {
+                "empty url"
+            } else {
+                "invalid URI for request"
+            }
+            .into());
+        }
     };
-    let rest = after_scheme.split_once('#').filter(|_| is_link).map_or(after_scheme, |(rest, _)| rest);
+    let rest = after_scheme
+        .split_once('#')
+        .filter(|_| is_link)
+        .map_or(after_scheme, |(rest, _)| rest);
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (authority, path) = match rest.strip_prefix("//").filter(|_| is_link || !scheme.is_empty()) {
+    let (authority, path) = match rest
+        .strip_prefix("//")
+        .filter(|_| is_link || !scheme.is_empty())
+    {
         Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
-        None => ("", if rest.starts_with('/') || scheme.is_empty() { rest } else { "" }),
+        None => (
+            "",
+            if rest.starts_with('/') || scheme.is_empty() {
+                rest
+            } else {
+                ""
+            },
+        ),
     };
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (name, port) = split_port(host);
@@ -81,18 +105,33 @@ fn parts(text: &str, is_link: bool) -> Result<Url<'_>, String> {
     if !port.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(format!("invalid port \":{port}\" after host"));
     }
-    if let Some(c) = name.chars().find(|c| c.is_ascii() && !is_among(*c, "-_.~!$&'()*+,;=:[]<>\"%")) {
-        return Err(format!("invalid character {:?} in host name", c.to_string()));
+    if let Some(c) = name
+        .chars()
+        .find(|c| c.is_ascii() && !is_among(*c, "-_.~!$&'()*+,;=:[]<>\"%"))
+    {
+        return Err(format!(
+            "invalid character {:?} in host name",
+            c.to_string()
+        ));
     }
     if !user.chars().all(|c| is_among(c, "-._:~!$&'()*+,;=%@")) {
         return Err("net/url: invalid userinfo".into());
     }
     decode(authority).and(decode(path))?;
-    Ok(Url { length: text.len(), scheme, after_scheme, host, path, query })
+    Ok(Url {
+        length: text.len(),
+        scheme,
+        after_scheme,
+        host,
+        path,
+        query,
+    })
 }
 
 fn split_port(host: &str) -> (&str, &str) {
-    host.rsplit_once(':').filter(|(_, port)| !port.contains(']')).unwrap_or((host, ""))
+    host.rsplit_once(':')
+        .filter(|(_, port)| !port.contains(']'))
+        .unwrap_or((host, ""))
 }
 
 fn decode(text: &str) -> Result<Vec<u8>, String> {
@@ -109,15 +148,23 @@ fn escaped(path: &str) -> String {
 
 fn query<'a>(m: &Meter<'a>, query: &str) -> Outcome<'a> {
     let mut by_key: BTreeMap<&str, Vec<Val<'a>>> = BTreeMap::new();
-    for pair in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty() && !pair.contains(';')) {
+    for pair in query
+        .replace('+', " ")
+        .split('&')
+        .filter(|pair| !pair.is_empty() && !pair.contains(';'))
+    {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let (Ok(key), Ok(value)) = (decode(key), decode(value)) else { continue };
+        let (Ok(key), Ok(value)) = (decode(key), decode(value)) else {
+            continue;
+        };
         m.reserve(4 * size_of::<Val<'_>>())?;
         by_key
             .entry(m.keep_str(&String::from_utf8_lossy(&key))?)
             .or_default()
             .push(m.string(&String::from_utf8_lossy(&value))?);
     }
-    let entries = by_key.into_iter().map(|(key, values)| Ok((Str(key), m.list(&values)?)));
+    let entries = by_key
+        .into_iter()
+        .map(|(key, values)| Ok((Str(key), m.list(&values)?)));
     Map::build(m, entries.collect::<Result<_, _>>()?, Type::UNTYPED).map(Val::Map)
 }

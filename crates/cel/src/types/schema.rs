@@ -1,6 +1,7 @@
 //! Types from structural schemas.
 //!
-//! Source of the rules: <https://kubernetes.io/docs/reference/using-api/cel/#type-system-integration>.
+//! Source of the rules:
+//! <https://kubernetes.io/docs/reference/using-api/cel/#type-system-integration>.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,25 +12,36 @@ use serde_json::Value;
 use super::{Kind, ListOf, Type};
 use crate::parse::is_reserved;
 
-/// The bytes of a request at most. Kubernetes derives a bound from this number where a schema has none.
+/// The bytes of a request at most. Kubernetes derives a bound from this number where a schema has
+/// none.
 const REQUEST_MAX: u64 = 3 << 20;
 /// The bytes between the quotes or brackets of the largest value.
 const CONTENT_MAX: u64 = REQUEST_MAX - 2;
-const UNBOUNDED_STRING: Type = Type { kind: Kind::String, size_max: CONTENT_MAX, json_min: 2 };
+const UNBOUNDED_STRING: Type = Type {
+    kind: Kind::String,
+    size_max: CONTENT_MAX,
+    json_min: 2,
+};
 
 impl Type {
     /// The type of a structural OpenAPI v3 schema, or `None` if the schema gives CEL no type.
     ///
-    /// `is_resource` adds `apiVersion`, `kind`, `metadata.name` and `metadata.generateName`, as `x-kubernetes-embedded-resource` does.
-    /// [`Type::property`] and [`Type::element`] give the types of nested schemas without further memory.
+    /// `is_resource` adds `apiVersion`, `kind`, `metadata.name` and `metadata.generateName`, as
+    /// `x-kubernetes-embedded-resource` does. [`Type::property`] and [`Type::element`] give the
+    /// types of nested schemas without further memory.
     pub fn of_schema(schema: &Value, is_resource: bool) -> Option<Self> {
         let bound = |name: &str| schema[name].as_i64().map(|bound| bound.max(0) as u64);
         // `maxLength` counts code points of up to four bytes.
         let bytes_max = || bound("maxLength").map(|length| length.saturating_mul(4));
         if schema["x-kubernetes-int-or-string"] == true {
-            return Some(Self { kind: Kind::Dyn, size_max: bytes_max().unwrap_or(CONTENT_MAX), json_min: 1 });
+            return Some(Self {
+                kind: Kind::Dyn,
+                size_max: bytes_max().unwrap_or(CONTENT_MAX),
+                json_min: 1,
+            });
         }
-        let (kind, size_max, json_min) = match (schema["type"].as_str()?, schema["format"].as_str()) {
+        let (kind, size_max, json_min) = match (schema["type"].as_str()?, schema["format"].as_str())
+        {
             ("boolean", _) => (Kind::Bool, 0, 4),
             ("integer", _) => (Kind::Int, 0, 1),
             ("number", _) => (Kind::Double, 0, 1),
@@ -39,13 +51,24 @@ impl Type {
             ("string", Some("date-time")) => (Kind::Timestamp, 32, 21),
             ("string", _) => {
                 let longest = || texts(schema, "enum").map(|text| text.len() as u64).max();
-                (Kind::String, bytes_max().or_else(longest).unwrap_or(CONTENT_MAX), 2)
+                (
+                    Kind::String,
+                    bytes_max().or_else(longest).unwrap_or(CONTENT_MAX),
+                    2,
+                )
             }
             ("array", _) => {
                 let item = Self::of_schema(&schema["items"], false)?;
                 let size_max = bound("maxItems").unwrap_or(CONTENT_MAX / (item.json_min + 1));
-                let keys = matches!(schema["x-kubernetes-list-type"].as_str(), Some("set" | "map"))
-                    .then(|| texts(schema, "x-kubernetes-list-map-keys").map(str::to_owned).collect());
+                let keys = matches!(
+                    schema["x-kubernetes-list-type"].as_str(),
+                    Some("set" | "map")
+                )
+                .then(|| {
+                    texts(schema, "x-kubernetes-list-map-keys")
+                        .map(str::to_owned)
+                        .collect()
+                });
                 (Kind::List(Arc::new(ListOf { item, keys })), size_max, 2)
             }
             ("object", _) if schema["additionalProperties"].is_object() => {
@@ -54,14 +77,22 @@ impl Type {
                 (Kind::Map(Arc::new([Self::STRING, value])), size_max, 2)
             }
             ("object", _) => {
-                return Some(object(schema, is_resource || schema["x-kubernetes-embedded-resource"] == true));
+                return Some(object(
+                    schema,
+                    is_resource || schema["x-kubernetes-embedded-resource"] == true,
+                ));
             }
             _ => return None,
         };
-        Some(Self { kind, size_max, json_min })
+        Some(Self {
+            kind,
+            size_max,
+            json_min,
+        })
     }
 
-    /// How many values of this type fit into one request. A rule below an unbounded list or map may run that often.
+    /// How many values of this type fit into one request. A rule below an unbounded list or map may
+    /// run that often.
     pub fn cardinality_max(&self) -> u64 {
         REQUEST_MAX / (self.json_min + 1)
     }
@@ -69,25 +100,38 @@ impl Type {
 
 fn object(schema: &Value, is_resource: bool) -> Type {
     let properties = schema["properties"].as_object().into_iter().flatten();
-    let fields = properties.filter_map(|(name, property)| Some((name.as_str(), Type::of_schema(property, false)?)));
+    let fields = properties
+        .filter_map(|(name, property)| Some((name.as_str(), Type::of_schema(property, false)?)));
     let mut object = Type::object("", fields.collect());
     if is_resource {
-        let metadata = with_strings(object.property("metadata").unwrap_or(Type::UNTYPED), ["name", "generateName"]);
+        let metadata = with_strings(
+            object.property("metadata").unwrap_or(Type::UNTYPED),
+            ["name", "generateName"],
+        );
         object = with_strings(&object, ["apiVersion", "kind"]).with_property("metadata", metadata);
     }
     let mut required: Vec<&str> = texts(schema, "required").collect();
     required.sort_unstable();
     required.dedup();
-    for name in required.into_iter().filter(|name| schema["properties"][name]["default"].is_null()) {
+    for name in required
+        .into_iter()
+        .filter(|name| schema["properties"][name]["default"].is_null())
+    {
         // Two quotes, a colon and a comma.
-        object.json_min += object.property(name).map_or(0, |of| name.len() as u64 + of.json_min + 4);
+        object.json_min += object
+            .property(name)
+            .map_or(0, |of| name.len() as u64 + of.json_min + 4);
     }
     object
 }
 
 fn with_strings(object: &Type, names: [&str; 2]) -> Type {
-    let missing = names.into_iter().filter(|name| object.property(name).is_none());
-    missing.fold(object.clone(), |object, name| object.with_property(name, UNBOUNDED_STRING))
+    let missing = names
+        .into_iter()
+        .filter(|name| object.property(name).is_none());
+    missing.fold(object.clone(), |object, name| {
+        object.with_property(name, UNBOUNDED_STRING)
+    })
 }
 
 impl Type {
@@ -103,15 +147,22 @@ impl Type {
     }
 }
 
-/// The name in JSON of the property that an expression calls `escaped`: `x__dash__y` is `x-y`, and `__if__` is `if`.
+/// The name in JSON of the property that an expression calls `escaped`: `x__dash__y` is `x-y`, and
+/// `__if__` is `if`.
 pub(crate) fn unescape(escaped: &str) -> Cow<'_, str> {
-    const ESCAPES: [(&str, &str); 4] =
-        [("__underscores__", "__"), ("__dot__", "."), ("__dash__", "-"), ("__slash__", "/")];
+    const ESCAPES: [(&str, &str); 4] = [
+        ("__underscores__", "__"),
+        ("__dot__", "."),
+        ("__dash__", "-"),
+        ("__slash__", "/"),
+    ];
     if !escaped.contains("__") {
         return escaped.into();
     }
-    if let Some(word) =
-        escaped.strip_prefix("__").and_then(|rest| rest.strip_suffix("__")).filter(|word| is_reserved(word))
+    if let Some(word) = escaped
+        .strip_prefix("__")
+        .and_then(|rest| rest.strip_suffix("__"))
+        .filter(|word| is_reserved(word))
     {
         return word.into();
     }
@@ -119,7 +170,10 @@ pub(crate) fn unescape(escaped: &str) -> Cow<'_, str> {
     let mut rest = escaped;
     while !rest.is_empty() {
         let first = &rest[..rest.ceil_char_boundary(1)];
-        let (from, to) = ESCAPES.into_iter().find(|(from, _)| rest.starts_with(from)).unwrap_or((first, first));
+        let (from, to) = ESCAPES
+            .into_iter()
+            .find(|(from, _)| rest.starts_with(from))
+            .unwrap_or((first, first));
         name.push_str(to);
         rest = &rest[from.len()..];
     }

@@ -7,7 +7,8 @@ use coracle_api::schema::{Schema, Shape, TypeId};
 use super::{Kind, Type};
 
 impl Type {
-    /// The type of a row of a schema table. It has no bounds, so cost estimates over it mean nothing.
+    /// The type of a row of a schema table. It has no bounds, so cost estimates over it mean
+    /// nothing.
     pub fn of_table(schema: &Schema, id: TypeId) -> Self {
         of_shape(schema, &Shape::Object(id), &mut BTreeMap::new())
     }
@@ -28,8 +29,10 @@ fn of_shape(schema: &Schema, shape: &Shape, known: &mut BTreeMap<TypeId, Type>) 
                 // A type that contains itself is `dyn` from its second level on.
                 known.insert(*id, Type::DYN);
                 let row = schema.get(*id);
-                let fields =
-                    row.fields.values().map(|field| (field.name.as_str(), of_shape(schema, &field.shape, known)));
+                let fields = row
+                    .fields
+                    .values()
+                    .map(|field| (field.name.as_str(), of_shape(schema, &field.shape, known)));
                 let object = Type::object(row.short_name(), fields.collect());
                 known.insert(*id, object);
             }

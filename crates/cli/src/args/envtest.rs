@@ -20,7 +20,8 @@ pub(crate) struct Options {
     /// Add fake nodes, which report their pods as running but run nothing
     #[arg(long, value_name = "N", requires = "controllers")]
     pub(crate) fake_nodes: Option<usize>,
-    /// Ignore this flag of etcd or kube-apiserver, such as feature-gates; may be given several times
+    /// Ignore this flag of etcd or kube-apiserver, such as feature-gates; may be given several
+    /// times
     #[arg(long, value_name = "NAME")]
     pub(crate) ignore_flag: Vec<String>,
 }

@@ -1,4 +1,5 @@
-//! The arguments of the commands that explain a cluster, run a program in it, and keep it on a machine.
+//! The arguments of the commands that explain a cluster, run a program in it, and keep it on a
+//! machine.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -27,7 +28,8 @@ pub(crate) struct Status {
 
 #[derive(Debug, Args)]
 pub(crate) struct Why {
-    /// KIND/NAME or KIND NAME, with the kinds as kubectl names them; a name alone may be of any kind
+    /// KIND/NAME or KIND NAME, with the kinds as kubectl names them; a name alone may be of any
+    /// kind
     #[arg(value_name = "OBJECT", required = true, num_args = 1..=2)]
     pub(crate) object: Vec<String>,
     /// The namespace
@@ -65,7 +67,8 @@ pub(crate) struct Run {
     /// The arguments of the program
     #[arg(last = true)]
     pub(crate) arguments: Vec<String>,
-    /// The name of the Deployment and the Service; by default that of the file, application or image
+    /// The name of the Deployment and the Service; by default that of the file, application or
+    /// image
     #[arg(long)]
     pub(crate) name: Option<String>,
     /// The TCP port that the program listens on
@@ -92,13 +95,18 @@ pub(crate) struct Run {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {
-    /// Install and start a service under systemd, launchd or Windows' login: for the system as root, otherwise for this user
+    /// Install and start a service under systemd, launchd or Windows' login: for the system as
+    /// root, otherwise for this user
     Install {
         /// Print the unit and change nothing
         #[arg(long)]
         print: bool,
         /// The options of `coracle up`; without any, an installed unit keeps its options
-        #[arg(value_name = "UP OPTIONS", trailing_var_arg = true, allow_hyphen_values = true)]
+        #[arg(
+            value_name = "UP OPTIONS",
+            trailing_var_arg = true,
+            allow_hyphen_values = true
+        )]
         options: Vec<String>,
     },
     /// Stop the service and remove its unit; the cluster's data stays
@@ -131,13 +139,19 @@ pub(crate) enum Shell {
 }
 
 fn variable(text: &str) -> Result<(String, String), &'static str> {
-    text.split_once('=').map(|(name, value)| (name.into(), value.into())).ok_or("write NAME=VALUE")
+    text.split_once('=')
+        .map(|(name, value)| (name.into(), value.into()))
+        .ok_or("write NAME=VALUE")
 }
 
-/// An address to listen at. A port alone stays on this machine: opening the cluster to a network takes an explicit address.
+/// An address to listen at. A port alone stays on this machine: opening the cluster to a network
+/// takes an explicit address.
 pub(super) fn listen(text: &str) -> Result<SocketAddr, &'static str> {
-    let local =
-        text.strip_prefix("localhost:").unwrap_or(text).parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
+    let local = text
+        .strip_prefix("localhost:")
+        .unwrap_or(text)
+        .parse()
+        .map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
     local
         .or_else(|_| text.parse())
         .map_err(|_| "write 6443 or localhost:6443 for this machine alone, 0.0.0.0:6443 for the network, or IP:PORT")
@@ -149,9 +163,17 @@ mod tests {
 
     #[test]
     fn a_port_alone_listens_on_the_loopback() {
-        for (text, address) in [("6443", "127.0.0.1:6443"), ("localhost:1", "127.0.0.1:1"), ("[::]:2", "[::]:2")] {
+        for (text, address) in [
+            ("6443", "127.0.0.1:6443"),
+            ("localhost:1", "127.0.0.1:1"),
+            ("[::]:2", "[::]:2"),
+        ] {
             assert_eq!(listen(text).unwrap().to_string(), address);
         }
-        assert!(["65536", ":6443", "localhost", ""].iter().all(|text| listen(text).is_err()));
+        assert!(
+            ["65536", ":6443", "localhost", ""]
+                .iter()
+                .all(|text| listen(text).is_err())
+        );
     }
 }

@@ -8,10 +8,12 @@ use super::{Which, seconds};
 
 #[derive(Debug, Args)]
 pub(crate) struct Files {
-    /// A manifest, a folder of *.yaml, *.yml and *.json, or - for the standard input; may be given several times
+    /// A manifest, a folder of *.yaml, *.yml and *.json, or - for the standard input; may be given
+    /// several times
     #[arg(short = 'f', long = "filename", value_name = "PATH", required = true)]
     pub(crate) paths: Vec<PathBuf>,
-    /// The namespace of objects that state none, instead of `default`; an object in another one is refused
+    /// The namespace of objects that state none, instead of `default`; an object in another one is
+    /// refused
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
     /// Check the objects on the server, and change nothing
@@ -35,7 +37,8 @@ pub(crate) struct Apply {
     /// Delete the members of the ApplySet that the manifests no longer have
     #[arg(long, requires = "applyset")]
     pub(crate) prune: bool,
-    /// The object that records the ApplySet: a Secret's name, or RESOURCE/NAME; a namespaced one needs -n
+    /// The object that records the ApplySet: a Secret's name, or RESOURCE/NAME; a namespaced one
+    /// needs -n
     #[arg(long, value_name = "PARENT", requires = "prune")]
     pub(crate) applyset: Option<String>,
     #[command(flatten)]
@@ -47,7 +50,8 @@ pub(crate) struct Credentials {
     /// How long the token is valid: 10m to 24h
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = seconds)]
     pub(crate) ttl: u64,
-    /// The token has the rights of this account. By default the command creates kube-system/coracle-admin, which may do everything
+    /// The token has the rights of this account. By default the command creates
+    /// kube-system/coracle-admin, which may do everything
     #[arg(long, value_name = "NAMESPACE/NAME")]
     pub(crate) service_account: Option<String>,
     #[command(flatten)]

@@ -10,8 +10,9 @@ use super::{BackupKey, Which};
 pub(crate) enum Volume {
     /// Move the files of a claim to another node
     ///
-    /// The new node stops the claim's pods, copies the files and verifies them. Only then does the old node delete its folder.
-    /// The cluster carries the move out, so it goes on if this command ends.
+    /// The new node stops the claim's pods, copies the files and verifies them. Only then does the
+    /// old node delete its folder. The cluster carries the move out, so it goes on if this command
+    /// ends.
     Move {
         /// The new node
         #[arg(long, value_name = "NODE")]
@@ -24,7 +25,8 @@ pub(crate) enum Volume {
     },
     /// Replace the files of a claim by those in a backup
     ///
-    /// The command creates the claim if it is gone. The node verifies the files, and then stops the claim's pods. It deletes no files.
+    /// The command creates the claim if it is gone. The node verifies the files, and then stops the
+    /// claim's pods. It deletes no files.
     Restore {
         /// The backup
         #[arg(long, value_name = "FILE")]

@@ -10,7 +10,9 @@ use crate::args::{Apply, Files};
 use crate::{connection, manifest};
 
 pub(crate) async fn apply(apply: Apply) -> Result<()> {
-    let mut options = ApplyOptions::new().field_manager(apply.field_manager).force(apply.force_conflicts);
+    let mut options = ApplyOptions::new()
+        .field_manager(apply.field_manager)
+        .force(apply.force_conflicts);
     if let Some(parent) = apply.applyset.filter(|_| apply.prune) {
         options = options.prune(parent);
     }
@@ -33,5 +35,12 @@ async fn send(verb: Verb, files: Files, mut options: ApplyOptions) -> Result<()>
     if verb == Verb::Apply && !files.dry_run {
         super::up::import(&connection, &manifests).await?;
     }
-    manifest::send(&connection, verb, &manifests.objects, &options.dry_run(files.dry_run)).await.map(drop)
+    manifest::send(
+        &connection,
+        verb,
+        &manifests.objects,
+        &options.dry_run(files.dry_run),
+    )
+    .await
+    .map(drop)
 }

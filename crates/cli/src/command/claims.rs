@@ -1,4 +1,5 @@
-//! The lists of claims that a command prints before it destroys their files or puts them out of reach.
+//! The lists of claims that a command prints before it destroys their files or puts them out of
+//! reach.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::terminal::note;
 /// How long a command waits for a list. A cluster without a majority must still be stopped.
 const LIST_WAIT: Duration = Duration::from_secs(5);
 
-/// Prints a heading and its items on standard error, unless there is no item. Returns whether it printed.
+/// Prints a heading and its items on standard error, unless there is no item. Returns whether it
+/// printed.
 pub(super) fn warn(heading: &str, items: &[impl Display]) -> bool {
     if !items.is_empty() {
         note(heading);
@@ -26,12 +28,18 @@ pub(super) fn warn(heading: &str, items: &[impl Display]) -> bool {
 
 /// The items of a list. A failure becomes a note, because the list only informs.
 pub(super) async fn items(connection: &Connection, path: &str, what: &str) -> Vec<Value> {
-    let list: Result<Value> =
-        async { tokio::time::timeout(LIST_WAIT, connection.get(path)).await.context("no answer")? }.await;
+    let list: Result<Value> = async {
+        tokio::time::timeout(LIST_WAIT, connection.get(path))
+            .await
+            .context("no answer")?
+    }
+    .await;
     match list {
         Ok(list) => list["items"].as_array().cloned().unwrap_or_default(),
         Err(error) => {
-            note(&format!("The cluster did not list the {what} that this affects: {error:#}."));
+            note(&format!(
+                "The cluster did not list the {what} that this affects: {error:#}."
+            ));
             Vec::new()
         }
     }
@@ -40,9 +48,15 @@ pub(super) async fn items(connection: &Connection, path: &str, what: &str) -> Ve
 /// `NAMESPACE/NAME` of the claims of local volumes: on one node, or on all.
 pub(super) async fn local(connection: &Connection, node: Option<&str>) -> Vec<String> {
     let volumes = items(connection, "/api/v1/persistentvolumes", "claims").await;
-    let is_there =
-        |volume: &&Value| PersistentVolume(volume).local_node().is_some_and(|own| node.is_none_or(|node| node == own));
-    let claims = volumes.iter().filter(is_there).map(|volume| &volume["spec"]["claimRef"]);
+    let is_there = |volume: &&Value| {
+        PersistentVolume(volume)
+            .local_node()
+            .is_some_and(|own| node.is_none_or(|node| node == own))
+    };
+    let claims = volumes
+        .iter()
+        .filter(is_there)
+        .map(|volume| &volume["spec"]["claimRef"]);
     let mut claims: Vec<String> = claims.filter_map(name).collect();
     claims.sort();
     claims
@@ -50,5 +64,9 @@ pub(super) async fn local(connection: &Connection, node: Option<&str>) -> Vec<St
 
 /// `NAMESPACE/NAME` of a reference or of an object's metadata.
 pub(super) fn name(of: &Value) -> Option<String> {
-    Some(format!("{}/{}", of["namespace"].as_str()?, of["name"].as_str()?))
+    Some(format!(
+        "{}/{}",
+        of["namespace"].as_str()?,
+        of["name"].as_str()?
+    ))
 }

@@ -1,6 +1,7 @@
 //! `coracle completion` and `coracle man`: files that are generated from the command line.
 //!
-//! `clap_complete` knows commands and options. A few lines in each script ask the hidden command `names` for the names in a cluster first.
+//! `clap_complete` knows commands and options. A few lines in each script ask the hidden command
+//! `names` for the names in a cluster first.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +9,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::Parser as _;
 
-use crate::args::{Args, Command, Image, ImageCommand, Members, MembersCommand, Shell, Token, TokenCommand, Which};
+use crate::args::{
+    Args, Command, Image, ImageCommand, Members, MembersCommand, Shell, Token, TokenCommand, Which,
+};
 use crate::connection::{
     encode, {self},
 };
@@ -22,7 +25,8 @@ const WAIT: Duration = Duration::from_secs(3);
 
 /// The first line of the generated function in bash and zsh.
 const FUNCTION: &str = "_coracle() {\n";
-/// bash splits words at colons, which the names of images have. So the script splits the line itself.
+/// bash splits words at colons, which the names of images have. So the script splits the line
+/// itself.
 const BASH: &str = r#"    local line="${COMP_LINE:0:COMP_POINT}" before
     local typed="${line##* }"
     read -ra before <<<"${line% *}"
@@ -46,7 +50,9 @@ complete -c coracle -f -n '__coracle_names >/dev/null' -a '(__coracle_names)'
 pub(crate) fn script(shell: Shell) -> Result<()> {
     // The generators would offer hidden commands, too.
     let whole = help::command();
-    let visible = whole.get_subcommands().filter(|command| !command.is_hide_set());
+    let visible = whole
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set());
     let mut command = clap::Command::new("coracle")
         .version(env!("CARGO_PKG_VERSION"))
         .args(whole.get_arguments())
@@ -57,15 +63,22 @@ pub(crate) fn script(shell: Shell) -> Result<()> {
         String::from_utf8(bytes)
     };
     say(&match shell {
-        Shell::Bash => generated(clap_complete::Shell::Bash)?.replacen(FUNCTION, &format!("{FUNCTION}{BASH}"), 1),
-        Shell::Zsh => generated(clap_complete::Shell::Zsh)?.replacen(FUNCTION, &format!("{FUNCTION}{ZSH}"), 1),
+        Shell::Bash => generated(clap_complete::Shell::Bash)?.replacen(
+            FUNCTION,
+            &format!("{FUNCTION}{BASH}"),
+            1,
+        ),
+        Shell::Zsh => {
+            generated(clap_complete::Shell::Zsh)?.replacen(FUNCTION, &format!("{FUNCTION}{ZSH}"), 1)
+        }
         Shell::Fish => generated(clap_complete::Shell::Fish)? + FISH,
     });
     Ok(())
 }
 
 pub(crate) fn man(folder: &Path) -> Result<()> {
-    let written = std::fs::create_dir_all(folder).and_then(|()| clap_mangen::generate_to(help::command(), folder));
+    let written = std::fs::create_dir_all(folder)
+        .and_then(|()| clap_mangen::generate_to(help::command(), folder));
     written.with_context(|| format!("cannot write to {}", folder.display()))
 }
 
@@ -81,13 +94,36 @@ struct Source {
 
 /// Prints the names that continue the last word of a command line.
 pub(crate) async fn names(words: &[String]) -> Result<()> {
-    let Some((typed, before)) = words.split_last().filter(|(typed, _)| !typed.starts_with('-')) else { return Ok(()) };
-    let Some(Source { which, path, pointers: [list, name], prefix }) = source(before, typed) else { return Ok(()) };
-    let answer = tokio::time::timeout(WAIT, async { connection::connect(&which).await?.get(&path).await }).await??;
-    let items = answer.pointer(list).and_then(|list| list.as_array()).into_iter().flatten();
+    let Some((typed, before)) = words
+        .split_last()
+        .filter(|(typed, _)| !typed.starts_with('-'))
+    else {
+        return Ok(());
+    };
+    let Some(Source {
+        which,
+        path,
+        pointers: [list, name],
+        prefix,
+    }) = source(before, typed)
+    else {
+        return Ok(());
+    };
+    let answer = tokio::time::timeout(WAIT, async {
+        connection::connect(&which).await?.get(&path).await
+    })
+    .await??;
+    let items = answer
+        .pointer(list)
+        .and_then(|list| list.as_array())
+        .into_iter()
+        .flatten();
     let names = items.filter_map(|item| Some(format!("{prefix}{}", item.pointer(name)?.as_str()?)));
     // bash puts a name on the command line without quotes.
-    let is_plain = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "-._/:@".contains(c));
+    let is_plain = |name: &str| {
+        name.chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-._/:@".contains(c))
+    };
     for name in names.filter(|name| name.starts_with(typed) && is_plain(name)) {
         say(&name);
     }
@@ -97,37 +133,62 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
 fn source(before: &[String], typed: &str) -> Option<Source> {
     use MembersCommand::{Promote, Remove, Start, Stop, TransferLeader};
     let own = |which, list: &'static str, name| {
-        Some(Source { which, path: format!("/coracle/v1{list}"), pointers: [list, name], prefix: String::new() })
+        Some(Source {
+            which,
+            path: format!("/coracle/v1{list}"),
+            pointers: [list, name],
+            prefix: String::new(),
+        })
     };
-    match Args::try_parse_from(before.iter().map(String::as_str).chain([CURSOR])).ok()?.command {
+    match Args::try_parse_from(before.iter().map(String::as_str).chain([CURSOR]))
+        .ok()?
+        .command
+    {
         Command::Members(Members {
-            command: Some(Remove { one, .. } | Promote(one) | Stop(one) | Start(one) | TransferLeader(one)),
+            command:
+                Some(
+                    Remove { one, .. }
+                    | Promote(one)
+                    | Stop(one)
+                    | Start(one)
+                    | TransferLeader(one),
+                ),
             ..
         }) if one.member == CURSOR => own(one.which, "/members", "/name"),
-        Command::Kubeconfig(asked) if asked.server.as_deref() == Some(CURSOR) => own(asked.which, "/members", "/name"),
-        Command::Image(Image { command: ImageCommand::Inspect { name, which } | ImageCommand::Rm { name, which } })
-            if name == CURSOR =>
-        {
-            own(which, "/images", "/name")
+        Command::Kubeconfig(asked) if asked.server.as_deref() == Some(CURSOR) => {
+            own(asked.which, "/members", "/name")
         }
-        Command::Token(Token { command: TokenCommand::Revoke { token, which } }) if token == CURSOR => {
-            own(which, "/tokens", "/id")
-        }
+        Command::Image(Image {
+            command: ImageCommand::Inspect { name, which } | ImageCommand::Rm { name, which },
+        }) if name == CURSOR => own(which, "/images", "/name"),
+        Command::Token(Token {
+            command: TokenCommand::Revoke { token, which },
+        }) if token == CURSOR => own(which, "/tokens", "/id"),
         Command::Logs(logs) if logs.pod == CURSOR => objects(logs.which, "pod", &logs.namespace),
-        Command::Why(why) if why.object.last()? == CURSOR => match (&why.object[..], typed.split_once('/')) {
-            ([kind, _], _) => objects(why.which, kind, &why.namespace),
-            (_, Some((kind, _))) => {
-                Some(Source { prefix: format!("{kind}/"), ..objects(why.which, kind, &why.namespace)? })
+        Command::Why(why) if why.object.last()? == CURSOR => {
+            match (&why.object[..], typed.split_once('/')) {
+                ([kind, _], _) => objects(why.which, kind, &why.namespace),
+                (_, Some((kind, _))) => Some(Source {
+                    prefix: format!("{kind}/"),
+                    ..objects(why.which, kind, &why.namespace)?
+                }),
+                _ => objects(why.which, "pod", &why.namespace),
             }
-            _ => objects(why.which, "pod", &why.namespace),
-        },
+        }
         _ => None,
     }
 }
 
 fn objects(which: Which, kind: &str, namespace: &str) -> Option<Source> {
-    let path = coracle::api::Registry::builtin().by_name(kind)?.path(&encode(namespace), "");
-    Some(Source { which, path, pointers: ["/items", "/metadata/name"], prefix: String::new() })
+    let path = coracle::api::Registry::builtin()
+        .by_name(kind)?
+        .path(&encode(namespace), "");
+    Some(Source {
+        which,
+        path,
+        pointers: ["/items", "/metadata/name"],
+        prefix: String::new(),
+    })
 }
 
 #[cfg(test)]
@@ -137,13 +198,24 @@ mod tests {
     #[test]
     fn the_argument_under_the_cursor_decides_which_names_are_offered() {
         let path = |line: &str, typed| {
-            let words: Vec<String> = format!("coracle {line}").split(' ').map(str::to_owned).collect();
-            source(&words, typed).map(|source| source.path).unwrap_or_default()
+            let words: Vec<String> = format!("coracle {line}")
+                .split(' ')
+                .map(str::to_owned)
+                .collect();
+            source(&words, typed)
+                .map(|source| source.path)
+                .unwrap_or_default()
         };
-        assert_eq!(path("members remove --data-dir d", ""), "/coracle/v1/members");
+        assert_eq!(
+            path("members remove --data-dir d", ""),
+            "/coracle/v1/members"
+        );
         assert_eq!(path("image rm", "w"), "/coracle/v1/images");
         assert_eq!(path("token delete", ""), "/coracle/v1/tokens");
-        assert_eq!(path("why -n shop", "deploy/"), "/apis/apps/v1/namespaces/shop/deployments");
+        assert_eq!(
+            path("why -n shop", "deploy/"),
+            "/apis/apps/v1/namespaces/shop/deployments"
+        );
         assert_eq!(path("why node", ""), "/api/v1/nodes");
         assert_eq!(path("members remove desk --data-dir", ""), "");
     }

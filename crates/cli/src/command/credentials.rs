@@ -1,4 +1,5 @@
-//! `coracle credentials`: what curl needs, as variables of a shell. The token is a ServiceAccount's, so it expires and can be revoked.
+//! `coracle credentials`: what curl needs, as variables of a shell. The token is a
+//! ServiceAccount's, so it expires and can be revoked.
 
 use anyhow::{Context as _, Result, bail};
 use coracle::program::{
@@ -34,26 +35,58 @@ pub(crate) async fn run(asked: Credentials) -> Result<()> {
         bail!("--ttl is 10m to 24h");
     }
     let account = asked.service_account.as_deref().unwrap_or(ADMIN);
-    let (namespace, name) = account.split_once('/').context("write the ServiceAccount as NAMESPACE/NAME")?;
+    let (namespace, name) = account
+        .split_once('/')
+        .context("write the ServiceAccount as NAMESPACE/NAME")?;
     let entry = connection::entry(&asked.which).await?;
     let connection = Connection::to(&entry)?;
     if asked.service_account.is_none() {
-        let (path, body) = program::request(Verb::Apply, &Manifest::parse(ADMIN_MANIFEST)?, &ApplyOptions::new());
-        let (code, body) = connection.send(Method::POST, &path, Some("application/json"), body).await?;
-        connection::answer(code, &body).with_context(|| format!("cannot create the ServiceAccount {ADMIN}"))?;
+        let (path, body) = program::request(
+            Verb::Apply,
+            &Manifest::parse(ADMIN_MANIFEST)?,
+            &ApplyOptions::new(),
+        );
+        let (code, body) = connection
+            .send(Method::POST, &path, Some("application/json"), body)
+            .await?;
+        connection::answer(code, &body)
+            .with_context(|| format!("cannot create the ServiceAccount {ADMIN}"))?;
     }
-    let path = format!("/api/v1/namespaces/{}/serviceaccounts/{}/token", encode(namespace), encode(name));
+    let path = format!(
+        "/api/v1/namespaces/{}/serviceaccounts/{}/token",
+        encode(namespace),
+        encode(name)
+    );
     let request = json!({"spec": {"expirationSeconds": asked.ttl}});
-    let (_, answer) = connection.json(Method::POST, &path, "application/json", &request).await?;
-    let token = answer["status"]["token"].as_str().context("the answer has no token")?;
+    let (_, answer) = connection
+        .json(Method::POST, &path, "application/json", &request)
+        .await?;
+    let token = answer["status"]["token"]
+        .as_str()
+        .context("the answer has no token")?;
     // curl reads an authority only from a file.
-    let keys = connection::key_dir().context("this user has no configuration directory for the authority's file")?;
-    let file = keys.with_file_name(format!("authority-{}.crt", fingerprint(entry.ca_certificate.as_bytes())));
+    let keys = connection::key_dir()
+        .context("this user has no configuration directory for the authority's file")?;
+    let file = keys.with_file_name(format!(
+        "authority-{}.crt",
+        fingerprint(entry.ca_certificate.as_bytes())
+    ));
     kubeconfig::write_private(&file, &entry.ca_certificate)?;
-    for (name, value) in [("SERVER", connection.server()), ("CA", &file.to_string_lossy()), ("TOKEN", token)] {
-        say(&format!("export CORACLE_{name}={}", shlex::try_quote(value)?));
+    for (name, value) in [
+        ("SERVER", connection.server()),
+        ("CA", &file.to_string_lossy()),
+        ("TOKEN", token),
+    ] {
+        say(&format!(
+            "export CORACLE_{name}={}",
+            shlex::try_quote(value)?
+        ));
     }
-    let until = answer["status"]["expirationTimestamp"].as_str().unwrap_or_default();
-    note(&format!("The token acts as the ServiceAccount {account} until {until}."));
+    let until = answer["status"]["expirationTimestamp"]
+        .as_str()
+        .unwrap_or_default();
+    note(&format!(
+        "The token acts as the ServiceAccount {account} until {until}."
+    ));
     Ok(())
 }

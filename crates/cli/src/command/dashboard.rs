@@ -42,21 +42,47 @@ struct Offer {
 }
 
 pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
-    let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    ensure!(dashboard.namespace.as_deref().is_none_or(is_name), "a namespace's name has letters, digits and '-' only");
+    let is_name = |name: &str| {
+        name.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    ensure!(
+        dashboard.namespace.as_deref().is_none_or(is_name),
+        "a namespace's name has letters, digits and '-' only"
+    );
     let connection = connect(&dashboard.which).await?;
     let asked = json!({ "seconds": dashboard.hours * 3600 });
-    let (_, offer) = connection.json(Method::POST, "/coracle/v1/dashboard/links", "application/json", &asked).await?;
-    let Offer { links, link_seconds, user, expires } =
-        serde_json::from_value(offer).context("the answer has no link")?;
-    let namespace = dashboard.namespace.map(|name| format!("&namespace={name}")).unwrap_or_default();
-    let mut links = links.iter().filter(|link| link.starts_with("https://")).map(|link| format!("{link}{namespace}"));
+    let (_, offer) = connection
+        .json(
+            Method::POST,
+            "/coracle/v1/dashboard/links",
+            "application/json",
+            &asked,
+        )
+        .await?;
+    let Offer {
+        links,
+        link_seconds,
+        user,
+        expires,
+    } = serde_json::from_value(offer).context("the answer has no link")?;
+    let namespace = dashboard
+        .namespace
+        .map(|name| format!("&namespace={name}"))
+        .unwrap_or_default();
+    let mut links = links
+        .iter()
+        .filter(|link| link.starts_with("https://"))
+        .map(|link| format!("{link}{namespace}"));
     let link = links.next().context("the answer has no link")?;
     say(&link);
     for other in links {
         note(&format!("From another device: {other}"));
     }
-    note(&format!("The link works once, within {} minutes. It signs in {user} until {expires}.", link_seconds / 60));
+    note(&format!(
+        "The link works once, within {} minutes. It signs in {user} until {expires}.",
+        link_seconds / 60
+    ));
     note("The browser warns about the certificate, unless it trusts the cluster's own authority.");
     if !dashboard.print && std::io::stdout().is_terminal() && !open(&link) {
         note("Coracle cannot start a browser here. Open the link yourself.");
@@ -64,7 +90,8 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
     Ok(())
 }
 
-/// Connects as the kubeconfig's user, which may have a certificate of `coracle user add` instead of a token.
+/// Connects as the kubeconfig's user, which may have a certificate of `coracle user add` instead of
+/// a token.
 async fn connect(which: &Which) -> Result<Connection> {
     if which.data_dir.is_none()
         && let path = kubeconfig::path(which.kubeconfig.as_deref())?
@@ -75,7 +102,9 @@ async fn connect(which: &Which) -> Result<Connection> {
         let config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
         let mut config = config.with_context(|| format!("cannot use {}", path.display()))?;
         config.default_retry = false;
-        return Ok(Connection::inside(config.try_into().context("cannot create an HTTP client")?));
+        return Ok(Connection::inside(
+            config.try_into().context("cannot create an HTTP client")?,
+        ));
     }
     connection::connect(which).await
 }
@@ -85,7 +114,12 @@ fn open(link: &str) -> bool {
     let program = match std::env::consts::OS {
         "macos" => "open",
         "windows" => "rundll32",
-        _ if ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some()) => "xdg-open",
+        _ if ["DISPLAY", "WAYLAND_DISPLAY"]
+            .iter()
+            .any(|name| std::env::var_os(name).is_some()) =>
+        {
+            "xdg-open"
+        }
         _ => return false,
     };
     // `cmd /c start` would take the `&` of a link for the start of a command.

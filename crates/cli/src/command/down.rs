@@ -1,4 +1,5 @@
-//! `coracle down`: stop the cluster, take its context out of the kubeconfig, and delete its data when that is asked for.
+//! `coracle down`: stop the cluster, take its context out of the kubeconfig, and delete its data
+//! when that is asked for.
 
 mod resolve;
 
@@ -26,9 +27,19 @@ const STOP_WAIT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn run(down: Down) -> Result<()> {
     let path = kubeconfig::path(down.which.kubeconfig.as_deref())?;
-    let default = down.which.data_dir.clone().map_or_else(connection::default_data_dir, Ok)?;
-    let Target { data_dir, running, context } = resolve::resolve(&down, &path, &default)?;
-    let doomed = data_dir.as_deref().filter(|directory| down.delete_data && directory.exists());
+    let default = down
+        .which
+        .data_dir
+        .clone()
+        .map_or_else(connection::default_data_dir, Ok)?;
+    let Target {
+        data_dir,
+        running,
+        context,
+    } = resolve::resolve(&down, &path, &default)?;
+    let doomed = data_dir
+        .as_deref()
+        .filter(|directory| down.delete_data && directory.exists());
     if let Some(directory) = doomed {
         claims::warn(
             "Deleting the data destroys the files of these claims:",
@@ -42,14 +53,25 @@ pub(crate) async fn run(down: Down) -> Result<()> {
     if let Some(entry) = &running {
         if data_dir.is_none() {
             let claims = claims::local(&Connection::to(entry)?, None).await;
-            claims::warn("The cluster is in memory, so its stop destroys the files of these claims:", &claims);
+            claims::warn(
+                "The cluster is in memory, so its stop destroys the files of these claims:",
+                &claims,
+            );
         }
         stop(entry, data_dir.as_deref()).await?;
     }
     if let Some(context) = context {
-        full_disk::tolerate(kubeconfig::remove(&path, &context), &path, "The context stays.")?;
+        full_disk::tolerate(
+            kubeconfig::remove(&path, &context),
+            &path,
+            "The context stays.",
+        )?;
     }
-    say(if running.is_some() { "Coracle has stopped on this machine." } else { "No cluster was running." });
+    say(if running.is_some() {
+        "Coracle has stopped on this machine."
+    } else {
+        "No cluster was running."
+    });
     match doomed {
         Some(directory) => delete(directory).await,
         None => Ok(()),
@@ -65,7 +87,9 @@ pub(super) async fn stop(entry: &Entry, data_dir: Option<&Path>) -> Result<()> {
             return Ok(());
         }
     }
-    let (code, body) = connection.send(Method::POST, "/coracle/v1/shutdown", None, Vec::new()).await?;
+    let (code, body) = connection
+        .send(Method::POST, "/coracle/v1/shutdown", None, Vec::new())
+        .await?;
     connection::answer(code, &body)?;
     until_gone(&connection).await?;
     if let Some(directory) = data_dir {
@@ -81,7 +105,9 @@ async fn until_gone(connection: &Connection) -> Result<()> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(STOP_WAIT, gone).await.context("the cluster still answers after the request to stop")
+    tokio::time::timeout(STOP_WAIT, gone)
+        .await
+        .context("the cluster still answers after the request to stop")
 }
 
 /// Deletes a data directory and its keys, and nothing that is not one.
@@ -99,7 +125,9 @@ async fn delete(directory: &Path) -> Result<()> {
         #[cfg(target_os = "linux")]
         if !asked
             && let Some(socket) = super::up::docker_socket(&crate::args::Docker::Auto)
-            && ["docker", "volumes"].iter().any(|folder| directory.join(folder).exists())
+            && ["docker", "volumes"]
+                .iter()
+                .any(|folder| directory.join(folder).exists())
         {
             asked = true;
             if let Err(error) = coracle::program::delete_container_files(directory, &socket).await {

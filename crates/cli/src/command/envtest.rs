@@ -1,6 +1,8 @@
-//! `coracle envtest`: a folder in which Coracle stands in for the two programs of controller-runtime's envtest.
+//! `coracle envtest`: a folder in which Coracle stands in for the two programs of
+//! controller-runtime's envtest.
 //!
-//! Each program is a shell script that runs the hidden command `stand-in`, so the folder works only on Unix.
+//! Each program is a shell script that runs the hidden command `stand-in`, so the folder works only
+//! on Unix.
 
 mod api_server;
 mod etcd;
@@ -17,28 +19,51 @@ use crate::terminal::say;
 /// The start of each script. It tells an earlier script from a real program.
 const HEAD: &str = "#!/bin/sh\n# Written by `coracle envtest`.\n";
 
-/// Writes the folder, and prints its absolute path, because `go test` runs in the folder of each package.
+/// Writes the folder, and prints its absolute path, because `go test` runs in the folder of each
+/// package.
 pub(crate) fn make_folder(asked: &Envtest) -> Result<()> {
     if !cfg!(unix) {
         bail!("the folder holds shell scripts, which need Linux or macOS");
     }
     let folder = std::path::absolute(&asked.folder).context("the folder needs a name")?;
     let names = ["etcd", "kube-apiserver"];
-    if let Some(taken) = names.map(|name| folder.join(name)).into_iter().find(|path| is_foreign(path)) {
-        bail!("{} is another program; choose an empty folder", taken.display());
+    if let Some(taken) = names
+        .map(|name| folder.join(name))
+        .into_iter()
+        .find(|path| is_foreign(path))
+    {
+        bail!(
+            "{} is another program; choose an empty folder",
+            taken.display()
+        );
     }
-    std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    std::fs::create_dir_all(&folder)
+        .with_context(|| format!("cannot create {}", folder.display()))?;
     let own = std::env::current_exe().context("cannot find this program's file")?;
-    let own = own.to_str().context("the path of this program is not UTF-8")?;
+    let own = own
+        .to_str()
+        .context("the path of this program is not UTF-8")?;
     for name in names {
-        let Options { controllers, fake_nodes, ignore_flag } = &asked.options;
+        let Options {
+            controllers,
+            fake_nodes,
+            ignore_flag,
+        } = &asked.options;
         let mut words = vec![own.to_owned(), "stand-in".into(), name.into()];
         words.extend(controllers.then(|| "--controllers".into()));
         words.extend(fake_nodes.map(|count| format!("--fake-nodes={count}")));
-        words.extend(ignore_flag.iter().map(|flag| format!("--ignore-flag={flag}")));
-        let script = format!("{HEAD}exec {} -- \"$@\"\n", shlex::try_join(words.iter().map(String::as_str))?);
+        words.extend(
+            ignore_flag
+                .iter()
+                .map(|flag| format!("--ignore-flag={flag}")),
+        );
+        let script = format!(
+            "{HEAD}exec {} -- \"$@\"\n",
+            shlex::try_join(words.iter().map(String::as_str))?
+        );
         let path = folder.join(name);
-        write_program(&path, &script).with_context(|| format!("cannot write {}", path.display()))?;
+        write_program(&path, &script)
+            .with_context(|| format!("cannot write {}", path.display()))?;
     }
     #[cfg(unix)]
     link_kubectl(&folder).context("cannot link kubectl into the folder")?;
@@ -58,16 +83,21 @@ fn write_program(path: &Path, script: &str) -> std::io::Result<()> {
     let mut new = coracle_disk::NewFile::begin(path)?;
     new.file().write_all(script.as_bytes())?;
     #[cfg(unix)]
-    new.file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    new.file()
+        .set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     new.finish()
 }
 
-/// envtest looks for kubectl in the folder, too. Few suites run it, so a machine without one is no error.
+/// envtest looks for kubectl in the folder, too. Few suites run it, so a machine without one is no
+/// error.
 #[cfg(unix)]
 fn link_kubectl(folder: &Path) -> std::io::Result<()> {
     let link = folder.join("kubectl");
     let paths = std::env::var_os("PATH").unwrap_or_default();
-    match std::env::split_paths(&paths).map(|path| path.join("kubectl")).find(|path| path.is_file()) {
+    match std::env::split_paths(&paths)
+        .map(|path| path.join("kubectl"))
+        .find(|path| path.is_file())
+    {
         Some(found) if link.symlink_metadata().is_err() => {
             std::os::unix::fs::symlink(std::path::absolute(found)?, link)
         }
@@ -76,9 +106,18 @@ fn link_kubectl(folder: &Path) -> std::io::Result<()> {
 }
 
 /// Runs one of the two programs until SIGTERM.
-pub(crate) async fn stand_in(StandIn { program, options, flags }: StandIn) -> Result<()> {
+pub(crate) async fn stand_in(
+    StandIn {
+        program,
+        options,
+        flags,
+    }: StandIn,
+) -> Result<()> {
     // envtest learns from the help which flags a program has, and fails if the help fails.
-    if flags.iter().any(|flag| matches!(flag.as_str(), "--help" | "-h" | "--version")) {
+    if flags
+        .iter()
+        .any(|flag| matches!(flag.as_str(), "--help" | "-h" | "--version"))
+    {
         say(&format!(
             "Coracle {} stands in for this program; see `coracle envtest --help`.",
             env!("CARGO_PKG_VERSION")
@@ -100,12 +139,15 @@ pub(crate) async fn stand_in(StandIn { program, options, flags }: StandIn) -> Re
     ended
 }
 
-/// envtest discards this program's output and reports only a timeout. So the reason goes to the suite's own error output.
+/// envtest discards this program's output and reports only a timeout. So the reason goes to the
+/// suite's own error output.
 #[cfg(target_os = "linux")]
 fn tell_suite(error: &anyhow::Error) {
     if std::fs::read_link("/proc/self/fd/2").is_ok_and(|output| output == Path::new("/dev/null")) {
         let output = format!("/proc/{}/fd/2", std::os::unix::process::parent_id());
         let opened = std::fs::OpenOptions::new().append(true).open(output);
-        let _ = opened.and_then(|mut output| output.write_all(format!("coracle envtest: {error:#}\n").as_bytes()));
+        let _ = opened.and_then(|mut output| {
+            output.write_all(format!("coracle envtest: {error:#}\n").as_bytes())
+        });
     }
 }

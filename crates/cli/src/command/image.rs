@@ -24,9 +24,20 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
             imported(&record);
             Ok(())
         }
-        ImageCommand::Push { name, file, registries } => {
-            let registries = registries.as_deref().map(coracle::Registries::read).transpose()?.unwrap_or_default();
-            anyhow::ensure!(packed(&file)?.is_none(), "push a Spin application with `spin registry push`");
+        ImageCommand::Push {
+            name,
+            file,
+            registries,
+        } => {
+            let registries = registries
+                .as_deref()
+                .map(coracle::Registries::read)
+                .transpose()?
+                .unwrap_or_default();
+            anyhow::ensure!(
+                packed(&file)?.is_none(),
+                "push a Spin application with `spin registry push`"
+            );
             let digest = coracle::program::push_image(&name, &read(&file)?, &registries).await?;
             say(&format!("image {name} pushed ({digest})"));
             Ok(())
@@ -34,8 +45,11 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
         ImageCommand::Inspect { name, which } => {
             let found = match reach(&which).await? {
                 Some(connection) => {
-                    let answer = connection.get(&format!("{PATH}?name={}", encode(&name))).await?;
-                    serde_json::from_value(answer).context("the server's answer is not an image record")?
+                    let answer = connection
+                        .get(&format!("{PATH}?name={}", encode(&name)))
+                        .await?;
+                    serde_json::from_value(answer)
+                        .context("the server's answer is not an image record")?
                 }
                 None => store(&which)?.inspect(&name)?,
             };
@@ -64,10 +78,19 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
 /// Gives a running cluster an image.
 pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> Result<()> {
     let path = format!("{PATH}?name={}", encode(name));
-    let (code, body) = connection.send(Method::PUT, &path, Some("application/octet-stream"), read(file)?).await?;
+    let (code, body) = connection
+        .send(
+            Method::PUT,
+            &path,
+            Some("application/octet-stream"),
+            read(file)?,
+        )
+        .await?;
     if code != 200 {
         let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-        let message = status["message"].as_str().unwrap_or("the server did not say why");
+        let message = status["message"]
+            .as_str()
+            .unwrap_or("the server did not say why");
         anyhow::bail!("cannot import {}: {message}", file.display());
     }
     imported(&serde_json::from_slice(&body).context("the server's answer is not an image record")?);
@@ -75,10 +98,19 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
         note(&format!("warning: {warning}"));
     }
     // Docker's images have no details, and the user may lack the right to read them.
-    let details =
-        connection.get(&path).await.ok().and_then(|answer| serde_json::from_value::<ImageDetails>(answer).ok());
-    if let Some(missing) = details.map(|details| details.missing_imports).filter(|missing| !missing.is_empty()) {
-        say(&format!("the node lacks these of its imports, and a call of one fails:\n  {}", missing.join("\n  ")));
+    let details = connection
+        .get(&path)
+        .await
+        .ok()
+        .and_then(|answer| serde_json::from_value::<ImageDetails>(answer).ok());
+    if let Some(missing) = details
+        .map(|details| details.missing_imports)
+        .filter(|missing| !missing.is_empty())
+    {
+        say(&format!(
+            "the node lacks these of its imports, and a call of one fails:\n  {}",
+            missing.join("\n  ")
+        ));
     }
     Ok(())
 }
@@ -92,13 +124,26 @@ pub(super) async fn stored(connection: &Connection) -> Result<Vec<ImageRecord>> 
 /// Removes an image and its compiled code from all nodes.
 pub(super) async fn remove(connection: &Connection, name: &str) -> Result<()> {
     let path = format!("{PATH}?name={}", encode(name));
-    connection.json(Method::DELETE, &path, "application/json", &serde_json::Value::Null).await.map(drop)
+    connection
+        .json(
+            Method::DELETE,
+            &path,
+            "application/json",
+            &serde_json::Value::Null,
+        )
+        .await
+        .map(drop)
 }
 
 /// The image of a Spin manifest; `None` for any other file.
 pub(super) fn packed(file: &Path) -> Result<Option<coracle_spin::Packed>> {
-    let packed = file.extension().is_some_and(|end| end == "toml").then(|| coracle_spin::pack(file));
-    packed.transpose().map_err(|why| anyhow::anyhow!("cannot use {}: {why}", file.display()))
+    let packed = file
+        .extension()
+        .is_some_and(|end| end == "toml")
+        .then(|| coracle_spin::pack(file));
+    packed
+        .transpose()
+        .map_err(|why| anyhow::anyhow!("cannot use {}: {why}", file.display()))
 }
 
 /// The bytes to import for a file.
@@ -133,7 +178,10 @@ fn store(which: &Which) -> Result<coracle::program::ImageDirectory> {
 }
 
 fn imported(record: &ImageRecord) {
-    say(&format!("image {} imported ({}, {} bytes)", record.name, record.digest, record.size));
+    say(&format!(
+        "image {} imported ({}, {} bytes)",
+        record.name, record.digest, record.size
+    ));
 }
 
 fn inspected(found: &ImageDetails) {
@@ -152,9 +200,11 @@ fn inspected(found: &ImageDetails) {
         format!("Compiled:        {compiled} bytes")
     });
     say(&format!("World:           {}", found.world));
-    for (title, names) in
-        [("Exports:", &found.exports), ("Imports:", &found.imports), ("Missing imports:", &found.missing_imports)]
-    {
+    for (title, names) in [
+        ("Exports:", &found.exports),
+        ("Imports:", &found.imports),
+        ("Missing imports:", &found.missing_imports),
+    ] {
         let mut title = title;
         for name in names {
             say(&format!("{title:17}{name}"));
@@ -164,9 +214,25 @@ fn inspected(found: &ImageDetails) {
 }
 
 fn list(images: &[ImageRecord]) {
-    let width = images.iter().map(|image| image.name.len()).max().unwrap_or(0).max(4);
-    let nodes = |image: &ImageRecord| if image.nodes.is_empty() { "-".to_owned() } else { image.nodes.join(",") };
-    let room = images.iter().map(|image| nodes(image).len()).max().unwrap_or(0).max(5);
+    let width = images
+        .iter()
+        .map(|image| image.name.len())
+        .max()
+        .unwrap_or(0)
+        .max(4);
+    let nodes = |image: &ImageRecord| {
+        if image.nodes.is_empty() {
+            "-".to_owned()
+        } else {
+            image.nodes.join(",")
+        }
+    };
+    let room = images
+        .iter()
+        .map(|image| nodes(image).len())
+        .max()
+        .unwrap_or(0)
+        .max(5);
     say(&format!(
         "{:width$}   {:7}   {:19}   {:>10}   {:room$}   CREATED",
         "NAME", "RUNTIME", "DIGEST", "SIZE", "NODES"
@@ -185,5 +251,9 @@ fn list(images: &[ImageRecord]) {
 }
 
 fn created(image: &ImageRecord) -> &str {
-    if image.created.is_empty() { "built in" } else { &image.created }
+    if image.created.is_empty() {
+        "built in"
+    } else {
+        &image.created
+    }
 }

@@ -31,7 +31,11 @@ pub(crate) async fn run(join: Join) -> Result<()> {
             )
         }
     };
-    let how = up::Joining { address: join.address, token, worker: join.worker };
+    let how = up::Joining {
+        address: join.address,
+        token,
+        worker: join.worker,
+    };
     let up = Up {
         manifests: Vec::new(),
         listen: join.listen.or_else(|| last.is_none().then_some(LISTEN)),
@@ -65,7 +69,10 @@ fn read(file: &Path) -> Result<String> {
     let what = || format!("cannot read {}", file.display());
     let mut text = String::new();
     if file == Path::new("-") {
-        std::io::stdin().take(TOKEN_BYTES_MAX).read_to_string(&mut text).with_context(what)?;
+        std::io::stdin()
+            .take(TOKEN_BYTES_MAX)
+            .read_to_string(&mut text)
+            .with_context(what)?;
     } else {
         std::fs::File::open(file)
             .and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_string(&mut text))

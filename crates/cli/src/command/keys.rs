@@ -21,7 +21,8 @@ use crate::terminal::{
     note, say, {self},
 };
 
-/// The number and interval of the checks whether the members and this machine's contexts have the new keys.
+/// The number and interval of the checks whether the members and this machine's contexts have the
+/// new keys.
 const LOOKS: u32 = 50;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The remedy for a kubeconfig that no member rewrites.
@@ -33,7 +34,10 @@ pub(crate) async fn run(command: KeysCommand) -> Result<()> {
         KeysCommand::Rotate { data_dir } => {
             let directory = data_dir.map_or_else(connection::default_data_dir, Ok)?;
             coracle::rotate_keys(&directory)?;
-            say(&format!("The data in {} is encrypted with a new key.", directory.display()));
+            say(&format!(
+                "The data in {} is encrypted with a new key.",
+                directory.display()
+            ));
             Ok(())
         }
     }
@@ -42,12 +46,26 @@ pub(crate) async fn run(command: KeysCommand) -> Result<()> {
 async fn replace(which: &Which, yes: bool) -> Result<()> {
     let old = connection::entry(which).await?;
     let connection = Connection::to(&old)?;
-    if !yes && std::io::stdin().is_terminal() && !terminal::ask("End every token and every user's certificate?") {
+    if !yes
+        && std::io::stdin().is_terminal()
+        && !terminal::ask("End every token and every user's certificate?")
+    {
         bail!("nothing was done");
     }
-    let (_, answer) =
-        connection.json(Method::POST, "/coracle/v1/keys/replace", "application/json", &Value::Null).await?;
-    let field = |name: &str| answer[name].as_str().map(str::to_owned).context("the answer has no credentials");
+    let (_, answer) = connection
+        .json(
+            Method::POST,
+            "/coracle/v1/keys/replace",
+            "application/json",
+            &Value::Null,
+        )
+        .await?;
+    let field = |name: &str| {
+        answer[name]
+            .as_str()
+            .map(str::to_owned)
+            .context("the answer has no credentials")
+    };
     let new = Entry {
         server: connection.server().to_owned(),
         ca_certificate: field("caCertificate")?,
@@ -56,39 +74,66 @@ async fn replace(which: &Which, yes: bool) -> Result<()> {
     };
     say("The authorities, the key of ServiceAccounts and all tokens are replaced.");
     if let Err(error) = update_contexts(which, &old, &new).await {
-        note(&format!("The kubeconfig has the old token ({error:#}); {COPY}."));
+        note(&format!(
+            "The kubeconfig has the old token ({error:#}); {COPY}."
+        ));
     }
     // A thief can let a machine join until the replacement, so only a later list is complete.
     let members = until_saved(&Connection::to(&new)?).await?;
     let names: Vec<String> = members.iter().map(|member| text(&member["name"])).collect();
     if names.len() > 1 {
-        say(&format!("The new keys go to these members: {}.", names.join(", ")));
+        say(&format!(
+            "The new keys go to these members: {}.",
+            names.join(", ")
+        ));
         say("If one of them is lost or unknown, remove it and run this command again.");
     }
-    for (name, _) in names.iter().zip(&members).filter(|(_, member)| member["hasKeys"] != true) {
-        say(&format!("{name} gets the new keys when it next reaches the cluster. Until then it accepts the old ones."));
+    for (name, _) in names
+        .iter()
+        .zip(&members)
+        .filter(|(_, member)| member["hasKeys"] != true)
+    {
+        say(&format!(
+            "{name} gets the new keys when it next reaches the cluster. Until then it accepts the old ones."
+        ));
     }
-    say(&format!("Each member rewrites its own kubeconfig. For a copy elsewhere, {COPY}."));
-    say("Run `coracle user add` again for each user, and save a new backup: an earlier one restores the old keys.");
+    say(&format!(
+        "Each member rewrites its own kubeconfig. For a copy elsewhere, {COPY}."
+    ));
+    say(
+        "Run `coracle user add` again for each user, and save a new backup: an earlier one restores the old keys.",
+    );
     Ok(())
 }
 
-/// Gives the contexts with the old credentials the new ones. A running member writes a token of its own into its context.
+/// Gives the contexts with the old credentials the new ones. A running member writes a token of its
+/// own into its context.
 async fn update_contexts(which: &Which, old: &Entry, new: &Entry) -> Result<()> {
     let path = kubeconfig::path(which.kubeconfig.as_deref())?;
     let stale = || -> Result<Vec<Context>> {
-        let is_old =
-            |context: &Context| context.entry.ca_certificate == old.ca_certificate && context.entry.token == old.token;
-        Ok(kubeconfig::contexts(&path)?.into_iter().filter(is_old).collect())
+        let is_old = |context: &Context| {
+            context.entry.ca_certificate == old.ca_certificate && context.entry.token == old.token
+        };
+        Ok(kubeconfig::contexts(&path)?
+            .into_iter()
+            .filter(is_old)
+            .collect())
     };
     for _ in 0..LOOKS {
-        if stale()?.iter().all(|context| context.running_here().is_none()) {
+        if stale()?
+            .iter()
+            .all(|context| context.running_here().is_none())
+        {
             break;
         }
         tokio::time::sleep(INTERVAL).await;
     }
     for Context { name, entry, .. } in stale()? {
-        let entry = Entry { ca_certificate: new.ca_certificate.clone(), token: new.token.clone(), ..entry };
+        let entry = Entry {
+            ca_certificate: new.ca_certificate.clone(),
+            token: new.token.clone(),
+            ..entry
+        };
         kubeconfig::update(&path, &name, &entry)?;
     }
     Ok(())
@@ -100,7 +145,10 @@ async fn until_saved(connection: &Connection) -> Result<Vec<Value>> {
     for _ in 0..LOOKS {
         all = members::read(connection).await?;
         all.retain(members::is_full);
-        if all.iter().all(|member| member["hasKeys"] == true || member["status"].is_null()) {
+        if all
+            .iter()
+            .all(|member| member["hasKeys"] == true || member["status"].is_null())
+        {
             break;
         }
         tokio::time::sleep(INTERVAL).await;

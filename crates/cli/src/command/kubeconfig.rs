@@ -1,4 +1,5 @@
-//! `coracle kubeconfig`: which member kubectl talks to. A kubeconfig names one server; all of them are kept beside it.
+//! `coracle kubeconfig`: which member kubectl talks to. A kubeconfig names one server; all of them
+//! are kept beside it.
 
 use anyhow::{Result, bail};
 use serde_json::Value;
@@ -28,7 +29,11 @@ pub(crate) async fn run(asked: Kubeconfig) -> Result<()> {
     let path = kubeconfig::path(asked.which.kubeconfig.as_deref())?;
     let context = kubeconfig::context_of(&path, &entry)?;
     kubeconfig::update(&path, &context, &entry)?;
-    say(&format!("The context {context:?} in {} uses {}.", path.display(), entry.server));
+    say(&format!(
+        "The context {context:?} in {} uses {}.",
+        path.display(),
+        entry.server
+    ));
     Ok(())
 }
 
@@ -54,7 +59,11 @@ fn find(members: &[Value], asked: &str) -> Result<String> {
 }
 
 fn addresses(member: &Value) -> impl Iterator<Item = &str> {
-    member["addresses"].as_array().into_iter().flatten().filter_map(Value::as_str)
+    member["addresses"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
 }
 
 fn host(address: &str) -> Option<&str> {
@@ -81,6 +90,11 @@ mod tests {
         ] {
             assert_eq!(find(&members, asked).unwrap(), server);
         }
-        assert!(find(&members, "phone").unwrap_err().to_string().contains("no member is called"));
+        assert!(
+            find(&members, "phone")
+                .unwrap_err()
+                .to_string()
+                .contains("no member is called")
+        );
     }
 }

@@ -43,7 +43,11 @@ enum Command {
         #[command(flatten)]
         key: Key,
         /// The value
-        #[arg(required_unless_present = "file", conflicts_with = "file", allow_negative_numbers = true)]
+        #[arg(
+            required_unless_present = "file",
+            conflicts_with = "file",
+            allow_negative_numbers = true
+        )]
         value: Option<String>,
         /// Read the value from a file, or with - from the standard input
         #[arg(short, long)]
@@ -85,41 +89,82 @@ struct Owner {
 
 pub(crate) async fn run(kv: Kv) -> Result<()> {
     match kv.command {
-        Command::List { bucket: None, output, owner } => {
-            let mut list: Value = serde_json::from_slice(&owner.send(Method::GET, "", Vec::new()).await?)?;
-            let items = list["items"].as_array_mut().context("the server's answer is not a list")?;
-            items.retain(|item| owner.service_account.as_ref().is_none_or(|name| item["serviceAccount"] == **name));
+        Command::List {
+            bucket: None,
+            output,
+            owner,
+        } => {
+            let mut list: Value =
+                serde_json::from_slice(&owner.send(Method::GET, "", Vec::new()).await?)?;
+            let items = list["items"]
+                .as_array_mut()
+                .context("the server's answer is not a list")?;
+            items.retain(|item| {
+                owner
+                    .service_account
+                    .as_ref()
+                    .is_none_or(|name| item["serviceAccount"] == **name)
+            });
             match output {
                 Some(output) => data(output, &[list]),
-                None if items.is_empty() => note(&format!("No keys found in namespace {}.", owner.namespace)),
+                None if items.is_empty() => {
+                    note(&format!("No keys found in namespace {}.", owner.namespace))
+                }
                 None => {
-                    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                    let row =
-                        |item: &Value| ["serviceAccount", "bucket", "keys", "bytes"].map(|name| text(&item[name]));
+                    let text = |value: &Value| {
+                        value
+                            .as_str()
+                            .map_or_else(|| value.to_string(), str::to_owned)
+                    };
+                    let row = |item: &Value| {
+                        ["serviceAccount", "bucket", "keys", "bytes"].map(|name| text(&item[name]))
+                    };
                     let titles = ["SERVICEACCOUNT", "BUCKET", "KEYS", "BYTES"].map(str::to_owned);
-                    table(&std::iter::once(titles).chain(items.iter().map(row)).collect::<Vec<_>>());
+                    table(
+                        &std::iter::once(titles)
+                            .chain(items.iter().map(row))
+                            .collect::<Vec<_>>(),
+                    );
                 }
             }
         }
-        Command::List { bucket: Some(bucket), output, owner } => {
+        Command::List {
+            bucket: Some(bucket),
+            output,
+            owner,
+        } => {
             let list = owner.keys(Method::GET, &bucket).await?;
-            let keys = list["keys"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let keys = list["keys"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str);
             match output {
                 Some(output) => data(output, std::slice::from_ref(&list)),
                 // A guest chose the keys, and its control characters must not reach a terminal.
                 None => keys.for_each(|key| {
-                    say(&if key.contains(char::is_control) { format!("{key:?}") } else { key.to_owned() });
+                    say(&if key.contains(char::is_control) {
+                        format!("{key:?}")
+                    } else {
+                        key.to_owned()
+                    });
                 }),
             }
         }
         Command::Get(key) => _ = write(&key.send(Method::GET, Vec::new()).await?),
         Command::Set { key, value, file } => {
-            let value = file.map_or_else(|| Ok(value.unwrap_or_default().into_bytes()), |file| read(&file))?;
+            let value = file.map_or_else(
+                || Ok(value.unwrap_or_default().into_bytes()),
+                |file| read(&file),
+            )?;
             key.send(Method::PUT, value).await?;
         }
         Command::Delete(key) => _ = key.send(Method::DELETE, Vec::new()).await?,
         Command::Clear { bucket, owner } => {
-            say(&format!("Keys deleted: {}", owner.keys(Method::DELETE, &bucket).await?["deleted"]));
+            say(&format!(
+                "Keys deleted: {}",
+                owner.keys(Method::DELETE, &bucket).await?["deleted"]
+            ));
         }
     }
     Ok(())
@@ -128,7 +173,9 @@ pub(crate) async fn run(kv: Kv) -> Result<()> {
 fn read(file: &Path) -> Result<Vec<u8>> {
     let mut value = Vec::new();
     let read = if file == Path::new("-") {
-        std::io::stdin().take(READ_BYTES_MAX).read_to_end(&mut value)
+        std::io::stdin()
+            .take(READ_BYTES_MAX)
+            .read_to_end(&mut value)
     } else {
         std::fs::File::open(file).and_then(|file| file.take(READ_BYTES_MAX).read_to_end(&mut value))
     };
@@ -142,24 +189,41 @@ fn encode(text: &str) -> String {
 
 impl Key {
     async fn send(&self, method: Method, value: Vec<u8>) -> Result<Vec<u8>> {
-        let path = format!("{}/value?key={}", self.owner.bucket(&self.bucket), encode(&self.name));
+        let path = format!(
+            "{}/value?key={}",
+            self.owner.bucket(&self.bucket),
+            encode(&self.name)
+        );
         self.owner.send(method, &path, value).await
     }
 }
 
 impl Owner {
     fn bucket(&self, bucket: &str) -> String {
-        format!("/{}/{}", encode(self.service_account.as_deref().unwrap_or("default")), encode(bucket))
+        format!(
+            "/{}/{}",
+            encode(self.service_account.as_deref().unwrap_or("default")),
+            encode(bucket)
+        )
     }
 
     async fn keys(&self, method: Method, bucket: &str) -> Result<Value> {
-        Ok(serde_json::from_slice(&self.send(method, &format!("{}/keys", self.bucket(bucket)), Vec::new()).await?)?)
+        Ok(serde_json::from_slice(
+            &self
+                .send(method, &format!("{}/keys", self.bucket(bucket)), Vec::new())
+                .await?,
+        )?)
     }
 
     async fn send(&self, method: Method, below: &str, body: Vec<u8>) -> Result<Vec<u8>> {
-        let path = format!("/coracle/v1/namespaces/{}/keyvalues{below}", encode(&self.namespace));
+        let path = format!(
+            "/coracle/v1/namespaces/{}/keyvalues{below}",
+            encode(&self.namespace)
+        );
         let connection = connection::connect(&self.which).await?;
-        let (code, body) = connection.send(method, &path, Some("application/octet-stream"), body).await?;
+        let (code, body) = connection
+            .send(method, &path, Some("application/octet-stream"), body)
+            .await?;
         answer(code, &body).map(|_| body)
     }
 }

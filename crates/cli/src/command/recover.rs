@@ -13,7 +13,10 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
     if !recover.force_new_cluster {
         bail!("pass --force-new-cluster to confirm that the other members are permanently lost");
     }
-    let directory = recover.data_dir.clone().map_or_else(connection::default_data_dir, Ok)?;
+    let directory = recover
+        .data_dir
+        .clone()
+        .map_or_else(connection::default_data_dir, Ok)?;
     let recovery = Recovery::prepare(&directory, recover.member)?;
     warn(recovery.outcome());
     if !recover.yes && !ask("Make a new cluster of this member?") {
@@ -28,16 +31,32 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
         "Its commit index was {}. It keeps the later entries too, because the cluster may have acknowledged some of them.",
         recovered.commit
     ));
-    say("Later writes of other members are lost. Do not restart those members with their old data.");
+    say(
+        "Later writes of other members are lost. Do not restart those members with their old data.",
+    );
     if !recovered.workers.is_empty() {
-        say(&format!("These workers stay members, and keep their volumes: {}.", recovered.workers.join(", ")));
-        say("A worker that has been off since before this member joined does not know it, and must join again.");
+        say(&format!(
+            "These workers stay members, and keep their volumes: {}.",
+            recovered.workers.join(", ")
+        ));
+        say(
+            "A worker that has been off since before this member joined does not know it, and must join again.",
+        );
     }
     if let Some(aside) = &recovered.aside {
-        say(&format!("The data of the other members is now in {}.", aside.display()));
+        say(&format!(
+            "The data of the other members is now in {}.",
+            aside.display()
+        ));
     }
-    say(&format!("Revisions begin at {}: clients list again.", recovered.revision));
-    say(&format!("Start it: coracle up --data-dir {}", shell_word(&directory)));
+    say(&format!(
+        "Revisions begin at {}: clients list again.",
+        recovered.revision
+    ));
+    say(&format!(
+        "Start it: coracle up --data-dir {}",
+        shell_word(&directory)
+    ));
     if !recovered.stranded.is_empty() {
         say("Then `coracle why pvc/NAME` shows how to get the files of each lost claim back.");
         say(
@@ -60,6 +79,12 @@ fn warn(outcome: &Recovered) {
         "Recovery removes these members for good. If they are only switched off or cut off, bring them back instead:",
         &outcome.removed,
     );
-    claims::warn("The only copy of these claims is on a lost member, so their pods cannot start:", &outcome.stranded);
-    claims::warn("Only lost members have these images, so import them again afterwards:", &outcome.stranded_images);
+    claims::warn(
+        "The only copy of these claims is on a lost member, so their pods cannot start:",
+        &outcome.stranded,
+    );
+    claims::warn(
+        "Only lost members have these images, so import them again afterwards:",
+        &outcome.stranded_images,
+    );
 }

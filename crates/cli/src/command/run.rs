@@ -25,7 +25,8 @@ use crate::terminal::{data, note, say};
 /// The label that marks the objects of this command. It replaces no others.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const MANAGER: &str = "coracle-run";
-/// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image and its compiled code.
+/// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image and its
+/// compiled code.
 const REVISIONS_KEPT: u32 = 2;
 /// The lists of the objects that may name an image.
 const WORKLOADS: [&str; 9] = [
@@ -48,13 +49,24 @@ const FAILING_MAX: Duration = Duration::from_secs(15);
 const WAITING_MAX: Duration = Duration::from_mins(10);
 
 pub(crate) async fn run(run: Run) -> Result<()> {
-    let is_file = |path: &&Path| path.extension().is_some_and(|end| end == "wasm" || end == "wat" || end == "toml");
+    let is_file = |path: &&Path| {
+        path.extension()
+            .is_some_and(|end| end == "wasm" || end == "wat" || end == "toml")
+    };
     let file = Some(Path::new(&run.source)).filter(is_file);
     let application = file.map(image::packed).transpose()?.flatten();
-    let name = run.name.clone().unwrap_or_else(|| name_of(application.as_ref().map_or(&run.source, |one| &one.name)));
-    application.into_iter().flat_map(|one| one.ignored).for_each(|sentence| note(&sentence));
+    let name = run
+        .name
+        .clone()
+        .unwrap_or_else(|| name_of(application.as_ref().map_or(&run.source, |one| &one.name)));
+    application
+        .into_iter()
+        .flat_map(|one| one.ignored)
+        .for_each(|sentence| note(&sentence));
     if !dns_1035_label(&name).is_empty() {
-        bail!("{name:?} cannot name a Service; give --name with lower-case letters, digits and dashes");
+        bail!(
+            "{name:?} cannot name a Service; give --name with lower-case letters, digits and dashes"
+        );
     }
     // The tag follows the content, so a changed file rolls out and an unchanged one does not.
     let image = match file {
@@ -65,7 +77,10 @@ pub(crate) async fn run(run: Run) -> Result<()> {
     if let Some(output) = run.output {
         data(output, &objects);
         if let Some(file) = file {
-            note(&format!("The cluster needs the image first: coracle image import {image} {}", file.display()));
+            note(&format!(
+                "The cluster needs the image first: coracle image import {image} {}",
+                file.display()
+            ));
         }
         return Ok(());
     }
@@ -78,13 +93,22 @@ pub(crate) async fn run(run: Run) -> Result<()> {
         image::import(&connection, &image, file).await?;
     }
     up::apply(&connection, &coracle::Manifest::from_objects(objects)?).await?;
-    let kinds = if run.no_service { "deployment" } else { "deployment,service" };
-    let removal = format!("kubectl delete {kinds} {name}{}", status::scope(Some(&run.namespace)));
+    let kinds = if run.no_service {
+        "deployment"
+    } else {
+        "deployment,service"
+    };
+    let removal = format!(
+        "kubectl delete {kinds} {name}{}",
+        status::scope(Some(&run.namespace))
+    );
     let is_ready = becomes_ready(&connection, &run.namespace, &name).await?;
     if file.is_some()
         && let Err(error) = remove_unused_images(&connection, &name).await
     {
-        note(&format!("Earlier images of {name} stay until you run this command again: {error}"));
+        note(&format!(
+            "Earlier images of {name} stay until you run this command again: {error}"
+        ));
     }
     if !is_ready {
         bail!(
@@ -92,7 +116,12 @@ pub(crate) async fn run(run: Run) -> Result<()> {
         );
     }
     if !run.no_service {
-        let service = connection.get(&format!("/api/v1/namespaces/{}/services/{name}", run.namespace)).await?;
+        let service = connection
+            .get(&format!(
+                "/api/v1/namespaces/{}/services/{name}",
+                run.namespace
+            ))
+            .await?;
         up::say_addresses(&connection, connection.host(), &service).await?;
     }
     say(&format!("Remove it with: {removal}"));
@@ -106,9 +135,13 @@ fn before_tag(name: &str) -> String {
 
 /// `hello-world` for `target/Hello_World.wasm` and for `example.com/hello-world:1`.
 fn name_of(source: &str) -> String {
-    let last = source.rsplit(std::path::is_separator).next().unwrap_or(source);
+    let last = source
+        .rsplit(std::path::is_separator)
+        .next()
+        .unwrap_or(source);
     let stem = last.split(['.', ':', '@']).next().unwrap_or(last);
-    stem.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-")
+    stem.to_ascii_lowercase()
+        .replace(|c: char| !c.is_ascii_alphanumeric(), "-")
 }
 
 fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> {
@@ -120,7 +153,11 @@ fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> 
         container["args"] = json!(run.arguments);
     }
     if !run.env.is_empty() {
-        container["env"] = run.env.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
+        container["env"] = run
+            .env
+            .iter()
+            .map(|(name, value)| json!({"name": name, "value": value}))
+            .collect();
     }
     if !run.no_service {
         container["ports"] = json!([{"name": "main", "containerPort": run.port}]);
@@ -133,27 +170,42 @@ fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> 
     if is_imported {
         spec["revisionHistoryLimit"] = REVISIONS_KEPT.into();
     }
-    let mut objects = vec![json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec})];
+    let mut objects = vec![
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec}),
+    ];
     if !run.no_service {
         // By the port's name the old pods serve on while a new port rolls out.
         let spec = json!({"type": "NodePort", "selector": labels, "ports": [{"port": run.port, "targetPort": "main"}]});
-        objects.push(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}));
+        objects.push(
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}),
+        );
     }
     objects
 }
 
-/// Starts a cluster only where none is known. A known cluster that does not answer is an error, and no reason for a second one.
+/// Starts a cluster only where none is known. A known cluster that does not answer is an error, and
+/// no reason for a second one.
 async fn running_cluster(which: &Which) -> Result<Entry> {
     if let Some(entry) = connection::known_entry(which).await? {
         if !Connection::to(&entry)?.is_alive().await {
-            bail!("the cluster at {} does not answer; start it with `coracle up -d`", entry.server);
+            bail!(
+                "the cluster at {} does not answer; start it with `coracle up -d`",
+                entry.server
+            );
         }
         return Ok(entry);
     }
     say("No cluster runs; starting one.");
-    let data_dir = which.data_dir.clone().map_or_else(connection::default_data_dir, Ok)?;
-    let mut arguments: Vec<OsString> =
-        vec!["up".into(), "--detach".into(), "--data-dir".into(), data_dir.clone().into()];
+    let data_dir = which
+        .data_dir
+        .clone()
+        .map_or_else(connection::default_data_dir, Ok)?;
+    let mut arguments: Vec<OsString> = vec![
+        "up".into(),
+        "--detach".into(),
+        "--data-dir".into(),
+        data_dir.clone().into(),
+    ];
     if let Some(file) = &which.kubeconfig {
         arguments.extend(["--kubeconfig".into(), file.into()]);
     }
@@ -161,21 +213,41 @@ async fn running_cluster(which: &Which) -> Result<Entry> {
     connection::entry(which).await
 }
 
-async fn check_is_ours(connection: &Connection, object: &Value, namespace: &str, name: &str) -> Result<()> {
-    let (kind, root) =
-        if object["kind"] == "Service" { ("service", "/api/v1") } else { ("deployment", "/apis/apps/v1") };
-    let path = format!("{root}/namespaces/{}/{kind}s/{name}", connection::encode(namespace));
-    let (code, body) = connection.send(Method::GET, &path, None, Vec::new()).await?;
-    if code != 404 && connection::answer(code, &body)?["metadata"]["labels"][MANAGED_BY] != MANAGER {
+async fn check_is_ours(
+    connection: &Connection,
+    object: &Value,
+    namespace: &str,
+    name: &str,
+) -> Result<()> {
+    let (kind, root) = if object["kind"] == "Service" {
+        ("service", "/api/v1")
+    } else {
+        ("deployment", "/apis/apps/v1")
+    };
+    let path = format!(
+        "{root}/namespaces/{}/{kind}s/{name}",
+        connection::encode(namespace)
+    );
+    let (code, body) = connection
+        .send(Method::GET, &path, None, Vec::new())
+        .await?;
+    if code != 404 && connection::answer(code, &body)?["metadata"]["labels"][MANAGED_BY] != MANAGER
+    {
         bail!("{kind}/{name} exists, and `coracle run` did not create it; choose another --name");
     }
     Ok(())
 }
 
-/// Removes the program's earlier images that no workload names. A node never removes an imported image by itself.
+/// Removes the program's earlier images that no workload names. A node never removes an imported
+/// image by itself.
 async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()> {
-    let images = image::stored(connection).await?.into_iter().map(|image| image.name);
-    let mut unused: Vec<String> = images.filter(|image| image.starts_with(&before_tag(name))).collect();
+    let images = image::stored(connection)
+        .await?
+        .into_iter()
+        .map(|image| image.name);
+    let mut unused: Vec<String> = images
+        .filter(|image| image.starts_with(&before_tag(name)))
+        .collect();
     for path in WORKLOADS {
         if unused.is_empty() {
             break;
@@ -222,7 +294,11 @@ mod tests {
 
     #[test]
     fn the_name_comes_from_the_file_or_the_image() {
-        for source in ["../out/My_App.wasm", "localhost:5000/team/my-app:1.2", "my-app@sha256:00"] {
+        for source in [
+            "../out/My_App.wasm",
+            "localhost:5000/team/my-app:1.2",
+            "my-app@sha256:00",
+        ] {
             assert_eq!(name_of(source), "my-app");
         }
     }
@@ -231,7 +307,10 @@ mod tests {
     async fn a_damaged_kubeconfig_is_an_error_and_starts_no_cluster() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("config");
-        let which = Which { data_dir: None, kubeconfig: Some(path.clone()) };
+        let which = Which {
+            data_dir: None,
+            kubeconfig: Some(path.clone()),
+        };
         assert_eq!(connection::known_entry(&which).await.unwrap(), None);
         std::fs::write(path, "- a list").unwrap();
         let error = running_cluster(&which).await.unwrap_err().to_string();

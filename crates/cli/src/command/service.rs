@@ -1,7 +1,8 @@
 //! `coracle service`: starts this machine's member with the machine.
 //!
-//! Each system has a `Manager` with the same methods. It writes and parses the unit's text, and starts and removes the service.
-//! Its `process` is the member's id, and its `state` begins with "running" while the member runs.
+//! Each system has a `Manager` with the same methods. It writes and parses the unit's text, and
+//! starts and removes the service. Its `process` is the member's id, and its `state` begins with
+//! "running" while the member runs.
 
 #[cfg(target_os = "macos")]
 mod launchd;
@@ -39,16 +40,26 @@ const INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) async fn run(service: Service) -> Result<()> {
     let manager = Manager::own();
     let path = manager.path()?;
-    // A new unit takes its options from the installed one, so an unreadable file must not pass for none.
+    // A new unit takes its options from the installed one, so an unreadable file must not pass for
+    // none.
     let installed = match fs::read_to_string(&path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound && matches!(service, Service::Install { .. }) => {
-            return Err(error).with_context(|| format!("cannot read {}; repair or delete it", path.display()));
+        Err(error)
+            if error.kind() != std::io::ErrorKind::NotFound
+                && matches!(service, Service::Install { .. }) =>
+        {
+            return Err(error)
+                .with_context(|| format!("cannot read {}; repair or delete it", path.display()));
         }
         read => read.unwrap_or_default(),
     };
     match service {
-        Service::Install { print: true, options } => say(Unit::new(manager, &options, &installed)?.text.trim_end()),
-        Service::Install { options, .. } => install(manager, &path, &Unit::new(manager, &options, &installed)?).await?,
+        Service::Install {
+            print: true,
+            options,
+        } => say(Unit::new(manager, &options, &installed)?.text.trim_end()),
+        Service::Install { options, .. } => {
+            install(manager, &path, &Unit::new(manager, &options, &installed)?).await?
+        }
         Service::Uninstall if path.exists() => {
             manager.uninstall()?;
             say("The service is stopped and removed. The cluster's data stays.");
@@ -69,7 +80,10 @@ pub(crate) async fn run(service: Service) -> Result<()> {
 
 async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
     let own = manager.process()?;
-    if answering(&unit.data_dir).await.is_some_and(|process| process != own) {
+    if answering(&unit.data_dir)
+        .await
+        .is_some_and(|process| process != own)
+    {
         bail!(
             "the cluster runs outside the service; stop it first: coracle down --data-dir {}",
             coracle::program::shell_word(&unit.data_dir)
@@ -77,7 +91,8 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
     }
     write_unit(path, &unit.text).with_context(|| format!("cannot write {}", path.display()))?;
     #[cfg(unix)]
-    if manager == Manager::System && std::os::unix::fs::MetadataExt::uid(&fs::metadata(std::env::current_exe()?)?) != 0
+    if manager == Manager::System
+        && std::os::unix::fs::MetadataExt::uid(&fs::metadata(std::env::current_exe()?)?) != 0
     {
         crate::terminal::note(
             "Root runs a program that another user can replace. Copy it to /usr/local/bin and install the service from there.",
@@ -93,14 +108,18 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
         }
         tokio::time::sleep(INTERVAL).await;
     }
-    bail!("the service is installed, but the cluster does not answer; `{}` says why", manager.log(&unit.data_dir))
+    bail!(
+        "the service is installed, but the cluster does not answer; `{}` says why",
+        manager.log(&unit.data_dir)
+    )
 }
 
 /// Writes a unit durably. Every user may read it, as `systemctl cat` and `service status` expect.
 fn write_unit(path: &Path, text: &str) -> std::io::Result<()> {
     let mut new = NewFile::begin(path)?;
     #[cfg(unix)]
-    new.file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
+    new.file()
+        .set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
     new.file().write_all(text.as_bytes())?;
     new.finish()
 }
@@ -109,7 +128,11 @@ fn write_unit(path: &Path, text: &str) -> std::io::Result<()> {
 async fn answering(data_dir: &Path) -> Option<String> {
     let server = crate::server_file::read(data_dir)?;
     let entry = connection::entry_of(data_dir).ok()??;
-    Connection::to(&entry).ok()?.is_alive().await.then(|| server.pid.to_string())
+    Connection::to(&entry)
+        .ok()?
+        .is_alive()
+        .await
+        .then(|| server.pid.to_string())
 }
 
 fn status(manager: Manager) -> Result<()> {
@@ -124,7 +147,9 @@ fn status(manager: Manager) -> Result<()> {
     say(&format!("Command:  {}", launch.program_arguments.join(" ")));
     say(&format!("Log:      {}", manager.log(&launch.data_dir())));
     if !state.starts_with("running") {
-        bail!("the service does not run; `coracle service install` starts it with the same options");
+        bail!(
+            "the service does not run; `coracle service install` starts it with the same options"
+        );
     }
     Ok(())
 }
@@ -152,7 +177,10 @@ fn output(program: &str, arguments: &[&str]) -> Result<String> {
         .output()
         .with_context(|| format!("cannot run {program}"))?;
     if !output.status.success() {
-        bail!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "{program}: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -19,8 +19,7 @@ const NAMES: [(&str, &str); 6] = [
     ("store-quota", "storeQuotaBytes"),
 ];
 /// The note for a user that changes the toleration of pods.
-pub(super) const TOLERATIONS_STAY: &str =
-    "pods that exist keep the toleration that they were created with; `kubectl rollout restart` replaces them";
+pub(super) const TOLERATIONS_STAY: &str = "pods that exist keep the toleration that they were created with; `kubectl rollout restart` replaces them";
 /// The path of the settings.
 pub(super) const PATH: &str = "/coracle/v1/settings";
 
@@ -29,22 +28,36 @@ pub(crate) async fn run(asked: Settings) -> Result<()> {
     let mut changes = Map::new();
     let deny = asked.deny_service_external_ips.map(Value::from);
     let level = asked.pod_security.map(|level| Value::from(level.as_str()));
-    let times = [asked.node_grace, asked.pod_toleration, asked.voter_silence].map(|time| time.map(Value::from));
+    let times = [asked.node_grace, asked.pod_toleration, asked.voter_silence]
+        .map(|time| time.map(Value::from));
     for ((_, field), value) in
-        NAMES.iter().zip(times.into_iter().chain([deny, level, asked.store_quota.map(Value::from)]))
+        NAMES.iter().zip(
+            times
+                .into_iter()
+                .chain([deny, level, asked.store_quota.map(Value::from)]),
+        )
     {
         changes.extend(value.map(|value| ((*field).to_owned(), value)));
     }
     let settings = if changes.is_empty() {
         connection.get(PATH).await?
     } else {
-        connection.json(Method::PUT, PATH, "application/json", &Value::Object(changes)).await?.1
+        connection
+            .json(
+                Method::PUT,
+                PATH,
+                "application/json",
+                &Value::Object(changes),
+            )
+            .await?
+            .1
     };
     for (name, field) in NAMES {
         let shown = match &settings[field] {
-            Value::Number(bytes) if field.ends_with("Bytes") => {
-                bytes.as_u64().filter(|bytes| *bytes > 0).map_or("auto".into(), |bytes| HumanBytes(bytes).to_string())
-            }
+            Value::Number(bytes) if field.ends_with("Bytes") => bytes
+                .as_u64()
+                .filter(|bytes| *bytes > 0)
+                .map_or("auto".into(), |bytes| HumanBytes(bytes).to_string()),
             Value::Number(seconds) => format!("{seconds}s"),
             Value::String(text) => text.clone(),
             other => other.to_string(),

@@ -16,15 +16,27 @@ use crate::terminal::say;
 
 pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
     match command {
-        SnapshotCommand::Save { file, passphrase_file, state_only, which } => {
-            save(&file, passphrase_file.as_deref(), state_only, &which).await
-        }
+        SnapshotCommand::Save {
+            file,
+            passphrase_file,
+            state_only,
+            which,
+        } => save(&file, passphrase_file.as_deref(), state_only, &which).await,
         SnapshotCommand::Inspect { file, key } => inspect(&file, &key),
-        SnapshotCommand::Restore { file, data_dir, key } => restore(&file, &data_dir, &key),
+        SnapshotCommand::Restore {
+            file,
+            data_dir,
+            key,
+        } => restore(&file, &data_dir, &key),
     }
 }
 
-async fn save(file: &Path, passphrase_file: Option<&Path>, state_only: bool, which: &Which) -> Result<()> {
+async fn save(
+    file: &Path,
+    passphrase_file: Option<&Path>,
+    state_only: bool,
+    which: &Which,
+) -> Result<()> {
     if file.exists() {
         bail!("{} already exists", file.display());
     }
@@ -33,19 +45,30 @@ async fn save(file: &Path, passphrase_file: Option<&Path>, state_only: bool, whi
     let asked = json!({ "passphrase": passphrase, "stateOnly": state_only });
     let what = || format!("cannot write {}", file.display());
     let mut new = NewFile::begin(file).with_context(what)?;
-    connection.download("/coracle/v1/snapshot", &asked, |piece| new.file().write_all(piece).with_context(what)).await?;
+    connection
+        .download("/coracle/v1/snapshot", &asked, |piece| {
+            new.file().write_all(piece).with_context(what)
+        })
+        .await?;
     new.finish().with_context(what)?;
     let key = passphrase.map_or(coracle::BackupKey::Found, coracle::BackupKey::Passphrase);
     match coracle::inspect_backup(file, &key) {
         Ok(summary) => {
             let objects: usize = summary.objects.values().sum();
-            say(&format!("Saved {objects} objects at revision {} to {}.", summary.revision, file.display()));
+            say(&format!(
+                "Saved {objects} objects at revision {} to {}.",
+                summary.revision,
+                file.display()
+            ));
             say(&match &summary.key_file {
                 Some(key) => format!(
                     "It is encrypted with the key in {}: keep a copy of the key elsewhere; without it nobody can restore the backup.",
                     key.display()
                 ),
-                None => "It is encrypted with the passphrase: without it nobody can restore the backup.".into(),
+                None => {
+                    "It is encrypted with the passphrase: without it nobody can restore the backup."
+                        .into()
+                }
             });
             say_how_to_restore(file, passphrase_file, summary.key_file.as_deref());
             say_files(&summary);
@@ -53,7 +76,10 @@ async fn save(file: &Path, passphrase_file: Option<&Path>, state_only: bool, whi
         }
         // The keys are on another machine.
         Err(error) if error.kind() == ErrorKind::Invalid => {
-            say(&format!("Saved to {}, and not checked: {error}.", file.display()));
+            say(&format!(
+                "Saved to {}, and not checked: {error}.",
+                file.display()
+            ));
             Ok(())
         }
         Err(error) => Err(error.into()),
@@ -67,7 +93,10 @@ fn say_how_to_restore(file: &Path, passphrase_file: Option<&Path>, key_file: Opt
         (None, Some(path)) => format!(" --key-file {}", shell_word(path)),
         (None, None) => String::new(),
     };
-    say(&format!("If all members are lost: coracle snapshot restore {} --data-dir DIR{key}", shell_word(file)));
+    say(&format!(
+        "If all members are lost: coracle snapshot restore {} --data-dir DIR{key}",
+        shell_word(file)
+    ));
 }
 
 fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
@@ -76,12 +105,19 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
         Some(key) => format!("the key in {}", key.display()),
         None => "a passphrase".into(),
     };
-    let incarnation = if summary.incarnation.is_empty() { "the first" } else { &summary.incarnation };
+    let incarnation = if summary.incarnation.is_empty() {
+        "the first"
+    } else {
+        &summary.incarnation
+    };
     for (name, value) in [
         ("Cluster", summary.cluster.as_str()),
         ("Incarnation", incarnation),
         ("Saved at", &summary.saved_at),
-        ("Saved by", &format!("Coracle {}, format {}", summary.version, summary.format)),
+        (
+            "Saved by",
+            &format!("Coracle {}, format {}", summary.version, summary.format),
+        ),
         ("Encrypted by", &encrypted_by),
         ("Revision", &summary.revision.to_string()),
         ("Index", &summary.index.to_string()),
@@ -104,13 +140,28 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
 
 fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
     connection::check_data_dir(data_dir)?;
-    let summary = coracle::restore_backup(file, &opened_by(key)?, data_dir, connection::key_dir().as_deref())?;
-    let BackupSummary { revision, saved_at, .. } = &summary;
-    say(&format!("{} holds the cluster as it was at {saved_at}, revision {revision}.", data_dir.display()));
+    let summary = coracle::restore_backup(
+        file,
+        &opened_by(key)?,
+        data_dir,
+        connection::key_dir().as_deref(),
+    )?;
+    let BackupSummary {
+        revision, saved_at, ..
+    } = &summary;
+    say(&format!(
+        "{} holds the cluster as it was at {saved_at}, revision {revision}.",
+        data_dir.display()
+    ));
     say_files(&summary);
     say("Do not restart the old members: they would form a second cluster with the same keys.");
-    say("Stop the old workers too, and keep every old data directory: its `volumes` may be newer than the backup.");
-    say(&format!("Start it: coracle up --data-dir {}", shell_word(data_dir)));
+    say(
+        "Stop the old workers too, and keep every old data directory: its `volumes` may be newer than the backup.",
+    );
+    say(&format!(
+        "Start it: coracle up --data-dir {}",
+        shell_word(data_dir)
+    ));
     check_is_complete(&summary, "the cluster is restored, but it lacks")
 }
 
@@ -122,14 +173,22 @@ fn say_files(summary: &BackupSummary) {
         let changed = summary.changed.contains(part);
         say(&format!(
             "  {part}{}",
-            if changed { " (its files changed while they were read, so they may not fit together)" } else { "" }
+            if changed {
+                " (its files changed while they were read, so they may not fit together)"
+            } else {
+                ""
+            }
         ));
     }
 }
 
 /// A script must notice a backup without some of the files.
 fn check_is_complete(summary: &BackupSummary, sentence: &str) -> Result<()> {
-    anyhow::ensure!(summary.missing.is_empty(), "{sentence}:\n  {}", summary.missing.join("\n  "));
+    anyhow::ensure!(
+        summary.missing.is_empty(),
+        "{sentence}:\n  {}",
+        summary.missing.join("\n  ")
+    );
     Ok(())
 }
 
@@ -143,7 +202,8 @@ pub(super) fn opened_by(key: &BackupKey) -> Result<coracle::BackupKey> {
 
 /// The first line of a file.
 fn passphrase(file: &Path) -> Result<String> {
-    let text = fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let text =
+        fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     match text.lines().next() {
         Some(line) if !line.trim().is_empty() => Ok(line.to_owned()),
         _ => bail!("{} has no passphrase in its first line", file.display()),

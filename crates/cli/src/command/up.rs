@@ -48,7 +48,8 @@ const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6443
 /// Where Docker Engine listens unless `DOCKER_HOST` says otherwise.
 #[cfg(target_os = "linux")]
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
-/// How long a new member may take to get the cluster's state, and how long one that comes back waits for the others.
+/// How long a new member may take to get the cluster's state, and how long one that comes back
+/// waits for the others.
 const JOIN_WAIT: Duration = Duration::from_mins(10);
 const OTHERS_WAIT: Duration = Duration::from_hours(24 * 365);
 /// The time after which `up` reports a slow start, and `join` a slow one.
@@ -70,7 +71,9 @@ pub(crate) async fn run(up: Up) -> Result<()> {
 /// Runs a founding or a joining member.
 pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
     if up.background.detach && up.manifests.iter().any(|path| path == Path::new("-")) {
-        bail!("a cluster in the background has no standard input; start it, and then run `coracle apply -f -`");
+        bail!(
+            "a cluster in the background has no standard input; start it, and then run `coracle apply -f -`"
+        );
     }
     let manifests = manifest::read(&up.manifests)?;
     let data_dir = match (&up.which.data_dir, up.memory) {
@@ -78,7 +81,9 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
         (Some(directory), _) => Some(directory.clone()),
         (None, _) => Some(connection::default_data_dir()?),
     };
-    data_dir.as_deref().map_or(Ok(()), connection::check_data_dir)?;
+    data_dir
+        .as_deref()
+        .map_or(Ok(()), connection::check_data_dir)?;
     if let Some(directory) = &data_dir
         && let Some((_, connection)) = server_file::running(directory).await?
     {
@@ -87,19 +92,38 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
             None => on_running(&connection, &manifests).await,
         };
     }
-    // Both phases share one listener, because tokio drops a signal that arrives between two listeners.
+    // Both phases share one listener, because tokio drops a signal that arrives between two
+    // listeners.
     let mut interrupt = std::pin::pin!(interrupted());
     // `down` and the next `up` wait for this lock, so it outlasts the node's cleanup.
     let mut lock = None;
-    let is_first =
-        joining.is_none() && data_dir.as_ref().is_none_or(|directory| !directory.join(coracle_disk::MARK).exists());
-    let cluster = start(&up, joining, data_dir.as_deref(), &mut lock, interrupt.as_mut()).await?;
+    let is_first = joining.is_none()
+        && data_dir
+            .as_ref()
+            .is_none_or(|directory| !directory.join(coracle_disk::MARK).exists());
+    let cluster = start(
+        &up,
+        joining,
+        data_dir.as_deref(),
+        &mut lock,
+        interrupt.as_mut(),
+    )
+    .await?;
     let mut context = None;
-    let result =
-        serve(&up, (data_dir.as_deref(), is_first), &cluster, &manifests, (&mut lock, &mut context), interrupt).await;
+    let result = serve(
+        &up,
+        (data_dir.as_deref(), is_first),
+        &cluster,
+        &manifests,
+        (&mut lock, &mut context),
+        interrupt,
+    )
+    .await;
     // A cluster in memory is gone for good, and its context with it.
     let context = context.filter(|_| data_dir.is_none());
-    let forgotten = context.map_or(Ok(()), |(path, context)| kubeconfig::remove(&path, &context));
+    let forgotten = context.map_or(Ok(()), |(path, context)| {
+        kubeconfig::remove(&path, &context)
+    });
     let failure = cluster.failure().map(str::to_owned);
     let stopped = stop(cluster).await;
     drop(lock);
@@ -109,11 +133,14 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
     }
 }
 
-/// Shuts the cluster down. A second signal counts only during a slow stop, because `sudo` may repeat the first one.
+/// Shuts the cluster down. A second signal counts only during a slow stop, because `sudo` may
+/// repeat the first one.
 async fn stop(cluster: Cluster) -> Result<()> {
     let impatience = async {
         tokio::time::sleep(SLOW_STOP).await;
-        note("The node is still stopping. A second Ctrl-C or SIGTERM leaves its containers behind.");
+        note(
+            "The node is still stopping. A second Ctrl-C or SIGTERM leaves its containers behind.",
+        );
         interrupted().await;
     };
     tokio::select! {
@@ -124,7 +151,10 @@ async fn stop(cluster: Cluster) -> Result<()> {
 
 /// Only applies the manifests, because the cluster already runs.
 async fn on_running(connection: &Connection, manifests: &Manifests) -> Result<()> {
-    say(&format!("The cluster is already running at {}.", connection.server()));
+    say(&format!(
+        "The cluster is already running at {}.",
+        connection.server()
+    ));
     import(connection, manifests).await?;
     let applied = apply(connection, &manifests.objects).await?;
     progress::until_ready(connection, &applied, std::future::pending()).await?;
@@ -134,27 +164,44 @@ async fn on_running(connection: &Connection, manifests: &Manifests) -> Result<()
 /// Gives a running member the address of a peer that it cannot find.
 async fn meet(connection: &Connection, address: &str) -> Result<()> {
     let path = format!("/coracle/v1/members/meet?address={address}");
-    let (_, met) = connection.json(Method::POST, &path, "application/json", &Value::Null).await?;
-    say(&format!("Found {} at {address}; `coracle members` lists the members.", met["name"].as_str().unwrap_or("it")));
+    let (_, met) = connection
+        .json(Method::POST, &path, "application/json", &Value::Null)
+        .await?;
+    say(&format!(
+        "Found {} at {address}; `coracle members` lists the members.",
+        met["name"].as_str().unwrap_or("it")
+    ));
     Ok(())
 }
 
 /// The URL by which this machine reaches an API server that listens at an address.
 fn server_at(address: SocketAddr) -> String {
-    let host = if address.ip().is_unspecified() { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { address.ip() };
+    let host = if address.ip().is_unspecified() {
+        IpAddr::V4(Ipv4Addr::LOCALHOST)
+    } else {
+        address.ip()
+    };
     format!("https://{}", SocketAddr::new(host, address.port()))
 }
 
 /// Prints the members that a start waits for, and how to help it find them.
 fn say_whom_it_waits_for(data_dir: Option<&Path>) {
-    let members = data_dir.map(program::last_members).and_then(Result::ok).unwrap_or_default();
+    let members = data_dir
+        .map(program::last_members)
+        .and_then(Result::ok)
+        .unwrap_or_default();
     if members.is_empty() {
         say("Coracle is still starting.");
         return;
     }
-    say(&format!("Waiting for the other members, because a majority of the voters must run: {}.", members.join(", ")));
+    say(&format!(
+        "Waiting for the other members, because a majority of the voters must run: {}.",
+        members.join(", ")
+    ));
     say("Meanwhile this machine runs the pods that it had.");
-    say("If those members are lost for good, `coracle status` on a full member shows how to recover.");
+    say(
+        "If those members are lost for good, `coracle status` on a full member shows how to recover.",
+    );
     say(
         "Coracle looks for moved members on the local network. If it finds none, run here with any member's address: coracle join ADDRESS:PORT",
     );
@@ -169,8 +216,14 @@ async fn start(
 ) -> Result<Cluster> {
     let last = data_dir.map(program::last_address).transpose()?.flatten();
     let listen = up.listen.or(last).unwrap_or(LISTEN);
-    let mut builder = Cluster::builder().listen(listen).members(up.members).nodes(up.nodes).fake_nodes(up.fake_nodes);
-    builder = builder.max_pods(up.max_pods).eviction_hard(up.pressure.eviction_hard.clone().unwrap_or_default());
+    let mut builder = Cluster::builder()
+        .listen(listen)
+        .members(up.members)
+        .nodes(up.nodes)
+        .fake_nodes(up.fake_nodes);
+    builder = builder
+        .max_pods(up.max_pods)
+        .eviction_hard(up.pressure.eviction_hard.clone().unwrap_or_default());
     if let Some(bytes) = up.pressure.reserved_memory {
         builder = builder.reserved_memory(bytes);
     }
@@ -178,7 +231,9 @@ async fn start(
         builder = builder.guest_stack(bytes);
     }
     builder = builder.feature_level(up.feature_level);
-    builder = coracle_spin::interfaces().into_iter().fold(builder, coracle::ClusterBuilder::interface);
+    builder = coracle_spin::interfaces()
+        .into_iter()
+        .fold(builder, coracle::ClusterBuilder::interface);
     builder = builder.application_format(coracle_spin::Spin);
     if let Some(name) = &up.name {
         builder = builder.name(name);
@@ -205,9 +260,16 @@ async fn start(
         builder = builder.lan();
     }
     let is_joining = joining.is_some();
-    if let Some(Joining { address, token, worker }) = joining {
+    if let Some(Joining {
+        address,
+        token,
+        worker,
+    }) = joining
+    {
         if last.is_some() {
-            say(&format!("This machine has a cluster's data already. It looks for that cluster at {address}, too."));
+            say(&format!(
+                "This machine has a cluster's data already. It looks for that cluster at {address}, too."
+            ));
         } else {
             say(&format!("Joining the cluster at {address}."));
         }
@@ -231,10 +293,14 @@ async fn start(
     }
     builder = with_containers(builder, up);
     let usual = |port| SocketAddr::new(listen.ip(), port);
-    if let Some(address) = Network::ingress(&up.network.ingress_http, usual(80)).map_err(anyhow::Error::msg)? {
+    if let Some(address) =
+        Network::ingress(&up.network.ingress_http, usual(80)).map_err(anyhow::Error::msg)?
+    {
         builder = builder.ingress_http(address);
     }
-    if let Some(address) = Network::ingress(&up.network.ingress_https, usual(443)).map_err(anyhow::Error::msg)? {
+    if let Some(address) =
+        Network::ingress(&up.network.ingress_https, usual(443)).map_err(anyhow::Error::msg)?
+    {
         builder = builder.ingress_https(address);
     }
     if let Some((network, prefix)) = up.network.pod_range {
@@ -284,7 +350,8 @@ async fn start(
             () = slow.as_mut(), if !told => {
                 told = true;
                 say_whom_it_waits_for(data_dir);
-                // This member answers before the others are there, and then commands are wanted most.
+                // This member answers before the others are there, and then commands are wanted
+                // most.
                 if let Some(directory) = data_dir.filter(|_| listen.port() != 0) {
                     *lock = Some(ServerLock::take(directory, &[server_at(listen)])?);
                     // The user may need this terminal to start the other members.
@@ -299,11 +366,20 @@ async fn start(
 
 /// Where this user's clusters keep credentials, besides this cluster's data directory.
 fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
-    // A container's mask of a single file ends when a program replaces that file, so kubectl's own folder is hidden whole.
-    let widened =
-        |file: PathBuf| file.parent().filter(|folder| folder.ends_with(".kube")).map_or(file.clone(), Path::to_owned);
-    let kubeconfigs = [up.which.kubeconfig.as_deref(), None].map(|named| kubeconfig::path(named).ok().map(widened));
-    let folders = [connection::default_data_dir().ok(), connection::key_dir(), crate::background::output_folder().ok()];
+    // A container's mask of a single file ends when a program replaces that file, so kubectl's own
+    // folder is hidden whole.
+    let widened = |file: PathBuf| {
+        file.parent()
+            .filter(|folder| folder.ends_with(".kube"))
+            .map_or(file.clone(), Path::to_owned)
+    };
+    let kubeconfigs = [up.which.kubeconfig.as_deref(), None]
+        .map(|named| kubeconfig::path(named).ok().map(widened));
+    let folders = [
+        connection::default_data_dir().ok(),
+        connection::key_dir(),
+        crate::background::output_folder().ok(),
+    ];
     kubeconfigs.into_iter().chain(folders).flatten()
 }
 
@@ -315,7 +391,9 @@ fn with_containers(mut builder: coracle::ClusterBuilder, up: &Up) -> coracle::Cl
         builder = builder.docker(socket);
     }
     if up.network.host == HostNetwork::Auto {
-        builder = builder.host_network().host_network_helper(["host-network-helper"]);
+        builder = builder
+            .host_network()
+            .host_network_helper(["host-network-helper"]);
     }
     builder
 }
@@ -336,16 +414,21 @@ pub(super) fn docker_socket(docker: &Docker) -> Option<PathBuf> {
         Docker::At(path) => Some(path.clone()),
         Docker::Auto => {
             let named = std::env::var("DOCKER_HOST").ok();
-            let path = named.as_deref().and_then(|host| host.strip_prefix("unix://"));
+            let path = named
+                .as_deref()
+                .and_then(|host| host.strip_prefix("unix://"));
             Some(path.unwrap_or(DOCKER_SOCKET).into())
         }
     }
 }
 
-/// Reports the effects of an unusable Engine. A missing Engine matters only if the user asked for one.
+/// Reports the effects of an unusable Engine. A missing Engine matters only if the user asked for
+/// one.
 #[cfg(target_os = "linux")]
 fn say_without_docker(docker: &Docker, socket: &Path) {
-    let Err(error) = std::os::unix::net::UnixStream::connect(socket) else { return };
+    let Err(error) = std::os::unix::net::UnixStream::connect(socket) else {
+        return;
+    };
     if *docker != Docker::Auto || error.kind() != std::io::ErrorKind::NotFound {
         let socket = socket.display();
         say(&format!(
@@ -355,18 +438,22 @@ fn say_without_docker(docker: &Docker, socket: &Path) {
 }
 
 fn audit(audit: &Audit) -> Result<Option<AuditOptions>> {
-    let Some(file) = &audit.file else { return Ok(None) };
+    let Some(file) = &audit.file else {
+        return Ok(None);
+    };
     let mut options = AuditOptions::new(file);
     options.file_bytes = audit.maxsize.saturating_mul(1 << 20).max(1);
     options.older_files = audit.maxbackup;
     if let Some(policy) = &audit.policy {
-        let text = fs::read_to_string(policy).with_context(|| format!("cannot read {}", policy.display()))?;
+        let text = fs::read_to_string(policy)
+            .with_context(|| format!("cannot read {}", policy.display()))?;
         options.policy = Some(text);
     }
     Ok(Some(options))
 }
 
-/// Serves until the cluster is to stop; `context` is set to the kubeconfig's file and context once they are written.
+/// Serves until the cluster is to stop; `context` is set to the kubeconfig's file and context once
+/// they are written.
 async fn serve(
     up: &Up,
     (data_dir, is_first): (Option<&Path>, bool),
@@ -377,13 +464,17 @@ async fn serve(
 ) -> Result<()> {
     let address = cluster.address().context("the cluster does not listen")?;
     let others = cluster.members().into_iter().skip(1);
-    let others: Vec<_> = others.filter_map(|id| Some((id, server_at(cluster.member(id).address()?)))).collect();
+    let others: Vec<_> = others
+        .filter_map(|id| Some((id, server_at(cluster.member(id).address()?))))
+        .collect();
     let entry = Entry {
         server: server_at(address),
         ca_certificate: cluster.ca_certificate(),
         token: cluster.token(),
         // A client may stop the first member before `follow_cluster` has listed the others.
-        servers: std::iter::once(server_at(address)).chain(others.iter().map(|(_, server)| server.clone())).collect(),
+        servers: std::iter::once(server_at(address))
+            .chain(others.iter().map(|(_, server)| server.clone()))
+            .collect(),
     };
     if let Some(directory) = data_dir {
         // Windows lets no handle write a locked file.
@@ -397,8 +488,14 @@ async fn serve(
     let owner = Owner::new(data_dir);
     let advice = "An earlier context still works; without one, use `coracle kubeconfig --print --data-dir DIR`.";
     let written = full_disk::tolerate(kubeconfig::write(&path, &entry, &owner), &path, advice)?;
-    *context = written.as_ref().map(|written| (path.clone(), written.context.clone()));
-    say(&format!("Coracle {} serves Kubernetes at {}.", env!("CARGO_PKG_VERSION"), entry.server));
+    *context = written
+        .as_ref()
+        .map(|written| (path.clone(), written.context.clone()));
+    say(&format!(
+        "Coracle {} serves Kubernetes at {}.",
+        env!("CARGO_PKG_VERSION"),
+        entry.server
+    ));
     for (id, server) in others {
         say(&format!("Member {id} serves it at {server}."));
     }
@@ -409,21 +506,33 @@ async fn serve(
     // Advice needs a majority, which may be lost at any moment. The member must outlive that.
     if program::can_grow(cluster)
         && !is_service
-        && let Err(error) = invite(&connection, cluster.members()[0], address, data_dir, is_first).await
+        && let Err(error) = invite(
+            &connection,
+            cluster.members()[0],
+            address,
+            data_dir,
+            is_first,
+        )
+        .await
     {
-        note(&format!("No join token was created ({error}); run `coracle token create`."));
+        note(&format!(
+            "No join token was created ({error}); run `coracle token create`."
+        ));
     }
     let stop = stop_signal(cluster, interrupt);
     let mut stop = std::pin::pin!(stop);
     let following = follow_cluster(cluster, &path, written.clone(), (&entry, &owner));
-    let mut announcing = std::pin::pin!(async { _ = tokio::join!(announce_members(cluster), following) });
+    let mut announcing =
+        std::pin::pin!(async { _ = tokio::join!(announce_members(cluster), following) });
     let work = async {
         let applied = async {
             import(&connection, manifests).await?;
             apply(&connection, &manifests.objects).await
         };
         let applied = match data_dir {
-            Some(directory) => full_disk::tolerate(applied.await, directory, "Not all manifests are applied.")?,
+            Some(directory) => {
+                full_disk::tolerate(applied.await, directory, "Not all manifests are applied.")?
+            }
             None => Some(applied.await?),
         };
         if let Some(applied) = applied {
@@ -431,7 +540,9 @@ async fn serve(
         }
         let kubectl = written.as_ref().map(|written| (up, &*path, written));
         if let Err(error) = reach(&connection, &entry.server, kubectl).await {
-            note(&format!("The cluster did not list its Services ({error}); `coracle status` shows them."));
+            note(&format!(
+                "The cluster did not list its Services ({error}); `coracle status` shows them."
+            ));
         }
         anyhow::Ok(())
     };
@@ -461,9 +572,14 @@ async fn serve_as_worker(
     interrupt: impl Future<Output = ()>,
 ) -> Result<()> {
     if !up.manifests.is_empty() {
-        bail!("this machine is a worker, which only runs pods; apply the manifests on another member");
+        bail!(
+            "this machine is a worker, which only runs pods; apply the manifests on another member"
+        );
     }
-    say(&format!("Coracle {} runs pods here as a worker.", env!("CARGO_PKG_VERSION")));
+    say(&format!(
+        "Coracle {} runs pods here as a worker.",
+        env!("CARGO_PKG_VERSION")
+    ));
     say("A worker serves no API and no Ingress: use kubectl with another member.");
     say_network(up, cluster);
     if up.background.unattended {
@@ -486,7 +602,9 @@ fn say_network(up: &Up, cluster: &Cluster) {
         && up.nodes > 0
         && let Some(why) = cluster.host_network_missing()
     {
-        say(&format!("Only WebAssembly pods reach Services and pods by their addresses: {why}."));
+        say(&format!(
+            "Only WebAssembly pods reach Services and pods by their addresses: {why}."
+        ));
     }
 }
 
@@ -495,11 +613,16 @@ fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> 
     let file = kubeconfig::path(up.which.kubeconfig.as_deref()).ok();
     match (data_dir, written) {
         (None, None) => format!("kill {}", std::process::id()),
-        _ => super::down::command(data_dir, written.map(|written| written.context.as_str()), file.as_deref()),
+        _ => super::down::command(
+            data_dir,
+            written.map(|written| written.context.as_str()),
+            file.as_deref(),
+        ),
     }
 }
 
-/// Prints a line when a member joins, is lost or comes back, when the leader changes, and when the majority does. It never ends.
+/// Prints a line when a member joins, is lost or comes back, when the leader changes, and when the
+/// majority does. It never ends.
 async fn announce_members(cluster: &Cluster) {
     let mut known = cluster.member_health();
     loop {
@@ -529,7 +652,9 @@ async fn invite(
         return Ok(());
     };
     let Some(token) = invitation(connection, data_dir, is_first).await? else {
-        say(&format!("Another machine joins at {reached}, with a token from `coracle token create`."));
+        say(&format!(
+            "Another machine joins at {reached}, with a token from `coracle token create`."
+        ));
         return Ok(());
     };
     say("Another machine joins, within a day, with:");
@@ -537,14 +662,24 @@ async fn invite(
     Ok(())
 }
 
-/// The token that a start prints. Only the cluster's first start makes one, so that a restart undoes no revocation.
-async fn invitation(connection: &Connection, data_dir: Option<&Path>, is_first: bool) -> Result<Option<String>> {
+/// The token that a start prints. Only the cluster's first start makes one, so that a restart
+/// undoes no revocation.
+async fn invitation(
+    connection: &Connection,
+    data_dir: Option<&Path>,
+    is_first: bool,
+) -> Result<Option<String>> {
     let file = data_dir.map(|directory| directory.join(INVITATION));
     if !is_first {
-        let Some(token) = file.and_then(|file| fs::read_to_string(file).ok()) else { return Ok(None) };
-        return Ok(super::token::is_valid(connection, token.trim()).await?.then(|| token.trim().to_owned()));
+        let Some(token) = file.and_then(|file| fs::read_to_string(file).ok()) else {
+            return Ok(None);
+        };
+        return Ok(super::token::is_valid(connection, token.trim())
+            .await?
+            .then(|| token.trim().to_owned()));
     }
-    let asked = json!({ "ttlSeconds": INVITATION_SECONDS, "description": "printed by `coracle up`" });
+    let asked =
+        json!({ "ttlSeconds": INVITATION_SECONDS, "description": "printed by `coracle up`" });
     let token = super::token::create(connection, &asked).await?;
     if let Some(file) = file {
         kubeconfig::write_private(&file, &token)?;
@@ -552,8 +687,8 @@ async fn invitation(connection: &Connection, data_dir: Option<&Path>, is_first: 
     Ok(Some(token))
 }
 
-/// Keeps this member's credentials and the servers of all members in the kubeconfig, for ever. First writes the context, if a full
-/// disk prevented that.
+/// Keeps this member's credentials and the servers of all members in the kubeconfig, for ever.
+/// First writes the context, if a full disk prevented that.
 async fn follow_cluster(
     cluster: &Cluster,
     path: &Path,
@@ -571,7 +706,10 @@ async fn follow_cluster(
     // A context with another token is the user's own work.
     let ours = |token: &str| {
         let contexts = kubeconfig::find(path).unwrap_or_default();
-        contexts.into_iter().find(|(name, ours)| name == context && ours.token == token).map(|(_, ours)| ours)
+        contexts
+            .into_iter()
+            .find(|(name, ours)| name == context && ours.token == token)
+            .map(|(_, ours)| ours)
     };
     let mut known = Vec::new();
     let mut written_token = entry.token.clone();
@@ -581,23 +719,47 @@ async fn follow_cluster(
         if token != written_token
             && let Some(ours) = ours(&written_token)
         {
-            match kubeconfig::update(path, context, &Entry { ca_certificate, token: token.clone(), ..ours }) {
+            match kubeconfig::update(
+                path,
+                context,
+                &Entry {
+                    ca_certificate,
+                    token: token.clone(),
+                    ..ours
+                },
+            ) {
                 Ok(()) => {
                     written_token.clone_from(&token);
-                    say(&format!("The cluster's keys were replaced. The context {context:?} has the new credentials."));
+                    say(&format!(
+                        "The cluster's keys were replaced. The context {context:?} has the new credentials."
+                    ));
                 }
-                Err(error) => note(&format!("The context {context:?} lacks the cluster's new credentials: {error:#}.")),
+                Err(error) => note(&format!(
+                    "The context {context:?} lacks the cluster's new credentials: {error:#}."
+                )),
             }
         }
         if let Ok(members) = super::members::read(&connection).await {
             let servers = super::members::servers(&members);
             if let Some(ours) = ours(&written_token).filter(|_| servers != known)
-                && kubeconfig::update(path, context, &Entry { servers: servers.clone(), ..ours }).is_ok()
+                && kubeconfig::update(
+                    path,
+                    context,
+                    &Entry {
+                        servers: servers.clone(),
+                        ..ours
+                    },
+                )
+                .is_ok()
             {
                 known = servers;
             }
         }
-        let _ = tokio::time::timeout(MEMBERS_INTERVAL, program::until_keys_change(cluster, &token)).await;
+        let _ = tokio::time::timeout(
+            MEMBERS_INTERVAL,
+            program::until_keys_change(cluster, &token),
+        )
+        .await;
     }
 }
 
@@ -606,7 +768,10 @@ fn stopped(cluster: &Cluster, data_dir: Option<&Path>) -> Result<()> {
         bail!(program::advice_for_removed(cluster));
     }
     match data_dir {
-        Some(directory) => say(&format!("Stopping. The cluster's state stays in {}.", directory.display())),
+        Some(directory) => say(&format!(
+            "Stopping. The cluster's state stays in {}.",
+            directory.display()
+        )),
         None => say("Stopping. Nothing is kept."),
     }
     Ok(())
@@ -632,14 +797,24 @@ pub(super) async fn apply(connection: &Connection, objects: &Manifest) -> Result
     if objects.is_empty() {
         return Ok(Vec::new());
     }
-    manifest::send(connection, Verb::Apply, objects, &ApplyOptions::new().force(true)).await
+    manifest::send(
+        connection,
+        Verb::Apply,
+        objects,
+        &ApplyOptions::new().force(true),
+    )
+    .await
 }
 
-/// Whether the cluster holds a node port on this machine. A member opens the port a moment after the Service is there.
+/// Whether the cluster holds a node port on this machine. A member opens the port a moment after
+/// the Service is there.
 async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
     for _ in 0..PORT_TRIES {
         let open = connection.get("/coracle/v1/ports").await?;
-        if open["tcp"].as_array().is_some_and(|ports| ports.contains(&port.into())) {
+        if open["tcp"]
+            .as_array()
+            .is_some_and(|ports| ports.contains(&port.into()))
+        {
             return Ok(true);
         }
         tokio::time::sleep(PORT_INTERVAL).await;
@@ -648,9 +823,21 @@ async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
 }
 
 /// Prints the address of each node port of a Service.
-pub(super) async fn say_addresses(connection: &Connection, host: &str, service: &Value) -> Result<()> {
-    for port in service["spec"]["ports"].as_array().into_iter().flatten().filter(|port| port["protocol"] == "TCP") {
-        if let Some(node_port) = port["nodePort"].as_u64().and_then(|port| u16::try_from(port).ok()) {
+pub(super) async fn say_addresses(
+    connection: &Connection,
+    host: &str,
+    service: &Value,
+) -> Result<()> {
+    for port in service["spec"]["ports"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|port| port["protocol"] == "TCP")
+    {
+        if let Some(node_port) = port["nodePort"]
+            .as_u64()
+            .and_then(|port| u16::try_from(port).ok())
+        {
             let name = service["metadata"]["name"].as_str().unwrap_or_default();
             if is_open(connection, node_port).await? {
                 say(&format!("Service {name}: http://{host}:{node_port}"));
@@ -665,21 +852,27 @@ pub(super) async fn say_addresses(connection: &Connection, host: &str, service: 
 }
 
 /// Says how to reach what runs beside this server.
-async fn reach(connection: &Connection, server: &str, kubectl: Option<(&Up, &Path, &Written)>) -> Result<()> {
+async fn reach(
+    connection: &Connection,
+    server: &str,
+    kubectl: Option<(&Up, &Path, &Written)>,
+) -> Result<()> {
     let services = connection.get("/api/v1/services").await?;
     for service in services["items"].as_array().into_iter().flatten() {
         say_addresses(connection, connection::host_of(server), service).await?;
     }
-    let Some((up, path, Written { context, current })) = kubectl else { return Ok(()) };
-    let named = up
-        .which
-        .kubeconfig
-        .as_ref()
-        .map_or_else(String::new, |_| format!(" --kubeconfig {}", program::shell_word(path)));
+    let Some((up, path, Written { context, current })) = kubectl else {
+        return Ok(());
+    };
+    let named = up.which.kubeconfig.as_ref().map_or_else(String::new, |_| {
+        format!(" --kubeconfig {}", program::shell_word(path))
+    });
     match current {
         None => say(&format!("Use it: kubectl{named} get pods")),
         Some(current) => {
-            say(&format!("Use it: kubectl{named} --context {context} get pods"));
+            say(&format!(
+                "Use it: kubectl{named} --context {context} get pods"
+            ));
             say(&format!(
                 "The current context is still {current:?}; switch with: kubectl{named} config use-context {context}"
             ));

@@ -1,4 +1,5 @@
-//! `coracle user`: a kubeconfig for a teammate, with a certificate in that user's name and optionally a namespace; and its revocation.
+//! `coracle user`: a kubeconfig for a teammate, with a certificate in that user's name and
+//! optionally a namespace; and its revocation.
 
 use std::path::PathBuf;
 
@@ -22,8 +23,13 @@ pub(crate) async fn run(command: UserCommand) -> Result<()> {
         UserCommand::Add(add) => self::add(add).await,
         UserCommand::Revoke { name, which } => {
             let path = format!("/coracle/v1/users/revoke?name={}", encode(&name));
-            connection::connect(&which).await?.json(Method::POST, &path, "application/json", &Value::Null).await?;
-            say(&format!("All certificates that name {name:?} are revoked. The user's role bindings stay."));
+            connection::connect(&which)
+                .await?
+                .json(Method::POST, &path, "application/json", &Value::Null)
+                .await?;
+            say(&format!(
+                "All certificates that name {name:?} are revoked. The user's role bindings stay."
+            ));
             note("The cluster keeps no list of users, so it cannot notice a mistyped name.");
             Ok(())
         }
@@ -31,19 +37,32 @@ pub(crate) async fn run(command: UserCommand) -> Result<()> {
 }
 
 async fn add(add: UserAdd) -> Result<()> {
-    let file = add.output.clone().unwrap_or_else(|| PathBuf::from(format!("{}.kubeconfig", add.name)));
+    let file = add
+        .output
+        .clone()
+        .unwrap_or_else(|| PathBuf::from(format!("{}.kubeconfig", add.name)));
     if file.exists() {
-        bail!("{} already exists; name another file with --output", file.display());
+        bail!(
+            "{} already exists; name another file with --output",
+            file.display()
+        );
     }
     if add.namespace.is_some() && add.name.contains(['/', '%']) {
-        bail!("the name of a namespace's admin is part of a RoleBinding's name, and may not contain '/' or '%'");
+        bail!(
+            "the name of a namespace's admin is part of a RoleBinding's name, and may not contain '/' or '%'"
+        );
     }
     let entry = connection::entry(&add.which).await?;
     let connection = Connection::to(&entry)?;
     let request = coracle::program::CertificateRequest::generate()?;
-    let body = json!({ "user": add.name, "group": add.group, "days": add.days, "request": request.text });
-    let (_, answer) = connection.json(Method::POST, "/coracle/v1/users", "application/json", &body).await?;
-    let certificate = answer["certificate"].as_str().context("the answer has no certificate")?;
+    let body =
+        json!({ "user": add.name, "group": add.group, "days": add.days, "request": request.text });
+    let (_, answer) = connection
+        .json(Method::POST, "/coracle/v1/users", "application/json", &body)
+        .await?;
+    let certificate = answer["certificate"]
+        .as_str()
+        .context("the answer has no certificate")?;
     let user = json!({
         "client-certificate-data": kubeconfig::base64(certificate.as_bytes()),
         "client-key-data": kubeconfig::base64(request.key.as_bytes()),
@@ -52,9 +71,16 @@ async fn add(add: UserAdd) -> Result<()> {
         give(&connection, &add.name, namespace).await?;
     }
     kubeconfig::write_new(&file, &entry, &add.name, &user, add.namespace.as_deref())?;
-    say(&format!("{} lets {} use the cluster until {}.", file.display(), add.name, text(&answer["expires"])));
+    say(&format!(
+        "{} lets {} use the cluster until {}.",
+        file.display(),
+        add.name,
+        text(&answer["expires"])
+    ));
     if add.group.as_deref() != Some("system:masters") && add.namespace.is_none() {
-        say("Roles decide what the user may do: kubectl create clusterrolebinding, kubectl create rolebinding.");
+        say(
+            "Roles decide what the user may do: kubectl create clusterrolebinding, kubectl create rolebinding.",
+        );
         say(
             "A user that may create pods can reach the nodes' files. `--namespace NAME` gives a namespace that forbids that.",
         );
@@ -62,22 +88,36 @@ async fn add(add: UserAdd) -> Result<()> {
     Ok(())
 }
 
-/// Makes a user the admin of a namespace. The level comes before the role, so the user never has an unrestricted namespace.
+/// Makes a user the admin of a namespace. The level comes before the role, so the user never has an
+/// unrestricted namespace.
 async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()> {
     if ["kube-system", "kube-public", "kube-node-lease"].contains(&namespace) {
         bail!("the namespace {namespace} belongs to the cluster itself; name another one");
     }
     let path = format!("/api/v1/namespaces/{}", encode(namespace));
-    let (code, body) = connection.send(Method::GET, &path, None, Vec::new()).await?;
-    let found = if code == 404 { Value::Null } else { connection::answer(code, &body)? };
+    let (code, body) = connection
+        .send(Method::GET, &path, None, Vec::new())
+        .await?;
+    let found = if code == 404 {
+        Value::Null
+    } else {
+        connection::answer(code, &body)?
+    };
     let before = match found["metadata"]["labels"][ENFORCE].as_str() {
         // The server enforces the strictest level for an invalid label.
         Some(label) => label.parse().unwrap_or(PodSecurityLevel::Restricted),
-        None => text(&connection.get(super::settings::PATH).await?["podSecurity"]).parse().unwrap_or_default(),
+        None => text(&connection.get(super::settings::PATH).await?["podSecurity"])
+            .parse()
+            .unwrap_or_default(),
     };
     let level = before.max(PodSecurityLevel::Baseline).as_str();
     let metadata = json!({"name": namespace, "labels": {ENFORCE: level}});
-    apply(connection, &path, &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})).await?;
+    apply(
+        connection,
+        &path,
+        &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}),
+    )
+    .await?;
 
     let group = "rbac.authorization.k8s.io";
     let name = format!("coracle:admin:{user}");
@@ -86,18 +126,33 @@ async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()
         "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": "admin"},
         "subjects": [{"apiGroup": group, "kind": "User", "name": user}],
     });
-    let bindings = format!("/apis/{group}/v1/namespaces/{}/rolebindings", encode(namespace));
-    apply(connection, &format!("{bindings}/{}", encode(&name)), &binding).await?;
-    say(&format!("{user} is the admin of the namespace {namespace}, which enforces the Pod Security level {level}."));
+    let bindings = format!(
+        "/apis/{group}/v1/namespaces/{}/rolebindings",
+        encode(namespace)
+    );
+    apply(
+        connection,
+        &format!("{bindings}/{}", encode(&name)),
+        &binding,
+    )
+    .await?;
+    say(&format!(
+        "{user} is the admin of the namespace {namespace}, which enforces the Pod Security level {level}."
+    ));
     if !found.is_null() && before == PodSecurityLevel::Privileged {
-        note(&format!("existing pods of {namespace} keep their privileges, and {user} can run commands in them"));
+        note(&format!(
+            "existing pods of {namespace} keep their privileges, and {user} can run commands in them"
+        ));
     }
     Ok(())
 }
 
 async fn apply(connection: &Connection, path: &str, object: &Value) -> Result<()> {
     let path = format!("{path}?fieldManager=coracle-user&force=true");
-    connection.json(Method::PATCH, &path, "application/apply-patch+yaml", object).await.map(drop)
+    connection
+        .json(Method::PATCH, &path, "application/apply-patch+yaml", object)
+        .await
+        .map(drop)
 }
 
 fn text(value: &Value) -> &str {

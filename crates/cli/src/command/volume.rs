@@ -1,11 +1,14 @@
-//! `coracle volume`: orders the move or the restore of a claim, and waits for the node that carries it out.
+//! `coracle volume`: orders the move or the restore of a claim, and waits for the node that carries
+//! it out.
 
 use std::io::Read as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::storage::{AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, SELECTED_NODE};
+use coracle::api::storage::{
+    AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, SELECTED_NODE,
+};
 use coracle::api::typed::{Node, PersistentVolume};
 use http::Method;
 use serde_json::{Value, json};
@@ -22,7 +25,8 @@ const MERGE: &str = "application/merge-patch+json";
 /// The size of the pieces of an upload, which the server bounds.
 const PIECE_BYTES: u64 = 1 << 20;
 const POLL: Duration = Duration::from_millis(200);
-/// How long the command waits for a new claim's volume, and for the old node's removal of its folder.
+/// How long the command waits for a new claim's volume, and for the old node's removal of its
+/// folder.
 const SHORT_WAIT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(command: Volume) -> Result<()> {
@@ -34,25 +38,52 @@ pub(crate) async fn run(command: Volume) -> Result<()> {
                 // The same command again only waits.
                 Some(order) if order.to == to && !order.restores => order,
                 None if PersistentVolume(&volume).local_node() == Some(to.as_str()) => {
-                    say(&format!("The claim {} is on node {to} already.", claim.name));
+                    say(&format!(
+                        "The claim {} is on node {to} already.",
+                        claim.name
+                    ));
                     return Ok(());
                 }
                 _ => {
                     check(&connection, &volume, &to).await?;
-                    let order = Move { id: new_id(), to, restores: false, force };
+                    let order = Move {
+                        id: new_id(),
+                        to,
+                        restores: false,
+                        force,
+                    };
                     give(&connection, &volume, &order).await?;
                     order
                 }
             };
             finish_move(&connection, &claim, &order).await
         }
-        Volume::Restore { claim, from, to, force, key } => restore(&claim, (&from, &key), to, force).await,
+        Volume::Restore {
+            claim,
+            from,
+            to,
+            force,
+            key,
+        } => restore(&claim, (&from, &key), to, force).await,
         Volume::Cancel { claim } => {
             let connection = connection::connect(&claim.which).await?;
             let volume = volume_of(&connection, &claim).await?;
-            ensure!(annotation(&volume, MOVE).is_some(), "the claim {} is not being moved", claim.name);
-            annotate(&connection, &volume, json!({MOVE: null, MOVE_FAILED: "a user cancelled it"})).await?;
-            say(&format!("The claim {} stays on node {}.", claim.name, node_of(&volume)));
+            ensure!(
+                annotation(&volume, MOVE).is_some(),
+                "the claim {} is not being moved",
+                claim.name
+            );
+            annotate(
+                &connection,
+                &volume,
+                json!({MOVE: null, MOVE_FAILED: "a user cancelled it"}),
+            )
+            .await?;
+            say(&format!(
+                "The claim {} stays on node {}.",
+                claim.name,
+                node_of(&volume)
+            ));
             Ok(())
         }
     }
@@ -65,25 +96,52 @@ async fn finish_move(connection: &Connection, claim: &Claim, order: &Move) -> Re
         tokio::time::sleep(POLL).await;
         volume = volume_of(connection, claim).await?;
     }
-    say(&format!("The claim {} is on node {}, and its files are verified.", claim.name, order.to));
+    say(&format!(
+        "The claim {} is on node {}, and its files are verified.",
+        claim.name, order.to
+    ));
     if let Some(node) = annotation(&volume, MOVED_FROM) {
-        note(&format!("Node {node} still has the old files, and removes them when it can."));
+        note(&format!(
+            "Node {node} still has the old files, and removes them when it can."
+        ));
     }
     Ok(())
 }
 
-async fn restore(claim: &Claim, (file, key): (&Path, &BackupKey), to: Option<String>, force: bool) -> Result<()> {
+async fn restore(
+    claim: &Claim,
+    (file, key): (&Path, &BackupKey),
+    to: Option<String>,
+    force: bool,
+) -> Result<()> {
     let connection = connection::connect(&claim.which).await?;
     let name = format!("{}/{}", claim.namespace, claim.name);
     let (saved, mut archive) = coracle::program::claim_in_backup(file, &opened_by(key)?, &name)?;
-    let (code, body) = connection.send(Method::GET, &claim_path(claim), None, Vec::new()).await?;
-    let present = if code == 404 { None } else { Some(connection::answer(code, &body)?) };
-    let is_bound = present.as_ref().is_some_and(|present| present["status"]["phase"] == "Bound");
-    let before = if is_bound { volume_of(&connection, claim).await? } else { Value::Null };
+    let (code, body) = connection
+        .send(Method::GET, &claim_path(claim), None, Vec::new())
+        .await?;
+    let present = if code == 404 {
+        None
+    } else {
+        Some(connection::answer(code, &body)?)
+    };
+    let is_bound = present
+        .as_ref()
+        .is_some_and(|present| present["status"]["phase"] == "Bound");
+    let before = if is_bound {
+        volume_of(&connection, claim).await?
+    } else {
+        Value::Null
+    };
     let to = to.or_else(|| PersistentVolume(&before).local_node().map(str::to_owned));
     let to = to.with_context(|| format!("the claim {name} has no node now; name one with --to"))?;
     check(&connection, &before, &to).await?;
-    let order = Move { id: new_id(), to, restores: true, force };
+    let order = Move {
+        id: new_id(),
+        to,
+        restores: true,
+        force,
+    };
     let mut offset = 0;
     loop {
         let mut piece = Vec::new();
@@ -92,9 +150,16 @@ async fn restore(claim: &Claim, (file, key): (&Path, &BackupKey), to: Option<Str
         if length == 0 {
             break;
         }
-        let path = format!("/coracle/v1/volumes/files?node={}&upload={}&offset={offset}", encode(&order.to), order.id);
-        let (code, body) = connection.send(Method::PUT, &path, Some("application/octet-stream"), piece).await?;
-        connection::answer(code, &body).with_context(|| format!("node {} does not take the files", order.to))?;
+        let path = format!(
+            "/coracle/v1/volumes/files?node={}&upload={}&offset={offset}",
+            encode(&order.to),
+            order.id
+        );
+        let (code, body) = connection
+            .send(Method::PUT, &path, Some("application/octet-stream"), piece)
+            .await?;
+        connection::answer(code, &body)
+            .with_context(|| format!("node {} does not take the files", order.to))?;
         offset += length;
     }
     if !is_bound {
@@ -108,19 +173,41 @@ async fn restore(claim: &Claim, (file, key): (&Path, &BackupKey), to: Option<Str
         // A node of an earlier version does not know the annotation, and leaves it.
         annotate(&connection, &volume, json!({AWAITS_RESTORE: null})).await?;
     }
-    say(&format!("The claim {} is restored on node {}, and its files are verified.", claim.name, order.to));
-    if let Some(folder) = annotation(&before, FOLDER).filter(|_| !PersistentVolume(&before).awaits_restore()) {
-        let suffix = if node_of(&before) == order.to { ".replaced-*" } else { "" };
-        say(&format!("Its earlier files stay in {folder}{suffix} on node {} until you delete them.", node_of(&before)));
+    say(&format!(
+        "The claim {} is restored on node {}, and its files are verified.",
+        claim.name, order.to
+    ));
+    if let Some(folder) =
+        annotation(&before, FOLDER).filter(|_| !PersistentVolume(&before).awaits_restore())
+    {
+        let suffix = if node_of(&before) == order.to {
+            ".replaced-*"
+        } else {
+            ""
+        };
+        say(&format!(
+            "Its earlier files stay in {folder}{suffix} on node {} until you delete them.",
+            node_of(&before)
+        ));
     }
     Ok(())
 }
 
-/// Gives a claim an empty volume on a node, which no pod can use before the restore. A claim that is gone is created as the backup has it.
-async fn bind(connection: &Connection, claim: &Claim, saved: &Value, exists: bool, node: &str) -> Result<()> {
-    let mut object = json!({"metadata": {"annotations": {SELECTED_NODE: node, AWAITS_RESTORE: "true"}}});
+/// Gives a claim an empty volume on a node, which no pod can use before the restore. A claim that
+/// is gone is created as the backup has it.
+async fn bind(
+    connection: &Connection,
+    claim: &Claim,
+    saved: &Value,
+    exists: bool,
+    node: &str,
+) -> Result<()> {
+    let mut object =
+        json!({"metadata": {"annotations": {SELECTED_NODE: node, AWAITS_RESTORE: "true"}}});
     if exists {
-        connection.json(Method::PATCH, &claim_path(claim), MERGE, &object).await?;
+        connection
+            .json(Method::PATCH, &claim_path(claim), MERGE, &object)
+            .await?;
     } else {
         object["apiVersion"] = "v1".into();
         object["kind"] = "PersistentVolumeClaim".into();
@@ -129,20 +216,36 @@ async fn bind(connection: &Connection, claim: &Claim, saved: &Value, exists: boo
         for field in ["accessModes", "resources", "storageClassName"] {
             object["spec"][field] = saved["spec"][field].clone();
         }
-        let path = format!("/api/v1/namespaces/{}/persistentvolumeclaims", encode(&claim.namespace));
-        connection.json(Method::POST, &path, "application/json", &object).await?;
+        let path = format!(
+            "/api/v1/namespaces/{}/persistentvolumeclaims",
+            encode(&claim.namespace)
+        );
+        connection
+            .json(Method::POST, &path, "application/json", &object)
+            .await?;
     }
     let began = Instant::now();
     loop {
         match volume_of(connection, claim).await {
             // The node's own writes to a new volume would conflict with the order.
-            Ok(volume) if annotation(&volume, FOLDER).is_some() && volume["status"]["phase"] == "Bound" => {
-                // The volume has inherited the annotation. A copy of the claim's manifest must not wait for a restore.
+            Ok(volume)
+                if annotation(&volume, FOLDER).is_some()
+                    && volume["status"]["phase"] == "Bound" =>
+            {
+                // The volume has inherited the annotation. A copy of the claim's manifest must not
+                // wait for a restore.
                 let patch = json!({"metadata": {"annotations": {AWAITS_RESTORE: null}}});
-                return connection.json(Method::PATCH, &claim_path(claim), MERGE, &patch).await.map(drop);
+                return connection
+                    .json(Method::PATCH, &claim_path(claim), MERGE, &patch)
+                    .await
+                    .map(drop);
             }
             _ if began.elapsed() < SHORT_WAIT => tokio::time::sleep(POLL).await,
-            _ => bail!("the claim gets no volume; ask `coracle why pvc/{} -n {}`", claim.name, claim.namespace),
+            _ => bail!(
+                "the claim gets no volume; ask `coracle why pvc/{} -n {}`",
+                claim.name,
+                claim.namespace
+            ),
         }
     }
 }
@@ -150,33 +253,60 @@ async fn bind(connection: &Connection, claim: &Claim, saved: &Value, exists: boo
 /// Refuses a node that would never carry out an order, and a volume that has one already.
 async fn check(connection: &Connection, volume: &Value, to: &str) -> Result<()> {
     if let Some(order) = PersistentVolume(volume).pending_move() {
-        bail!("the claim is being moved to node {}; wait, or run `coracle volume cancel`", order.to);
+        bail!(
+            "the claim is being moved to node {}; wait, or run `coracle volume cancel`",
+            order.to
+        );
     }
-    let node = connection.get(&format!("/api/v1/nodes/{}", encode(to))).await?;
+    let node = connection
+        .get(&format!("/api/v1/nodes/{}", encode(to)))
+        .await?;
     ensure!(Node(&node).is_ready(), "node {to} is not ready");
-    ensure!(node["status"]["runtimeHandlers"].is_array(), "node {to} is a fake node, or its Coracle is too old");
-    ensure!(!Node(&node).spec().unschedulable(), "node {to} is cordoned, so the claim's pods could not start there");
+    ensure!(
+        node["status"]["runtimeHandlers"].is_array(),
+        "node {to} is a fake node, or its Coracle is too old"
+    );
+    ensure!(
+        !Node(&node).spec().unschedulable(),
+        "node {to} is cordoned, so the claim's pods could not start there"
+    );
     Ok(())
 }
 
 async fn give(connection: &Connection, volume: &Value, order: &Move) -> Result<()> {
-    annotate(connection, volume, json!({MOVE: json!(order).to_string(), MOVE_FAILED: null})).await
+    annotate(
+        connection,
+        volume,
+        json!({MOVE: json!(order).to_string(), MOVE_FAILED: null}),
+    )
+    .await
 }
 
 /// Waits until the order is carried out, and returns the volume.
 async fn wait(connection: &Connection, claim: &Claim, order: &Move) -> Result<Value> {
-    let Claim { name, namespace, .. } = claim;
-    note(&format!("Node {} takes the claim over. To stop it: coracle volume cancel {name} -n {namespace}", order.to));
+    let Claim {
+        name, namespace, ..
+    } = claim;
+    note(&format!(
+        "Node {} takes the claim over. To stop it: coracle volume cancel {name} -n {namespace}",
+        order.to
+    ));
     loop {
-        let volume = volume_of(connection, claim).await.context("the cluster goes on without this command")?;
+        let volume = volume_of(connection, claim)
+            .await
+            .context("the cluster goes on without this command")?;
         if PersistentVolume(&volume).pending_move().as_ref() != Some(order) {
-            let why = annotation(&volume, MOVE_FAILED).or((node_of(&volume) != order.to).then_some("it was cancelled"));
+            let why = annotation(&volume, MOVE_FAILED)
+                .or((node_of(&volume) != order.to).then_some("it was cancelled"));
             if let Some(why) = why {
                 ensure!(
                     !PersistentVolume(&volume).awaits_restore(),
                     "the claim {name} is still empty, and its pods wait until a restore succeeds: {why}"
                 );
-                bail!("the claim {name} stays on node {} with its files: {why}", node_of(&volume));
+                bail!(
+                    "the claim {name} stays on node {} with its files: {why}",
+                    node_of(&volume)
+                );
             }
             return Ok(volume);
         }
@@ -185,15 +315,23 @@ async fn wait(connection: &Connection, claim: &Claim, order: &Move) -> Result<Va
 }
 
 fn claim_path(claim: &Claim) -> String {
-    format!("/api/v1/namespaces/{}/persistentvolumeclaims/{}", encode(&claim.namespace), encode(&claim.name))
+    format!(
+        "/api/v1/namespaces/{}/persistentvolumeclaims/{}",
+        encode(&claim.namespace),
+        encode(&claim.name)
+    )
 }
 
 /// The local volume of a claim.
 async fn volume_of(connection: &Connection, claim: &Claim) -> Result<Value> {
     let found = connection.get(&claim_path(claim)).await?;
-    let name = found["spec"]["volumeName"].as_str().filter(|name| !name.is_empty());
+    let name = found["spec"]["volumeName"]
+        .as_str()
+        .filter(|name| !name.is_empty());
     let name = name.with_context(|| format!("the claim {} has no volume yet", claim.name))?;
-    let volume = connection.get(&format!("/api/v1/persistentvolumes/{name}")).await?;
+    let volume = connection
+        .get(&format!("/api/v1/persistentvolumes/{name}"))
+        .await?;
     ensure!(
         PersistentVolume(&volume).local_node().is_some(),
         "Coracle did not make the volume {name}, and leaves its files alone"
@@ -203,10 +341,15 @@ async fn volume_of(connection: &Connection, claim: &Claim) -> Result<Value> {
 
 /// Changes annotations, unless the volume has changed since it was read.
 async fn annotate(connection: &Connection, volume: &Value, annotations: Value) -> Result<()> {
-    let path = format!("/api/v1/persistentvolumes/{}", PersistentVolume(volume).metadata().name());
-    let patch =
-        json!({"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"], "annotations": annotations}});
-    connection.json(Method::PATCH, &path, MERGE, &patch).await.map(drop)
+    let path = format!(
+        "/api/v1/persistentvolumes/{}",
+        PersistentVolume(volume).metadata().name()
+    );
+    let patch = json!({"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"], "annotations": annotations}});
+    connection
+        .json(Method::PATCH, &path, MERGE, &patch)
+        .await
+        .map(drop)
 }
 
 fn annotation<'a>(volume: &'a Value, key: &str) -> Option<&'a str> {
@@ -218,5 +361,12 @@ fn node_of(volume: &Value) -> &str {
 }
 
 fn new_id() -> String {
-    format!("{:x}p{}", SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos(), std::process::id())
+    format!(
+        "{:x}p{}",
+        SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_nanos(),
+        std::process::id()
+    )
 }

@@ -10,7 +10,10 @@ use crate::terminal::{Tone, data, paint, say};
 pub(crate) async fn run(why: Why) -> Result<()> {
     let object = why.object.join("/");
     let (kind, name) = object.split_once('/').unwrap_or(("", &object));
-    let explanation = connection::connect(&why.which).await?.why(kind, &why.namespace, name).await?;
+    let explanation = connection::connect(&why.which)
+        .await?
+        .why(kind, &why.namespace, name)
+        .await?;
     match why.output {
         Some(output) => data(output, &[serde_json::to_value(explanation)?]),
         None => print(&explanation),
@@ -19,7 +22,18 @@ pub(crate) async fn run(why: Why) -> Result<()> {
 }
 
 pub(super) fn print(explanation: &Explanation) {
-    let Explanation { verdict, cause, details, advice, changes, timeline, logs, unread, now, .. } = explanation;
+    let Explanation {
+        verdict,
+        cause,
+        details,
+        advice,
+        changes,
+        timeline,
+        logs,
+        unread,
+        now,
+        ..
+    } = explanation;
     let tone = match verdict {
         Verdict::Healthy => Tone::Good,
         Verdict::Waiting | Verdict::Unknown => Tone::Warning,
@@ -32,12 +46,22 @@ pub(super) fn print(explanation: &Explanation) {
     let mut steps = Vec::new();
     for step in advice {
         steps.push(step.text.clone());
-        steps.extend(step.command.iter().map(|command| format!("    {}", paint(Tone::Strong, command))));
+        steps.extend(
+            step.command
+                .iter()
+                .map(|command| format!("    {}", paint(Tone::Strong, command))),
+        );
     }
     section("What to do", &steps);
     section("What changed", &history(changes, now));
     for log in logs {
-        section(&format!("Last lines of container {}, {}", log.container, log.instance), &log.lines);
+        section(
+            &format!(
+                "Last lines of container {}, {}",
+                log.container, log.instance
+            ),
+            &log.lines,
+        );
     }
     if *verdict != Verdict::Healthy {
         section("Timeline", &history(timeline, now));
@@ -47,7 +71,11 @@ pub(super) fn print(explanation: &Explanation) {
 
 fn section(title: &str, lines: &[String]) {
     if !lines.is_empty() {
-        say(&format!("\n{}\n  {}", paint(Tone::Strong, &format!("{title}:")), lines.join("\n  ")));
+        say(&format!(
+            "\n{}\n  {}",
+            paint(Tone::Strong, &format!("{title}:")),
+            lines.join("\n  ")
+        ));
     }
 }
 
@@ -58,7 +86,11 @@ fn history(moments: &[Moment], now: &str) -> Vec<String> {
         lines.push(run[0].object.clone());
         lines.extend(run.iter().map(|moment| {
             let line = format!("{:>11}  {}", relative(&moment.time, now), moment.text);
-            if moment.warning { paint(Tone::Warning, &line) } else { line }
+            if moment.warning {
+                paint(Tone::Warning, &line)
+            } else {
+                line
+            }
         }));
     }
     lines

@@ -1,7 +1,8 @@
 //! DaemonSets: one pod on each node that the template fits.
 //!
-//! A pod names its node in a node affinity and passes the scheduler, which checks resources and ports, and may preempt.
-//! Source of the rules: <https://kubernetes.io/docs/concepts/workloads/controllers/daemonset/>.
+//! A pod names its node in a node affinity and passes the scheduler, which checks resources and
+//! ports, and may preempt. Source of the rules:
+//! <https://kubernetes.io/docs/concepts/workloads/controllers/daemonset/>.
 
 mod placement;
 #[cfg(test)]
@@ -41,7 +42,10 @@ pub(crate) struct DaemonSetController {
 impl DaemonSetController {
     /// A controller that draws pod names from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
-        Self { rng, sets: Slotted::default() }
+        Self {
+            rng,
+            sets: Slotted::default(),
+        }
     }
 }
 
@@ -51,23 +55,34 @@ impl Controller for DaemonSetController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        let owned =
-            |resource| Watch::of_metadata(resource, |view, object| owners_of(view, object, &DAEMON_SETS, "DaemonSet"));
+        let owned = |resource| {
+            Watch::of_metadata(resource, |view, object| {
+                owners_of(view, object, &DAEMON_SETS, "DaemonSet")
+            })
+        };
         vec![
             Watch::own(DAEMON_SETS),
             owned(PODS),
             owned(CONTROLLER_REVISIONS),
-            Watch::of(NODES, |view, _| view.list(&DAEMON_SETS, None).map(|set| set.key().clone()).collect()),
+            Watch::of(NODES, |view, _| {
+                view.list(&DAEMON_SETS, None)
+                    .map(|set| set.key().clone())
+                    .collect()
+            }),
         ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let mut outcome = self
             .sets
-            .reconcile(&KIND, context, key, |round, batches, actions| decide(round, &mut self.rng, batches, actions));
+            .reconcile(&KIND, context, key, |round, batches, actions| {
+                decide(round, &mut self.rng, batches, actions)
+            });
         if outcome.actions.is_empty() {
             // A set without pods still reads every node.
-            outcome.rest = outcome.rest.max(REST_PER_POD * context.view.count(&NODES, None) as u32);
+            outcome.rest = outcome
+                .rest
+                .max(REST_PER_POD * context.view.count(&NODES, None) as u32);
         }
         outcome
     }
@@ -107,15 +122,35 @@ struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     /// Keeps the oldest ready pods of a node, and deletes their duplicates.
-    fn slot(&mut self, node: &'a str, mut pods: Vec<&'a PodEntry>, newest: &str, surges: bool) -> Slot<'a> {
+    fn slot(
+        &mut self,
+        node: &'a str,
+        mut pods: Vec<&'a PodEntry>,
+        newest: &str,
+        surges: bool,
+    ) -> Slot<'a> {
         pods.sort_by_key(|entry| {
-            (!entry.pod.is_ready(), entry.pod.spec.node_name.is_empty(), entry.object.metadata().creation_timestamp)
+            (
+                !entry.pod.is_ready(),
+                entry.pod.spec.node_name.is_empty(),
+                entry.object.metadata().creation_timestamp,
+            )
         });
-        let is_blocked = pods.iter().any(|entry| entry.is_going() != entry.pod.is_terminal());
-        let mut slot = Slot { node, is_blocked, ..Slot::default() };
+        let is_blocked = pods
+            .iter()
+            .any(|entry| entry.is_going() != entry.pod.is_terminal());
+        let mut slot = Slot {
+            node,
+            is_blocked,
+            ..Slot::default()
+        };
         for entry in pods.into_iter().filter(|entry| entry.is_active()) {
             let has_room = surges || slot.pod().is_none();
-            let place = if label(&entry.object, REVISION_LABEL) == newest { &mut slot.new } else { &mut slot.old };
+            let place = if label(&entry.object, REVISION_LABEL) == newest {
+                &mut slot.new
+            } else {
+                &mut slot.old
+            };
             if has_room && place.is_none() {
                 *place = Some(entry);
             } else {
@@ -128,15 +163,26 @@ impl<'a> Plan<'a> {
         slot
     }
 
-    /// Deletes old pods, so that at most `most` nodes lack an available pod. An unavailable old pod always goes.
+    /// Deletes old pods, so that at most `most` nodes lack an available pod. An unavailable old pod
+    /// always goes.
     fn replace(&mut self, round: &Round<'_>, slots: &[Slot<'a>], most: usize) {
-        let down = slots.iter().filter(|slot| !slot.pod().is_some_and(|entry| round.is_available(entry))).count();
-        let (available, unavailable): (Vec<_>, Vec<_>) =
-            slots.iter().filter_map(|slot| slot.old).partition(|entry| round.is_available(entry));
-        self.delete.extend(unavailable.into_iter().chain(available.into_iter().take(most.saturating_sub(down))));
+        let down = slots
+            .iter()
+            .filter(|slot| !slot.pod().is_some_and(|entry| round.is_available(entry)))
+            .count();
+        let (available, unavailable): (Vec<_>, Vec<_>) = slots
+            .iter()
+            .filter_map(|slot| slot.old)
+            .partition(|entry| round.is_available(entry));
+        self.delete.extend(
+            unavailable
+                .into_iter()
+                .chain(available.into_iter().take(most.saturating_sub(down))),
+        );
     }
 
-    /// Starts a new pod beside the old one on at most `most` nodes. The old pod goes when the new one is available.
+    /// Starts a new pod beside the old one on at most `most` nodes. The old pod goes when the new
+    /// one is available.
     fn surge(&mut self, round: &Round<'_>, slots: &[Slot<'a>], mut most: usize) {
         let mut waiting = Vec::new();
         for slot in slots {
@@ -156,12 +202,18 @@ impl<'a> Plan<'a> {
     }
 }
 
-fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut Vec<Action>) -> Value {
+fn decide(
+    round: &Round<'_>,
+    rng: &mut Rng,
+    batches: &mut Batches,
+    actions: &mut Vec<Action>,
+) -> Value {
     let view = round.context.view;
     let set = &round.set;
     let newest = hash(&round.history.newest);
     let strategy = Workload(set.value).spec().update_strategy();
-    let limit = |limit: &Value, nodes: usize| share(limit, nodes as i64, true).unwrap_or(0) as usize;
+    let limit =
+        |limit: &Value, nodes: usize| share(limit, nodes as i64, true).unwrap_or(0) as usize;
     let rolls = strategy.r#type() != "OnDelete";
     let surges = rolls && limit(strategy.rolling_update().max_surge(), 1) > 0;
     let placement = Placement::of(Workload(set.value).spec().template().spec());
@@ -184,19 +236,41 @@ fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut
         }
     }
     // The pod garbage collector deletes the pods that are bound to a deleted node.
-    plan.delete.extend(by_node.into_values().flatten().filter(|entry| entry.pod.spec.node_name.is_empty()));
+    plan.delete.extend(
+        by_node
+            .into_values()
+            .flatten()
+            .filter(|entry| entry.pod.spec.node_name.is_empty()),
+    );
     if surges {
-        plan.surge(round, &slots, limit(strategy.rolling_update().max_surge(), slots.len()));
+        plan.surge(
+            round,
+            &slots,
+            limit(strategy.rolling_update().max_surge(), slots.len()),
+        );
     } else if rolls {
-        plan.replace(round, &slots, limit(strategy.rolling_update().max_unavailable(), slots.len()).max(1));
+        plan.replace(
+            round,
+            &slots,
+            limit(strategy.rolling_update().max_unavailable(), slots.len()).max(1),
+        );
     }
-    let doomed = round.ended.iter().chain(plan.delete.into_iter().filter(|entry| entry.is_active()));
-    batches.delete(&doomed.cloned().collect::<Vec<_>>(), round.context.refusals, actions);
+    let doomed = round
+        .ended
+        .iter()
+        .chain(plan.delete.into_iter().filter(|entry| entry.is_active()));
+    batches.delete(
+        &doomed.cloned().collect::<Vec<_>>(),
+        round.context.refusals,
+        actions,
+    );
     let pods = plan.create.into_iter().map(|node| {
         let (key, mut pod) = set.new_pod(&format!("{}-", set.object.key().name), rng);
         pod["metadata"]["labels"][REVISION_LABEL] = newest.into();
-        if let Some(generation) =
-            Workload(set.value).metadata().annotations().get("deprecated.daemonset.template.generation")
+        if let Some(generation) = Workload(set.value)
+            .metadata()
+            .annotations()
+            .get("deprecated.daemonset.template.generation")
         {
             pod["metadata"]["labels"]["pod-template-generation"] = generation.into();
         }
@@ -210,7 +284,10 @@ fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut
 fn status(round: &Round<'_>, slots: &[Slot<'_>], misscheduled: i64) -> Value {
     let pods = || slots.iter().filter_map(Slot::pod);
     let available = pods().filter(|entry| round.is_available(entry)).count() as i64;
-    let updated = slots.iter().filter(|slot| slot.new.is_some() && slot.old.is_none()).count() as i64;
+    let updated = slots
+        .iter()
+        .filter(|slot| slot.new.is_some() && slot.old.is_none())
+        .count() as i64;
     json!({
         "desiredNumberScheduled": slots.len(),
         "currentNumberScheduled": slots.iter().filter(|slot| slot.pod().is_some() || slot.is_blocked).count(),

@@ -1,7 +1,8 @@
 //! Deployments: ReplicaSets that are rolled from one template to the next.
 //!
-//! A reconcile moves the rollout one step and reports its status. It never takes two, because the next step depends on
-//! this one's result. The rules are those of <https://kubernetes.io/docs/concepts/workloads/controllers/deployment/>.
+//! A reconcile moves the rollout one step and reports its status. It never takes two, because the
+//! next step depends on this one's result. The rules are those of
+//! <https://kubernetes.io/docs/concepts/workloads/controllers/deployment/>.
 
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::object::{
-    conditions_of, controller_key, controller_reference, notice, owner_references, patch, read, selector_of, value_of,
-    warning,
+    conditions_of, controller_key, controller_reference, notice, owner_references, patch, read,
+    selector_of, value_of, warning,
 };
 use crate::workload::owners_of;
 use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
@@ -36,14 +37,19 @@ impl Controller for DeploymentController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::own(DEPLOYMENTS),
-            Watch::of(REPLICA_SETS, |view, set| owners_of(view, set, &DEPLOYMENTS, "Deployment")),
-            Watch::of_metadata(PODS, recreating_deployment_of_pod)
-                .when(|old, new| is_terminal(new.attribute("status.phase")) || old.metadata() != new.metadata()),
+            Watch::of(REPLICA_SETS, |view, set| {
+                owners_of(view, set, &DEPLOYMENTS, "Deployment")
+            }),
+            Watch::of_metadata(PODS, recreating_deployment_of_pod).when(|old, new| {
+                is_terminal(new.attribute("status.phase")) || old.metadata() != new.metadata()
+            }),
         ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
+        let Some((object, value)) = read(context.view, key) else {
+            return Outcome::default();
+        };
         if selector_of(&value).is_everything() {
             return refuse_to_select_everything(&object, &value);
         }
@@ -58,7 +64,11 @@ impl Controller for DeploymentController {
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
         match failure.verb {
-            Verb::Create => Some(warning(object, status::CREATE_ERROR, status::create_error(failure))),
+            Verb::Create => Some(warning(
+                object,
+                status::CREATE_ERROR,
+                status::create_error(failure),
+            )),
             _ => failure.warning(object),
         }
     }
@@ -92,7 +102,8 @@ fn refuse_to_select_everything(object: &Object, value: &Value) -> Outcome {
     actions.into()
 }
 
-/// The deployment's sets, oldest first; strays that its selector matches are adopted, sets that no longer match released.
+/// The deployment's sets, oldest first; strays that its selector matches are adopted, sets that no
+/// longer match released.
 fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<Action>) {
     let selector = selector_of(value);
     let own = &object.metadata().uid;
@@ -102,20 +113,34 @@ fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<A
     for set in view.list(&REPLICA_SETS, Some(&object.key().namespace)) {
         let metadata = set.metadata();
         let matches = || selector.matches(&metadata.labels);
-        let without_own = || owner_references(set, |reference| Some(&reference.uid) != own.as_ref(), None);
+        let without_own =
+            || owner_references(set, |reference| Some(&reference.uid) != own.as_ref(), None);
         match metadata.controller() {
             Some(reference) if Some(&reference.uid) != own.as_ref() => {}
             Some(_) if matches() => sets.extend(ReplicaSet::of(view, set)),
-            Some(_) => claims.push(patch(set, None, json!({"metadata": {"ownerReferences": without_own()}}))),
+            Some(_) => claims.push(patch(
+                set,
+                None,
+                json!({"metadata": {"ownerReferences": without_own()}}),
+            )),
             None if !matches() || going || metadata.deletion_timestamp.is_some() => {}
             None => {
                 let own = controller_reference(object, &DEPLOYMENT);
                 let references = owner_references(set, |_| true, Some(own));
-                claims.push(patch(set, None, json!({"metadata": {"ownerReferences": references}})));
+                claims.push(patch(
+                    set,
+                    None,
+                    json!({"metadata": {"ownerReferences": references}}),
+                ));
             }
         }
     }
-    sets.sort_by_key(|set| (set.object.metadata().creation_timestamp, set.object.key().clone()));
+    sets.sort_by_key(|set| {
+        (
+            set.object.metadata().creation_timestamp,
+            set.object.key().clone(),
+        )
+    });
     (sets, claims)
 }
 
@@ -134,7 +159,12 @@ impl ReplicaSet {
     fn of(view: &View, object: &Arc<Object>) -> Option<Self> {
         let value = value_of(view, object)?;
         let replicas = Workload(&value).spec().replicas().unwrap_or(1);
-        Some(Self { object: Arc::clone(object), value, replicas, target: replicas })
+        Some(Self {
+            object: Arc::clone(object),
+            value,
+            replicas,
+            target: replicas,
+        })
     }
 
     fn annotation(&self, name: &str) -> Option<&str> {
@@ -145,7 +175,8 @@ impl ReplicaSet {
         Workload(&self.value).status()
     }
 
-    /// The available pods that stay. After a set shrinks, its status still counts the pods that it is about to delete.
+    /// The available pods that stay. After a set shrinks, its status still counts the pods that it
+    /// is about to delete.
     fn available(&self) -> i64 {
         self.status().available_replicas().min(self.replicas)
     }
@@ -174,10 +205,17 @@ struct Rollout<'a> {
 }
 
 impl<'a> Rollout<'a> {
-    fn new(context: Context<'a>, object: &'a Object, value: &'a Value, sets: Vec<ReplicaSet>) -> Self {
+    fn new(
+        context: Context<'a>,
+        object: &'a Object,
+        value: &'a Value,
+        sets: Vec<ReplicaSet>,
+    ) -> Self {
         let replicas = Workload(value).spec().replicas().unwrap_or(1);
         let (max_surge, max_unavailable) = rollout::surge_and_unavailable(value, replicas);
-        let new = sets.iter().position(|set| revision::same_template(&set.value, value));
+        let new = sets
+            .iter()
+            .position(|set| revision::same_template(&set.value, value));
         let conditions = conditions_of(value);
         Self {
             context,
@@ -211,7 +249,11 @@ impl<'a> Rollout<'a> {
             self.apply_targets();
             return self.report();
         }
-        if recreates(self.value) { self.recreate() } else { self.roll() }
+        if recreates(self.value) {
+            self.recreate()
+        } else {
+            self.roll()
+        }
     }
 
     fn spec(&self) -> WorkloadSpec<'a> {
@@ -231,7 +273,9 @@ impl<'a> Rollout<'a> {
     fn was_scaled(&self) -> bool {
         let wanted = self.replicas;
         self.sets.iter().filter(|set| set.replicas > 0).any(|set| {
-            set.annotation(revision::DESIRED).and_then(|text| text.parse::<i64>().ok()).is_some_and(|n| n != wanted)
+            set.annotation(revision::DESIRED)
+                .and_then(|text| text.parse::<i64>().ok())
+                .is_some_and(|n| n != wanted)
         })
     }
 
@@ -245,7 +289,8 @@ impl<'a> Rollout<'a> {
         self.sets.iter().map(|set| set.target).sum()
     }
 
-    /// Writes the sizes that differ, with the annotations that later tell a scaled deployment from a rolling one.
+    /// Writes the sizes that differ, with the annotations that later tell a scaled deployment from
+    /// a rolling one.
     fn apply_targets(&mut self) {
         let mut actions = Vec::new();
         for set in &self.sets {
@@ -259,7 +304,8 @@ impl<'a> Rollout<'a> {
             if set.target == set.replicas && !stale {
                 continue;
             }
-            let body = json!({"metadata": {"annotations": annotations}, "spec": {"replicas": set.target}});
+            let body =
+                json!({"metadata": {"annotations": annotations}, "spec": {"replicas": set.target}});
             actions.push(patch(&set.object, None, body));
             if set.target != set.replicas {
                 actions.push(self.scaling_event(set.object.key(), set.replicas, set.target));
@@ -275,7 +321,10 @@ impl<'a> Rollout<'a> {
 
     fn scaling_event(&self, set: &ObjectKey, from: i64, to: i64) -> Action {
         let direction = if to > from { "up" } else { "down" };
-        let message = format!("Scaled {direction} replica set {} from {from} to {to}", set.name);
+        let message = format!(
+            "Scaled {direction} replica set {} from {from} to {to}",
+            set.name
+        );
         notice(self.object, "ScalingReplicaSet", message).after([set.clone()])
     }
 

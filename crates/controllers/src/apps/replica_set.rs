@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_api::resources::{PODS, REPLICA_SET, REPLICA_SETS, REPLICATION_CONTROLLER, REPLICATION_CONTROLLERS};
+use coracle_api::resources::{
+    PODS, REPLICA_SET, REPLICA_SETS, REPLICATION_CONTROLLER, REPLICATION_CONTROLLERS,
+};
 use coracle_api::typed::Workload;
 use coracle_api::{Gvk, ObjectKey};
 use coracle_base::{Instant, Rng};
@@ -48,9 +50,17 @@ impl ReplicaSetController {
     pub(crate) fn new(rng: Rng) -> Self {
         let watches = vec![
             Watch::own(REPLICA_SETS),
-            Watch::of_metadata(PODS, |view, pod| owners_of(view, pod, &REPLICA_SETS, "ReplicaSet")),
+            Watch::of_metadata(PODS, |view, pod| {
+                owners_of(view, pod, &REPLICA_SETS, "ReplicaSet")
+            }),
         ];
-        Self { name: "replicaset-controller", gvk: REPLICA_SET, watches, rng, progress: BTreeMap::new() }
+        Self {
+            name: "replicaset-controller",
+            gvk: REPLICA_SET,
+            watches,
+            rng,
+            progress: BTreeMap::new(),
+        }
     }
 
     /// The same for ReplicationControllers.
@@ -61,7 +71,12 @@ impl ReplicaSetController {
                 owners_of(view, pod, &REPLICATION_CONTROLLERS, "ReplicationController")
             }),
         ];
-        Self { name: "replication-controller", gvk: REPLICATION_CONTROLLER, watches, ..Self::new(rng) }
+        Self {
+            name: "replication-controller",
+            gvk: REPLICATION_CONTROLLER,
+            watches,
+            ..Self::new(rng)
+        }
     }
 }
 
@@ -80,18 +95,29 @@ impl Controller for ReplicaSetController {
             return Outcome::default();
         };
         let progress = self.progress.entry(key.clone()).or_default();
-        let set = Owner { object: &object, value: &value, gvk: self.gvk.clone(), finalizer: None };
+        let set = Owner {
+            object: &object,
+            value: &value,
+            gvk: self.gvk.clone(),
+            finalizer: None,
+        };
         let mut actions = set.claims(context.pods);
         if !actions.is_empty() {
             return actions.into();
         }
         progress.batches.report(context, &set, &mut actions);
         let cohorts = context.pods.controlled_by(&object);
-        let failed: Vec<PodEntry> = cohorts.into_iter().flat_map(|(_, cohort)| cohort.failed()).cloned().collect();
+        let failed: Vec<PodEntry> = cohorts
+            .into_iter()
+            .flat_map(|(_, cohort)| cohort.failed())
+            .cloned()
+            .collect();
         let held = progress.hold.note(context.now, &object, &failed);
         if let Some((wait, Some(pod))) = &held {
-            let message =
-                format!("Back-off {}s creating pods: pod {pod} failed as soon as it was created", wait.as_secs());
+            let message = format!(
+                "Back-off {}s creating pods: pod {pod} failed as soon as it was created",
+                wait.as_secs()
+            );
             actions.push(warning(set.object, "BackOff", message));
             progress.batches.start_over();
         }
@@ -99,18 +125,38 @@ impl Controller for ReplicaSetController {
         let counts = Counts::of(context, &object, &value);
         let before_scaling = actions.len();
         let scaled = !object.is_terminating()
-            && scale(&set, context, &counts, held.is_some(), progress, &mut self.rng, &mut actions);
+            && scale(
+                &set,
+                context,
+                &counts,
+                held.is_some(),
+                progress,
+                &mut self.rng,
+                &mut actions,
+            );
         let status = status::of(context, &object, &value, &counts);
         let requeue_after = [counts.next, held].into_iter().flatten().min();
         // A full batch and its Events leave no room for a status behind them.
         let is_overdue = actions.len() >= ACTIONS_MAX && context.now.mono >= progress.status_due;
-        let place = if is_overdue { before_scaling } else { actions.len() };
+        let place = if is_overdue {
+            before_scaling
+        } else {
+            actions.len()
+        };
         if place < ACTIONS_MAX {
             progress.status_due = context.now.mono + STATUS_LAG_MAX;
         }
         actions.splice(place..place, status);
-        let rest = if scaled { Duration::ZERO } else { STATUS_LAG_MAX.min(REST_PER_POD * counts.all as u32) };
-        Outcome { actions, requeue_after, rest }
+        let rest = if scaled {
+            Duration::ZERO
+        } else {
+            STATUS_LAG_MAX.min(REST_PER_POD * counts.all as u32)
+        };
+        Outcome {
+            actions,
+            requeue_after,
+            rest,
+        }
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -118,13 +164,16 @@ impl Controller for ReplicaSetController {
     }
 }
 
-/// Creates the missing pods (unless `is_held`) or deletes the surplus. Returns whether it did either.
+/// Creates the missing pods (unless `is_held`) or deletes the surplus. Returns whether it did
+/// either.
 fn scale(
     set: &Owner<'_>,
     context: Context<'_>,
     counts: &Counts,
     is_held: bool,
-    Progress { batches, ranking, .. }: &mut Progress,
+    Progress {
+        batches, ranking, ..
+    }: &mut Progress,
     rng: &mut Rng,
     actions: &mut Vec<Action>,
 ) -> bool {
@@ -139,7 +188,11 @@ fn scale(
         return true;
     }
     if !is_held {
-        batches.create(set.object, set.new_pods(context.view, rng).take(wanted - counts.active), actions);
+        batches.create(
+            set.object,
+            set.new_pods(context.view, rng).take(wanted - counts.active),
+            actions,
+        );
     }
     !is_held
 }

@@ -1,4 +1,5 @@
-//! StatefulSets: pods with stable names and claims, created, deleted and updated in the order of their ordinals.
+//! StatefulSets: pods with stable names and claims, created, deleted and updated in the order of
+//! their ordinals.
 //!
 //! A pod is replaced only when its object is gone, so two pods never share an identity.
 //! Source of the rules: <https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/>.
@@ -10,7 +11,9 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use coracle_api::resources::{CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SET, STATEFUL_SETS};
+use coracle_api::resources::{
+    CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SET, STATEFUL_SETS,
+};
 use coracle_api::typed::{Pod, Workload, WorkloadSpec};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
@@ -48,20 +51,23 @@ impl Controller for StatefulSetController {
         vec![
             Watch::own(STATEFUL_SETS),
             Watch::of_metadata(PODS, sets_of_pod),
-            Watch::of(CONTROLLER_REVISIONS, |view, revision| owners_of(view, revision, &STATEFUL_SETS, "StatefulSet")),
+            Watch::of(CONTROLLER_REVISIONS, |view, revision| {
+                owners_of(view, revision, &STATEFUL_SETS, "StatefulSet")
+            }),
             Watch::of(PERSISTENT_VOLUME_CLAIMS, claims::sets_of),
         ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        self.0.reconcile(&KIND, context, key, |round, batches, actions| {
-            let set = Ordinals::of(round);
-            let updates = set.retain_claims().chain(set.restore_labels());
-            actions.extend(context.refusals.pick(updates, BATCH_MAX, Action::target));
-            batches.delete(&set.to_delete(), context.refusals, actions);
-            set.create(batches, actions);
-            set.status()
-        })
+        self.0
+            .reconcile(&KIND, context, key, |round, batches, actions| {
+                let set = Ordinals::of(round);
+                let updates = set.retain_claims().chain(set.restore_labels());
+                actions.extend(context.refusals.pick(updates, BATCH_MAX, Action::target));
+                batches.delete(&set.to_delete(), context.refusals, actions);
+                set.create(batches, actions);
+                set.status()
+            })
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
@@ -79,7 +85,10 @@ impl Controller for StatefulSetController {
             Verb::Delete => "delete",
             _ => "update",
         };
-        let message = format!("{verb} {subject} in StatefulSet {set} failed error: {}", failure.status.message);
+        let message = format!(
+            "{verb} {subject} in StatefulSet {set} failed error: {}",
+            failure.status.message
+        );
         Some(warning(object, failure.describe().0, message))
     }
 
@@ -90,7 +99,10 @@ impl Controller for StatefulSetController {
 
 /// The parts of a name such as `web-2`.
 fn split(key: &ObjectKey) -> Option<(&str, i64)> {
-    let (start, digits) = key.name.rsplit_once('-').filter(|(_, digits)| *digits == "0" || !digits.starts_with('0'))?;
+    let (start, digits) = key
+        .name
+        .rsplit_once('-')
+        .filter(|(_, digits)| *digits == "0" || !digits.starts_with('0'))?;
     Some((start, digits.parse::<u32>().ok()?.into()))
 }
 
@@ -101,7 +113,10 @@ fn set_named(view: &View, namespace: &str, name: &str) -> Option<ObjectKey> {
 /// A pod concerns its controller, and the set that needs its name.
 fn sets_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let named = split(pod.key()).and_then(|(name, _)| set_named(view, &pod.key().namespace, name));
-    named.into_iter().chain(controller_key(pod, &STATEFUL_SETS, "StatefulSet")).collect()
+    named
+        .into_iter()
+        .chain(controller_key(pod, &STATEFUL_SETS, "StatefulSet"))
+        .collect()
 }
 
 /// A set with its pods by ordinal.
@@ -123,16 +138,24 @@ impl<'a> Ordinals<'a> {
         let spec = Workload(round.set.value).spec();
         let status = Workload(round.set.value).status();
         let start = spec.ordinals().start();
-        let current =
-            round.history.older.iter().find(|revision| {
-                status.current_revision() == revision.name() && Pod(revision.template()).spec().exists()
-            });
+        let current = round.history.older.iter().find(|revision| {
+            status.current_revision() == revision.name() && Pod(revision.template()).spec().exists()
+        });
         Self {
             round,
             spec,
-            pods: round.pods.iter().filter_map(|entry| Some((split(entry.object.key())?.1, entry))).collect(),
+            pods: round
+                .pods
+                .iter()
+                .filter_map(|entry| Some((split(entry.object.key())?.1, entry)))
+                .collect(),
             wanted: start..start + spec.replicas().unwrap_or(1),
-            partition: start + spec.update_strategy().rolling_update().partition().unwrap_or(0),
+            partition: start
+                + spec
+                    .update_strategy()
+                    .rolling_update()
+                    .partition()
+                    .unwrap_or(0),
             current: current.unwrap_or(&round.history.newest),
             is_ordered: spec.pod_management_policy() != "Parallel",
         }
@@ -144,16 +167,24 @@ impl<'a> Ordinals<'a> {
     }
 
     fn is_available(&self, ordinal: i64) -> bool {
-        self.pods.get(&ordinal).is_some_and(|entry| self.round.is_available(entry))
+        self.pods
+            .get(&ordinal)
+            .is_some_and(|entry| self.round.is_available(entry))
     }
 
     fn first_unavailable(&self) -> Option<i64> {
-        self.wanted.clone().find(|ordinal| !self.is_available(*ordinal))
+        self.wanted
+            .clone()
+            .find(|ordinal| !self.is_available(*ordinal))
     }
 
     fn to_delete(&self) -> Vec<PodEntry> {
-        let mut surplus: Vec<i64> =
-            self.pods.keys().copied().filter(|ordinal| !self.wanted.contains(ordinal)).collect();
+        let mut surplus: Vec<i64> = self
+            .pods
+            .keys()
+            .copied()
+            .filter(|ordinal| !self.wanted.contains(ordinal))
+            .collect();
         let ordinals = if !self.is_ordered {
             surplus.extend(self.next_to_update());
             surplus
@@ -161,19 +192,32 @@ impl<'a> Ordinals<'a> {
             Vec::new()
         } else if let Some(highest) = surplus.pop() {
             // An unavailable pod goes only if it is the last unavailable one.
-            let may_go = self.is_available(highest) || surplus.iter().all(|ordinal| self.is_available(*ordinal));
+            let may_go = self.is_available(highest)
+                || surplus.iter().all(|ordinal| self.is_available(*ordinal));
             Vec::from_iter(may_go.then_some(highest))
         } else {
             Vec::from_iter(self.next_to_update())
         };
-        let pods = ordinals.iter().rev().map(|ordinal| self.pods[ordinal]).filter(|entry| entry.is_active());
+        let pods = ordinals
+            .iter()
+            .rev()
+            .map(|ordinal| self.pods[ordinal])
+            .filter(|entry| entry.is_active());
         // A claim gets its owner before its pod goes. The write to the claim wakes the set again.
-        let may_go =
-            |entry: &&PodEntry| split(entry.object.key()).is_none_or(|(_, ordinal)| self.has_right_owners(ordinal));
-        self.round.ended.iter().chain(pods).filter(may_go).cloned().collect()
+        let may_go = |entry: &&PodEntry| {
+            split(entry.object.key()).is_none_or(|(_, ordinal)| self.has_right_owners(ordinal))
+        };
+        self.round
+            .ended
+            .iter()
+            .chain(pods)
+            .filter(may_go)
+            .cloned()
+            .collect()
     }
 
-    /// The highest outdated pod, once all pods above it are available. Both management policies update one pod at a time.
+    /// The highest outdated pod, once all pods above it are available. Both management policies
+    /// update one pod at a time.
     fn next_to_update(&self) -> Option<i64> {
         if self.spec.update_strategy().r#type() == "OnDelete" {
             return None;
@@ -198,19 +242,36 @@ impl<'a> Ordinals<'a> {
         };
         let mut obstacle = None;
         let mut creations = Vec::new();
-        let free = open.filter(|ordinal| !self.pods.contains_key(ordinal)).filter(|ordinal| {
-            let Some(why) = self.obstacle(*ordinal) else { return true };
-            obstacle.get_or_insert_with(|| format!("Pod {} waits: {why}", self.pod_key(*ordinal).name));
-            false
-        });
-        batches.create(set.object, set.selected(free.map(|ordinal| self.new_pod(ordinal))), &mut creations);
+        let free = open
+            .filter(|ordinal| !self.pods.contains_key(ordinal))
+            .filter(|ordinal| {
+                let Some(why) = self.obstacle(*ordinal) else {
+                    return true;
+                };
+                obstacle.get_or_insert_with(|| {
+                    format!("Pod {} waits: {why}", self.pod_key(*ordinal).name)
+                });
+                false
+            });
+        batches.create(
+            set.object,
+            set.selected(free.map(|ordinal| self.new_pod(ordinal))),
+            &mut creations,
+        );
         actions.extend(obstacle.map(|message| warning(set.object, "FailedCreate", message)));
         // A pod without a node may wait for a claim that was deleted after the pod's creation.
-        let unplaced = self.pods.range(self.wanted.clone()).filter_map(|(ordinal, entry)| {
-            (entry.is_active() && entry.pod.spec.node_name.is_empty()).then_some(*ordinal)
-        });
-        let new = creations.iter().filter_map(|action| Some(split(action.target())?.1));
-        let claims = unplaced.chain(new).flat_map(|ordinal| self.missing_claims(ordinal));
+        let unplaced = self
+            .pods
+            .range(self.wanted.clone())
+            .filter_map(|(ordinal, entry)| {
+                (entry.is_active() && entry.pod.spec.node_name.is_empty()).then_some(*ordinal)
+            });
+        let new = creations
+            .iter()
+            .filter_map(|action| Some(split(action.target())?.1));
+        let claims = unplaced
+            .chain(new)
+            .flat_map(|ordinal| self.missing_claims(ordinal));
         let claims: Vec<Action> = claims.take(ACTIONS_MAX).collect();
         // A full list may lack some claims of the new pods.
         if claims.len() == ACTIONS_MAX {
@@ -225,17 +286,34 @@ impl<'a> Ordinals<'a> {
 
     /// Why the pod of an ordinal cannot be created now.
     fn obstacle(&self, ordinal: i64) -> Option<String> {
-        if self.round.context.view.object(&self.pod_key(ordinal)).is_some() {
+        if self
+            .round
+            .context
+            .view
+            .object(&self.pod_key(ordinal))
+            .is_some()
+        {
             return Some("a pod that does not belong to this StatefulSet has its name".into());
         }
-        Some(format!("its claim {} is being deleted", self.doomed_claim(ordinal)?.name))
+        Some(format!(
+            "its claim {} is being deleted",
+            self.doomed_claim(ordinal)?.name
+        ))
     }
 
     fn new_pod(&self, ordinal: i64) -> (ObjectKey, Value) {
-        let revision = if ordinal < self.partition { self.current } else { &self.round.history.newest };
+        let revision = if ordinal < self.partition {
+            self.current
+        } else {
+            &self.round.history.newest
+        };
         let set = &self.round.set;
         let key = self.pod_key(ordinal);
-        let mut pod = set.pod_of(revision.template(), &format!("{}-", set.object.key().name), &key.name);
+        let mut pod = set.pod_of(
+            revision.template(),
+            &format!("{}-", set.object.key().name),
+            &key.name,
+        );
         let labels = &mut pod["metadata"]["labels"];
         labels[NAME_LABEL] = (*key.name).into();
         labels[INDEX_LABEL] = ordinal.to_string().into();
@@ -248,9 +326,13 @@ impl<'a> Ordinals<'a> {
 
     /// A Service selects a single pod by these labels, so an adopted or edited pod gets them too.
     fn restore_labels(&self) -> impl Iterator<Item = Action> {
-        let wrong = self.pods.iter().filter(|(_, entry)| *label(&entry.object, NAME_LABEL) != *entry.object.key().name);
+        let wrong = self
+            .pods
+            .iter()
+            .filter(|(_, entry)| *label(&entry.object, NAME_LABEL) != *entry.object.key().name);
         wrong.map(|(ordinal, entry)| {
-            let labels = json!({NAME_LABEL: &*entry.object.key().name, INDEX_LABEL: ordinal.to_string()});
+            let labels =
+                json!({NAME_LABEL: &*entry.object.key().name, INDEX_LABEL: ordinal.to_string()});
             patch(&entry.object, None, json!({"metadata": {"labels": labels}}))
         })
     }
@@ -258,11 +340,16 @@ impl<'a> Ordinals<'a> {
     fn status(&self) -> Value {
         let newest = &self.round.history.newest;
         let pods = |counts: &dyn Fn(&PodEntry) -> bool| {
-            self.round.pods.iter().filter(|entry| entry.is_active() && counts(entry)).count() as i64
+            self.round
+                .pods
+                .iter()
+                .filter(|entry| entry.is_active() && counts(entry))
+                .count() as i64
         };
         let ready = pods(&|entry| entry.pod.is_ready());
         let updated = pods(&|entry| is_of(entry, newest));
-        let is_complete = [self.pods.len() as i64, ready, updated] == [self.wanted.end - self.wanted.start; 3];
+        let is_complete =
+            [self.pods.len() as i64, ready, updated] == [self.wanted.end - self.wanted.start; 3];
         let current = if is_complete { newest } else { self.current };
         json!({
             "replicas": self.pods.len(),

@@ -1,6 +1,8 @@
-//! HorizontalPodAutoscalers. A round takes two reconciles: the first asks the metrics APIs, and the second decides.
+//! HorizontalPodAutoscalers. A round takes two reconciles: the first asks the metrics APIs, and the
+//! second decides.
 //!
-//! Source: <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/#algorithm-details>.
+//! Source:
+//! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/#algorithm-details>.
 
 mod behavior;
 mod metric;
@@ -36,7 +38,8 @@ pub(crate) struct AutoscalerController {
     selectors: Selectors,
 }
 
-/// The memory of one autoscaler. A new leader starts without it, and so waits a whole window before it scales down.
+/// The memory of one autoscaler. A new leader starts without it, and so waits a whole window before
+/// it scales down.
 #[derive(Debug, Default)]
 struct State {
     uid: Option<Uid>,
@@ -68,9 +71,13 @@ impl Controller for AutoscalerController {
         let now = context.now.mono;
         let spec = HorizontalPodAutoscaler(&value).spec();
         if state.uid != object.metadata().uid
-            || HorizontalPodAutoscalerSpec(&state.spec).scale_target_ref() != spec.scale_target_ref()
+            || HorizontalPodAutoscalerSpec(&state.spec).scale_target_ref()
+                != spec.scale_target_ref()
         {
-            *state = State { uid: object.metadata().uid.clone(), ..State::default() };
+            *state = State {
+                uid: object.metadata().uid.clone(),
+                ..State::default()
+            };
         }
         if state.spec != *spec.json() {
             state.spec = spec.json().clone();
@@ -78,11 +85,25 @@ impl Controller for AutoscalerController {
             state.answers.clear();
         }
         let conditions = conditions_of(&value);
-        let mut round = Round { context, object: &object, spec, status: json!({}), conditions, actions: Vec::new() };
-        if let Some(failure) = context.refusals.last().iter().find(|failure| failure.target != *key) {
+        let mut round = Round {
+            context,
+            object: &object,
+            spec,
+            status: json!({}),
+            conditions,
+            actions: Vec::new(),
+        };
+        if let Some(failure) = context
+            .refusals
+            .last()
+            .iter()
+            .find(|failure| failure.target != *key)
+        {
             state.history.undo_change();
-            let message =
-                format!("the HPA controller was unable to update the target scale: {}", failure.status.message);
+            let message = format!(
+                "the HPA controller was unable to update the target scale: {}",
+                failure.status.message
+            );
             round.set(ABLE, false, "FailedUpdateScale", &message);
         } else if now >= state.next_round {
             if let Some(questions) = round.run(state, &mut self.selectors) {
@@ -95,10 +116,18 @@ impl Controller for AutoscalerController {
             round.status["conditions"] = round.conditions.into();
         }
         // The status announces a new size only if the target has it.
-        let scaled = round.actions.iter().filter(|action| action.verb() == Verb::Patch);
+        let scaled = round
+            .actions
+            .iter()
+            .filter(|action| action.verb() == Verb::Patch);
         let scaled: Vec<ObjectKey> = scaled.map(|action| action.target().clone()).collect();
-        round.actions.extend(patch_status(&object, &value, round.status).map(|status| status.after(scaled)));
-        Outcome { requeue_after: Some(state.next_round.saturating_since(now)), ..round.actions.into() }
+        round
+            .actions
+            .extend(patch_status(&object, &value, round.status).map(|status| status.after(scaled)));
+        Outcome {
+            requeue_after: Some(state.next_round.saturating_since(now)),
+            ..round.actions.into()
+        }
     }
 
     fn fetched(&mut self, key: &ObjectKey, index: usize, response: &Response) -> Vec<ObjectKey> {
@@ -113,7 +142,11 @@ impl Controller for AutoscalerController {
         if failure.target == *object.key() {
             return Some(warning(object, "FailedUpdateStatus", why));
         }
-        Some(warning(object, "FailedRescale", format!("{}; error: {why}", self.states.get(object.key())?.change)))
+        Some(warning(
+            object,
+            "FailedRescale",
+            format!("{}; error: {why}", self.states.get(object.key())?.change),
+        ))
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -139,20 +172,39 @@ impl Round<'_> {
         let key = self.object.key();
         let spec = self.spec;
         let target = spec.scale_target_ref();
-        let scale = Scale::of(view, &key.namespace, target.api_version(), target.kind(), target.name());
-        selectors.set(key, scale.as_ref().ok().and_then(|scale| scale.selector.as_ref()));
+        let scale = Scale::of(
+            view,
+            &key.namespace,
+            target.api_version(),
+            target.kind(),
+            target.name(),
+        );
+        selectors.set(
+            key,
+            scale
+                .as_ref()
+                .ok()
+                .and_then(|scale| scale.selector.as_ref()),
+        );
         let scale = match scale {
             Ok(scale) => scale,
             Err(why) => {
                 self.fail(
                     ABLE,
                     "FailedGetScale",
-                    &format!("the HPA controller was unable to get the target's current scale: {why}"),
+                    &format!(
+                        "the HPA controller was unable to get the target's current scale: {why}"
+                    ),
                 );
                 return None;
             }
         };
-        self.set(ABLE, true, "SucceededGetScale", "the HPA controller was able to get the target's current scale");
+        self.set(
+            ABLE,
+            true,
+            "SucceededGetScale",
+            "the HPA controller was able to get the target's current scale",
+        );
         self.status["currentReplicas"] = count(scale.desired);
         let least = spec.min_replicas().unwrap_or(1);
         let most = spec.max_replicas();
@@ -174,17 +226,40 @@ impl Round<'_> {
                 ),
             );
         } else if scale.desired > most {
-            self.rescale(state, &scale, most, "Current number of replicas above Spec.MaxReplicas");
+            self.rescale(
+                state,
+                &scale,
+                most,
+                "Current number of replicas above Spec.MaxReplicas",
+            );
         } else if scale.desired < least {
-            self.rescale(state, &scale, least, "Current number of replicas below Spec.MinReplicas");
+            self.rescale(
+                state,
+                &scale,
+                least,
+                "Current number of replicas below Spec.MinReplicas",
+            );
         } else if let Some(selector) = &scale.selector {
             let metrics: Vec<Metric<'_>> = spec.metrics().map(Metric::of).collect();
             if state.answers.len() < metrics.len() {
-                return Some(metrics.iter().map(|metric| metric.request(view, key, selector)).collect());
+                return Some(
+                    metrics
+                        .iter()
+                        .map(|metric| metric.request(view, key, selector))
+                        .collect(),
+                );
             }
-            self.follow(state, &metrics, &Target::of(self.context, &scale, selector, spec));
+            self.follow(
+                state,
+                &metrics,
+                &Target::of(self.context, &scale, selector, spec),
+            );
         } else {
-            self.fail(ACTIVE, "InvalidSelector", "the HPA target's scale is missing a selector");
+            self.fail(
+                ACTIVE,
+                "InvalidSelector",
+                "the HPA target's scale is missing a selector",
+            );
         }
         None
     }
@@ -202,22 +277,32 @@ impl Round<'_> {
                 }
                 Err(why) => {
                     statuses.push(json!({"type": ""}));
-                    failure
-                        .get_or_insert((metric.failure_reason, format!("failed to get {}: {why}", metric.describe())));
+                    failure.get_or_insert((
+                        metric.failure_reason,
+                        format!("failed to get {}: {why}", metric.describe()),
+                    ));
                 }
             }
         }
         self.status["currentMetrics"] = statuses.into();
         let current = target.scale.desired;
         // A metric that is missing might have asked for more, so the others may not scale down.
-        let largest = proposals.into_iter().max().filter(|(replicas, _)| failure.is_none() || *replicas >= current);
+        let largest = proposals
+            .into_iter()
+            .max()
+            .filter(|(replicas, _)| failure.is_none() || *replicas >= current);
         let Some((proposal, name)) = largest else {
             if let Some((reason, why)) = failure {
-                self.fail(ACTIVE, reason, &format!("the HPA was unable to compute the replica count: {why}"));
+                self.fail(
+                    ACTIVE,
+                    reason,
+                    &format!("the HPA was unable to compute the replica count: {why}"),
+                );
             }
             return;
         };
-        self.actions.extend(failure.map(|(reason, why)| warning(self.object, reason, why)));
+        self.actions
+            .extend(failure.map(|(reason, why)| warning(self.object, reason, why)));
         self.set(
             ACTIVE,
             true,
@@ -225,11 +310,18 @@ impl Round<'_> {
             &format!("the HPA was able to successfully calculate a replica count from {name}"),
         );
         let now = self.context.now.mono;
-        let (stable, (reason, message)) = state.history.stabilize(self.spec.behavior(), current, proposal, now);
+        let (stable, (reason, message)) =
+            state
+                .history
+                .stabilize(self.spec.behavior(), current, proposal, now);
         self.set(ABLE, true, reason, message);
         let (wanted, (reason, message)) = state.history.limit(self.spec, current, stable, now);
         self.set("ScalingLimited", wanted != stable, reason, message);
-        let why = if wanted > current { format!("{name} above target") } else { "All metrics below target".to_owned() };
+        let why = if wanted > current {
+            format!("{name} above target")
+        } else {
+            "All metrics below target".to_owned()
+        };
         self.rescale(state, target.scale, wanted, &why);
     }
 
@@ -239,10 +331,17 @@ impl Round<'_> {
             return;
         }
         state.change = format!("New size: {wanted}; reason: {why}");
-        state.history.note_change(wanted - scale.desired, self.context.now.mono);
+        state
+            .history
+            .note_change(wanted - scale.desired, self.context.now.mono);
         let patch = Patch::Merge(json!({"spec": {"replicas": wanted}}));
-        let write = Action::Patch { key: scale.object.key().clone(), subresource: Some("scale"), patch };
-        self.actions.extend(write.then(notice(self.object, "SuccessfulRescale", &state.change)));
+        let write = Action::Patch {
+            key: scale.object.key().clone(),
+            subresource: Some("scale"),
+            patch,
+        };
+        self.actions
+            .extend(write.then(notice(self.object, "SuccessfulRescale", &state.change)));
         self.status["lastScaleTime"] = self.context.now.wall.rfc3339().into();
         self.set(
             ABLE,
@@ -264,7 +363,11 @@ impl Round<'_> {
     }
 
     fn fail(&mut self, condition: &str, reason: &'static str, message: &str) {
-        if !self.conditions.iter().any(|known| Condition(known).message() == message) {
+        if !self
+            .conditions
+            .iter()
+            .any(|known| Condition(known).message() == message)
+        {
             self.actions.push(warning(self.object, reason, message));
         }
         self.set(condition, false, reason, message);

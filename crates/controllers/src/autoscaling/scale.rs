@@ -21,34 +21,73 @@ pub(crate) struct Scale {
 
 impl Scale {
     /// The scale of the object that a reference names. The error is a sentence for a condition.
-    pub(crate) fn of(view: &View, namespace: &str, api_version: &str, kind: &str, name: &str) -> Result<Self, String> {
+    pub(crate) fn of(
+        view: &View,
+        namespace: &str,
+        api_version: &str,
+        kind: &str,
+        name: &str,
+    ) -> Result<Self, String> {
         let registry = view.registry();
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
-        let served = registry.resources_of(group).find(|resource| resource.gvk.kind == kind && resource.namespaced);
+        let served = registry
+            .resources_of(group)
+            .find(|resource| resource.gvk.kind == kind && resource.namespaced);
         let resource = served.and_then(|served| registry.by_group_resource(&served.group_resource));
-        let resource = resource.ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))?;
+        let resource =
+            resource.ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))?;
         let key = ObjectKey::new(resource.group_resource.clone(), namespace, name);
         if resource.subresource("scale").is_none() {
-            return Err(format!("{} does not implement the scale subresource", key.resource));
+            return Err(format!(
+                "{} does not implement the scale subresource",
+                key.resource
+            ));
         }
-        let (object, value) = read(view, &key).ok_or_else(|| Status::not_found(&key.resource, name).message)?;
-        let definition = registry.definition(&key.resource).and_then(|definition| value_of(view, &definition.object));
+        let (object, value) =
+            read(view, &key).ok_or_else(|| Status::not_found(&key.resource, name).message)?;
+        let definition = registry
+            .definition(&key.resource)
+            .and_then(|definition| value_of(view, &definition.object));
         let stored = definition
             .iter()
             .flat_map(|one| items(&one["spec"], "versions"))
             .find(|version| version["storage"] == true);
-        let (desired, observed, selector) = match stored.map(|version| &version["subresources"]["scale"]) {
+        let (desired, observed, selector) = match stored
+            .map(|version| &version["subresources"]["scale"])
+        {
             Some(paths) => {
-                let at = |path: &str| text(paths, path).split('.').skip(1).fold(&*value, |value, field| &value[field]);
-                let selector = LabelSelector::parse(at("labelSelectorPath").as_str().unwrap_or_default()).ok();
-                (at("specReplicasPath"), at("statusReplicasPath"), selector.filter(|one| !one.is_everything()))
+                let at = |path: &str| {
+                    text(paths, path)
+                        .split('.')
+                        .skip(1)
+                        .fold(&*value, |value, field| &value[field])
+                };
+                let selector =
+                    LabelSelector::parse(at("labelSelectorPath").as_str().unwrap_or_default()).ok();
+                (
+                    at("specReplicasPath"),
+                    at("statusReplicasPath"),
+                    selector.filter(|one| !one.is_everything()),
+                )
             }
-            None => (&value["spec"]["replicas"], &value["status"]["replicas"], Some(selector_of(&value))),
+            None => (
+                &value["spec"]["replicas"],
+                &value["status"]["replicas"],
+                Some(selector_of(&value)),
+            ),
         };
         if !desired.is_i64() {
-            return Err(format!("{} {name:?} states no number of replicas", key.resource));
+            return Err(format!(
+                "{} {name:?} states no number of replicas",
+                key.resource
+            ));
         }
         let count = |value: &Value| value.as_i64().unwrap_or(0).clamp(0, i32::MAX.into());
-        Ok(Self { object, desired: count(desired), observed: count(observed), selector })
+        Ok(Self {
+            object,
+            desired: count(desired),
+            observed: count(observed),
+            selector,
+        })
     }
 }

@@ -1,7 +1,8 @@
 //! CronJobs: a Job for each run of a schedule.
 //!
-//! A Job's name holds the minute of its run, so a new leader finds the Job of a run that the status does not show yet.
-//! Source of the rules: <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/>.
+//! A Job's name holds the minute of its run, so a new leader finds the Job of a run that the status
+//! does not show yet. Source of the rules:
+//! <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/>.
 
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,8 @@ use serde_json::{Value, json};
 
 use crate::manager::ACTIONS_MAX;
 use crate::object::{
-    controller_key, controller_reference, delete, from_template, notice, patch_status, read, value_of, warning,
+    controller_key, controller_reference, delete, from_template, notice, patch_status, read,
+    value_of, warning,
 };
 
 use crate::workload::{Owner, REST_PER_POD};
@@ -31,11 +33,14 @@ use crate::{Action, Context, Controller, Failure, Outcome, Patch, Refusals, Verb
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed runs than this get a warning, as in Kubernetes.
 const MISSED_MAX: usize = 100;
-/// How far the clocks of two leaders may differ before the controller drops a recorded run as a clock's mistake.
+/// How far the clocks of two leaders may differ before the controller drops a recorded run as a
+/// clock's mistake.
 const CLOCK_SKEW_MAX: Duration = Duration::from_mins(10);
-/// The most entries of `status.active`: the status must fit into the object, also when no Job ever ends.
+/// The most entries of `status.active`: the status must fit into the object, also when no Job ever
+/// ends.
 const ACTIVE_MAX: usize = 1000;
-/// How many finished Jobs one reconcile deletes. With their Events they leave room for the next run.
+/// How many finished Jobs one reconcile deletes. With their Events they leave room for the next
+/// run.
 const PRUNED_MAX: usize = 40;
 
 /// The CronJob controller.
@@ -50,30 +55,59 @@ impl Controller for CronJobController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::own(CRON_JOBS),
-            Watch::of(JOBS, |_, job| Vec::from_iter(controller_key(job, &CRON_JOBS, "CronJob"))),
+            Watch::of(JOBS, |_, job| {
+                Vec::from_iter(controller_key(job, &CRON_JOBS, "CronJob"))
+            }),
         ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
-        let owner = Owner { object: &object, value: &value, gvk: CRON_JOB, finalizer: None };
+        let Some((object, value)) = read(context.view, key) else {
+            return Outcome::default();
+        };
+        let owner = Owner {
+            object: &object,
+            value: &value,
+            gvk: CRON_JOB,
+            finalizer: None,
+        };
         if object.is_terminating() {
             return Outcome::default();
         }
         let mut actions = Vec::new();
-        let cron = Round { jobs: jobs_of(context.view, &object), spec: CronJob(&value).spec(), owner };
+        let cron = Round {
+            jobs: jobs_of(context.view, &object),
+            spec: CronJob(&value).spec(),
+            owner,
+        };
         cron.write_status(&mut actions);
         cron.prune(context.refusals, &mut actions);
-        let next = if cron.spec.suspend() == Some(true) { None } else { cron.schedule(context.now.wall, &mut actions) };
+        let next = if cron.spec.suspend() == Some(true) {
+            None
+        } else {
+            cron.schedule(context.now.wall, &mut actions)
+        };
         let requeue_after = next.map(|at| at.saturating_since(context.now.wall));
-        Outcome { actions, requeue_after, rest: REST_PER_POD * cron.jobs.len() as u32 }
+        Outcome {
+            actions,
+            requeue_after,
+            rest: REST_PER_POD * cron.jobs.len() as u32,
+        }
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
         let why = &failure.status.message;
         match failure.verb {
-            Verb::Create => Some(warning(object, "FailedCreate", format!("Error creating job: {why}"))),
-            Verb::Delete => Some(warning(object, "FailedDelete", format!("Deleted job: {why}"))),
+            Verb::Create => Some(warning(
+                object,
+                "FailedCreate",
+                format!("Error creating job: {why}"),
+            )),
+            Verb::Delete => Some(warning(
+                object,
+                "FailedDelete",
+                format!("Deleted job: {why}"),
+            )),
             _ => failure.warning(object),
         }
     }
@@ -105,11 +139,25 @@ impl OwnedJob<'_> {
 }
 
 fn jobs_of<'a>(view: &'a View, owner: &Object) -> BTreeMap<&'a str, OwnedJob<'a>> {
-    let Some(uid) = &owner.metadata().uid else { return BTreeMap::new() };
+    let Some(uid) = &owner.metadata().uid else {
+        return BTreeMap::new();
+    };
     view.owned_by(uid)
         .filter(|job| job.key().resource == JOBS && job.key().namespace == owner.key().namespace)
-        .filter(|job| job.metadata().controller().is_some_and(|controller| controller.uid == *uid))
-        .filter_map(|object| Some((&*object.key().name, OwnedJob { object, value: value_of(view, object)? })))
+        .filter(|job| {
+            job.metadata()
+                .controller()
+                .is_some_and(|controller| controller.uid == *uid)
+        })
+        .filter_map(|object| {
+            Some((
+                &*object.key().name,
+                OwnedJob {
+                    object,
+                    value: value_of(view, object)?,
+                },
+            ))
+        })
         .collect()
 }
 
@@ -121,9 +169,12 @@ struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// The unfinished Jobs of the schedule. A manual Job neither blocks a run nor is replaced by one.
+    /// The unfinished Jobs of the schedule. A manual Job neither blocks a run nor is replaced by
+    /// one.
     fn active(&self) -> impl Iterator<Item = &OwnedJob<'a>> {
-        self.jobs.values().filter(|job| job.end().is_none() && job.scheduled().is_some())
+        self.jobs
+            .values()
+            .filter(|job| job.end().is_none() && job.scheduled().is_some())
     }
 
     fn write_status(&self, actions: &mut Vec<Action>) {
@@ -134,18 +185,33 @@ impl<'a> Round<'a> {
             json!({"apiVersion": "batch/v1", "kind": "Job", "namespace": &*key.namespace, "name": &*key.name, "uid": uid})
         };
         let active: Vec<Value> = self.active().take(ACTIVE_MAX).map(reference).collect();
-        let successes = self.jobs.values().map(|job| Job(&job.value).status().completion_time());
-        let success = successes.chain([old.last_successful_time()]).flatten().max().map(Timestamp::rfc3339);
+        let successes = self
+            .jobs
+            .values()
+            .map(|job| Job(&job.value).status().completion_time());
+        let success = successes
+            .chain([old.last_successful_time()])
+            .flatten()
+            .max()
+            .map(Timestamp::rfc3339);
         let status = json!({"active": (!active.is_empty()).then_some(active), "lastSuccessfulTime": success});
         actions.extend(patch_status(self.owner.object, self.owner.value, status));
-        let names: BTreeSet<&str> = old.active().take(ACTIVE_MAX).map(ObjectReference::name).collect();
+        let names: BTreeSet<&str> = old
+            .active()
+            .take(ACTIVE_MAX)
+            .map(ObjectReference::name)
+            .collect();
         // A Job that this controller has replaced is older than the last run.
         let last_run = old.last_schedule_time().map(|run| self.job_name(run));
-        let may_be_replaced =
-            |name: &str| self.spec.concurrency_policy() == "Replace" && last_run.as_deref() != Some(name);
+        let may_be_replaced = |name: &str| {
+            self.spec.concurrency_policy() == "Replace" && last_run.as_deref() != Some(name)
+        };
         actions.extend(names.into_iter().filter_map(|name| {
             let (reason, message) = match self.jobs.get(name) {
-                Some(job) => ("SawCompletedJob", format!("Saw completed job: {name}, condition: {}", job.end()?)),
+                Some(job) => (
+                    "SawCompletedJob",
+                    format!("Saw completed job: {name}, condition: {}", job.end()?),
+                ),
                 None if may_be_replaced(name) => return None,
                 None => ("MissingJob", format!("Active job went missing: {name}")),
             };
@@ -154,7 +220,8 @@ impl<'a> Round<'a> {
         }));
     }
 
-    /// Deletes the finished Jobs beyond the history limits, once the status has recorded their runs and their success.
+    /// Deletes the finished Jobs beyond the history limits, once the status has recorded their runs
+    /// and their success.
     fn prune(&self, refusals: &Refusals, actions: &mut Vec<Action>) {
         let mut surplus = Vec::new();
         let limits = [
@@ -162,9 +229,15 @@ impl<'a> Round<'a> {
             ("Failed", self.spec.failed_jobs_history_limit()),
         ];
         for (end, limit) in limits {
-            let Some(Ok(limit)) = limit.map(usize::try_from) else { continue };
-            let mut jobs: Vec<_> =
-                self.jobs.values().rev().filter(|job| job.end() == Some(end) && job.stays()).collect();
+            let Some(Ok(limit)) = limit.map(usize::try_from) else {
+                continue;
+            };
+            let mut jobs: Vec<_> = self
+                .jobs
+                .values()
+                .rev()
+                .filter(|job| job.end() == Some(end) && job.stays())
+                .collect();
             jobs.sort_by_cached_key(|job| Reverse(Job(&job.value).status().start_time()));
             surplus.extend(jobs.into_iter().skip(limit));
         }
@@ -173,24 +246,45 @@ impl<'a> Round<'a> {
         surplus.retain(|job| job.run() <= recorded);
         let batch = refusals.pick(surplus, PRUNED_MAX, |job| job.object.key());
         let own = self.owner.object.key();
-        actions.extend(batch.into_iter().flat_map(|job| self.delete(job)).map(|action| action.after([own.clone()])));
+        actions.extend(
+            batch
+                .into_iter()
+                .flat_map(|job| self.delete(job))
+                .map(|action| action.after([own.clone()])),
+        );
     }
 
     fn delete(&self, job: &OwnedJob<'_>) -> [Action; 2] {
-        let event = notice(self.owner.object, "SuccessfulDelete", format!("Deleted job {}", job.object.key().name));
+        let event = notice(
+            self.owner.object,
+            "SuccessfulDelete",
+            format!("Deleted job {}", job.object.key().name),
+        );
         delete(job.object, Some("Background")).then(event)
     }
 
     fn timetable(&self) -> Result<(Schedule, Zone), Action> {
-        let zone = self.spec.time_zone().map_or(Some(Zone::UTC), Zone::named).ok_or_else(|| {
+        let zone = self
+            .spec
+            .time_zone()
+            .map_or(Some(Zone::UTC), Zone::named)
+            .ok_or_else(|| {
+                warning(
+                    self.owner.object,
+                    "UnknownTimeZone",
+                    format!(
+                        "invalid timeZone: {:?}",
+                        self.spec.time_zone().unwrap_or_default()
+                    ),
+                )
+            })?;
+        let schedule = Schedule::parse(self.spec.schedule()).map_err(|why| {
             warning(
                 self.owner.object,
-                "UnknownTimeZone",
-                format!("invalid timeZone: {:?}", self.spec.time_zone().unwrap_or_default()),
+                "UnparseableSchedule",
+                format!("unparseable schedule: {why}"),
             )
         })?;
-        let schedule = Schedule::parse(self.spec.schedule())
-            .map_err(|why| warning(self.owner.object, "UnparseableSchedule", format!("unparseable schedule: {why}")))?;
         Ok((schedule, zone))
     }
 
@@ -198,15 +292,26 @@ impl<'a> Round<'a> {
     fn schedule(&self, now: Timestamp, actions: &mut Vec<Action>) -> Option<Timestamp> {
         let (schedule, zone) = self.timetable().map_err(|event| actions.push(event)).ok()?;
         let cron_job = CronJob(self.owner.value);
-        let last = cron_job.status().last_schedule_time().or(cron_job.metadata().creation_timestamp())?;
+        let last = cron_job
+            .status()
+            .last_schedule_time()
+            .or(cron_job.metadata().creation_timestamp())?;
         if last > now + CLOCK_SKEW_MAX {
-            let message =
-                format!("The schedule stands at {last}, in the future: a clock is or was wrong. It goes on from now");
-            actions.extend(self.record(now).then(warning(self.owner.object, "ClockSkew", message)));
+            let message = format!(
+                "The schedule stands at {last}, in the future: a clock is or was wrong. It goes on from now"
+            );
+            actions.extend(
+                self.record(now)
+                    .then(warning(self.owner.object, "ClockSkew", message)),
+            );
             return None;
         }
-        let deadline = self.spec.starting_deadline_seconds().map_or(Duration::MAX, seconds);
-        let is_in_time = |run: &Timestamp| now.truncate_to_secs().saturating_since(*run) <= deadline;
+        let deadline = self
+            .spec
+            .starting_deadline_seconds()
+            .map_or(Duration::MAX, seconds);
+        let is_in_time =
+            |run: &Timestamp| now.truncate_to_secs().saturating_since(*run) <= deadline;
         let mut due = schedule.due(&zone, last, now);
         match due.next() {
             Some(run) if is_in_time(&run) => {
@@ -236,11 +341,17 @@ impl<'a> Round<'a> {
         next
     }
 
-    /// A run that a leader with a faster clock started and did not record. If an earlier run replaced it, it would start twice.
+    /// A run that a leader with a faster clock started and did not record. If an earlier run
+    /// replaced it, it would start twice.
     fn unrecorded_run(&self, now: Timestamp) -> Option<Timestamp> {
-        let ahead = self.active().filter_map(OwnedJob::run).filter(|run| now < *run && *run <= now + CLOCK_SKEW_MAX);
+        let ahead = self
+            .active()
+            .filter_map(OwnedJob::run)
+            .filter(|run| now < *run && *run <= now + CLOCK_SKEW_MAX);
         let started = ahead.filter(|run| self.jobs.contains_key(self.job_name(*run).as_str()));
-        started.max().filter(|_| self.spec.concurrency_policy() == "Replace")
+        started
+            .max()
+            .filter(|_| self.spec.concurrency_policy() == "Replace")
     }
 
     fn job_name(&self, run: Timestamp) -> String {
@@ -255,30 +366,46 @@ impl<'a> Round<'a> {
             let mut replaced = Vec::new();
             match self.spec.concurrency_policy() {
                 "Forbid" if self.active().next().is_some() => {
-                    let message =
-                        "Not starting job because prior execution is running and concurrency policy is Forbid";
+                    let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
                     return actions.push(notice(self.owner.object, "JobAlreadyActive", message));
                 }
                 // A full list pushes the new Job into the next reconcile.
-                "Replace" => replaced.extend(self.active().filter(|job| job.stays()).take(ACTIONS_MAX)),
+                "Replace" => {
+                    replaced.extend(self.active().filter(|job| job.stays()).take(ACTIONS_MAX))
+                }
                 _ => {}
             }
             let mut object = from_template(self.spec.job_template().json(), &JOB, &name);
             object["metadata"]["annotations"][SCHEDULED] = zone.rfc3339(run).into();
-            object["metadata"]["ownerReferences"] = json!([controller_reference(self.owner.object, &CRON_JOB)]);
+            object["metadata"]["ownerReferences"] =
+                json!([controller_reference(self.owner.object, &CRON_JOB)]);
             actions.extend(replaced.iter().flat_map(|job| self.delete(job)));
-            let create =
-                Action::Create { key: key.clone(), object }.after(replaced.iter().map(|job| job.object.key().clone()));
-            actions.extend(create.then(notice(self.owner.object, "SuccessfulCreate", format!("Created job {name}"))));
+            let create = Action::Create {
+                key: key.clone(),
+                object,
+            }
+            .after(replaced.iter().map(|job| job.object.key().clone()));
+            actions.extend(create.then(notice(
+                self.owner.object,
+                "SuccessfulCreate",
+                format!("Created job {name}"),
+            )));
         }
         actions.push(self.record(run).after([key]));
     }
 
     /// Sets the time after which the next run is due.
     fn record(&self, run: Timestamp) -> Action {
-        // The patch names no resourceVersion. After a conflict a short Job could be gone already, and would run again.
+        // The patch names no resourceVersion. After a conflict a short Job could be gone already,
+        // and would run again.
         let metadata = json!({"uid": CronJob(self.owner.value).metadata().uid()});
-        let patch = Patch::Merge(json!({"metadata": metadata, "status": {"lastScheduleTime": run.rfc3339()}}));
-        Action::Patch { key: self.owner.object.key().clone(), subresource: Some("status"), patch }
+        let patch = Patch::Merge(
+            json!({"metadata": metadata, "status": {"lastScheduleTime": run.rfc3339()}}),
+        );
+        Action::Patch {
+            key: self.owner.object.key().clone(),
+            subresource: Some("status"),
+            patch,
+        }
     }
 }

@@ -1,8 +1,9 @@
 //! Jobs: pods that run until enough of them have succeeded, or too many have failed.
 //!
-//! A reconcile counts the ended pods (`tally.rs`), decides whether the Job is over (`verdict.rs`), creates and deletes pods
-//! (`scale.rs`), and writes the status. Any action may fail alone, so an action depends only on the stored status, never on the one beside it.
-//! Source of the rules: <https://kubernetes.io/docs/concepts/workloads/controllers/job/>.
+//! A reconcile counts the ended pods (`tally.rs`), decides whether the Job is over (`verdict.rs`),
+//! creates and deletes pods (`scale.rs`), and writes the status. Any action may fail alone, so an
+//! action depends only on the stored status, never on the one beside it. Source of the rules:
+//! <https://kubernetes.io/docs/concepts/workloads/controllers/job/>.
 
 mod policy;
 mod scale;
@@ -25,7 +26,9 @@ use self::scale::Backoff;
 use self::tally::Tally;
 use self::verdict::Verdict;
 use crate::manager::ACTIONS_MAX;
-use crate::object::{condition, count, notice, patch_status, read, set_condition, set_finalizer, value_of, warning};
+use crate::object::{
+    condition, count, notice, patch_status, read, set_condition, set_finalizer, value_of, warning,
+};
 use crate::pod::PodEntry;
 use crate::workload::{Batches, Owner, REST_PER_POD, owners_of};
 use crate::{Action, Context, Controller, Outcome, Watch};
@@ -34,11 +37,13 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 /// The annotation and the label with a pod's index.
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
-/// The annotations with the numbers of counted and of ignored failures that an index had before this pod.
+/// The annotations with the numbers of counted and of ignored failures that an index had before
+/// this pod.
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 
-/// The controller's memory of a running Job. A new leader starts without it, which can shorten one back-off.
+/// The controller's memory of a running Job. A new leader starts without it, which can shorten one
+/// back-off.
 #[derive(Debug, Default)]
 struct Progress {
     uid: Option<Uid>,
@@ -56,7 +61,10 @@ pub(crate) struct JobController {
 impl JobController {
     /// A controller that draws pod names from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
-        Self { rng, progress: BTreeMap::new() }
+        Self {
+            rng,
+            progress: BTreeMap::new(),
+        }
     }
 }
 
@@ -66,7 +74,11 @@ impl Controller for JobController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::of(JOBS, keys_of_job), Watch::of(PODS, keys_of_pod), Watch::of(NAMESPACES, keys_of_namespace)]
+        vec![
+            Watch::of(JOBS, keys_of_job),
+            Watch::of(PODS, keys_of_pod),
+            Watch::of(NAMESPACES, keys_of_namespace),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -83,9 +95,17 @@ impl Controller for JobController {
         };
         let progress = self.progress.entry(key.clone()).or_default();
         if progress.uid != object.metadata().uid {
-            *progress = Progress { uid: object.metadata().uid.clone(), ..Progress::default() };
+            *progress = Progress {
+                uid: object.metadata().uid.clone(),
+                ..Progress::default()
+            };
         }
-        let job = Owner { object: &object, value: &value, gvk: JOB, finalizer: Some(TRACKING) };
+        let job = Owner {
+            object: &object,
+            value: &value,
+            gvk: JOB,
+            finalizer: Some(TRACKING),
+        };
         let mut actions = Vec::new();
         let pods = job.claim(context.pods, &mut actions);
         if !actions.is_empty() {
@@ -93,20 +113,35 @@ impl Controller for JobController {
         }
         let stored = Verdict::stored(Job(&value));
         let tally = Tally::of(&job, &pods, stored.as_ref());
-        let verdict = stored.clone().or_else(|| Verdict::reach(Job(&value), &tally, now.wall));
+        let verdict = stored
+            .clone()
+            .or_else(|| Verdict::reach(Job(&value), &tally, now.wall));
         write_status(&job, &tally, verdict.as_ref(), now.wall, &mut actions);
         progress.batches.report(context, &job, &mut actions);
         let before = actions.len();
         let mut wake = None;
         if stored.is_some() {
-            progress.batches.delete(&tally.active, context.refusals, &mut actions);
+            progress
+                .batches
+                .delete(&tally.active, context.refusals, &mut actions);
         } else if verdict.is_none() && !object.is_terminating() {
             let retry = scale::scale(context, &job, &tally, progress, &mut self.rng, &mut actions);
-            wake = retry.into_iter().chain(verdict::deadline(Job(&value))).min();
+            wake = retry
+                .into_iter()
+                .chain(verdict::deadline(Job(&value)))
+                .min();
         }
         actions.extend(set_tracked(context, tally.counted.iter().copied(), false));
-        let rest = if actions.len() > before { Duration::ZERO } else { REST_PER_POD * pods.len() as u32 };
-        Outcome { actions, requeue_after: wake.map(|at| at.saturating_since(now.wall)), rest }
+        let rest = if actions.len() > before {
+            Duration::ZERO
+        } else {
+            REST_PER_POD * pods.len() as u32
+        };
+        Outcome {
+            actions,
+            requeue_after: wake.map(|at| at.saturating_since(now.wall)),
+            rest,
+        }
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -115,7 +150,9 @@ impl Controller for JobController {
 }
 
 fn is_ours(job: Job<'_>) -> bool {
-    job.spec().managed_by().is_none_or(|name| name == "kubernetes.io/job-controller")
+    job.spec()
+        .managed_by()
+        .is_none_or(|name| name == "kubernetes.io/job-controller")
 }
 
 fn is_tracked(pod: &Object) -> bool {
@@ -123,9 +160,18 @@ fn is_tracked(pod: &Object) -> bool {
 }
 
 /// Adds or removes the tracking finalizer of a batch of these pods.
-fn set_tracked<'a>(context: Context<'_>, pods: impl Iterator<Item = &'a PodEntry>, is_tracked: bool) -> Vec<Action> {
-    let batch = context.refusals.pick(pods, ACTIONS_MAX, |entry| entry.object.key());
-    batch.into_iter().map(|entry| set_finalizer(&entry.object, TRACKING, is_tracked)).collect()
+fn set_tracked<'a>(
+    context: Context<'_>,
+    pods: impl Iterator<Item = &'a PodEntry>,
+    is_tracked: bool,
+) -> Vec<Action> {
+    let batch = context
+        .refusals
+        .pick(pods, ACTIONS_MAX, |entry| entry.object.key());
+    batch
+        .into_iter()
+        .map(|entry| set_finalizer(&entry.object, TRACKING, is_tracked))
+        .collect()
 }
 
 /// Whether a controller, this one or another, still counts the pods of the Job.
@@ -144,7 +190,8 @@ fn is_abandoned(view: &View, pod: &Object) -> bool {
         })
 }
 
-/// A namespace deletes its Jobs after its pods and admits no new pod, so a pod that waited for its replacement would stay forever.
+/// A namespace deletes its Jobs after its pods and admits no new pod, so a pod that waited for its
+/// replacement would stay forever.
 fn goes_with_namespace(view: &View, pod: &Object) -> bool {
     pod.is_terminating()
         && view
@@ -157,13 +204,22 @@ fn keys_of_namespace(view: &View, namespace: &Object) -> Vec<ObjectKey> {
         return Vec::new();
     }
     let pods = view.list(&PODS, Some(&namespace.key().name));
-    pods.filter(|pod| is_abandoned(view, pod)).map(|pod| pod.key().clone()).collect()
+    pods.filter(|pod| is_abandoned(view, pod))
+        .map(|pod| pod.key().clone())
+        .collect()
 }
 
 fn keys_of_job(view: &View, job: &Object) -> Vec<ObjectKey> {
     let mut keys = vec![job.key().clone()];
-    if let Some(uid) = job.metadata().uid.as_ref().filter(|uid| !is_counting(view, uid)) {
-        let pods = view.owned_by(uid).filter(|pod| pod.key().resource == PODS && is_tracked(pod));
+    if let Some(uid) = job
+        .metadata()
+        .uid
+        .as_ref()
+        .filter(|uid| !is_counting(view, uid))
+    {
+        let pods = view
+            .owned_by(uid)
+            .filter(|pod| pod.key().resource == PODS && is_tracked(pod));
         keys.extend(pods.map(|pod| pod.key().clone()));
     }
     keys
@@ -186,7 +242,12 @@ fn write_status(
     let old = Job(job.value).status();
     let mut status = tally.status(Job(job.value));
     status["active"] = count(tally.active.len() as i64);
-    status["ready"] = tally.active.iter().filter(|entry| entry.pod.is_ready()).count().into();
+    status["ready"] = tally
+        .active
+        .iter()
+        .filter(|entry| entry.pod.is_ready())
+        .count()
+        .into();
     status["terminating"] = tally.terminating.len().into();
     let mut conditions = old.conditions().json().to_vec();
     let was_suspended = condition(&conditions, "Suspended").status() == "True";
@@ -199,27 +260,52 @@ fn write_status(
     let mut set = |name: &str, value: &str, reason: &str, message: &str| {
         if condition(&conditions, name).status() != value {
             set_condition(&mut conditions, name, value, reason, message, now);
-            for condition in conditions.iter_mut().filter(|condition| condition["type"] == name) {
+            for condition in conditions
+                .iter_mut()
+                .filter(|condition| condition["type"] == name)
+            {
                 condition["lastProbeTime"] = now.rfc3339().into();
             }
         }
     };
     let mut event = None;
-    if let Some(Verdict { succeeded, reason, message }) = verdict {
-        set(if *succeeded { "SuccessCriteriaMet" } else { "FailureTarget" }, "True", reason, message);
+    if let Some(Verdict {
+        succeeded,
+        reason,
+        message,
+    }) = verdict
+    {
+        set(
+            if *succeeded {
+                "SuccessCriteriaMet"
+            } else {
+                "FailureTarget"
+            },
+            "True",
+            reason,
+            message,
+        );
         if tally.is_all_counted && *succeeded {
             set("Complete", "True", reason, message);
-            // The clock of a new leader may be behind, and the API server refuses an end before the start.
+            // The clock of a new leader may be behind, and the API server refuses an end before the
+            // start.
             let start = old.start_time().unwrap_or(now);
             status["completionTime"] = now.max(start).rfc3339().into();
             event = Some(notice(job.object, "Completed", "Job completed"));
         } else if tally.is_all_counted {
             set("Failed", "True", reason, message);
-            event = Some(warning(job.object, verdict::event_reason(reason), message.clone()));
+            event = Some(warning(
+                job.object,
+                verdict::event_reason(reason),
+                message.clone(),
+            ));
         }
     } else if suspended != was_suspended {
-        let (value, reason, message) =
-            if suspended { ("True", "Suspended", "Job suspended") } else { ("False", "Resumed", "Job resumed") };
+        let (value, reason, message) = if suspended {
+            ("True", "Suspended", "Job suspended")
+        } else {
+            ("False", "Resumed", "Job resumed")
+        };
         set("Suspended", value, &format!("Job{reason}"), message);
         event = Some(notice(job.object, reason, message));
     }

@@ -1,4 +1,5 @@
-//! The aggregated API servers that deletions wait for. The API server's sweep handles their objects.
+//! The aggregated API servers that deletions wait for. The API server's sweep handles their
+//! objects.
 
 use std::sync::Arc;
 
@@ -32,7 +33,13 @@ mod tests {
             cm/owner
             cm/of-fish metadata.ownerReferences=[{"apiVersion":"sea.io/v1","kind":"Fish","name":"a","uid":"1"}]
         "#;
-        let mut h = Harness::new(vec![Box::new(GarbageCollector::default()), Box::new(NamespaceController)], fixture);
+        let mut h = Harness::new(
+            vec![
+                Box::new(GarbageCollector::default()),
+                Box::new(NamespaceController),
+            ],
+            fixture,
+        );
         h.world.delete(&key_of("namespace/pond"), None).unwrap();
         h.world.delete(&key_of("cm/owner"), Some("Orphan")).unwrap();
         h.advance(Duration::from_secs(1));

@@ -1,9 +1,12 @@
-//! Deletes objects whose time is over: finished Jobs after `ttlSecondsAfterFinished`, old Events and old CertificateSigningRequests.
+//! Deletes objects whose time is over: finished Jobs after `ttlSecondsAfterFinished`, old Events
+//! and old CertificateSigningRequests.
 
 use std::time::Duration;
 
 use coracle_api::resources::{CERTIFICATE_SIGNING_REQUESTS, EVENTS, JOBS};
-use coracle_api::typed::{CertificateSigningRequest, Condition, Event, Job, ManagedFieldsEntry, seconds};
+use coracle_api::typed::{
+    CertificateSigningRequest, Condition, Event, Job, ManagedFieldsEntry, seconds,
+};
 use coracle_api::{Fields, GroupResource, ObjectKey};
 use coracle_base::Timestamp;
 use serde_json::Value;
@@ -41,7 +44,8 @@ impl ExpiryController {
         }
     }
 
-    /// Deletes an Event an hour after its last write. The managed fields have that time by the server's clock.
+    /// Deletes an Event an hour after its last write. The managed fields have that time by the
+    /// server's clock.
     pub(crate) fn of_events() -> Self {
         const TIMES: Fields = Fields::Only(&[
             ("creationTimestamp", Fields::All),
@@ -50,23 +54,51 @@ impl ExpiryController {
         let expires = |event: &Value| {
             let metadata = Event(event).metadata();
             let writes = metadata.managed_fields().map(ManagedFieldsEntry::time);
-            Some(writes.chain([metadata.creation_timestamp()]).flatten().max()? + EVENT_TTL)
+            Some(
+                writes
+                    .chain([metadata.creation_timestamp()])
+                    .flatten()
+                    .max()?
+                    + EVENT_TTL,
+            )
         };
         let fields = Fields::Only(&[("metadata", TIMES)]);
-        Self { name: "event-cleaner", resource: EVENTS, propagation: "Background", fields, expires }
+        Self {
+            name: "event-cleaner",
+            resource: EVENTS,
+            propagation: "Background",
+            fields,
+            expires,
+        }
     }
 
-    /// Deletes an issued, denied or failed CertificateSigningRequest an hour after the decision, and any other after a day.
+    /// Deletes an issued, denied or failed CertificateSigningRequest an hour after the decision,
+    /// and any other after a day.
     pub(crate) fn of_signing_requests() -> Self {
         let expires = |request: &Value| {
-            let is_issued = !CertificateSigningRequest(request).status().certificate().is_empty();
+            let is_issued = !CertificateSigningRequest(request)
+                .status()
+                .certificate()
+                .is_empty();
             let is_final = |one: &Condition<'_>| {
-                matches!(one.r#type(), "Denied" | "Failed") || (is_issued && one.r#type() == "Approved")
+                matches!(one.r#type(), "Denied" | "Failed")
+                    || (is_issued && one.r#type() == "Approved")
             };
-            Some(match CertificateSigningRequest(request).status().conditions().find(is_final) {
-                Some(condition) => condition.last_update_time()? + Duration::from_hours(1),
-                None => CertificateSigningRequest(request).metadata().creation_timestamp()? + Duration::from_hours(24),
-            })
+            Some(
+                match CertificateSigningRequest(request)
+                    .status()
+                    .conditions()
+                    .find(is_final)
+                {
+                    Some(condition) => condition.last_update_time()? + Duration::from_hours(1),
+                    None => {
+                        CertificateSigningRequest(request)
+                            .metadata()
+                            .creation_timestamp()?
+                            + Duration::from_hours(24)
+                    }
+                },
+            )
         };
         Self {
             name: "certificate-cleaner",
@@ -88,13 +120,18 @@ impl Controller for ExpiryController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some(object) = context.view.object(key) else { return Outcome::default() };
+        let Some(object) = context.view.object(key) else {
+            return Outcome::default();
+        };
         let value = object.fields(self.fields);
         let Some(at) = (self.expires)(&value).filter(|_| !object.is_terminating()) else {
             return Outcome::default();
         };
         if at > context.now.wall {
-            return Outcome { requeue_after: Some(at.saturating_since(context.now.wall)), ..Outcome::default() };
+            return Outcome {
+                requeue_after: Some(at.saturating_since(context.now.wall)),
+                ..Outcome::default()
+            };
         }
         // The revision protects an object whose time a client extends at this moment.
         vec![delete_unchanged(object, Some(self.propagation))].into()
@@ -108,9 +145,17 @@ mod tests {
 
     #[test]
     fn a_denied_request_goes_after_an_hour_and_a_pending_one_after_a_day() {
-        let mut h = Harness::new(vec![Box::new(ExpiryController::of_signing_requests())], "csr/pending");
+        let mut h = Harness::new(
+            vec![Box::new(ExpiryController::of_signing_requests())],
+            "csr/pending",
+        );
         h.apply(r#"csr/denied status.conditions=[{"type":"Denied","lastUpdateTime":"2026-11-22T10:00:00Z"}]"#);
-        for (minutes, left) in [(59, "denied pending"), (1, "pending"), (23 * 60 - 1, "pending"), (1, "")] {
+        for (minutes, left) in [
+            (59, "denied pending"),
+            (1, "pending"),
+            (23 * 60 - 1, "pending"),
+            (1, ""),
+        ] {
             h.advance(Duration::from_mins(minutes));
             assert_eq!(h.world.names(&CERTIFICATE_SIGNING_REQUESTS).join(" "), left);
         }

@@ -1,8 +1,10 @@
-//! The garbage collector: objects whose owners are gone go too, and deletions that wait for dependents are finished.
+//! The garbage collector: objects whose owners are gone go too, and deletions that wait for
+//! dependents are finished.
 //!
-//! It works on owner references alone, over every resource there is, custom ones included; the store keeps the graph.
-//! An owner counts as gone only if a GET of it would answer 404, or if the collector saw its deletion.
-//! The rules are those of <https://kubernetes.io/docs/concepts/architecture/garbage-collection/>.
+//! It works on owner references alone, over every resource there is, custom ones included; the
+//! store keeps the graph. An owner counts as gone only if a GET of it would answer 404, or if the
+//! collector saw its deletion. The rules are those of
+//! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/>.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -14,12 +16,16 @@ use serde_json::json;
 
 use crate::cleanup::aggregated;
 use crate::manager::ACTIONS_MAX;
-use crate::object::{delete_unchanged, is_held_by, owner_references, patch, set_finalizer, warning};
+use crate::object::{
+    delete_unchanged, is_held_by, owner_references, patch, set_finalizer, warning,
+};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// How often an owner that waits for the sweep of aggregated servers checks that such a server still exists.
+/// How often an owner that waits for the sweep of aggregated servers checks that such a server
+/// still exists.
 const SWEEP_PATIENCE: Duration = Duration::from_secs(30);
-/// How often the collector looks again for an owner of a kind that is not served. Kubernetes reads discovery as often.
+/// How often the collector looks again for an owner of a kind that is not served. Kubernetes reads
+/// discovery as often.
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
 /// How many deleted custom objects the collector remembers.
 const DELETED_MAX: usize = 10_000;
@@ -27,7 +33,8 @@ const DELETED_MAX: usize = 10_000;
 /// The garbage collector.
 #[derive(Debug, Default)]
 pub(crate) struct GarbageCollector {
-    /// The last deleted custom objects that had dependents, each with its namespace. Their definition may go before those dependents.
+    /// The last deleted custom objects that had dependents, each with its namespace. Their
+    /// definition may go before those dependents.
     deleted: BTreeMap<Uid, Arc<str>>,
     /// The keys of `deleted`, the oldest first.
     order: VecDeque<Uid>,
@@ -43,7 +50,9 @@ impl Controller for GarbageCollector {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some(object) = context.view.object(key) else { return Outcome::default() };
+        let Some(object) = context.view.object(key) else {
+            return Outcome::default();
+        };
         if is_held_by(object, ORPHAN) {
             return orphan_dependents(context, object);
         }
@@ -57,9 +66,14 @@ impl Controller for GarbageCollector {
     }
 
     fn deleted(&mut self, view: &View, object: &Object) {
-        let Some(uid) = &object.metadata().uid else { return };
-        if view.owned_by(uid).next().is_some() && !view.registry().is_reserved(&object.key().resource.group) {
-            self.deleted.insert(uid.clone(), Arc::clone(&object.key().namespace));
+        let Some(uid) = &object.metadata().uid else {
+            return;
+        };
+        if view.owned_by(uid).next().is_some()
+            && !view.registry().is_reserved(&object.key().resource.group)
+        {
+            self.deleted
+                .insert(uid.clone(), Arc::clone(&object.key().namespace));
             self.order.push_back(uid.clone());
         }
         if self.order.len() > DELETED_MAX
@@ -70,7 +84,8 @@ impl Controller for GarbageCollector {
     }
 }
 
-/// The objects to check after a change: the object itself, unless its owners stay; its dependents, once it is gone; and its owners that wait for it.
+/// The objects to check after a change: the object itself, unless its owners stay; its dependents,
+/// once it is gone; and its owners that wait for it.
 fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     let metadata = object.metadata();
     let mut keys = Vec::new();
@@ -79,9 +94,15 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
     for reference in &metadata.owner_references {
         let owner = view.by_uid(&reference.uid);
         is_in_doubt |= owner.is_none_or(|owner| {
-            is_last(owner) || owner.key().namespace != object.key().namespace || *owner.key().name != reference.name
+            is_last(owner)
+                || owner.key().namespace != object.key().namespace
+                || *owner.key().name != reference.name
         });
-        keys.extend(owner.filter(|owner| is_last(owner)).map(|owner| owner.key().clone()));
+        keys.extend(
+            owner
+                .filter(|owner| is_last(owner))
+                .map(|owner| owner.key().clone()),
+        );
     }
     if is_in_doubt {
         keys.insert(0, object.key().clone());
@@ -90,7 +111,9 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
         && (is_last(object) || view.by_uid(uid).is_none())
     {
         // A dependent that already terminates needs nothing more.
-        let open = view.owned_by(uid).filter(|one| !one.is_terminating() || is_last(one));
+        let open = view
+            .owned_by(uid)
+            .filter(|one| !one.is_terminating() || is_last(one));
         keys.extend(open.map(|dependent| dependent.key().clone()));
     }
     keys
@@ -107,20 +130,32 @@ enum Owner {
     Elsewhere,
     /// The owner waits for the deletion of its dependents.
     Waiting,
-    /// The cluster does not serve the owner's kind in that version, so the collector cannot look for it.
+    /// The cluster does not serve the owner's kind in that version, so the collector cannot look
+    /// for it.
     Unserved,
-    /// A cluster-scoped object names a namespaced owner, so the collector has no namespace to look in.
+    /// A cluster-scoped object names a namespaced owner, so the collector has no namespace to look
+    /// in.
     Namespaced,
 }
 
 fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owner {
     let found = view.by_uid(&reference.uid);
     let namespace = &dependent.key().namespace;
-    let is_reachable = |owner: &Object| owner.key().namespace.is_empty() || owner.key().namespace == *namespace;
-    if let Some(owner) = found.filter(|owner| is_reachable(owner) && *owner.key().name == reference.name) {
-        return if is_held_by(owner, FOREGROUND) { Owner::Waiting } else { Owner::Solid };
+    let is_reachable =
+        |owner: &Object| owner.key().namespace.is_empty() || owner.key().namespace == *namespace;
+    if let Some(owner) =
+        found.filter(|owner| is_reachable(owner) && *owner.key().name == reference.name)
+    {
+        return if is_held_by(owner, FOREGROUND) {
+            Owner::Waiting
+        } else {
+            Owner::Solid
+        };
     }
-    let (group, version) = reference.api_version.split_once('/').unwrap_or(("", &reference.api_version));
+    let (group, version) = reference
+        .api_version
+        .split_once('/')
+        .unwrap_or(("", &reference.api_version));
     if aggregated::servers(view).any(|service| service["spec"]["group"] == group) {
         // No view has the objects of an aggregated server. The sweep asks that server.
         return Owner::Solid;
@@ -136,7 +171,12 @@ fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owne
 /// Whether the collector is about to delete an object, because all its owners are gone.
 pub(crate) fn is_garbage(view: &View, object: &Object) -> bool {
     let references = &object.metadata().owner_references;
-    let is_gone = |reference| matches!(owner_of(view, object, reference), Owner::Gone | Owner::Elsewhere);
+    let is_gone = |reference| {
+        matches!(
+            owner_of(view, object, reference),
+            Owner::Gone | Owner::Elsewhere
+        )
+    };
     !references.is_empty() && references.iter().all(is_gone)
 }
 
@@ -156,8 +196,12 @@ fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>)
         waiting |= owner == Owner::Waiting;
         match owner {
             Owner::Solid | Owner::Namespaced => {}
-            Owner::Unserved if !was_deleted(reference) => outcome.requeue_after = Some(DISCOVERY_PERIOD),
-            Owner::Unserved | Owner::Gone | Owner::Elsewhere | Owner::Waiting => lost.push(reference),
+            Owner::Unserved if !was_deleted(reference) => {
+                outcome.requeue_after = Some(DISCOVERY_PERIOD)
+            }
+            Owner::Unserved | Owner::Gone | Owner::Elsewhere | Owner::Waiting => {
+                lost.push(reference)
+            }
         }
         if matches!(owner, Owner::Elsewhere | Owner::Namespaced) {
             outcome.actions.push(invalid_namespace(object, reference));
@@ -165,11 +209,19 @@ fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>)
     }
     if lost.len() < references.len() {
         if !lost.is_empty() {
-            outcome.actions.push(without_references(object, |reference| lost.contains(&reference)));
+            outcome
+                .actions
+                .push(without_references(object, |reference| {
+                    lost.contains(&reference)
+                }));
         }
         return outcome;
     }
-    let has_dependents = object.metadata().uid.as_ref().is_some_and(|uid| view.owned_by(uid).next().is_some());
+    let has_dependents = object
+        .metadata()
+        .uid
+        .as_ref()
+        .is_some_and(|uid| view.owned_by(uid).next().is_some());
     let propagation = if object.metadata().has_finalizer(ORPHAN) {
         "Orphan"
     } else if object.metadata().has_finalizer(FOREGROUND) || (waiting && has_dependents) {
@@ -178,7 +230,9 @@ fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>)
         "Background"
     };
     // The collector looks again if the object has got an owner meanwhile.
-    outcome.actions.push(delete_unchanged(object, Some(propagation)));
+    outcome
+        .actions
+        .push(delete_unchanged(object, Some(propagation)));
     outcome
 }
 
@@ -194,7 +248,9 @@ fn invalid_namespace(object: &Object, reference: &OwnerReference) -> Action {
 
 /// `Orphan`: dependents forget the owner, then the owner goes.
 fn orphan_dependents(Context { view, refusals, .. }: Context<'_>, owner: &Arc<Object>) -> Outcome {
-    let Some(uid) = &owner.metadata().uid else { return Outcome::default() };
+    let Some(uid) = &owner.metadata().uid else {
+        return Outcome::default();
+    };
     let dependents: Vec<Action> = refusals
         .pick(view.owned_by(uid), ACTIONS_MAX, |dependent| dependent.key())
         .into_iter()
@@ -205,36 +261,60 @@ fn orphan_dependents(Context { view, refusals, .. }: Context<'_>, owner: &Arc<Ob
     }
     // An aggregated server may have dependents too, so the sweep removes the finalizer.
     if aggregated::servers(view).next().is_some() {
-        return Outcome { requeue_after: Some(SWEEP_PATIENCE), ..Outcome::default() };
+        return Outcome {
+            requeue_after: Some(SWEEP_PATIENCE),
+            ..Outcome::default()
+        };
     }
     vec![set_finalizer(owner, ORPHAN, false)].into()
 }
 
-/// `Foreground`: dependents are deleted, and the owner goes when none of those that block it is left.
+/// `Foreground`: dependents are deleted, and the owner goes when none of those that block it is
+/// left.
 fn delete_dependents(view: &View, owner: &Arc<Object>) -> Vec<Action> {
-    let Some(uid) = &owner.metadata().uid else { return Vec::new() };
+    let Some(uid) = &owner.metadata().uid else {
+        return Vec::new();
+    };
     let waiting = waiting_for(view, owner);
     let blocks = |dependent: &Arc<Object>| {
         let references = &dependent.metadata().owner_references;
-        let blocks =
-            references.iter().any(|reference| reference.uid == *uid && reference.block_owner_deletion == Some(true));
-        blocks && dependent.metadata().uid.as_ref().is_none_or(|uid| !waiting.contains(uid))
+        let blocks = references
+            .iter()
+            .any(|reference| reference.uid == *uid && reference.block_owner_deletion == Some(true));
+        blocks
+            && dependent
+                .metadata()
+                .uid
+                .as_ref()
+                .is_none_or(|uid| !waiting.contains(uid))
     };
     // Dependents are keys of their own, woken with the owner: here is only the end.
-    if view.owned_by(uid).any(blocks) { Vec::new() } else { vec![set_finalizer(owner, FOREGROUND, false)] }
+    if view.owned_by(uid).any(blocks) {
+        Vec::new()
+    } else {
+        vec![set_finalizer(owner, FOREGROUND, false)]
+    }
 }
 
-/// The owners that wait for an object's deletion, transitively. An owner that is also the object's dependent forms a cycle. Then neither
-/// waits for the other, or both would stay for ever.
+/// The owners that wait for an object's deletion, transitively. An owner that is also the object's
+/// dependent forms a cycle. Then neither waits for the other, or both would stay for ever.
 fn waiting_for(view: &View, object: &Object) -> BTreeSet<Uid> {
     let mut waiting = BTreeSet::new();
     let owners = |object: &Object| -> Vec<Uid> {
         let references = object.metadata().owner_references.iter();
-        references.filter(|owner| owner.block_owner_deletion == Some(true)).map(|owner| owner.uid.clone()).collect()
+        references
+            .filter(|owner| owner.block_owner_deletion == Some(true))
+            .map(|owner| owner.uid.clone())
+            .collect()
     };
     let mut next = owners(object);
     while let Some(uid) = next.pop() {
-        let Some(owner) = view.by_uid(&uid).filter(|owner| is_held_by(owner, FOREGROUND)) else { continue };
+        let Some(owner) = view
+            .by_uid(&uid)
+            .filter(|owner| is_held_by(owner, FOREGROUND))
+        else {
+            continue;
+        };
         if waiting.insert(uid) {
             next.extend(owners(owner));
         }

@@ -31,38 +31,72 @@ impl Controller for NamespaceController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::own(NAMESPACES), Watch::every(terminating_namespace_of), Watch::of(API_SERVICES, all_terminating)]
+        vec![
+            Watch::own(NAMESPACES),
+            Watch::every(terminating_namespace_of),
+            Watch::of(API_SERVICES, all_terminating),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
+        let Some((object, value)) = read(context.view, key) else {
+            return Outcome::default();
+        };
         if !object.is_terminating() || !holds(&value) {
             return Outcome::default();
         }
         if Namespace(&value).status().phase() != "Terminating" {
             let phase = json!({"phase": "Terminating"});
-            return patch_status(&object, &value, phase).into_iter().collect::<Vec<_>>().into();
+            return patch_status(&object, &value, phase)
+                .into_iter()
+                .collect::<Vec<_>>()
+                .into();
         }
         let content = Content::of(context.view, &key.name, context.refusals);
         if content.is_empty() {
-            let is_swept = Namespace(&value).status().conditions().of_type(CONTENT_REMAINING).status() == "False"
+            let is_swept = Namespace(&value)
+                .status()
+                .conditions()
+                .of_type(CONTENT_REMAINING)
+                .status()
+                == "False"
                 || aggregated::servers(context.view).next().is_none();
             return Vec::from_iter(is_swept.then(|| finalize(&object))).into();
         }
-        let batch = context.refusals.pick(&content.standing, ACTIONS_MAX, |object| object.key());
-        let deletions = batch.iter().map(|object| delete(object, Some("Background")));
+        let batch = context
+            .refusals
+            .pick(&content.standing, ACTIONS_MAX, |object| object.key());
+        let deletions = batch
+            .iter()
+            .map(|object| delete(object, Some("Background")));
         if content.untried > 0 {
             return deletions.collect::<Vec<_>>().into();
         }
         let mut conditions = conditions_of(&value);
         for (r#type, status, reason, message) in content.conditions() {
-            set_condition(&mut conditions, r#type, status, reason, &message, context.now.wall);
+            set_condition(
+                &mut conditions,
+                r#type,
+                status,
+                reason,
+                &message,
+                context.now.wall,
+            );
         }
         let status = patch_status(&object, &value, json!({"conditions": conditions}));
         let actions = status.into_iter().chain(deletions).collect();
         // Each object that goes wakes the namespace, and this look read all that remain.
-        let rest = REST_PER_POD * content.counts.values().sum::<usize>().saturating_sub(ACTIONS_MAX) as u32;
-        Outcome { actions, requeue_after: None, rest }
+        let rest = REST_PER_POD
+            * content
+                .counts
+                .values()
+                .sum::<usize>()
+                .saturating_sub(ACTIONS_MAX) as u32;
+        Outcome {
+            actions,
+            requeue_after: None,
+            rest,
+        }
     }
 }
 
@@ -72,18 +106,25 @@ fn terminating_namespace_of(view: &View, object: &Object) -> Vec<ObjectKey> {
         return Vec::new();
     }
     let key = ObjectKey::new(NAMESPACES, "", namespace);
-    let terminates = view.object(&key).is_some_and(|namespace| namespace.is_terminating());
+    let terminates = view
+        .object(&key)
+        .is_some_and(|namespace| namespace.is_terminating());
     if terminates { vec![key] } else { Vec::new() }
 }
 
 fn all_terminating(view: &View, _: &Object) -> Vec<ObjectKey> {
     let all = view.list(&NAMESPACES, None);
-    all.filter(|one| one.is_terminating()).map(|one| one.key().clone()).collect()
+    all.filter(|one| one.is_terminating())
+        .map(|one| one.key().clone())
+        .collect()
 }
 
 /// Whether the namespace still waits for this controller.
 fn holds(namespace: &Value) -> bool {
-    Namespace(namespace).spec().finalizers().any(|finalizer| finalizer == KUBERNETES)
+    Namespace(namespace)
+        .spec()
+        .finalizers()
+        .any(|finalizer| finalizer == KUBERNETES)
 }
 
 fn finalize(namespace: &Object) -> Action {
@@ -91,7 +132,11 @@ fn finalize(namespace: &Object) -> Action {
     if let Some(finalizers) = object["spec"]["finalizers"].as_array_mut() {
         finalizers.retain(|finalizer| finalizer != KUBERNETES);
     }
-    Action::Update { key: namespace.key().clone(), subresource: Some("finalize"), object }
+    Action::Update {
+        key: namespace.key().clone(),
+        subresource: Some("finalize"),
+        object,
+    }
 }
 
 /// The contents of a namespace, with the next objects to delete.
@@ -112,10 +157,12 @@ impl Content {
     fn of(view: &View, namespace: &str, refusals: &Refusals) -> Self {
         let mut content = Self::default();
         let mut resources = view.resources();
-        // No request can delete the objects of a definition that was removed by force, so they hold no namespace.
+        // No request can delete the objects of a definition that was removed by force, so they hold
+        // no namespace.
         let registry = view.registry();
-        resources
-            .retain(|resource| registry.is_reserved(&resource.group) || registry.by_group_resource(resource).is_some());
+        resources.retain(|resource| {
+            registry.is_reserved(&resource.group) || registry.by_group_resource(resource).is_some()
+        });
         resources.sort_by_key(|resource| *resource != PODS);
         for resource in resources {
             let count = view.count(&resource, Some(namespace));
@@ -140,7 +187,12 @@ impl Content {
             if !object.is_terminating() {
                 self.standing.push(Arc::clone(object));
                 match refusals.message(object.key()) {
-                    Some(why) => _ = self.errors.entry(object.key().resource.clone()).or_insert_with(|| why.to_owned()),
+                    Some(why) => {
+                        _ = self
+                            .errors
+                            .entry(object.key().resource.clone())
+                            .or_insert_with(|| why.to_owned())
+                    }
                     None => self.untried += 1,
                 }
                 if self.untried >= ACTIONS_MAX {
@@ -162,7 +214,12 @@ impl Content {
         let remaining: Vec<String> = self
             .counts
             .iter()
-            .map(|(resource, count)| format!("{}.{} has {count} resource instances", resource.resource, resource.group))
+            .map(|(resource, count)| {
+                format!(
+                    "{}.{} has {count} resource instances",
+                    resource.resource, resource.group
+                )
+            })
             .collect();
         let finalizers: Vec<String> = self
             .finalizers
@@ -191,9 +248,17 @@ impl Content {
                     "All content successfully deleted, may be waiting on finalization".into(),
                 )
             } else {
-                let message =
-                    format!("Failed to delete all resource types, {} remaining: {}", errors.len(), errors.join(", "));
-                ("NamespaceDeletionContentFailure", "True", "ContentDeletionFailed", message)
+                let message = format!(
+                    "Failed to delete all resource types, {} remaining: {}",
+                    errors.len(),
+                    errors.join(", ")
+                );
+                (
+                    "NamespaceDeletionContentFailure",
+                    "True",
+                    "ContentDeletionFailed",
+                    message,
+                )
             },
             (
                 "NamespaceContentRemaining",
@@ -213,7 +278,10 @@ impl Content {
                     "NamespaceFinalizersRemaining",
                     "True",
                     "SomeFinalizersRemain",
-                    format!("Some content in the namespace has finalizers remaining: {}", finalizers.join(", ")),
+                    format!(
+                        "Some content in the namespace has finalizers remaining: {}",
+                        finalizers.join(", ")
+                    ),
                 )
             },
         ]

@@ -1,4 +1,5 @@
-//! Removes leftover pods: those of a deleted node, terminating pods without a node, and ended pods beyond a limit.
+//! Removes leftover pods: those of a deleted node, terminating pods without a node, and ended pods
+//! beyond a limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -40,7 +41,12 @@ impl Default for PodGarbageCollector {
 impl PodGarbageCollector {
     /// A collector that keeps this many ended pods.
     pub(crate) fn keeping(terminated_max: usize) -> Self {
-        Self { terminated_max, terminated: BTreeSet::new(), created: BTreeMap::new(), missing: BTreeMap::new() }
+        Self {
+            terminated_max,
+            terminated: BTreeSet::new(),
+            created: BTreeMap::new(),
+            missing: BTreeMap::new(),
+        }
     }
 
     fn forget_ended(&mut self, key: &ObjectKey) {
@@ -59,7 +65,11 @@ impl PodGarbageCollector {
 
     fn surplus(&self) -> Vec<Action> {
         let surplus = self.terminated.len().saturating_sub(self.terminated_max);
-        self.terminated.iter().take(surplus).map(|(_, key)| force(key, None)).collect()
+        self.terminated
+            .iter()
+            .take(surplus)
+            .map(|(_, key)| force(key, None))
+            .collect()
     }
 }
 
@@ -69,7 +79,10 @@ impl Controller for PodGarbageCollector {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::of_latest(PODS, leftover), Watch::of(NODES, pods_of_gone_node)]
+        vec![
+            Watch::of_latest(PODS, leftover),
+            Watch::of(NODES, pods_of_gone_node),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -93,11 +106,20 @@ impl Controller for PodGarbageCollector {
             }
             // No node ends this pod, and the owner of a finalizer may wait for its last phase.
             if !entry.pod.is_terminal() && !entry.object.metadata().finalizers.is_empty() {
-                return vec![patch(&entry.object, Some("status"), json!({"status": {"phase": "Failed"}}))].into();
+                return vec![patch(
+                    &entry.object,
+                    Some("status"),
+                    json!({"status": {"phase": "Failed"}}),
+                )]
+                .into();
             }
             return vec![force(key, Some(&entry.object))].into();
         }
-        if context.view.object(&ObjectKey::new(NODES, "", node)).is_some() {
+        if context
+            .view
+            .object(&ObjectKey::new(NODES, "", node))
+            .is_some()
+        {
             self.missing.remove(node);
             return self.surplus().into();
         }
@@ -115,7 +137,9 @@ impl Controller for PodGarbageCollector {
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
         // The surplus has nothing to do with the pod whose reconcile found it.
-        failure.warning(object).filter(|_| failure.target == *object.key())
+        failure
+            .warning(object)
+            .filter(|_| failure.target == *object.key())
     }
 
     fn forget(&mut self, key: &ObjectKey) {
@@ -128,7 +152,11 @@ fn leftover(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let is_going = pod.is_terminating();
     let is_leftover = is_terminal(pod.attribute("status.phase"))
         || node_key(pod).map_or(is_going, |node| view.object(&node).is_none());
-    if is_leftover { vec![pod.key().clone()] } else { Vec::new() }
+    if is_leftover {
+        vec![pod.key().clone()]
+    } else {
+        Vec::new()
+    }
 }
 
 /// The pods of a deleted node. An existing node gives its own key, which ends its quarantine.
@@ -137,13 +165,22 @@ fn pods_of_gone_node(view: &View, node: &Object) -> Vec<ObjectKey> {
         return vec![node.key().clone()];
     }
     let pods = view.by_attribute(&PODS, "spec.nodeName", &node.key().name);
-    pods.into_iter().flatten().map(|pod| pod.key().clone()).collect()
+    pods.into_iter()
+        .flatten()
+        .map(|pod| pod.key().clone())
+        .collect()
 }
 
 /// Deletes at once: no agent exists to end the pod gracefully.
 fn force(key: &ObjectKey, pod: Option<&Object>) -> Action {
     let uid = pod.and_then(|pod| pod.metadata().uid.clone());
-    Action::Delete { key: key.clone(), uid, revision: None, propagation: None, grace_period: Some(0) }
+    Action::Delete {
+        key: key.clone(),
+        uid,
+        revision: None,
+        propagation: None,
+        grace_period: Some(0),
+    }
 }
 
 fn fail_and_force(context: Context<'_>, entry: &PodEntry) -> Vec<Action> {
@@ -153,10 +190,22 @@ fn fail_and_force(context: Context<'_>, entry: &PodEntry) -> Vec<Action> {
     {
         let mut conditions = conditions_of(&value);
         let message = "PodGC: node no longer exists";
-        set_condition(&mut conditions, "DisruptionTarget", "True", "DeletionByPodGC", message, context.now.wall);
-        actions.extend(patch_status(&entry.object, &value, json!({"phase": "Failed", "conditions": conditions})));
+        set_condition(
+            &mut conditions,
+            "DisruptionTarget",
+            "True",
+            "DeletionByPodGC",
+            message,
+            context.now.wall,
+        );
+        actions.extend(patch_status(
+            &entry.object,
+            &value,
+            json!({"phase": "Failed", "conditions": conditions}),
+        ));
     }
-    actions.push(force(entry.object.key(), Some(&entry.object)).after([entry.object.key().clone()]));
+    actions
+        .push(force(entry.object.key(), Some(&entry.object)).after([entry.object.key().clone()]));
     actions
 }
 

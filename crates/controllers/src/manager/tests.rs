@@ -25,11 +25,26 @@ impl Controller for Marker {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let done = context.view.object(key).is_none_or(|object| !object.value(None)["data"]["done"].is_null());
+        let done = context
+            .view
+            .object(key)
+            .is_none_or(|object| !object.value(None)["data"]["done"].is_null());
         let patch = Patch::Merge(json!({"data": {"done": "yes"}}));
-        let action = Action::Patch { key: key.clone(), subresource: None, patch };
-        let actions = if done { Vec::new() } else { vec![action; self.count] };
-        Outcome { actions, requeue_after: None, rest: self.rest }
+        let action = Action::Patch {
+            key: key.clone(),
+            subresource: None,
+            patch,
+        };
+        let actions = if done {
+            Vec::new()
+        } else {
+            vec![action; self.count]
+        };
+        Outcome {
+            actions,
+            requeue_after: None,
+            rest: self.rest,
+        }
     }
 }
 
@@ -90,7 +105,10 @@ fn failures_wait_longer_and_longer_and_a_success_forgets_them() {
     touch(&mut manager, &mut world, "cm/a data.x=1");
     let works = manager.next(&world.view(), world.now, 10);
     manager.finished(world.now, works[0].id, vec![conflict()]);
-    assert_eq!(manager.next_wakeup(), Some(world.now.mono + Duration::from_millis(5)));
+    assert_eq!(
+        manager.next_wakeup(),
+        Some(world.now.mono + Duration::from_millis(5))
+    );
 }
 
 #[test]
@@ -98,7 +116,11 @@ fn a_key_that_rests_takes_many_changes_at_once() {
     let (mut manager, mut world) = manager(1, Duration::from_millis(10), "cm/a data.done=yes");
     assert!(manager.next(&world.view(), world.now, 10).is_empty());
     for n in 0..5 {
-        touch(&mut manager, &mut world, &format!("cm/a data={{\"n\":{n}}}"));
+        touch(
+            &mut manager,
+            &mut world,
+            &format!("cm/a data={{\"n\":{n}}}"),
+        );
     }
     assert!(manager.next(&world.view(), world.now, 10).is_empty());
     world.now = world.now.after(Duration::from_millis(10));
@@ -124,14 +146,21 @@ impl Controller for Fragile {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let object = context.view.object(key).map(|object| object.value(None)).unwrap_or_default();
+        let object = context
+            .view
+            .object(key)
+            .map(|object| object.value(None))
+            .unwrap_or_default();
         assert_ne!(object["data"]["reconcile"], "panics", "the reconcile");
         self.0.reconcile(context, key)
     }
 }
 
 fn fragile(fixture: &str) -> Harness {
-    let marker = Marker { count: 1, rest: Duration::ZERO };
+    let marker = Marker {
+        count: 1,
+        rest: Duration::ZERO,
+    };
     Harness::new(vec![Box::new(Fragile(marker))], fixture)
 }
 
@@ -141,13 +170,19 @@ fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_th
     h.run_until_idle();
     assert_eq!(h.world.field("cm/b", "data.done"), "yes");
     let told = |h: &Harness| {
-        h.world.log.matches("event ConfigMap/a Warning ControllerPanicked fragile panicked on this object").count()
+        h.world
+            .log
+            .matches("event ConfigMap/a Warning ControllerPanicked fragile panicked on this object")
+            .count()
     };
     assert_eq!((told(&h), h.manager.in_flight.len()), (1, 0));
     // It is tried again after 5, 10 and 20 ms, and not all the time.
     h.advance(Duration::from_millis(35));
     assert_eq!(told(&h), 4);
-    assert_eq!(h.manager.next_wakeup(), Some(h.world.now.mono + Duration::from_millis(40)));
+    assert_eq!(
+        h.manager.next_wakeup(),
+        Some(h.world.now.mono + Duration::from_millis(40))
+    );
     h.apply("cm/a data.reconcile=works");
     h.run_until_idle();
     assert_eq!(h.world.field("cm/a", "data.done"), "yes");
@@ -158,8 +193,18 @@ fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_th
 fn a_watch_that_panics_on_an_object_is_asked_again_and_misses_nothing() {
     let mut h = fragile("cm/a data.watch=panics\ncm/b");
     h.run_until_idle();
-    assert_eq!((h.world.field("cm/a", "data.done"), h.world.field("cm/b", "data.done")), ("null".into(), "yes".into()));
-    assert!(h.world.log.contains("event ConfigMap/a Warning ControllerPanicked fragile panicked on this object"));
+    assert_eq!(
+        (
+            h.world.field("cm/a", "data.done"),
+            h.world.field("cm/b", "data.done")
+        ),
+        ("null".into(), "yes".into())
+    );
+    assert!(
+        h.world.log.contains(
+            "event ConfigMap/a Warning ControllerPanicked fragile panicked on this object"
+        )
+    );
     // The manager does not observe this change, and finds it by retrying the watch.
     h.world.apply_line("cm/a data.watch=works");
     let view = h.world.view();

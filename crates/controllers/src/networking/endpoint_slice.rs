@@ -1,4 +1,5 @@
-//! EndpointSlices: where a Service's pods are, in slices of a hundred, so that one pod's change rewrites one slice.
+//! EndpointSlices: where a Service's pods are, in slices of a hundred, so that one pod's change
+//! rewrites one slice.
 
 mod unchanged;
 
@@ -39,7 +40,10 @@ pub(crate) struct EndpointSliceController {
 impl EndpointSliceController {
     /// A controller that draws the names of slices from `rng`.
     pub(crate) fn new(rng: Rng) -> Self {
-        Self { rng, unchanged: BTreeMap::new() }
+        Self {
+            rng,
+            unchanged: BTreeMap::new(),
+        }
     }
 }
 
@@ -60,37 +64,59 @@ impl Controller for EndpointSliceController {
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let mut unchanged = self.unchanged.remove(key).unwrap_or_default();
         // Slices of a service that is gone are the garbage collector's.
-        let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
+        let Some((object, value)) = read(context.view, key) else {
+            return Outcome::default();
+        };
         if object.is_terminating() {
             return Outcome::default();
         }
-        let Some(selector) = service::selector(Service(&value)) else { return Outcome::default() };
+        let Some(selector) = service::selector(Service(&value)) else {
+            return Outcome::default();
+        };
         let mut pods = service::pods(context.pods, &key.namespace, &selector);
         let rest = REST_PER_POD * pods.len() as u32;
         unchanged.subtract(context.view, &object, &mut pods);
-        let plan = Plan { view: context.view, service: &object, value: Service(&value), unchanged: &unchanged };
+        let plan = Plan {
+            view: context.view,
+            service: &object,
+            value: Service(&value),
+            unchanged: &unchanged,
+        };
         let actions = plan.actions(&pods, &mut self.rng);
         let existing = plan.existing();
         let changed: BTreeSet<&ObjectKey> = actions.iter().map(Action::target).collect();
-        for slice in existing.iter().filter(|slice| !changed.contains(slice.object.key())) {
+        for slice in existing
+            .iter()
+            .filter(|slice| !changed.contains(slice.object.key()))
+        {
             unchanged.note(context.view, &slice.object);
         }
         if !unchanged.is_empty() {
             self.unchanged.insert(key.clone(), unchanged);
         }
-        Outcome { actions, requeue_after: None, rest }
+        Outcome {
+            actions,
+            requeue_after: None,
+            rest,
+        }
     }
 
     fn report(&self, service: &Object, failure: &Failure) -> Option<Action> {
-        let ObjectKey { namespace, name, .. } = service.key();
+        let ObjectKey {
+            namespace, name, ..
+        } = service.key();
         let why = &failure.status.message;
-        let message = format!("Error updating Endpoint Slices for Service {namespace}/{name}: {why}");
+        let message =
+            format!("Error updating Endpoint Slices for Service {namespace}/{name}: {why}");
         Some(warning(service, "FailedToUpdateEndpointSlices", message))
     }
 }
 
 fn zone(node: &Object) -> Option<&str> {
-    node.metadata().labels.get("topology.kubernetes.io/zone").map(String::as_str)
+    node.metadata()
+        .labels
+        .get("topology.kubernetes.io/zone")
+        .map(String::as_str)
 }
 
 /// The Services whose endpoints carry this node's zone.
@@ -98,12 +124,16 @@ fn services_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
     if zone(node).is_none() {
         return Vec::new();
     }
-    view.indexed(&PODS, "spec.nodeName", &node.key().name).flat_map(|pod| services_of_pod(view, pod)).collect()
+    view.indexed(&PODS, "spec.nodeName", &node.key().name)
+        .flat_map(|pod| services_of_pod(view, pod))
+        .collect()
 }
 
 fn service_of_slice(_: &View, slice: &Object) -> Vec<ObjectKey> {
     let name = service::service_name(slice, MANAGER);
-    name.map(|name| ObjectKey::new(SERVICES, &slice.key().namespace, name)).into_iter().collect()
+    name.map(|name| ObjectKey::new(SERVICES, &slice.key().namespace, name))
+        .into_iter()
+        .collect()
 }
 
 /// Endpoints in slices, by the ports they have.
@@ -137,7 +167,9 @@ impl Plan<'_> {
         let mut groups: Groups = BTreeMap::new();
         for entry in pods {
             let ports = service::ports(self.value, &entry.pod);
-            let (_, endpoints) = groups.entry(Value::from(ports.clone()).to_string()).or_insert((ports, Vec::new()));
+            let (_, endpoints) = groups
+                .entry(Value::from(ports.clone()).to_string())
+                .or_insert((ports, Vec::new()));
             endpoints.push(self.endpoint(entry));
         }
         if groups.is_empty() && self.unchanged.is_empty() {
@@ -147,14 +179,15 @@ impl Plan<'_> {
         let mut existing = self.existing();
         let mut changes = Changes::default();
         for (ports, endpoints) in groups.into_values() {
-            let (of_group, others) = existing
-                .into_iter()
-                .partition(|slice: &Slice| EndpointSlice(&slice.value).ports().json() == ports.as_slice());
+            let (of_group, others) = existing.into_iter().partition(|slice: &Slice| {
+                EndpointSlice(&slice.value).ports().json() == ports.as_slice()
+            });
             existing = others;
             self.place(&ports, endpoints, of_group, &mut changes);
         }
         changes.surplus.append(&mut existing);
-        // Reuses surplus slices as new ones, so that no client sees an empty slice beside a new one, or none at all.
+        // Reuses surplus slices as new ones, so that no client sees an empty slice beside a new
+        // one, or none at all.
         let mut surplus = changes.surplus.into_iter();
         let mut actions = changes.updates;
         for (ports, endpoints) in changes.new {
@@ -164,42 +197,74 @@ impl Plan<'_> {
             }
         }
         // An endpoint leaves a surplus slice only once it is in another one.
-        let written: Vec<ObjectKey> = actions.iter().map(|action| action.target().clone()).collect();
-        actions.extend(surplus.take(ACTIONS_MAX).map(|slice| delete(&slice.object, None).after(written.clone())));
+        let written: Vec<ObjectKey> = actions
+            .iter()
+            .map(|action| action.target().clone())
+            .collect();
+        actions.extend(
+            surplus
+                .take(ACTIONS_MAX)
+                .map(|slice| delete(&slice.object, None).after(written.clone())),
+        );
         actions
     }
 
     fn existing(&self) -> Vec<Slice> {
         let service = &self.service.key().name;
         self.view
-            .indexed(&ENDPOINT_SLICES, &format!("metadata.labels.{SERVICE_NAME_LABEL}"), service)
+            .indexed(
+                &ENDPOINT_SLICES,
+                &format!("metadata.labels.{SERVICE_NAME_LABEL}"),
+                service,
+            )
             .filter(|object| {
-                object.key().namespace == self.service.key().namespace && !self.unchanged.contains(object.key())
+                object.key().namespace == self.service.key().namespace
+                    && !self.unchanged.contains(object.key())
             })
             .filter(|object| service::service_name(object, MANAGER) == Some(service))
             .filter(|object| !object.is_terminating())
             .filter_map(|object| {
-                Some(Slice { object: Arc::clone(object), value: value_of(self.view, object)?, endpoints: Vec::new() })
+                Some(Slice {
+                    object: Arc::clone(object),
+                    value: value_of(self.view, object)?,
+                    endpoints: Vec::new(),
+                })
             })
             .collect()
     }
 
-    /// Leaves every endpoint in the slice it is in, fills the holes with new ones, and opens slices for the rest.
-    fn place(&self, ports: &[Value], endpoints: Vec<Value>, mut slices: Vec<Slice>, changes: &mut Changes) {
+    /// Leaves every endpoint in the slice it is in, fills the holes with new ones, and opens slices
+    /// for the rest.
+    fn place(
+        &self,
+        ports: &[Value],
+        endpoints: Vec<Value>,
+        mut slices: Vec<Slice>,
+        changes: &mut Changes,
+    ) {
         let uid = |endpoint: &Value| Endpoint(endpoint).target_ref().uid().to_owned();
-        let mut wanted: BTreeMap<String, Value> = endpoints.iter().map(|e| (uid(e), e.clone())).collect();
+        let mut wanted: BTreeMap<String, Value> =
+            endpoints.iter().map(|e| (uid(e), e.clone())).collect();
         for slice in &mut slices {
-            let stay = EndpointSlice(&slice.value).endpoints().json().iter().filter_map(|old| wanted.remove(&uid(old)));
+            let stay = EndpointSlice(&slice.value)
+                .endpoints()
+                .json()
+                .iter()
+                .filter_map(|old| wanted.remove(&uid(old)));
             slice.endpoints = stay.collect();
         }
         // In pod order, not in uid order.
-        let mut rest = endpoints.into_iter().filter(|endpoint| wanted.contains_key(&uid(endpoint))).peekable();
+        let mut rest = endpoints
+            .into_iter()
+            .filter(|endpoint| wanted.contains_key(&uid(endpoint)))
+            .peekable();
         for slice in &mut slices {
             let room = SLICE_MAX.saturating_sub(slice.endpoints.len());
             slice.endpoints.extend(rest.by_ref().take(room));
         }
         // One slice is kept, even if it is empty.
-        let mut keeps_none = slices.iter().all(|slice| slice.endpoints.is_empty()) && rest.peek().is_none();
+        let mut keeps_none =
+            slices.iter().all(|slice| slice.endpoints.is_empty()) && rest.peek().is_none();
         if slices.is_empty() && keeps_none {
             changes.new.push((ports.to_vec(), Vec::new()));
         }
@@ -211,7 +276,9 @@ impl Plan<'_> {
             }
         }
         while rest.peek().is_some() {
-            changes.new.push((ports.to_vec(), rest.by_ref().take(SLICE_MAX).collect()));
+            changes
+                .new
+                .push((ports.to_vec(), rest.by_ref().take(SLICE_MAX).collect()));
         }
     }
 
@@ -265,7 +332,9 @@ impl Plan<'_> {
         }
         if !pod.spec.node_name.is_empty() {
             endpoint["nodeName"] = pod.spec.node_name.as_str().into();
-            let node = self.view.object(&ObjectKey::new(NODES, "", &pod.spec.node_name));
+            let node = self
+                .view
+                .object(&ObjectKey::new(NODES, "", &pod.spec.node_name));
             if let Some(zone) = node.and_then(|node| zone(node)) {
                 endpoint["zone"] = zone.into();
             }

@@ -1,4 +1,5 @@
-//! EndpointSlices out of Endpoints that a user writes, for Services without a selector: readers of slices find them too.
+//! EndpointSlices out of Endpoints that a user writes, for Services without a selector: readers of
+//! slices find them too.
 //!
 //! Source of the rules: Kubernetes' endpointslicemirroring controller.
 
@@ -18,7 +19,8 @@ use crate::networking::service::{create_slice, service_name, slice_labels};
 use crate::object::{delete, patch, read, value_of};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
-/// How many addresses of one set of ports are mirrored: Kubernetes' default, and a slice's capacity.
+/// How many addresses of one set of ports are mirrored: Kubernetes' default, and a slice's
+/// capacity.
 const ENDPOINTS_MAX: usize = 1000;
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
@@ -53,47 +55,73 @@ impl Controller for EndpointSliceMirroringController {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let mut existing = existing(context.view, key);
-        let endpoints =
-            read(context.view, key).filter(|(object, value)| is_mirrored(context.view, object, Endpoints(value)));
+        let endpoints = read(context.view, key)
+            .filter(|(object, value)| is_mirrored(context.view, object, Endpoints(value)));
         let mut actions = Vec::new();
         if let Some((object, value)) = endpoints {
             let mut new = Vec::new();
             for ((family, ports), endpoints) in groups(&value) {
                 let ports: Vec<Value> = serde_json::from_str(&ports).unwrap_or_default();
                 let known = existing.iter().position(|(_, slice)| {
-                    EndpointSlice(slice).address_type() == family && EndpointSlice(slice).ports().json() == ports
+                    EndpointSlice(slice).address_type() == family
+                        && EndpointSlice(slice).ports().json() == ports
                 });
                 match known.map(|index| existing.remove(index)) {
-                    Some((slice, value)) => actions.extend(update(&object, &slice, &value, &ports, &endpoints)),
+                    Some((slice, value)) => {
+                        actions.extend(update(&object, &slice, &value, &ports, &endpoints))
+                    }
                     None => new.push((family, ports, endpoints)),
                 }
             }
             // Reuses a surplus slice of the same family, so that an address is never in two slices.
             for (family, ports, endpoints) in new {
-                let spare = existing.iter().position(|(_, slice)| EndpointSlice(slice).address_type() == family);
+                let spare = existing
+                    .iter()
+                    .position(|(_, slice)| EndpointSlice(slice).address_type() == family);
                 if let Some((slice, value)) = spare.map(|index| existing.remove(index)) {
                     actions.extend(update(&object, &slice, &value, &ports, &endpoints));
                 } else {
-                    let slice = json!({"addressType": family, "endpoints": endpoints, "ports": ports});
+                    let slice =
+                        json!({"addressType": family, "endpoints": endpoints, "ports": ports});
                     let labels = slice_labels(&object, MANAGER);
-                    actions.push(create_slice(&object, &ENDPOINTS_KIND, labels, slice, &mut self.rng));
+                    actions.push(create_slice(
+                        &object,
+                        &ENDPOINTS_KIND,
+                        labels,
+                        slice,
+                        &mut self.rng,
+                    ));
                 }
             }
         }
         // An address leaves a surplus slice only once it is in another one.
-        let written: Vec<ObjectKey> = actions.iter().map(|action| action.target().clone()).collect();
-        actions.extend(existing.iter().take(ACTIONS_MAX).map(|(slice, _)| delete(slice, None).after(written.clone())));
+        let written: Vec<ObjectKey> = actions
+            .iter()
+            .map(|action| action.target().clone())
+            .collect();
+        actions.extend(
+            existing
+                .iter()
+                .take(ACTIONS_MAX)
+                .map(|(slice, _)| delete(slice, None).after(written.clone())),
+        );
         actions.into()
     }
 }
 
 fn endpoints_of_service(_: &View, service: &Object) -> Vec<ObjectKey> {
-    vec![ObjectKey::new(ENDPOINTS, &service.key().namespace, &service.key().name)]
+    vec![ObjectKey::new(
+        ENDPOINTS,
+        &service.key().namespace,
+        &service.key().name,
+    )]
 }
 
 fn endpoints_of_slice(_: &View, slice: &Object) -> Vec<ObjectKey> {
     let name = service_name(slice, MANAGER);
-    name.map(|name| ObjectKey::new(ENDPOINTS, &slice.key().namespace, name)).into_iter().collect()
+    name.map(|name| ObjectKey::new(ENDPOINTS, &slice.key().namespace, name))
+        .into_iter()
+        .collect()
 }
 
 /// Whether Endpoints are a user's own, of a Service that selects no pods.
@@ -101,7 +129,10 @@ fn is_mirrored(view: &View, endpoints: &Object, value: Endpoints<'_>) -> bool {
     let metadata = endpoints.metadata();
     let skipped = metadata.labels.get(SKIP).is_some_and(|skip| skip == "true");
     let lock = value.metadata().annotations().get(LEADER).is_some();
-    let service = read(view, &ObjectKey::new(SERVICES, &endpoints.key().namespace, &endpoints.key().name));
+    let service = read(
+        view,
+        &ObjectKey::new(SERVICES, &endpoints.key().namespace, &endpoints.key().name),
+    );
     let selects = |service: &Value| !Service(service).spec().selector().is_empty();
     metadata.deletion_timestamp.is_none()
         && !skipped
@@ -123,9 +154,14 @@ fn groups(endpoints: &Value) -> BTreeMap<(&'static str, String), Vec<Value>> {
     for subset in Endpoints(endpoints).subsets() {
         let ports: Vec<Value> = subset.ports().map(port).collect();
         let ports = Value::from(ports).to_string();
-        for (addresses, ready) in [(subset.addresses(), true), (subset.not_ready_addresses(), false)] {
+        for (addresses, ready) in [
+            (subset.addresses(), true),
+            (subset.not_ready_addresses(), false),
+        ] {
             for address in addresses {
-                let Ok(ip) = address.ip().parse::<IpAddr>() else { continue };
+                let Ok(ip) = address.ip().parse::<IpAddr>() else {
+                    continue;
+                };
                 let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
                 let group = groups.entry((family, ports.clone())).or_default();
                 if group.len() < ENDPOINTS_MAX {
@@ -138,7 +174,11 @@ fn groups(endpoints: &Value) -> BTreeMap<(&'static str, String), Vec<Value>> {
 }
 
 fn port(port: EndpointPort<'_>) -> Value {
-    let protocol = if port.protocol().is_empty() { "TCP" } else { port.protocol() };
+    let protocol = if port.protocol().is_empty() {
+        "TCP"
+    } else {
+        port.protocol()
+    };
     let mut own = json!({"name": port.name(), "port": port.port(), "protocol": protocol});
     if let Some(protocol) = port.app_protocol() {
         own["appProtocol"] = protocol.into();
@@ -156,16 +196,30 @@ fn endpoint(address: &Value, ready: bool) -> Value {
     endpoint
 }
 
-fn update(endpoints: &Object, slice: &Object, value: &Value, ports: &[Value], wanted: &[Value]) -> Option<Action> {
+fn update(
+    endpoints: &Object,
+    slice: &Object,
+    value: &Value,
+    ports: &[Value],
+    wanted: &[Value],
+) -> Option<Action> {
     let labels = slice_labels(endpoints, MANAGER);
     let value = EndpointSlice(value);
-    let has =
-        |(name, label): (&String, &Value)| slice.metadata().labels.get(name).map(String::as_str) == label.as_str();
+    let has = |(name, label): (&String, &Value)| {
+        slice.metadata().labels.get(name).map(String::as_str) == label.as_str()
+    };
     let same_ports = value.ports().json() == ports;
-    if same_ports && value.endpoints().json() == wanted && labels.as_object().into_iter().flatten().all(has) {
+    if same_ports
+        && value.endpoints().json() == wanted
+        && labels.as_object().into_iter().flatten().all(has)
+    {
         return None;
     }
-    Some(patch(slice, None, json!({"metadata": {"labels": labels}, "endpoints": wanted, "ports": ports})))
+    Some(patch(
+        slice,
+        None,
+        json!({"metadata": {"labels": labels}, "endpoints": wanted, "ports": ports}),
+    ))
 }
 
 #[cfg(test)]
@@ -178,12 +232,19 @@ mod tests {
     const SUBSETS: &str = r#"subsets=[{"addresses":[{"ip":"192.168.1.7"}],"notReadyAddresses":[{"ip":"192.168.1.8"}],"ports":[{"port":5432}]}]"#;
 
     fn harness(fixture: &str) -> Harness {
-        Harness::new(vec![Box::new(EndpointSliceMirroringController::new(Rng::seeded(1)))], fixture)
+        Harness::new(
+            vec![Box::new(EndpointSliceMirroringController::new(
+                Rng::seeded(1),
+            ))],
+            fixture,
+        )
     }
 
     #[test]
     fn endpoints_of_a_service_without_a_selector_are_mirrored_and_follow() {
-        let mut h = harness(&format!("service/db spec.selector=null\nendpoints/db {SUBSETS}"));
+        let mut h = harness(&format!(
+            "service/db spec.selector=null\nendpoints/db {SUBSETS}"
+        ));
         h.run_until_idle();
         let name = h.world.names(&ENDPOINT_SLICES).remove(0);
         let slice = format!("slice/{name}");
@@ -192,13 +253,21 @@ mod tests {
             [{"name":"","port":5432,"protocol":"TCP"}]
         "#]]
         .assert_eq(&format!("{}\n{}\n", h.world.field(&slice, "endpoints"), h.world.field(&slice, "ports")));
-        assert!(h.world.field(&slice, "metadata.labels").contains("\"kubernetes.io/service-name\":\"db\""));
+        assert!(
+            h.world
+                .field(&slice, "metadata.labels")
+                .contains("\"kubernetes.io/service-name\":\"db\"")
+        );
         h.apply(r#"endpoints/db subsets=[{"addresses":[{"ip":"192.168.1.9"}],"ports":[{"port":5432}]}]"#);
         h.run_until_idle();
         assert!(h.world.field(&slice, "endpoints").contains("192.168.1.9"));
         h.apply(r#"endpoints/db subsets=[{"addresses":[{"ip":"192.168.1.9"}],"ports":[{"port":5433}]}]"#);
         h.run_until_idle();
-        assert!(h.world.field(&slice, "ports").contains("5433"), "{}", h.world.log);
+        assert!(
+            h.world.field(&slice, "ports").contains("5433"),
+            "{}",
+            h.world.log
+        );
         assert_eq!(h.world.names(&ENDPOINT_SLICES), [name]);
         h.apply("endpoints/db subsets=[]");
         h.run_until_idle();
@@ -207,7 +276,9 @@ mod tests {
 
     #[test]
     fn endpoints_that_others_keep_are_not_mirrored() {
-        let mut h = harness(&format!("service/web\nendpoints/web {SUBSETS}\nendpoints/alone {SUBSETS}"));
+        let mut h = harness(&format!(
+            "service/web\nendpoints/web {SUBSETS}\nendpoints/alone {SUBSETS}"
+        ));
         h.run_until_idle();
         assert!(h.world.names(&ENDPOINT_SLICES).is_empty());
         h.apply("service/web spec.selector=null");

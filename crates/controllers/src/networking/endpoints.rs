@@ -1,4 +1,5 @@
-//! Endpoints, for clients from before EndpointSlices: one object a Service, with at most a thousand addresses.
+//! Endpoints, for clients from before EndpointSlices: one object a Service, with at most a thousand
+//! addresses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 const ADDRESSES_MAX: usize = 1000;
 /// How long a service rests per pod between two looks at all of its pods.
 const REST_PER_POD: Duration = Duration::from_micros(5);
-/// The further rest for each address beyond `ADDRESSES_FEW`. One pod's change rewrites the whole object, so a large one gathers changes.
+/// The further rest for each address beyond `ADDRESSES_FEW`. One pod's change rewrites the whole
+/// object, so a large one gathers changes.
 const REST_PER_ADDRESS: Duration = Duration::from_millis(1);
 const ADDRESSES_FEW: usize = 100;
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
@@ -52,9 +54,15 @@ impl Controller for EndpointsController {
         let Some((object, value)) = service else {
             // A user's own Endpoints stay, even without a Service.
             let ours = current.filter(|(object, _)| is_ours(object));
-            return ours.map(|(object, _)| delete(&object, None)).into_iter().collect::<Vec<_>>().into();
+            return ours
+                .map(|(object, _)| delete(&object, None))
+                .into_iter()
+                .collect::<Vec<_>>()
+                .into();
         };
-        let Some(selector) = service::selector(Service(&value)) else { return Outcome::default() };
+        let Some(selector) = service::selector(Service(&value)) else {
+            return Outcome::default();
+        };
         let pods = service::pods(context.pods, &key.namespace, &selector);
         let many = pods.len().min(ADDRESSES_MAX).saturating_sub(ADDRESSES_FEW);
         let rest = REST_PER_POD * pods.len() as u32 + REST_PER_ADDRESS * many as u32;
@@ -63,9 +71,20 @@ impl Controller for EndpointsController {
         let now = context.now.wall.rfc3339();
         let action = match current {
             None => Some(create(endpoints, &labels, &subsets, truncated, &now)),
-            Some((current, value)) => update(&current, Endpoints(&value), &labels, &subsets, truncated, &now),
+            Some((current, value)) => update(
+                &current,
+                Endpoints(&value),
+                &labels,
+                &subsets,
+                truncated,
+                &now,
+            ),
         };
-        Outcome { actions: action.into_iter().collect(), requeue_after: None, rest }
+        Outcome {
+            actions: action.into_iter().collect(),
+            requeue_after: None,
+            rest,
+        }
     }
 
     fn report(&self, service: &Object, failure: &Failure) -> Option<Action> {
@@ -74,18 +93,32 @@ impl Controller for EndpointsController {
             Verb::Patch => ("FailedToUpdateEndpoint", "update endpoint"),
             _ => return failure.warning(service),
         };
-        let ObjectKey { namespace, name, .. } = service.key();
+        let ObjectKey {
+            namespace, name, ..
+        } = service.key();
         let why = &failure.status.message;
-        Some(warning(service, reason, format!("Failed to {what} {namespace}/{name}: {why}")))
+        Some(warning(
+            service,
+            reason,
+            format!("Failed to {what} {namespace}/{name}: {why}"),
+        ))
     }
 }
 
 fn is_ours(endpoints: &Object) -> bool {
-    endpoints.metadata().labels.get(MANAGED_BY).is_some_and(|manager| manager == MANAGER)
+    endpoints
+        .metadata()
+        .labels
+        .get(MANAGED_BY)
+        .is_some_and(|manager| manager == MANAGER)
 }
 
 fn service_of_endpoints(_: &View, endpoints: &Object) -> Vec<ObjectKey> {
-    vec![ObjectKey::new(SERVICES, &endpoints.key().namespace, &endpoints.key().name)]
+    vec![ObjectKey::new(
+        SERVICES,
+        &endpoints.key().namespace,
+        &endpoints.key().name,
+    )]
 }
 
 fn labels(service: &Object, value: Service<'_>) -> Value {
@@ -129,12 +162,26 @@ fn update(
         return None;
     }
     let mut changed = labels.clone();
-    for name in current.metadata().labels.keys().filter(|name| labels.get(name.as_str()).is_none()) {
+    for name in current
+        .metadata()
+        .labels
+        .keys()
+        .filter(|name| labels.get(name.as_str()).is_none())
+    {
         changed[name] = Value::Null;
     }
-    let metadata = json!({"labels": changed, "annotations": {LAST_CHANGE: now, OVER_CAPACITY: capacity}});
-    let subsets = if subsets.is_empty() { Value::Null } else { subsets.into() };
-    Some(patch(current, None, json!({"metadata": metadata, "subsets": subsets})))
+    let metadata =
+        json!({"labels": changed, "annotations": {LAST_CHANGE: now, OVER_CAPACITY: capacity}});
+    let subsets = if subsets.is_empty() {
+        Value::Null
+    } else {
+        subsets.into()
+    };
+    Some(patch(
+        current,
+        None,
+        json!({"metadata": metadata, "subsets": subsets}),
+    ))
 }
 
 /// The addresses that have the same ports.
@@ -145,10 +192,14 @@ struct Group {
     unready: Vec<Value>,
 }
 
-/// Addresses grouped by the ports they have, ready ones apart; ready ones stay when there are too many.
+/// Addresses grouped by the ports they have, ready ones apart; ready ones stay when there are too
+/// many.
 fn subsets(service: &Object, value: Service<'_>, pods: &[PodEntry]) -> (Vec<Value>, bool) {
     let unready_counts = value.spec().publish_not_ready_addresses();
-    let mut pods: Vec<&PodEntry> = pods.iter().filter(|entry| unready_counts || !entry.is_going()).collect();
+    let mut pods: Vec<&PodEntry> = pods
+        .iter()
+        .filter(|entry| unready_counts || !entry.is_going())
+        .collect();
     let truncated = pods.len() > ADDRESSES_MAX;
     if truncated {
         pods.sort_by_key(|entry| !entry.pod.is_ready());
@@ -159,21 +210,39 @@ fn subsets(service: &Object, value: Service<'_>, pods: &[PodEntry]) -> (Vec<Valu
     for entry in pods {
         let mut ports = service::ports(value, &entry.pod);
         ports.iter_mut().for_each(drop_empty_name);
-        let group =
-            groups.entry(Value::from(ports.clone()).to_string()).or_insert_with(|| Group { ports, ..Group::default() });
+        let group = groups
+            .entry(Value::from(ports.clone()).to_string())
+            .or_insert_with(|| Group {
+                ports,
+                ..Group::default()
+            });
         let ready = unready_counts || entry.pod.is_ready();
-        let addresses = if ready { &mut group.ready } else { &mut group.unready };
+        let addresses = if ready {
+            &mut group.ready
+        } else {
+            &mut group.unready
+        };
         addresses.push(address(service, entry));
     }
-    let subsets = groups.into_values().map(|Group { ports, ready, unready }| {
-        let mut subset = json!({});
-        for (name, items) in [("addresses", ready), ("notReadyAddresses", unready), ("ports", ports)] {
-            if !items.is_empty() {
-                subset[name] = items.into();
+    let subsets = groups.into_values().map(
+        |Group {
+             ports,
+             ready,
+             unready,
+         }| {
+            let mut subset = json!({});
+            for (name, items) in [
+                ("addresses", ready),
+                ("notReadyAddresses", unready),
+                ("ports", ports),
+            ] {
+                if !items.is_empty() {
+                    subset[name] = items.into();
+                }
             }
-        }
-        subset
-    });
+            subset
+        },
+    );
     (subsets.collect(), truncated)
 }
 

@@ -36,16 +36,21 @@ pub(crate) fn services_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
         return Vec::new();
     }
     view.list(&SERVICES, Some(&pod.key().namespace))
-        .filter(|service| view.decode::<ServiceSelector>(service).is_some_and(|selector| selector.0.matches(labels)))
+        .filter(|service| {
+            view.decode::<ServiceSelector>(service)
+                .is_some_and(|selector| selector.0.matches(labels))
+        })
         .map(|service| service.key().clone())
         .collect()
 }
 
-/// The selector of a service whose endpoints are ours to keep; `None` where a user keeps them, or where there are none.
+/// The selector of a service whose endpoints are ours to keep; `None` where a user keeps them, or
+/// where there are none.
 pub(crate) fn selector(service: Service<'_>) -> Option<LabelSelector> {
     let selector = service.spec().selector();
     let selects = !selector.is_empty();
-    (selects && service.spec().r#type() != "ExternalName").then(|| LabelSelector::from_map(selector.json()))
+    (selects && service.spec().r#type() != "ExternalName")
+        .then(|| LabelSelector::from_map(selector.json()))
 }
 
 /// The selected pods that have an address and have not ended, in name order.
@@ -55,9 +60,14 @@ pub(crate) fn pods(index: &PodIndex, namespace: &str, selector: &LabelSelector) 
     pods
 }
 
-/// The service's ports as they are on this pod; a named target port that the pod does not have is left out.
+/// The service's ports as they are on this pod; a named target port that the pod does not have is
+/// left out.
 pub(crate) fn ports(service: Service<'_>, pod: &Pod) -> Vec<Value> {
-    service.spec().ports().filter_map(|port| resolve(port, pod)).collect()
+    service
+        .spec()
+        .ports()
+        .filter_map(|port| resolve(port, pod))
+        .collect()
 }
 
 fn resolve(port: ServicePort<'_>, pod: &Pod) -> Option<Value> {
@@ -76,10 +86,16 @@ fn resolve(port: ServicePort<'_>, pod: &Pod) -> Option<Value> {
 
 fn named_port(pod: &Pod, name: &str, protocol: &str) -> Option<i64> {
     let sidecar = |container: &&Container| is_sidecar(&container.restart_policy);
-    let containers = pod.spec.init_containers.iter().filter(sidecar).chain(&pod.spec.containers);
+    let containers = pod
+        .spec
+        .init_containers
+        .iter()
+        .filter(sidecar)
+        .chain(&pod.spec.containers);
     let mut ports = containers.flat_map(|container| &container.ports);
     let matches = |port: &&crate::pod::ContainerPort| {
-        port.name == name && (port.protocol == protocol || (port.protocol.is_empty() && protocol == "TCP"))
+        port.name == name
+            && (port.protocol == protocol || (port.protocol.is_empty() && protocol == "TCP"))
     };
     ports.find(matches).map(|port| port.number)
 }
@@ -116,8 +132,18 @@ pub(crate) fn slice_labels(owner: &Object, manager: &str) -> Value {
 }
 
 /// Creates an EndpointSlice. `slice` has all fields but the kind and the metadata.
-pub(crate) fn create_slice(owner: &Object, gvk: &Gvk, labels: Value, mut slice: Value, rng: &mut Rng) -> Action {
-    let ObjectKey { namespace, name: service, .. } = owner.key();
+pub(crate) fn create_slice(
+    owner: &Object,
+    gvk: &Gvk,
+    labels: Value,
+    mut slice: Value,
+    rng: &mut Rng,
+) -> Action {
+    let ObjectKey {
+        namespace,
+        name: service,
+        ..
+    } = owner.key();
     let name = format!("{service}-{}", rng.name_suffix(5));
     slice["kind"] = "EndpointSlice".into();
     slice["apiVersion"] = ENDPOINT_SLICE.api_version().into();
@@ -125,5 +151,8 @@ pub(crate) fn create_slice(owner: &Object, gvk: &Gvk, labels: Value, mut slice: 
         "name": name, "generateName": format!("{service}-"), "namespace": &**namespace, "labels": labels,
         "ownerReferences": [controller_reference(owner, gvk)],
     });
-    Action::Create { key: ObjectKey::new(ENDPOINT_SLICES, namespace, &name), object: slice }
+    Action::Create {
+        key: ObjectKey::new(ENDPOINT_SLICES, namespace, &name),
+        object: slice,
+    }
 }

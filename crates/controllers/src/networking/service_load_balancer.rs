@@ -1,8 +1,10 @@
-//! Services of type LoadBalancer: the nodes are the load balancer. Every node opens their ports. A Service's addresses are those of
-//! all Ready nodes, or with the policy Local of the nodes with an endpoint. A worker may report any address. So it is listed only for an
-//! endpoint of its own under that policy, or while no other node is Ready.
+//! Services of type LoadBalancer: the nodes are the load balancer. Every node opens their ports. A
+//! Service's addresses are those of all Ready nodes, or with the policy Local of the nodes with an
+//! endpoint. A worker may report any address. So it is listed only for an endpoint of its own under
+//! that policy, or while no other node is Ready.
 //!
-//! The older of two Services gets a contested port, and the other gets no address. The data plane reports that in an Event.
+//! The older of two Services gets a contested port, and the other gets no address. The data plane
+//! reports that in an Event.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,16 +26,24 @@ const WORKER: &str = "node-role.kubernetes.io/worker";
 const FAKE: &str = "kwok.x-k8s.io/node";
 
 /// The fields that say whether the nodes balance a Service.
-const CLASS: Fields =
-    Fields::Only(&[("spec", Fields::Only(&[("type", Fields::All), ("loadBalancerClass", Fields::All)]))]);
+const CLASS: Fields = Fields::Only(&[(
+    "spec",
+    Fields::Only(&[("type", Fields::All), ("loadBalancerClass", Fields::All)]),
+)]);
 /// The fields that say whether and where a node takes traffic.
 const REACH: Fields = Fields::Only(&[
-    ("metadata", Fields::Only(&[("annotations", Fields::Only(&[(FAKE, Fields::All)]))])),
+    (
+        "metadata",
+        Fields::Only(&[("annotations", Fields::Only(&[(FAKE, Fields::All)]))]),
+    ),
     (
         "status",
         Fields::Only(&[
             ("addresses", Fields::All),
-            ("conditions", Fields::Only(&[("type", Fields::All), ("status", Fields::All)])),
+            (
+                "conditions",
+                Fields::Only(&[("type", Fields::All), ("status", Fields::All)]),
+            ),
         ]),
     ),
 ]);
@@ -50,35 +60,65 @@ impl Controller for ServiceLoadBalancerController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::of(SERVICES, with_neighbours),
-            Watch::of(NODES, |view, node| if is_fake(&node.fields(REACH)) { Vec::new() } else { balanced(view) }),
+            Watch::of(NODES, |view, node| {
+                if is_fake(&node.fields(REACH)) {
+                    Vec::new()
+                } else {
+                    balanced(view)
+                }
+            }),
             Watch::of(ENDPOINT_SLICES, service_of_slice),
         ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
+        let Some((object, value)) = read(context.view, key) else {
+            return Outcome::default();
+        };
         let service = Service(&value);
         if !is_ours(service) || object.is_terminating() {
             return Outcome::default();
         }
         let is_taken = has_taken_port(context.view, &object, service);
-        let addresses = if is_taken { BTreeSet::new() } else { addresses(context.view, key, service) };
-        let ingress: Vec<Value> =
-            addresses.into_iter().map(|address| json!({"ip": address, "ipMode": "VIP"})).collect();
-        let balancer = if ingress.is_empty() { json!({}) } else { json!({"ingress": ingress}) };
+        let addresses = if is_taken {
+            BTreeSet::new()
+        } else {
+            addresses(context.view, key, service)
+        };
+        let ingress: Vec<Value> = addresses
+            .into_iter()
+            .map(|address| json!({"ip": address, "ipMode": "VIP"}))
+            .collect();
+        let balancer = if ingress.is_empty() {
+            json!({})
+        } else {
+            json!({"ingress": ingress})
+        };
         let before = service.status().load_balancer().ingress().json();
         let mut actions = Vec::new();
         if before != ingress.as_slice() {
             // A merge patch keeps the fields that it does not name.
-            let wanted = if ingress.is_empty() { json!({"ingress": null}) } else { balancer };
-            actions.extend(patch_status(&object, &value, json!({ "loadBalancer": wanted })));
+            let wanted = if ingress.is_empty() {
+                json!({"ingress": null})
+            } else {
+                balancer
+            };
+            actions.extend(patch_status(
+                &object,
+                &value,
+                json!({ "loadBalancer": wanted }),
+            ));
         }
-        Outcome { actions, ..Outcome::default() }
+        Outcome {
+            actions,
+            ..Outcome::default()
+        }
     }
 
     fn report(&self, service: &Object, failure: &Failure) -> Option<Action> {
         let why = &failure.status.message;
-        let message = format!("Error syncing load balancer: failed to update load balancer status: {why}");
+        let message =
+            format!("Error syncing load balancer: failed to update load balancer status: {why}");
         Some(warning(service, "SyncLoadBalancerFailed", message))
     }
 }
@@ -95,7 +135,9 @@ fn is_balanced(service: &Object) -> bool {
 
 /// Every service that the nodes balance.
 fn balanced(view: &View) -> Vec<ObjectKey> {
-    let ours = view.list(&SERVICES, None).filter(|object| is_balanced(object));
+    let ours = view
+        .list(&SERVICES, None)
+        .filter(|object| is_balanced(object));
     ours.map(|object| object.key().clone()).collect()
 }
 
@@ -115,7 +157,8 @@ fn service_of_slice(view: &View, slice: &Object) -> Vec<ObjectKey> {
     let name = slice.metadata().labels.get(SERVICE_NAME_LABEL);
     let key = name.map(|name| ObjectKey::new(SERVICES, &slice.key().namespace, name));
     let stays_local = |key: &ObjectKey| {
-        read(view, key).is_some_and(|(_, value)| is_ours(Service(&value)) && is_local(Service(&value)))
+        read(view, key)
+            .is_some_and(|(_, value)| is_ours(Service(&value)) && is_local(Service(&value)))
     };
     key.filter(stays_local).into_iter().collect()
 }
@@ -124,23 +167,34 @@ fn is_local(service: Service<'_>) -> bool {
     service.spec().external_traffic_policy() == "Local"
 }
 
-/// Whether an older service has one of the service's ports. Of two that are as old by the second, the one with an address was first.
+/// Whether an older service has one of the service's ports. Of two that are as old by the second,
+/// the one with an address was first.
 fn has_taken_port(view: &View, service: &Object, value: Service<'_>) -> bool {
     let rank = |object: &Object, value: Service<'_>| {
         let has_none = value.status().load_balancer().ingress().is_empty();
-        (object.metadata().creation_timestamp, has_none, object.key().clone())
+        (
+            object.metadata().creation_timestamp,
+            has_none,
+            object.key().clone(),
+        )
     };
     let own = rank(service, value);
     let ports = ports(value);
     view.list(&SERVICES, None)
         .filter(|other| !other.is_terminating() && is_balanced(other))
         .filter_map(|other| Some((other, value_of(view, other)?)))
-        .any(|(other, value)| rank(other, Service(&value)) < own && !self::ports(Service(&value)).is_disjoint(&ports))
+        .any(|(other, value)| {
+            rank(other, Service(&value)) < own && !self::ports(Service(&value)).is_disjoint(&ports)
+        })
 }
 
 /// `80/TCP` and so on.
 fn ports(service: Service<'_>) -> BTreeSet<String> {
-    service.spec().ports().map(|port| format!("{}/{}", port.port(), port.protocol_or_tcp())).collect()
+    service
+        .spec()
+        .ports()
+        .map(|port| format!("{}/{}", port.port(), port.protocol_or_tcp()))
+        .collect()
 }
 
 /// The addresses of the nodes behind the load balancer.
@@ -149,28 +203,46 @@ fn addresses(view: &View, key: &ObjectKey, service: Service<'_>) -> BTreeSet<Str
     let (workers, others): (Vec<&Object>, Vec<&Object>) = view
         .list(&NODES, None)
         .map(|node| &**node)
-        .filter(|node| local.as_ref().is_none_or(|local| local.contains(&*node.key().name)))
+        .filter(|node| {
+            local
+                .as_ref()
+                .is_none_or(|local| local.contains(&*node.key().name))
+        })
         .filter(|node| !node.metadata().labels.contains_key(EXCLUDED) && !node.is_terminating())
         .partition(|node| node.metadata().labels.contains_key(WORKER));
     let mut addresses = addresses_of(&others);
     if local.is_some() || addresses.is_empty() {
         // One at a time, so that no worker's external address hides the internal one of another.
-        addresses.extend(workers.into_iter().flat_map(|worker| addresses_of(&[worker])));
+        addresses.extend(
+            workers
+                .into_iter()
+                .flat_map(|worker| addresses_of(&[worker])),
+        );
     }
     addresses
 }
 
-/// The IP addresses of those nodes that are Ready: the external ones if any node has one, and otherwise the internal ones.
+/// The IP addresses of those nodes that are Ready: the external ones if any node has one, and
+/// otherwise the internal ones.
 fn addresses_of(nodes: &[&Object]) -> BTreeSet<String> {
     let nodes = nodes.iter().map(|node| node.fields(REACH));
-    let nodes: Vec<Value> = nodes.filter(|node| Node(node).is_ready() && !is_fake(node)).collect();
+    let nodes: Vec<Value> = nodes
+        .filter(|node| Node(node).is_ready() && !is_fake(node))
+        .collect();
     let of_type = |wanted: &str| -> BTreeSet<String> {
         let reported = nodes.iter().flat_map(|node| Node(node).addresses(wanted));
         // With one invalid address, the API server would refuse the Service's whole status.
-        reported.filter(|address| address.parse::<IpAddr>().is_ok()).map(str::to_owned).collect()
+        reported
+            .filter(|address| address.parse::<IpAddr>().is_ok())
+            .map(str::to_owned)
+            .collect()
     };
     let outside = of_type("ExternalIP");
-    if outside.is_empty() { of_type("InternalIP") } else { outside }
+    if outside.is_empty() {
+        of_type("InternalIP")
+    } else {
+        outside
+    }
 }
 
 fn is_fake(node: &Value) -> bool {
@@ -179,15 +251,26 @@ fn is_fake(node: &Value) -> bool {
 
 fn nodes_with_endpoints(view: &View, key: &ObjectKey) -> BTreeSet<String> {
     let of_service = |slice: &&std::sync::Arc<Object>| {
-        slice.metadata().labels.get(SERVICE_NAME_LABEL).map(String::as_str) == Some(&*key.name)
+        slice
+            .metadata()
+            .labels
+            .get(SERVICE_NAME_LABEL)
+            .map(String::as_str)
+            == Some(&*key.name)
     };
-    let slices = view.list(&ENDPOINT_SLICES, Some(&key.namespace)).filter(of_service);
+    let slices = view
+        .list(&ENDPOINT_SLICES, Some(&key.namespace))
+        .filter(of_service);
     let values = slices.filter_map(|slice| value_of(view, slice));
 
     values
         .flat_map(|slice| {
-            let endpoints = EndpointSlice(&slice).endpoints().filter(|one| one.is_ready());
-            endpoints.filter_map(|one| one.node_name().map(str::to_owned)).collect::<Vec<_>>()
+            let endpoints = EndpointSlice(&slice)
+                .endpoints()
+                .filter(|one| one.is_ready());
+            endpoints
+                .filter_map(|one| one.node_name().map(str::to_owned))
+                .collect::<Vec<_>>()
         })
         .collect()
 }

@@ -29,7 +29,10 @@ impl Controller for TaintEvictionController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::of_latest(PODS, bound_pod), Watch::of(NODES, pods_of_node)]
+        vec![
+            Watch::of_latest(PODS, bound_pod),
+            Watch::of(NODES, pods_of_node),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -41,11 +44,18 @@ impl Controller for TaintEvictionController {
             self.waiting.remove(key);
             return Outcome::default();
         }
-        let node = read(context.view, &ObjectKey::new(NODES, "", &entry.pod.spec.node_name));
-        let taints = node.iter().flat_map(|(_, value)| Node(value).spec().taints());
+        let node = read(
+            context.view,
+            &ObjectKey::new(NODES, "", &entry.pod.spec.node_name),
+        );
+        let taints = node
+            .iter()
+            .flat_map(|(_, value)| Node(value).spec().taints());
         let now = context.now.wall;
         match deadline(&tolerations_of(&entry.object), taints, now) {
-            None if self.waiting.remove(key) => vec![event(&entry.object, "Cancelling deletion of Pod")].into(),
+            None if self.waiting.remove(key) => {
+                vec![event(&entry.object, "Cancelling deletion of Pod")].into()
+            }
             None => Outcome::default(),
             Some(at) if at <= now => {
                 self.waiting.remove(key);
@@ -53,7 +63,10 @@ impl Controller for TaintEvictionController {
             }
             Some(at) => {
                 self.waiting.insert(key.clone());
-                Outcome { requeue_after: Some(at.saturating_since(now)), ..Outcome::default() }
+                Outcome {
+                    requeue_after: Some(at.saturating_since(now)),
+                    ..Outcome::default()
+                }
             }
         }
     }
@@ -66,29 +79,46 @@ impl Controller for TaintEvictionController {
 /// Only pods of a node that drives pods away are of interest, and those that wait to be.
 fn bound_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     let drives = NodeHealth::under(view, pod).is_some_and(|node| node.evicts);
-    if drives { vec![pod.key().clone()] } else { Vec::new() }
+    if drives {
+        vec![pod.key().clone()]
+    } else {
+        Vec::new()
+    }
 }
 
-/// Called for the node before and after a change, so that pods are woken when a taint comes and when it goes.
+/// Called for the node before and after a change, so that pods are woken when a taint comes and
+/// when it goes.
 fn pods_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
     // The body is searched, not decoded: the state before a change is in no cache.
-    let mentions = node.body().windows(NO_EXECUTE.len()).any(|window| window == NO_EXECUTE);
+    let mentions = node
+        .body()
+        .windows(NO_EXECUTE.len())
+        .any(|window| window == NO_EXECUTE);
     if !mentions {
         return Vec::new();
     }
     let pods = view.by_attribute(&PODS, "spec.nodeName", &node.key().name);
-    pods.into_iter().flatten().map(|pod| pod.key().clone()).collect()
+    pods.into_iter()
+        .flatten()
+        .map(|pod| pod.key().clone())
+        .collect()
 }
 
 const NO_EXECUTE: &[u8] = br#""effect":"NoExecute""#;
 
 /// The time of a pod's eviction. `None` means never, as with a toleration without seconds.
-fn deadline(tolerations: &[Toleration], taints: impl Iterator<Item = Taint>, now: Timestamp) -> Option<Timestamp> {
+fn deadline(
+    tolerations: &[Toleration],
+    taints: impl Iterator<Item = Taint>,
+    now: Timestamp,
+) -> Option<Timestamp> {
     let mut earliest: Option<Timestamp> = None;
     for taint in taints.filter(|taint| taint.effect == "NoExecute") {
         let added = taint.time_added.unwrap_or(now);
         let at = if taint.is_tolerated(tolerations) {
-            taint.toleration_seconds(tolerations).map(|least| added + seconds(least))
+            taint
+                .toleration_seconds(tolerations)
+                .map(|least| added + seconds(least))
         } else {
             Some(now)
         };
@@ -107,8 +137,19 @@ fn evict(context: Context<'_>, pod: &Arc<Object>) -> Vec<Action> {
     if let Some(value) = value_of(context.view, pod) {
         let mut conditions = conditions_of(&value);
         let message = "Taint manager: deleting due to NoExecute taint";
-        set_condition(&mut conditions, "DisruptionTarget", "True", "DeletionByTaintManager", message, context.now.wall);
-        actions.extend(patch_status(pod, &value, json!({ "conditions": conditions })));
+        set_condition(
+            &mut conditions,
+            "DisruptionTarget",
+            "True",
+            "DeletionByTaintManager",
+            message,
+            context.now.wall,
+        );
+        actions.extend(patch_status(
+            pod,
+            &value,
+            json!({ "conditions": conditions }),
+        ));
     }
     // A Job's failure policy reads the condition of a deleted pod.
     actions.push(delete(pod, None).after([pod.key().clone()]));

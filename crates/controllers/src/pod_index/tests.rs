@@ -21,14 +21,23 @@ const EDITS: [&str; 11] = [
 fn assert_equals_a_recount(index: &PodIndex, world: &World) {
     let view = world.view();
     let now = world.now.wall;
-    assert_eq!(format!("{:?}", index.namespaces), format!("{:?}", PodIndex::of(&view).namespaces));
+    assert_eq!(
+        format!("{:?}", index.namespaces),
+        format!("{:?}", PodIndex::of(&view).namespaces)
+    );
     let all = index.selected("default", &LabelSelector::everything());
-    assert!(all.iter().map(|entry| &entry.object).eq(view.list(&PODS, None)));
+    assert!(
+        all.iter()
+            .map(|entry| &entry.object)
+            .eq(view.list(&PODS, None))
+    );
     for (_, cohort) in index.controlled_by(view.object(&key_of("rs/a")).unwrap()) {
         let active: Vec<&PodEntry> = cohort.pods().filter(|entry| entry.is_active()).collect();
         assert_eq!(cohort.active, active.len());
         for min_ready in [Duration::ZERO, Duration::from_secs(9)] {
-            let times = active.iter().filter_map(|entry| entry.pod.available_at(min_ready));
+            let times = active
+                .iter()
+                .filter_map(|entry| entry.pod.available_at(min_ready));
             let (past, future): (Vec<_>, Vec<_>) = times.partition(|at| *at <= now);
             let next = future.into_iter().min().map(|at| at.saturating_since(now));
             assert_eq!(cohort.available(min_ready, now), (past.len(), next));

@@ -26,7 +26,9 @@ impl Controller for ClusterRoleAggregationController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, role)) = read(context.view, key) else { return Outcome::default() };
+        let Some((object, role)) = read(context.view, key) else {
+            return Outcome::default();
+        };
         if role["aggregationRule"].is_null() {
             return Outcome::default();
         }
@@ -38,21 +40,32 @@ impl Controller for ClusterRoleAggregationController {
     }
 }
 
-/// Any role may be part of any that is put together, so that a change of one wakes all of these: there are few.
+/// Any role may be part of any that is put together, so that a change of one wakes all of these:
+/// there are few.
 fn aggregating(view: &View, _: &Object) -> Vec<ObjectKey> {
     // The view keeps decoded objects, so a change does not parse all roles again.
     let aggregates = |role: Arc<Value>| !role["aggregationRule"].is_null();
-    let roles = view.list(&CLUSTER_ROLES, None).filter(|role| view.decode(role).is_some_and(aggregates));
+    let roles = view
+        .list(&CLUSTER_ROLES, None)
+        .filter(|role| view.decode(role).is_some_and(aggregates));
     roles.map(|role| role.key().clone()).collect()
 }
 
 /// The rules of the roles that are selected, by selector and name, each rule once.
 fn sum(view: &View, role: &Value, key: &ObjectKey) -> Vec<Value> {
     let mut rules: Vec<Value> = Vec::new();
-    for selector in role["aggregationRule"]["clusterRoleSelectors"].as_array().into_iter().flatten() {
+    for selector in role["aggregationRule"]["clusterRoleSelectors"]
+        .as_array()
+        .into_iter()
+        .flatten()
+    {
         // Validation has refused invalid selectors.
-        let Ok(selector) = LabelSelector::from_value(selector) else { continue };
-        let selected = view.list(&CLUSTER_ROLES, None).filter(|other| other.key() != key);
+        let Ok(selector) = LabelSelector::from_value(selector) else {
+            continue;
+        };
+        let selected = view
+            .list(&CLUSTER_ROLES, None)
+            .filter(|other| other.key() != key);
         let selected = selected.filter(|other| selector.matches(&other.metadata().labels));
         for other in selected.filter_map(|other| view.decode::<Value>(other)) {
             for rule in other["rules"].as_array().into_iter().flatten() {

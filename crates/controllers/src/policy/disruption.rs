@@ -1,6 +1,7 @@
 //! Keeps the status of PodDisruptionBudgets, from which evictions are decided.
 //!
-//! An eviction writes the budget together with the pod, so a status that was computed before it is refused as a conflict.
+//! An eviction writes the budget together with the pod, so a status that was computed before it is
+//! refused as a conflict.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,9 @@ use coracle_store::View;
 use serde_json::{Map, Value, json};
 
 use crate::autoscaling::scale::Scale;
-use crate::object::{conditions_of, notice, patch_status, read, selecting, selector_of, set_condition, warning};
+use crate::object::{
+    conditions_of, notice, patch_status, read, selecting, selector_of, set_condition, warning,
+};
 use crate::pod::PodEntry;
 use crate::workload::share;
 use crate::{Context, Controller, Outcome, Watch};
@@ -38,22 +41,39 @@ impl Controller for DisruptionController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::own(POD_DISRUPTION_BUDGETS),
-            Watch::of_metadata(PODS, |view, pod| selecting(view, &POD_DISRUPTION_BUDGETS, pod)),
+            Watch::of_metadata(PODS, |view, pod| {
+                selecting(view, &POD_DISRUPTION_BUDGETS, pod)
+            }),
         ]
     }
 
-    fn reconcile(&mut self, Context { view, pods, now, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, budget)) = read(view, key) else { return Outcome::default() };
+    fn reconcile(
+        &mut self,
+        Context {
+            view, pods, now, ..
+        }: Context<'_>,
+        key: &ObjectKey,
+    ) -> Outcome {
+        let Some((object, budget)) = read(view, key) else {
+            return Outcome::default();
+        };
         let selector = selector_of(&budget);
         let generation = object.metadata().generation;
         let pods = pods.selected(&key.namespace, &selector);
-        let mut stale = PodDisruptionBudget(&budget).status().disrupted_pods().as_object().cloned().unwrap_or_default();
+        let mut stale = PodDisruptionBudget(&budget)
+            .status()
+            .disrupted_pods()
+            .as_object()
+            .cloned()
+            .unwrap_or_default();
         let mut healthy = 0;
         let mut waits = Vec::new();
         for entry in pods.iter().filter(|entry| !entry.is_going()) {
             let name = &*entry.object.key().name;
             let since = stale.get(name).and_then(<Option<Timestamp>>::from_json);
-            match since.and_then(|since| DELETION_WAIT.checked_sub(now.wall.saturating_since(since))) {
+            match since
+                .and_then(|since| DELETION_WAIT.checked_sub(now.wall.saturating_since(since)))
+            {
                 Some(left) if !left.is_zero() => {
                     stale.remove(name);
                     waits.push(left);
@@ -68,20 +88,40 @@ impl Controller for DisruptionController {
             &pods,
         ) {
             Ok((expected, desired)) => {
-                let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
+                let allowed = if expected > 0 {
+                    (healthy - desired).max(0)
+                } else {
+                    0
+                };
                 let status = json!({
                     "observedGeneration": generation, "expectedPods": expected, "desiredHealthy": desired,
                     "currentHealthy": healthy, "disruptionsAllowed": allowed,
                 });
-                let has_bare_pod = pods.iter().any(|pod| pod.object.metadata().controller().is_none());
-                let event = if has_bare_pod && !PodDisruptionBudget(&budget).spec().min_available().is_number() {
-                    let why =
-                        "the budget selects pods without a controller, which only a number in minAvailable can count";
+                let has_bare_pod = pods
+                    .iter()
+                    .any(|pod| pod.object.metadata().controller().is_none());
+                let event = if has_bare_pod
+                    && !PodDisruptionBudget(&budget)
+                        .spec()
+                        .min_available()
+                        .is_number()
+                {
+                    let why = "the budget selects pods without a controller, which only a number in minAvailable can count";
                     Some(warning(&object, "UnmanagedPods", why))
                 } else {
-                    pods.is_empty().then(|| notice(&object, "NoPods", "No matching pods found"))
+                    pods.is_empty()
+                        .then(|| notice(&object, "NoPods", "No matching pods found"))
                 };
-                (status, if allowed > 0 { "SufficientPods" } else { "InsufficientPods" }, String::new(), event)
+                (
+                    status,
+                    if allowed > 0 {
+                        "SufficientPods"
+                    } else {
+                        "InsufficientPods"
+                    },
+                    String::new(),
+                    event,
+                )
             }
             Err(why) => {
                 waits.push(RETRY);
@@ -95,19 +135,39 @@ impl Controller for DisruptionController {
             }
         };
         let mut conditions = conditions_of(&budget);
-        let holds = if status["disruptionsAllowed"] == 0 { "False" } else { "True" };
-        set_condition(&mut conditions, CONDITION, holds, reason, &message, now.wall);
-        for own in conditions.iter_mut().filter(|condition| condition["type"] == CONDITION) {
+        let holds = if status["disruptionsAllowed"] == 0 {
+            "False"
+        } else {
+            "True"
+        };
+        set_condition(
+            &mut conditions,
+            CONDITION,
+            holds,
+            reason,
+            &message,
+            now.wall,
+        );
+        for own in conditions
+            .iter_mut()
+            .filter(|condition| condition["type"] == CONDITION)
+        {
             own["observedGeneration"] = generation.into();
         }
         status["conditions"] = conditions.into();
         if !stale.is_empty() {
-            status["disruptedPods"] =
-                stale.into_iter().map(|(name, _)| (name, Value::Null)).collect::<Map<_, _>>().into();
+            status["disruptedPods"] = stale
+                .into_iter()
+                .map(|(name, _)| (name, Value::Null))
+                .collect::<Map<_, _>>()
+                .into();
         }
         Outcome {
             actions: patch_status(&object, &budget, status).map_or_else(Vec::new, |write| {
-                [write].into_iter().chain(event.map(|event| event.after([key.clone()]))).collect()
+                [write]
+                    .into_iter()
+                    .chain(event.map(|event| event.after([key.clone()])))
+                    .collect()
             }),
             requeue_after: waits.into_iter().min(),
             rest: REST_A_POD * pods.len() as u32,
@@ -130,22 +190,32 @@ fn counts(
     if least.is_null() && most.is_null() {
         return Ok((0, 0));
     }
-    let scale_of = |owner: &OwnerReference| Scale::of(view, namespace, &owner.api_version, &owner.kind, &owner.name);
-    let owners: BTreeMap<_, _> =
-        pods.iter().filter_map(|pod| pod.object.metadata().controller()).map(|one| (&one.uid, one)).collect();
+    let scale_of = |owner: &OwnerReference| {
+        Scale::of(
+            view,
+            namespace,
+            &owner.api_version,
+            &owner.kind,
+            &owner.name,
+        )
+    };
+    let owners: BTreeMap<_, _> = pods
+        .iter()
+        .filter_map(|pod| pod.object.metadata().controller())
+        .map(|one| (&one.uid, one))
+        .collect();
     let mut sizes = BTreeMap::new();
     for owner in owners.into_values() {
         let own = scale_of(owner)?;
         // During a rollout the ReplicaSets together are larger than their Deployment.
-        let parent = own
-            .object
-            .metadata()
-            .controller()
-            .filter(|parent| own.object.key().resource == REPLICA_SETS && parent.kind == "Deployment");
+        let parent = own.object.metadata().controller().filter(|parent| {
+            own.object.key().resource == REPLICA_SETS && parent.kind == "Deployment"
+        });
         let scale = parent.map(scale_of).transpose()?.unwrap_or(own);
         sizes.insert(scale.object.key().clone(), scale.desired);
     }
     let expected = sizes.values().sum::<i64>().min(i32::MAX.into());
-    let desired = share(least, expected, true).or_else(|| Some(expected - share(most, expected, true)?));
+    let desired =
+        share(least, expected, true).or_else(|| Some(expected - share(most, expected, true)?));
     Ok((expected, desired.unwrap_or(expected).max(0)))
 }

@@ -1,7 +1,7 @@
 //! Keeps `status.observedGeneration` and `status.typeChecking` of ValidatingAdmissionPolicies.
 //!
-//! The controller clears the outdated type check, and the API server fills in the new one during that write. A large policy
-//! takes too long to compile on the brain's thread.
+//! The controller clears the outdated type check, and the API server fills in the new one during
+//! that write. A large policy takes too long to compile on the brain's thread.
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::VALIDATING_ADMISSION_POLICIES;
@@ -24,7 +24,9 @@ impl Controller for PolicyStatusController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, policy)) = read(context.view, key) else { return Outcome::default() };
+        let Some((object, policy)) = read(context.view, key) else {
+            return Outcome::default();
+        };
         let generation = policy["metadata"]["generation"].as_i64();
         if generation <= policy["status"]["observedGeneration"].as_i64() {
             return Outcome::default();

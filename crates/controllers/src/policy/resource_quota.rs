@@ -1,12 +1,16 @@
-//! Counts the use of each ResourceQuota, which gives back the share of deleted and finished objects.
+//! Counts the use of each ResourceQuota, which gives back the share of deleted and finished
+//! objects.
 //!
-//! Admission charges a quota together with the object. A count from before that charge is refused as a conflict, so none is lost.
+//! Admission charges a quota together with the object. A count from before that charge is refused
+//! as a conflict, so none is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::cluster::quota::{Amounts, Quota, Usage};
-use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, SERVICES};
+use coracle_api::resources::{
+    PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, SERVICES,
+};
 use coracle_api::typed::ResourceQuota;
 use coracle_api::{Object, ObjectKey, Quantity};
 use coracle_store::View;
@@ -32,7 +36,13 @@ impl Controller for ResourceQuotaController {
         vec![Watch::own(RESOURCE_QUOTAS), Watch::every(quotas_of)]
     }
 
-    fn reconcile(&mut self, Context { view, pods, now, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
+    fn reconcile(
+        &mut self,
+        Context {
+            view, pods, now, ..
+        }: Context<'_>,
+        key: &ObjectKey,
+    ) -> Outcome {
         let Some(((object, value), quota)) = read(view, key).zip(view.typed::<Quota>(key)) else {
             return Outcome::default();
         };
@@ -46,12 +56,23 @@ impl Controller for ResourceQuotaController {
             if [PODS, SERVICES, PERSISTENT_VOLUME_CLAIMS, RESOURCE_CLAIMS].contains(resource) {
                 outcome.rest += REST_AN_OBJECT * count as u32;
                 for one in view.list(resource, namespace) {
-                    let Some(usage) = usage_of(view, pods, one).filter(|usage| quota.covers(usage)) else { continue };
-                    // A pod that a lost node never confirms as stopped must not block its replacement.
-                    let end = one.metadata().deletion_timestamp.filter(|_| *resource == PODS);
+                    let Some(usage) = usage_of(view, pods, one).filter(|usage| quota.covers(usage))
+                    else {
+                        continue;
+                    };
+                    // A pod that a lost node never confirms as stopped must not block its
+                    // replacement.
+                    let end = one
+                        .metadata()
+                        .deletion_timestamp
+                        .filter(|_| *resource == PODS);
                     let left = end.map(|end| end.saturating_since(now.wall));
                     let is_overdue = left == Some(Duration::ZERO);
-                    outcome.requeue_after = outcome.requeue_after.into_iter().chain(left.filter(|_| !is_overdue)).min();
+                    outcome.requeue_after = outcome
+                        .requeue_after
+                        .into_iter()
+                        .chain(left.filter(|_| !is_overdue))
+                        .min();
                     for (name, amount) in &usage.amounts {
                         if names.contains(name) && (!is_overdue || name == "count/pods") {
                             let sum = sums.entry(name.clone()).or_default();
@@ -60,29 +81,52 @@ impl Controller for ResourceQuotaController {
                     }
                 }
             } else if quota.covers(&Usage::default()) {
-                sums.extend(names.iter().map(|name| (name.clone(), Quantity::from_units(count as i64))));
+                sums.extend(
+                    names
+                        .iter()
+                        .map(|name| (name.clone(), Quantity::from_units(count as i64))),
+                );
             }
-            used.extend(
-                names
-                    .iter()
-                    .map(|name| (name.clone(), sums.remove(name).unwrap_or_default().written_like(&hard[name]).into())),
-            );
+            used.extend(names.iter().map(|name| {
+                (
+                    name.clone(),
+                    sums.remove(name)
+                        .unwrap_or_default()
+                        .written_like(&hard[name])
+                        .into(),
+                )
+            }));
         }
-        let hard =
-            difference(ResourceQuota(&value).status().hard().json(), hard.as_object().cloned().unwrap_or_default());
+        let hard = difference(
+            ResourceQuota(&value).status().hard().json(),
+            hard.as_object().cloned().unwrap_or_default(),
+        );
         let used = difference(ResourceQuota(&value).status().used().json(), used);
         if !hard.is_empty() || !used.is_empty() {
-            outcome.actions.push(patch(&object, Some("status"), json!({"status": {"hard": hard, "used": used}})));
+            outcome.actions.push(patch(
+                &object,
+                Some("status"),
+                json!({"status": {"hard": hard, "used": used}}),
+            ));
         }
         outcome
     }
 }
 
 fn quotas_of(view: &View, object: &Object) -> Vec<ObjectKey> {
-    let ObjectKey { resource, namespace, .. } = object.key();
-    let counts_it =
-        |quota: &&Arc<Object>| view.decode::<Quota>(quota).is_some_and(|quota| quota.names.contains_key(resource));
-    view.list(&RESOURCE_QUOTAS, Some(namespace)).filter(counts_it).map(|quota| quota.key().clone()).collect()
+    let ObjectKey {
+        resource,
+        namespace,
+        ..
+    } = object.key();
+    let counts_it = |quota: &&Arc<Object>| {
+        view.decode::<Quota>(quota)
+            .is_some_and(|quota| quota.names.contains_key(resource))
+    };
+    view.list(&RESOURCE_QUOTAS, Some(namespace))
+        .filter(counts_it)
+        .map(|quota| quota.key().clone())
+        .collect()
 }
 
 fn usage_of(view: &View, pods: &PodIndex, object: &Arc<Object>) -> Option<Arc<Usage>> {

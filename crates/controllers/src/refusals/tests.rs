@@ -1,4 +1,5 @@
-//! Every controller with each of its actions refused in turn, and keys with more refused actions than one reconcile has room for.
+//! Every controller with each of its actions refused in turn, and keys with more refused actions
+//! than one reconcile has room for.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -12,14 +13,13 @@ use crate::testing::{Harness, list};
 
 const WHY: &str = "the policy says no";
 const WIDGETS: &str = r#"crd/widgets.example.com spec={"scope":"Namespaced","names":{"kind":"Widget","plural":"widgets"},"versions":[{"name":"v1","served":true,"storage":true}]}"#;
-const ESTABLISHED: &str =
-    r#"status={"acceptedNames":{"kind":"Widget"},"conditions":[{"type":"Established","status":"True"}]}"#;
-const COMPLETE: &str =
-    r#"status.conditions=[{"type":"Complete","status":"True","lastTransitionTime":"2026-11-22T10:00:00Z"}]"#;
+const ESTABLISHED: &str = r#"status={"acceptedNames":{"kind":"Widget"},"conditions":[{"type":"Established","status":"True"}]}"#;
+const COMPLETE: &str = r#"status.conditions=[{"type":"Complete","status":"True","lastTransitionTime":"2026-11-22T10:00:00Z"}]"#;
 const LONG_AGO: &str = "metadata.uid=old metadata.creationTimestamp=2026-01-01T00:00:00Z";
 const EVERY_MINUTE: &str = r#"spec.schedule="*\u0020*\u0020*\u0020*\u0020*""#;
 
-/// The names of some controllers, and a fixture that makes the first one use each of its kinds of actions.
+/// The names of some controllers, and a fixture that makes the first one use each of its kinds of
+/// actions.
 fn scenarios() -> Vec<(&'static str, String)> {
     let tracked = r#"metadata.finalizers=["batch.kubernetes.io/job-tracking"]"#;
     let claims = r#"spec.volumeClaimTemplates=[{"metadata":{"name":"d"},"spec":{}}]"#;
@@ -108,25 +108,51 @@ fn pass(h: &mut Harness, minutes: u64) {
 
 /// The reasons of the Events and conditions that quote the refusal.
 fn reports(h: &Harness) -> String {
-    let events = h.world.log.lines().filter(|line| line.starts_with("event ") && line.contains(WHY));
-    let mut reports: BTreeSet<String> = events.map(|line| line.split(' ').nth(3).unwrap().to_owned()).collect();
+    let events = h
+        .world
+        .log
+        .lines()
+        .filter(|line| line.starts_with("event ") && line.contains(WHY));
+    let mut reports: BTreeSet<String> = events
+        .map(|line| line.split(' ').nth(3).unwrap().to_owned())
+        .collect();
     let view = h.world.view();
-    for object in view.resources().iter().flat_map(|resource| view.list(resource, None)) {
+    for object in view
+        .resources()
+        .iter()
+        .flat_map(|resource| view.list(resource, None))
+    {
         let value = object.value(None);
         let conditions = list(&value["status"]["conditions"]).iter();
         let quoting = conditions.filter(|condition| condition["message"].to_string().contains(WHY));
-        reports.extend(quoting.map(|one| format!("{}={}", one["type"], one["reason"]).replace('"', "")));
+        reports.extend(
+            quoting.map(|one| format!("{}={}", one["type"], one["reason"]).replace('"', "")),
+        );
     }
-    if reports.is_empty() { "the log".into() } else { Vec::from_iter(reports).join(" ") }
+    if reports.is_empty() {
+        "the log".into()
+    } else {
+        Vec::from_iter(reports).join(" ")
+    }
 }
 
 #[test]
 fn every_controller_has_a_scenario() {
-    let tested: BTreeSet<&str> = scenarios().iter().filter_map(|(names, _)| names.split(' ').next()).collect();
-    assert_eq!(tested, crate::all("PEM", &mut Rng::seeded(1)).iter().map(|controller| controller.name()).collect());
+    let tested: BTreeSet<&str> = scenarios()
+        .iter()
+        .filter_map(|(names, _)| names.split(' ').next())
+        .collect();
+    assert_eq!(
+        tested,
+        crate::all("PEM", &mut Rng::seeded(1))
+            .iter()
+            .map(|controller| controller.name())
+            .collect()
+    );
 }
 
-/// Each line has a refused action, its reports, and the actions that wait for it. All other actions of the scenario have happened.
+/// Each line has a refused action, its reports, and the actions that wait for it. All other actions
+/// of the scenario have happened.
 #[test]
 fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
     let mut table = String::new();
@@ -134,15 +160,25 @@ fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
     for (controllers, fixture) in scenarios() {
         let mut free = harness(controllers, &fixture, None);
         pass(&mut free, 3);
-        let (events, requests): (Vec<_>, Vec<_>) = free.world.done.iter().partition(|one| one.starts_with("event "));
+        let (events, requests): (Vec<_>, Vec<_>) = free
+            .world
+            .done
+            .iter()
+            .partition(|one| one.starts_with("event "));
         assert!(!requests.is_empty(), "{controllers} has nothing to do");
         writeln!(table, "{controllers}").unwrap();
         for refused in &requests {
             let mut h = harness(controllers, &fixture, Some(refused));
             pass(&mut h, 3);
-            faults.extend((h.works > free.works + 100).then(|| format!("{refused} is retried without a back-off")));
+            faults.extend(
+                (h.works > free.works + 100)
+                    .then(|| format!("{refused} is retried without a back-off")),
+            );
             writeln!(table, "  {refused}: {}", reports(&h)).unwrap();
-            let held = requests.iter().chain(&events).filter(|one| *one != refused && !h.world.done.contains(**one));
+            let held = requests
+                .iter()
+                .chain(&events)
+                .filter(|one| *one != refused && !h.world.done.contains(**one));
             let held: Vec<&str> = held.map(|one| one.as_str()).collect();
             if !held.is_empty() {
                 writeln!(table, "    holds back {}", held.join(", ")).unwrap();
@@ -150,7 +186,10 @@ fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
             h.world.refuse = None;
             pass(&mut h, 20);
             let missing = requests.iter().filter(|one| !h.world.done.contains(**one));
-            faults.extend(missing.map(|one| format!("{one} never follows the end of the refusal of {refused}")));
+            faults.extend(
+                missing
+                    .map(|one| format!("{one} never follows the end of the refusal of {refused}")),
+            );
         }
     }
     expect![[r#"
@@ -342,25 +381,45 @@ fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
 
 /// The lines of more objects than two reconciles take.
 fn many(line: impl Fn(usize) -> String) -> String {
-    (0..2 * ACTIONS_MAX + 50).map(line).collect::<Vec<_>>().join("\n")
+    (0..2 * ACTIONS_MAX + 50)
+        .map(line)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 #[test]
 fn a_namespace_loses_all_but_its_protected_objects_and_says_why_it_stays() {
     let protected = many(|n| format!("cm/shop/keep{n}"));
-    let fixture = format!("namespace/shop going=true phase=Terminating \n {protected} \n cm/shop/z \n sa/shop/z");
-    let mut h = harness("namespace-controller", &fixture, Some("delete ConfigMap/keep"));
+    let fixture = format!(
+        "namespace/shop going=true phase=Terminating \n {protected} \n cm/shop/z \n sa/shop/z"
+    );
+    let mut h = harness(
+        "namespace-controller",
+        &fixture,
+        Some("delete ConfigMap/keep"),
+    );
     h.advance(Duration::from_secs(1));
     let conditions = h.world.field("namespace/shop", "status.conditions");
     assert!(
-        conditions.contains("Some resources are remaining: configmaps. has 250 resource instances\""),
+        conditions
+            .contains("Some resources are remaining: configmaps. has 250 resource instances\""),
         "{conditions}"
     );
-    assert!(conditions.contains(&format!("Failed to delete all resource types, 1 remaining: {WHY}")), "{conditions}");
+    assert!(
+        conditions.contains(&format!(
+            "Failed to delete all resource types, 1 remaining: {WHY}"
+        )),
+        "{conditions}"
+    );
     // The retries reach each protected object, not only the first ones.
     h.world.refuse = Some(("delete ConfigMap/keep1".into(), WHY));
     pass(&mut h, 1);
-    assert!(h.world.names(&CONFIG_MAPS).iter().all(|name| name.starts_with("keep1")));
+    assert!(
+        h.world
+            .names(&CONFIG_MAPS)
+            .iter()
+            .all(|name| name.starts_with("keep1"))
+    );
     h.world.refuse = None;
     pass(&mut h, 20);
     assert!(h.world.names(&NAMESPACES).is_empty());
@@ -370,22 +429,65 @@ fn a_namespace_loses_all_but_its_protected_objects_and_says_why_it_stays() {
 fn many_protected_objects_do_not_keep_a_controller_from_the_others() {
     let going = |finalizer| format!("going=true metadata.finalizers=[{finalizer:?}]");
     let cleanup = going("customresourcecleanup.apiextensions.k8s.io");
-    let tracked = r#"owner=job/j phase=Succeeded metadata.finalizers=["batch.kubernetes.io/job-tracking"]"#;
+    let tracked =
+        r#"owner=job/j phase=Succeeded metadata.finalizers=["batch.kubernetes.io/job-tracking"]"#;
     for (controller, owner, verb, kind, fields) in [
-        ("crd-finalizer", format!("{WIDGETS} {ESTABLISHED} {cleanup}"), "delete", "Widget", ""),
-        ("generic-garbage-collector", format!("cm/a {}", going("orphan")), "patch", "Pod", "owner=cm/a"),
-        ("replicaset-controller", "rs/a replicas=0".into(), "delete", "Pod", "owner=rs/a"),
-        ("daemonset-controller", "ds/a".into(), "delete", "Pod", "owner=ds/a"),
-        ("job-controller", "job/j spec.completions=999".into(), "patch", "Pod", tracked),
-        ("node-controller", "node/a Ready=False".into(), "status", "Pod", "node=a ready=true"),
+        (
+            "crd-finalizer",
+            format!("{WIDGETS} {ESTABLISHED} {cleanup}"),
+            "delete",
+            "Widget",
+            "",
+        ),
+        (
+            "generic-garbage-collector",
+            format!("cm/a {}", going("orphan")),
+            "patch",
+            "Pod",
+            "owner=cm/a",
+        ),
+        (
+            "replicaset-controller",
+            "rs/a replicas=0".into(),
+            "delete",
+            "Pod",
+            "owner=rs/a",
+        ),
+        (
+            "daemonset-controller",
+            "ds/a".into(),
+            "delete",
+            "Pod",
+            "owner=ds/a",
+        ),
+        (
+            "job-controller",
+            "job/j spec.completions=999".into(),
+            "patch",
+            "Pod",
+            tracked,
+        ),
+        (
+            "node-controller",
+            "node/a Ready=False".into(),
+            "status",
+            "Pod",
+            "node=a ready=true",
+        ),
     ] {
         let line = |name: &str| format!("{}/{name} {fields}", kind.to_lowercase());
-        let objects = (0..120).map(|n| line(&format!("keep{n}"))).collect::<Vec<_>>().join("\n");
+        let objects = (0..120)
+            .map(|n| line(&format!("keep{n}")))
+            .collect::<Vec<_>>()
+            .join("\n");
         let fixture = format!("{owner} \n {} \n {objects} \n {}", line("a"), line("z"));
         let mut h = harness(controller, &fixture, Some(&format!("{verb} {kind}/keep")));
         h.advance(Duration::from_secs(5));
         for name in ["a", "z"] {
-            assert!(h.world.done.contains(&format!("{verb} {kind}/{name}")), "{controller} misses {name}");
+            assert!(
+                h.world.done.contains(&format!("{verb} {kind}/{name}")),
+                "{controller} misses {name}"
+            );
         }
     }
 }
@@ -396,7 +498,14 @@ fn a_cron_job_runs_every_minute_although_its_old_jobs_cannot_be_deleted() {
     let fixture = format!("cronjob/c {EVERY_MINUTE} spec.successfulJobsHistoryLimit=0 \n {old}");
     let mut h = harness("cronjob-controller", &fixture, Some("delete Job"));
     pass(&mut h, 5);
-    assert_eq!(h.world.names(&JOBS).iter().filter(|name| name.starts_with("c-")).count(), 5);
+    assert_eq!(
+        h.world
+            .names(&JOBS)
+            .iter()
+            .filter(|name| name.starts_with("c-"))
+            .count(),
+        5
+    );
 }
 
 #[test]
@@ -431,11 +540,27 @@ fn a_surge_keeps_its_bound_while_an_old_daemon_cannot_be_deleted() {
 fn a_list_that_is_too_long_loses_its_refused_writes_and_their_dependents_first() {
     let delete = |name: &str| {
         let key = crate::testing::key_of(&format!("cm/{name}"));
-        Action::Delete { key, uid: None, revision: None, propagation: None, grace_period: None }
+        Action::Delete {
+            key,
+            uid: None,
+            revision: None,
+            propagation: None,
+            grace_period: None,
+        }
     };
     let mut refusals = Refusals::default();
     let target = delete("refused").target().clone();
-    refusals.note(&[], vec![Failure { verb: Verb::Delete, target, status: Status::failure(403, None, WHY) }]);
+    refusals.note(
+        &[],
+        vec![Failure {
+            verb: Verb::Delete,
+            target,
+            status: Status::failure(403, None, WHY),
+        }],
+    );
     let others: Vec<Action> = (0..ACTIONS_MAX).map(|n| delete(&n.to_string())).collect();
-    assert_eq!(refusals.cut([&delete("refused").then(delete("dependent"))[..], &others].concat()), others);
+    assert_eq!(
+        refusals.cut([&delete("refused").then(delete("dependent"))[..], &others].concat()),
+        others
+    );
 }

@@ -15,11 +15,23 @@ fn the_certificate_is_restored_when_somebody_changes_it() {
     "#]],
     );
     world.apply_line("cm/test/kube-root-ca.crt data={\"ca.crt\":\"forged\",\"more\":\"x\"}");
-    run(&mut RootCaPublisher::new("PEM"), "namespace/test", &mut world);
-    assert_eq!(world.field("cm/test/kube-root-ca.crt", "data"), r#"{"ca.crt":"PEM"}"#);
+    run(
+        &mut RootCaPublisher::new("PEM"),
+        "namespace/test",
+        &mut world,
+    );
+    assert_eq!(
+        world.field("cm/test/kube-root-ca.crt", "data"),
+        r#"{"ca.crt":"PEM"}"#
+    );
 }
 
 #[test]
 fn nothing_is_created_in_a_namespace_that_goes() {
-    check(ServiceAccountController, "namespace/test", "namespace/test going=now", expect![[""]]);
+    check(
+        ServiceAccountController,
+        "namespace/test",
+        "namespace/test going=now",
+        expect![[""]],
+    );
 }

@@ -1,4 +1,5 @@
-//! Creates the claim of each generic ephemeral volume. The pod owns the claim, so the garbage collector deletes it.
+//! Creates the claim of each generic ephemeral volume. The pod owns the claim, so the garbage
+//! collector deletes it.
 
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIM, PERSISTENT_VOLUME_CLAIMS, POD, PODS};
 use coracle_api::typed::Pod;
@@ -18,8 +19,15 @@ impl Controller for EphemeralVolumeController {
 
     fn watches(&self) -> Vec<Watch> {
         vec![
-            Watch::of_latest(PODS, |_, pod| storage::claims_of(pod).take(1).map(|_| pod.key().clone()).collect()),
-            Watch::of(PERSISTENT_VOLUME_CLAIMS, |_, claim| Vec::from_iter(controller_key(claim, &PODS, "Pod"))),
+            Watch::of_latest(PODS, |_, pod| {
+                storage::claims_of(pod)
+                    .take(1)
+                    .map(|_| pod.key().clone())
+                    .collect()
+            }),
+            Watch::of(PERSISTENT_VOLUME_CLAIMS, |_, claim| {
+                Vec::from_iter(controller_key(claim, &PODS, "Pod"))
+            }),
         ]
     }
 
@@ -33,7 +41,10 @@ impl Controller for EphemeralVolumeController {
         let mut actions = Vec::new();
         for volume in Pod(&pod.value(None)).spec().volumes() {
             let template = volume.ephemeral().volume_claim_template().present();
-            let Some((template, name)) = template.zip(storage::claim_name(&key.name, volume)) else { continue };
+            let Some((template, name)) = template.zip(storage::claim_name(&key.name, volume))
+            else {
+                continue;
+            };
             let key = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &name);
             if view.object(&key).is_none() {
                 let mut object = from_template(template.json(), &PERSISTENT_VOLUME_CLAIM, &name);
@@ -48,6 +59,10 @@ impl Controller for EphemeralVolumeController {
         let claim = &failure.target.name;
         let why = &failure.status.message;
         let volume = claim.strip_prefix(&*pod.key().name)?.strip_prefix('-')?;
-        Some(warning(pod, "FailedBinding", format!("ephemeral volume {volume}: create PVC {claim}: {why}")))
+        Some(warning(
+            pod,
+            "FailedBinding",
+            format!("ephemeral volume {volume}: create PVC {claim}: {why}"),
+        ))
     }
 }

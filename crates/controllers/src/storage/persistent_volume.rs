@@ -1,7 +1,9 @@
-//! Binds claims to volumes, provisions and reclaims local volumes, and removes the protecting finalizers.
+//! Binds claims to volumes, provisions and reclaims local volumes, and removes the protecting
+//! finalizers.
 //!
-//! A binding writes the volume first, at the revision that was read, so two claims never get one volume.
-//! The folder of a local volume is its node's business: the node holds the volume with a finalizer until the folder is gone.
+//! A binding writes the volume first, at the revision that was read, so two claims never get one
+//! volume. The folder of a local volume is its node's business: the node holds the volume with a
+//! finalizer until the folder is gone.
 
 mod claim;
 mod provision;
@@ -10,7 +12,9 @@ mod volume;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_api::resources::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
+use coracle_api::resources::{
+    NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
+};
 use coracle_api::storage::{
     attribute, {self},
 };
@@ -26,7 +30,8 @@ const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// The controller of PersistentVolumeClaims and PersistentVolumes.
 #[derive(Debug, Default)]
 pub(crate) struct PersistentVolumeController {
-    /// The last Events of each object that waits. They are not repeated at every change of a node or a class.
+    /// The last Events of each object that waits. They are not repeated at every change of a node
+    /// or a class.
     reported: BTreeMap<ObjectKey, Vec<Action>>,
 }
 
@@ -38,12 +43,16 @@ impl Controller for PersistentVolumeController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::of(PERSISTENT_VOLUME_CLAIMS, |view, claim| {
-                let volumes =
-                    view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, &storage::claim_attribute(claim.key()));
+                let volumes = view.indexed(
+                    &PERSISTENT_VOLUMES,
+                    attribute::CLAIM,
+                    &storage::claim_attribute(claim.key()),
+                );
                 keys(volumes).chain([claim.key().clone()]).collect()
             }),
             Watch::of(PERSISTENT_VOLUMES, |view, volume| {
-                let mut woken = storage::claim_of(volume).map_or_else(|| claims_naming(view, ""), |claim| vec![claim]);
+                let mut woken = storage::claim_of(volume)
+                    .map_or_else(|| claims_naming(view, ""), |claim| vec![claim]);
                 woken.extend(claims_naming(view, &volume.key().name));
                 woken.push(volume.key().clone());
                 woken
@@ -59,7 +68,9 @@ impl Controller for PersistentVolumeController {
 
     fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
         let before = self.reported.remove(key);
-        let Some((object, value)) = read(view, key) else { return Outcome::default() };
+        let Some((object, value)) = read(view, key) else {
+            return Outcome::default();
+        };
         let actions = if key.resource == PERSISTENT_VOLUMES {
             volume::reconcile(view, &object, PersistentVolume(&value))
         } else {
@@ -68,15 +79,23 @@ impl Controller for PersistentVolumeController {
         if !actions.is_empty() && actions.iter().all(|action| action.verb() == Verb::Event) {
             self.reported.insert(key.clone(), actions.clone());
         }
-        if before.as_ref() == Some(&actions) { Outcome::default() } else { actions.into() }
+        if before.as_ref() == Some(&actions) {
+            Outcome::default()
+        } else {
+            actions.into()
+        }
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
-        let ObjectKey { namespace, name, .. } = object.key();
+        let ObjectKey {
+            namespace, name, ..
+        } = object.key();
         let why = &failure.status.message;
         match failure.verb {
             Verb::Create => {
-                let message = format!("Error creating provisioned PV object for claim {namespace}/{name}: {why}");
+                let message = format!(
+                    "Error creating provisioned PV object for claim {namespace}/{name}: {why}"
+                );
                 Some(warning(object, "ProvisioningFailed", message))
             }
             Verb::Delete => Some(warning(object, "VolumeFailedDelete", why)),

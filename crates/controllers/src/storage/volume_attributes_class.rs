@@ -1,6 +1,9 @@
-//! Removes the protecting finalizer of a deleted VolumeAttributesClass once no volume and no claim names the class.
+//! Removes the protecting finalizer of a deleted VolumeAttributesClass once no volume and no claim
+//! names the class.
 
-use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, VOLUME_ATTRIBUTES_CLASSES};
+use coracle_api::resources::{
+    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, VOLUME_ATTRIBUTES_CLASSES,
+};
 use coracle_api::typed::{ModifyVolumeStatus, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
@@ -28,9 +31,14 @@ impl Controller for VolumeAttributesClassProtection {
     }
 
     fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
-        let is_used_by = |resource| view.list(&resource, None).any(|user| classes_of(view, user).contains(key));
+        let is_used_by = |resource| {
+            view.list(&resource, None)
+                .any(|user| classes_of(view, user).contains(key))
+        };
         let free = view.object(key).filter(|class| {
-            is_held_by(class, FINALIZER) && !is_used_by(PERSISTENT_VOLUMES) && !is_used_by(PERSISTENT_VOLUME_CLAIMS)
+            is_held_by(class, FINALIZER)
+                && !is_used_by(PERSISTENT_VOLUMES)
+                && !is_used_by(PERSISTENT_VOLUME_CLAIMS)
         });
         Vec::from_iter(free.map(|class| set_finalizer(class, FINALIZER, false))).into()
     }
@@ -41,11 +49,20 @@ fn classes_of(_view: &View, user: &Object) -> Vec<ObjectKey> {
     // A volume has the first of these fields too.
     let spec = PersistentVolumeClaim(&value).spec();
     let status = PersistentVolumeClaim(&value).status();
-    let target = status.modify_volume_status().present().map(ModifyVolumeStatus::target_volume_attributes_class_name);
-    let names = [spec.volume_attributes_class_name(), status.current_volume_attributes_class_name(), target]
-        .into_iter()
-        .flatten();
-    names.map(|name| ObjectKey::new(VOLUME_ATTRIBUTES_CLASSES, "", name)).collect()
+    let target = status
+        .modify_volume_status()
+        .present()
+        .map(ModifyVolumeStatus::target_volume_attributes_class_name);
+    let names = [
+        spec.volume_attributes_class_name(),
+        status.current_volume_attributes_class_name(),
+        target,
+    ]
+    .into_iter()
+    .flatten();
+    names
+        .map(|name| ObjectKey::new(VOLUME_ATTRIBUTES_CLASSES, "", name))
+        .collect()
 }
 
 #[cfg(test)]
@@ -59,7 +76,9 @@ mod tests {
             vec![Box::new(VolumeAttributesClassProtection)],
             "pvc/data spec.volumeAttributesClassName=gold",
         );
-        h.apply(&format!("vac/gold going=true metadata.finalizers=[{FINALIZER:?}]"));
+        h.apply(&format!(
+            "vac/gold going=true metadata.finalizers=[{FINALIZER:?}]"
+        ));
         h.run_until_idle();
         assert_eq!(h.world.names(&VOLUME_ATTRIBUTES_CLASSES), ["gold"]);
         h.world.remove("pvc/data");

@@ -1,6 +1,7 @@
 //! The ControllerRevisions of a workload: one for each pod template that it has had.
 //!
-//! `kubectl rollout undo` sends a revision's `data` as a strategic merge patch, so the data has exactly that form.
+//! `kubectl rollout undo` sends a revision's `data` as a strategic merge patch, so the data has
+//! exactly that form.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,14 +21,20 @@ const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 /// The longest beginning of a revision's name, as in Kubernetes.
 const PREFIX_MAX: usize = 223;
 
-/// A hash of a template: FNV-1a over its canonical bytes and the number of collisions, in digits of [`ALPHABET`].
+/// A hash of a template: FNV-1a over its canonical bytes and the number of collisions, in digits of
+/// [`ALPHABET`].
 pub(crate) fn template_hash(template: &Value, collisions: i64) -> String {
     let mut bytes = canonical_json(template);
     if collisions > 0 {
         bytes.extend(collisions.to_le_bytes());
     }
-    let hash = bytes.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
-    format!("{hash:010}").bytes().map(|digit| char::from(ALPHABET[usize::from(digit) % ALPHABET.len()])).collect()
+    let hash = bytes.iter().fold(0x811c_9dc5_u32, |hash, byte| {
+        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
+    });
+    format!("{hash:010}")
+        .bytes()
+        .map(|digit| char::from(ALPHABET[usize::from(digit) % ALPHABET.len()]))
+        .collect()
 }
 
 /// One ControllerRevision.
@@ -44,7 +51,10 @@ impl Revision {
 
     /// The pod template. A client may have written any JSON there.
     pub(crate) fn template(&self) -> &Value {
-        Workload(ControllerRevision(&self.value).data()).spec().template().json()
+        Workload(ControllerRevision(&self.value).data())
+            .spec()
+            .template()
+            .json()
     }
 
     fn number(&self) -> i64 {
@@ -62,7 +72,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// The history, or the actions that must come first: adopting revisions, or making the template the newest one.
+    /// The history, or the actions that must come first: adopting revisions, or making the template
+    /// the newest one.
     pub(super) fn of(view: &View, set: &Owner<'_>, hash_label: &str) -> Result<Self, Vec<Action>> {
         let selector = selector_of(set.value);
         let mut revisions = Vec::new();
@@ -70,10 +81,14 @@ impl History {
         for object in view.list(&CONTROLLER_REVISIONS, Some(&set.object.key().namespace)) {
             match object.metadata().controller() {
                 Some(owner) if Some(&owner.uid) == set.object.metadata().uid.as_ref() => {
-                    revisions
-                        .extend(value_of(view, object).map(|value| Revision { object: Arc::clone(object), value }));
+                    revisions.extend(value_of(view, object).map(|value| Revision {
+                        object: Arc::clone(object),
+                        value,
+                    }));
                 }
-                None if adoptions.len() < BATCH_MAX && selector.matches(&object.metadata().labels) => {
+                None if adoptions.len() < BATCH_MAX
+                    && selector.matches(&object.metadata().labels) =>
+                {
                     adoptions.push(set.set_owned(object, true));
                 }
                 _ => {}
@@ -87,35 +102,66 @@ impl History {
         template["$patch"] = "replace".into();
         let highest = revisions.last().map_or(0, Revision::number);
         let next = highest.saturating_add(1);
-        match revisions.iter().rposition(|revision| *revision.template() == template).map(|at| revisions.remove(at)) {
-            Some(newest) if newest.number() == highest => Ok(Self { newest, older: revisions }),
-            Some(earlier) => Err(vec![patch(&earlier.object, None, json!({"revision": next}))]),
+        match revisions
+            .iter()
+            .rposition(|revision| *revision.template() == template)
+            .map(|at| revisions.remove(at))
+        {
+            Some(newest) if newest.number() == highest => Ok(Self {
+                newest,
+                older: revisions,
+            }),
+            Some(earlier) => Err(vec![patch(
+                &earlier.object,
+                None,
+                json!({"revision": next}),
+            )]),
             None => Err(vec![record(view, set, template, hash_label, next)]),
         }
     }
 
-    /// Deletes the oldest revisions beyond `revisionHistoryLimit`. Those whose `label_of` is in `used` stay and do not count.
-    pub(super) fn prune(&self, set: &Value, used: &BTreeSet<&str>, label_of: fn(&Revision) -> &str) -> Vec<Action> {
+    /// Deletes the oldest revisions beyond `revisionHistoryLimit`. Those whose `label_of` is in
+    /// `used` stay and do not count.
+    pub(super) fn prune(
+        &self,
+        set: &Value,
+        used: &BTreeSet<&str>,
+        label_of: fn(&Revision) -> &str,
+    ) -> Vec<Action> {
         // A StatefulSet with a negative limit keeps all.
-        let limit = usize::try_from(Workload(set).spec().revision_history_limit().unwrap_or(10)).unwrap_or(usize::MAX);
-        let unused = self
-            .older
-            .iter()
-            .rev()
-            .filter(|revision| !used.contains(label_of(revision)) && !revision.object.is_terminating());
-        unused.skip(limit).take(BATCH_MAX).map(|revision| delete(&revision.object, None)).collect()
+        let limit = usize::try_from(Workload(set).spec().revision_history_limit().unwrap_or(10))
+            .unwrap_or(usize::MAX);
+        let unused = self.older.iter().rev().filter(|revision| {
+            !used.contains(label_of(revision)) && !revision.object.is_terminating()
+        });
+        unused
+            .skip(limit)
+            .take(BATCH_MAX)
+            .map(|revision| delete(&revision.object, None))
+            .collect()
     }
 }
 
-/// Creates the revision of a template. If its name is taken, counts a collision, which changes the hash.
-fn record(view: &View, set: &Owner<'_>, template: Value, hash_label: &str, revision: i64) -> Action {
+/// Creates the revision of a template. If its name is taken, counts a collision, which changes the
+/// hash.
+fn record(
+    view: &View,
+    set: &Owner<'_>,
+    template: Value,
+    hash_label: &str,
+    revision: i64,
+) -> Action {
     let collisions = Workload(set.value).status().collision_count().unwrap_or(0);
     let hash = template_hash(&template, collisions);
     let prefix: String = set.object.key().name.chars().take(PREFIX_MAX).collect();
     let name = format!("{}-{hash}", prefix.trim_end_matches('.'));
     let key = ObjectKey::new(CONTROLLER_REVISIONS, &set.object.key().namespace, &name);
     if view.object(&key).is_some() {
-        return patch(set.object, Some("status"), json!({"status": {"collisionCount": collisions + 1}}));
+        return patch(
+            set.object,
+            Some("status"),
+            json!({"status": {"collisionCount": collisions + 1}}),
+        );
     }
     let mut labels = template["metadata"]["labels"].clone();
     labels[hash_label] = hash.into();

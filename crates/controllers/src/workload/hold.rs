@@ -1,4 +1,5 @@
-//! The back-off of a set whose pods fail at once. Without it, a node that refuses them would get new pods without end.
+//! The back-off of a set whose pods fail at once. Without it, a node that refuses them would get
+//! new pods without end.
 //!
 //! Kubernetes has this for DaemonSets and Jobs; the waits are a DaemonSet's.
 
@@ -9,7 +10,8 @@ use coracle_base::{Backoff, Instant, Now};
 
 use crate::pod::PodEntry;
 
-/// A pod that fails within this age counts as failing at once. Its replacement would probably fail too.
+/// A pod that fails within this age counts as failing at once. Its replacement would probably fail
+/// too.
 const AT_ONCE: Duration = Duration::from_mins(1);
 /// The first pod that fails at once is replaced at once, the next ones after these waits.
 const INITIAL: Duration = Duration::from_secs(1);
@@ -30,15 +32,26 @@ pub(crate) struct Hold {
 impl Hold {
     /// Whether a failure still counts towards the next wait.
     pub(crate) fn is_recent(&self, now: Now) -> bool {
-        self.backoff.is_some_and(|(_, last)| now.mono.saturating_since(last) <= MAX * 2)
+        self.backoff
+            .is_some_and(|(_, last)| now.mono.saturating_since(last) <= MAX * 2)
     }
 
-    /// Takes note of the set's pods. The answer is how long no pod is created, and the name of a pod whose failure is news.
-    pub(crate) fn note(&mut self, now: Now, set: &Object, pods: &[PodEntry]) -> Option<(Duration, Option<String>)> {
+    /// Takes note of the set's pods. The answer is how long no pod is created, and the name of a
+    /// pod whose failure is news.
+    pub(crate) fn note(
+        &mut self,
+        now: Now,
+        set: &Object,
+        pods: &[PodEntry],
+    ) -> Option<(Duration, Option<String>)> {
         let generation = set.metadata().generation;
         let is_over = self.backoff.is_some() && !self.is_recent(now);
         if self.generation != generation || is_over {
-            *self = Self { generation, seen: self.seen, ..Self::default() };
+            *self = Self {
+                generation,
+                seen: self.seen,
+                ..Self::default()
+            };
         }
         let failed_at_once = |entry: &&PodEntry| {
             let created = entry.object.metadata().creation_timestamp;
@@ -46,7 +59,10 @@ impl Hold {
                 && !entry.is_going()
                 && created.is_some_and(|created| now.wall.saturating_since(created) <= AT_ONCE)
         };
-        let last = pods.iter().filter(failed_at_once).max_by_key(|entry| entry.object.revision());
+        let last = pods
+            .iter()
+            .filter(failed_at_once)
+            .max_by_key(|entry| entry.object.revision());
         let news = last.filter(|entry| entry.object.revision() > self.seen);
         self.seen = news.map_or(self.seen, |entry| entry.object.revision());
         // Pods that were created together fail together, which counts once.
@@ -65,6 +81,11 @@ impl Hold {
             self.until = now.mono + wait;
         }
         let left = self.until.saturating_since(now.mono);
-        (!left.is_zero()).then(|| (left, counts.map(|entry| entry.object.key().name.to_string())))
+        (!left.is_zero()).then(|| {
+            (
+                left,
+                counts.map(|entry| entry.object.key().name.to_string()),
+            )
+        })
     }
 }

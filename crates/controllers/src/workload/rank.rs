@@ -1,8 +1,9 @@
 //! Which pods of a set go first when there are too many.
 //!
-//! Source of the order: <https://kubernetes.io/docs/concepts/workloads/controllers/replicaset/#scaling-a-replicaset>. One rule is added: a pod
-//! that is ready and not yet available goes before one that is. A rolling update takes the former off a set and counts on the latter, which
-//! Kubernetes leaves to chance.
+//! Source of the order:
+//! <https://kubernetes.io/docs/concepts/workloads/controllers/replicaset/#scaling-a-replicaset>.
+//! One rule is added: a pod that is ready and not yet available goes before one that is. A rolling
+//! update takes the former off a set and counts on the latter, which Kubernetes leaves to chance.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,7 +15,8 @@ use coracle_base::Timestamp;
 use crate::Context;
 use crate::pod::PodEntry;
 
-/// The `surplus` pods that are deleted first. A pod is available once it has been ready for `min_ready`.
+/// The `surplus` pods that are deleted first. A pod is available once it has been ready for
+/// `min_ready`.
 pub(crate) fn first_to_go(
     context: Context<'_>,
     set: &Object,
@@ -27,12 +29,16 @@ pub(crate) fn first_to_go(
     ranked.sort_by_cached_key(|entry| {
         let pod = &entry.pod;
         let metadata = entry.object.metadata();
-        let together = neighbours.get(pod.spec.node_name.as_str()).copied().unwrap_or(0);
+        let together = neighbours
+            .get(pod.spec.node_name.as_str())
+            .copied()
+            .unwrap_or(0);
         (
             !pod.spec.node_name.is_empty(),
             phase_rank(&pod.status.phase),
             pod.is_ready(),
-            pod.available_at(min_ready).is_some_and(|at| at <= context.now.wall),
+            pod.available_at(min_ready)
+                .is_some_and(|at| at <= context.now.wall),
             pod.deletion_cost(),
             Reverse(together),
             age_bucket(pod.ready_since(), context.now.wall),
@@ -52,10 +58,16 @@ fn phase_rank(phase: &str) -> u8 {
     }
 }
 
-/// The base-2 logarithm of an age: pods of about the same age are equals, and chance (their uid) decides.
-/// An unknown time counts as the youngest.
+/// The base-2 logarithm of an age: pods of about the same age are equals, and chance (their uid)
+/// decides. An unknown time counts as the youngest.
 fn age_bucket(since: Option<Timestamp>, now: Timestamp) -> u32 {
-    since.map_or(0, |since| 1 + now.saturating_since(since).as_nanos().checked_ilog2().unwrap_or(0))
+    since.map_or(0, |since| {
+        1 + now
+            .saturating_since(since)
+            .as_nanos()
+            .checked_ilog2()
+            .unwrap_or(0)
+    })
 }
 
 /// How many pods of the set and of its siblings (other sets of the same owner) run on each node.
@@ -70,7 +82,11 @@ fn neighbours<'a>(context: Context<'a>, set: &Object) -> BTreeMap<&'a str, usize
         None => context.pods.controlled_by(set),
     };
     let mut nodes = BTreeMap::new();
-    for entry in cohorts.into_iter().flat_map(|(_, cohort)| cohort.pods()).filter(|entry| entry.is_active()) {
+    for entry in cohorts
+        .into_iter()
+        .flat_map(|(_, cohort)| cohort.pods())
+        .filter(|entry| entry.is_active())
+    {
         *nodes.entry(entry.pod.spec.node_name.as_str()).or_insert(0) += 1;
     }
     nodes

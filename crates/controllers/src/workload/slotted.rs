@@ -1,6 +1,8 @@
-//! The reconcile of workloads whose pods each fill a slot: an ordinal of a StatefulSet, or a node of a DaemonSet.
+//! The reconcile of workloads whose pods each fill a slot: an ordinal of a StatefulSet, or a node
+//! of a DaemonSet.
 //!
-//! It claims the pods, keeps the revisions, backs off failed pods for each slot, and writes the status. The kind decides about the slots.
+//! It claims the pods, keeps the revisions, backs off failed pods for each slot, and writes the
+//! status. The kind decides about the slots.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -53,7 +55,12 @@ impl Round<'_> {
     }
 
     fn until_available(&self, entry: &PodEntry) -> Option<Duration> {
-        Some(entry.pod.available_at(min_ready(self.set.value))?.saturating_since(self.context.now.wall))
+        Some(
+            entry
+                .pod
+                .available_at(min_ready(self.set.value))?
+                .saturating_since(self.context.now.wall),
+        )
     }
 }
 
@@ -78,19 +85,35 @@ impl Slotted {
         key: &ObjectKey,
         decide: impl FnOnce(&Round<'_>, &mut Batches, &mut Vec<Action>) -> Value,
     ) -> Outcome {
-        let Context { view, pods, now, .. } = context;
+        let Context {
+            view, pods, now, ..
+        } = context;
         let Some((object, value)) = read(view, key).filter(|(set, _)| !set.is_terminating()) else {
             self.forget(key);
             return Outcome::default();
         };
         let progress = self.0.entry(key.clone()).or_default();
         if progress.uid != object.metadata().uid {
-            *progress = Progress { uid: object.metadata().uid.clone(), ..Progress::default() };
+            *progress = Progress {
+                uid: object.metadata().uid.clone(),
+                ..Progress::default()
+            };
         }
-        let set = Owner { object: &object, value: &value, gvk: kind.gvk.clone(), finalizer: None };
+        let set = Owner {
+            object: &object,
+            value: &value,
+            gvk: kind.gvk.clone(),
+            finalizer: None,
+        };
         let mut actions = Vec::new();
-        // An ended orphan still holds the name of its slot, so the set adopts it in order to replace it.
-        let pods = set.claim_where(pods, |pod| (kind.is_member)(&object, pod), |_| true, &mut actions);
+        // An ended orphan still holds the name of its slot, so the set adopts it in order to
+        // replace it.
+        let pods = set.claim_where(
+            pods,
+            |pod| (kind.is_member)(&object, pod),
+            |_| true,
+            &mut actions,
+        );
         if !actions.is_empty() {
             return actions.into();
         }
@@ -102,26 +125,46 @@ impl Slotted {
         let mut ended = Vec::new();
         let mut waits = Vec::new();
         let mut events = Vec::new();
-        for entry in pods.iter().filter(|entry| entry.pod.is_terminal() && !entry.is_going()) {
-            let hold = progress.holds.entry((kind.slot_of)(view, entry)).or_default();
+        for entry in pods
+            .iter()
+            .filter(|entry| entry.pod.is_terminal() && !entry.is_going())
+        {
+            let hold = progress
+                .holds
+                .entry((kind.slot_of)(view, entry))
+                .or_default();
             if let Some((wait, _)) = hold.note(now, &object, std::slice::from_ref(entry)) {
                 waits.push(wait);
             } else {
-                let message =
-                    format!("Replacing pod {}: its phase is {}", entry.object.key().name, entry.pod.status.phase);
+                let message = format!(
+                    "Replacing pod {}: its phase is {}",
+                    entry.object.key().name,
+                    entry.pod.status.phase
+                );
                 events.push(warning(set.object, kind.failed_reason, message));
                 ended.push(entry.clone());
             }
         }
         progress.holds.retain(|_, hold| hold.is_recent(now));
-        let round = Round { context, set, history, pods, ended };
+        let round = Round {
+            context,
+            set,
+            history,
+            pods,
+            ended,
+        };
         let mut changes = Vec::new();
         let mut status = decide(&round, &mut progress.batches, &mut changes);
         status["observedGeneration"] = object.metadata().generation.into();
-        let used = round.pods.iter().map(|entry| label(&entry.object, REVISION_LABEL));
+        let used = round
+            .pods
+            .iter()
+            .map(|entry| label(&entry.object, REVISION_LABEL));
         let pruned = round.history.prune(
             &value,
-            &used.chain([WorkloadStatus(&status).current_revision()]).collect(),
+            &used
+                .chain([WorkloadStatus(&status).current_revision()])
+                .collect(),
             kind.label_of,
         );
         let rest = if changes.is_empty() {
@@ -131,10 +174,28 @@ impl Slotted {
             Duration::ZERO
         };
         // The stored status may still name a revision as the current one.
-        let pruned = pruned.into_iter().map(|deletion| deletion.after([key.clone()]));
-        actions.extend(patch_status(&object, &value, status).into_iter().chain(changes).chain(events).chain(pruned));
-        waits.extend(round.pods.iter().filter_map(|entry| round.until_available(entry)).filter(|wait| !wait.is_zero()));
-        Outcome { actions, requeue_after: waits.into_iter().min(), rest }
+        let pruned = pruned
+            .into_iter()
+            .map(|deletion| deletion.after([key.clone()]));
+        actions.extend(
+            patch_status(&object, &value, status)
+                .into_iter()
+                .chain(changes)
+                .chain(events)
+                .chain(pruned),
+        );
+        waits.extend(
+            round
+                .pods
+                .iter()
+                .filter_map(|entry| round.until_available(entry))
+                .filter(|wait| !wait.is_zero()),
+        );
+        Outcome {
+            actions,
+            requeue_after: waits.into_iter().min(),
+            rest,
+        }
     }
 
     /// See [`crate::Controller::forget`].

@@ -1,4 +1,5 @@
-//! The images and volumes of a backup. Each takes three sections: its [`Part`], its bytes, and the reason why those are incomplete.
+//! The images and volumes of a backup. Each takes three sections: its [`Part`], its bytes, and the
+//! reason why those are incomplete.
 
 use std::io::{
     Read, {self},
@@ -27,7 +28,11 @@ const TEXT_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Part {
     /// The imported file of a WebAssembly image, or the archive of a container image.
-    Image { name: String, checksum: String, is_container: bool },
+    Image {
+        name: String,
+        checksum: String,
+        is_container: bool,
+    },
     /// The archive of a volume. `claim` is `NAMESPACE/NAME`, or empty.
     Volume { name: String, claim: String },
 }
@@ -42,7 +47,8 @@ impl std::fmt::Display for Part {
     }
 }
 
-/// A whole backup: the state, and the images and volumes of a view. A part that no node sends is recorded as missing.
+/// A whole backup: the state, and the images and volumes of a view. A part that no node sends is
+/// recorded as missing.
 pub(crate) fn stream(pieces: BackupPieces, files: Option<(Copies, Volumes, View)>) -> Chunks {
     let (out, chunks) = mpsc::channel(CHUNKS_MAX);
     let task = tokio::spawn(async move {
@@ -50,7 +56,9 @@ pub(crate) fn stream(pieces: BackupPieces, files: Option<(Copies, Volumes, View)
         writer.flush().await?;
         if let Some((copies, volumes, view)) = files {
             let shutdown = copies.link.replica.shutdown.clone();
-            let added = shutdown.run_until_cancelled(writer.add_all(&copies, &volumes, view)).await;
+            let added = shutdown
+                .run_until_cancelled(writer.add_all(&copies, &volumes, view))
+                .await;
             added.unwrap_or_else(|| Err(io::Error::other("the member stops")))?;
         }
         for piece in writer.pieces.finish() {
@@ -79,8 +87,18 @@ impl Writer {
             if volume.value(None)["metadata"]["annotations"][FOLDER].is_string() {
                 let name = volume.key().name.to_string();
                 let node = volume.attribute(attribute::NODE);
-                let files = volumes.files(node, &name).await.map_err(|why| format!("node {node:?}: {why}"));
-                self.add(&Part::Volume { name, claim: volume.attribute(attribute::CLAIM).to_owned() }, files).await?;
+                let files = volumes
+                    .files(node, &name)
+                    .await
+                    .map_err(|why| format!("node {node:?}: {why}"));
+                self.add(
+                    &Part::Volume {
+                        name,
+                        claim: volume.attribute(attribute::CLAIM).to_owned(),
+                    },
+                    files,
+                )
+                .await?;
             }
         }
         for (canonical, version, mut holders) in copies.for_backup().await {
@@ -94,15 +112,23 @@ impl Writer {
                 }
             }
             let is_container = version.architecture.is_some();
-            self.add(&Part::Image { name: version.name, checksum: version.checksum, is_container }, contents).await?;
+            self.add(
+                &Part::Image {
+                    name: version.name,
+                    checksum: version.checksum,
+                    is_container,
+                },
+                contents,
+            )
+            .await?;
         }
         Ok(())
     }
 
     async fn add(&mut self, part: &Part, contents: Result<Chunks, String>) -> io::Result<()> {
         self.end_with(&wire::encode(part)).await?;
-        let mut chunks =
-            contents.unwrap_or_else(|why| futures_util::stream::iter([Err(io::Error::other(why))]).boxed());
+        let mut chunks = contents
+            .unwrap_or_else(|why| futures_util::stream::iter([Err(io::Error::other(why))]).boxed());
         let failure = loop {
             match chunks.next().await {
                 Some(Ok(chunk)) => self.pieces.add(&chunk),
@@ -134,7 +160,9 @@ impl Writer {
 
 /// The next part of a backup, whose bytes the reader then gives. [`outcome`] must follow.
 pub(super) fn next(sections: &mut BackupSections) -> io::Result<Option<Part>> {
-    let Some(text) = short_section(sections)? else { return Ok(None) };
+    let Some(text) = short_section(sections)? else {
+        return Ok(None);
+    };
     let part = wire::decode(&text).map_err(io::Error::other)?;
     sections.next_section().map(|_| Some(part))
 }
@@ -142,7 +170,11 @@ pub(super) fn next(sections: &mut BackupSections) -> io::Result<Option<Part>> {
 /// Skips the rest of a part's bytes, and says whether they were complete.
 pub(super) fn outcome(sections: &mut BackupSections) -> io::Result<Result<(), String>> {
     let why = short_section(sections)?.ok_or(io::ErrorKind::UnexpectedEof)?;
-    Ok(if why.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&why).into_owned()) })
+    Ok(if why.is_empty() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&why).into_owned())
+    })
 }
 
 fn short_section(sections: &mut BackupSections) -> io::Result<Option<Vec<u8>>> {

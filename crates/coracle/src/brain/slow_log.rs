@@ -1,4 +1,5 @@
-//! The log lines that explain a stall: slow steps and changes of the leader. Each kind appears at most once a second.
+//! The log lines that explain a stall: slow steps and changes of the leader. Each kind appears at
+//! most once a second.
 
 use std::time::Duration;
 
@@ -27,8 +28,12 @@ impl SlowLog {
     /// Notes an input, and returns its name for the log.
     pub(super) fn note(&mut self, input: &Input) -> &'static str {
         match input {
-            Input::Gone(member) if self.leader == Some(*member) => self.cause = Some("its process ended"),
-            Input::HandOver | Input::TransferLead(_) => self.cause = Some("a transfer was requested"),
+            Input::Gone(member) if self.leader == Some(*member) => {
+                self.cause = Some("its process ended")
+            }
+            Input::HandOver | Input::TransferLead(_) => {
+                self.cause = Some("a transfer was requested")
+            }
             _ => {}
         }
         match input {
@@ -44,14 +49,29 @@ impl SlowLog {
         }
     }
 
-    /// Logs a slow step. A step that applied no revisions spent its time in the controllers, or waited for a processor.
-    pub(super) fn stepped(&mut self, me: MemberId, (began, now): (Instant, Instant), input: &str, revisions: u64) {
+    /// Logs a slow step. A step that applied no revisions spent its time in the controllers, or
+    /// waited for a processor.
+    pub(super) fn stepped(
+        &mut self,
+        me: MemberId,
+        (began, now): (Instant, Instant),
+        input: &str,
+        revisions: u64,
+    ) {
         let took = now.saturating_since(began);
         if took >= SLOW_STEP
             && let Some(skipped) = self.slow.pass(now)
         {
             let leads = self.leader == Some(me);
-            tracing::info!(member = me.0, ?took, input, revisions, leads, skipped, "a step of the brain was slow");
+            tracing::info!(
+                member = me.0,
+                ?took,
+                input,
+                revisions,
+                leads,
+                skipped,
+                "a step of the brain was slow"
+            );
         }
     }
 
@@ -72,8 +92,18 @@ impl SlowLog {
         if let Some(MemberId(leader)) = leader
             && let Some(skipped) = self.elected.pass(now)
         {
-            let leaderless = if before.is_none() { lasted } else { Duration::ZERO };
-            tracing::info!(member = me.0, leader, ?leaderless, skipped, "another leader");
+            let leaderless = if before.is_none() {
+                lasted
+            } else {
+                Duration::ZERO
+            };
+            tracing::info!(
+                member = me.0,
+                leader,
+                ?leaderless,
+                skipped,
+                "another leader"
+            );
         }
     }
 }

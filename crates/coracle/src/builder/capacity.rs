@@ -8,10 +8,12 @@ use coracle_node::Capacity;
 use crate::{ClusterBuilder, ClusterClock};
 
 impl ClusterBuilder {
-    /// A node's capacity: thousandths of a core, bytes of memory, pods. The default is the size of the machine or the cgroup, and 110 pods.
-    /// All of a stated capacity is allocatable, unless the builder also states reserved memory.
+    /// A node's capacity: thousandths of a core, bytes of memory, pods. The default is the size of
+    /// the machine or the cgroup, and 110 pods. All of a stated capacity is allocatable, unless the
+    /// builder also states reserved memory.
     ///
-    /// A new node with more than 127 pods gets a larger address range, if the cluster's range has room. The maximum is ten thousand pods.
+    /// A new node with more than 127 pods gets a larger address range, if the cluster's range has
+    /// room. The maximum is ten thousand pods.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -25,7 +27,11 @@ impl ClusterBuilder {
     /// ```
     #[must_use]
     pub fn node_capacity(mut self, cpu_millis: u64, memory: u64, pods: u32) -> Self {
-        self.capacity = Some(Capacity { cpu_millis, memory, pods });
+        self.capacity = Some(Capacity {
+            cpu_millis,
+            memory,
+            pods,
+        });
         self
     }
 
@@ -38,7 +44,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// The bytes of a WebAssembly guest's call stack, from 256 KiB to 256 MiB. The default is 4 MiB. The start fails for another size.
+    /// The bytes of a WebAssembly guest's call stack, from 256 KiB to 256 MiB. The default is 4
+    /// MiB. The start fails for another size.
     ///
     /// Only the pages that a guest reaches take memory, and they do not count against its limit.
     #[cfg(feature = "wasm")]
@@ -48,7 +55,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// The bytes of memory that pods cannot get. The default is a quarter of the machine's or the cgroup's memory, and at most 2 GiB.
+    /// The bytes of memory that pods cannot get. The default is a quarter of the machine's or the
+    /// cgroup's memory, and at most 2 GiB.
     ///
     /// The start fails if pods would get nothing. Fake nodes and virtual time reserve nothing.
     #[must_use]
@@ -57,56 +65,81 @@ impl ClusterBuilder {
         self
     }
 
-    /// The thresholds below which a node reports pressure and evicts pods. Fake nodes and virtual time never measure the machine.
+    /// The thresholds below which a node reports pressure and evicts pods. Fake nodes and virtual
+    /// time never measure the machine.
     #[must_use]
     pub fn eviction_hard(mut self, thresholds: crate::EvictionThresholds) -> Self {
         self.eviction = thresholds;
         self
     }
 
-    /// The range from which each node gets a /24 for its pods; 10.42.0.0/16 by default. Fake nodes need no room in it.
+    /// The range from which each node gets a /24 for its pods; 10.42.0.0/16 by default. Fake nodes
+    /// need no room in it.
     ///
-    /// The cluster's first start decides. Later starts, joining members and restored backups keep that range, and refuse another.
+    /// The cluster's first start decides. Later starts, joining members and restored backups keep
+    /// that range, and refuse another.
     #[must_use]
     pub fn pod_range(mut self, network: Ipv4Addr, prefix: u8) -> Self {
         self.pod_range = Some((network, prefix));
         self
     }
 
-    /// The size of all stored objects from which the cluster refuses new ones, in bytes: at least 4 MiB. The default, 0, is an eighth of the
-    /// smallest voter's memory. Deletions always work. The setting is persistent and applies to the whole cluster.
+    /// The size of all stored objects from which the cluster refuses new ones, in bytes: at least 4
+    /// MiB. The default, 0, is an eighth of the smallest voter's memory. Deletions always work. The
+    /// setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn store_quota(mut self, bytes: u64) -> Self {
-        self.cluster_settings.insert("storeQuotaBytes".into(), bytes.into());
+        self.cluster_settings
+            .insert("storeQuotaBytes".into(), bytes.into());
         self
     }
 
-    /// The memory of each member of this process. A cluster under virtual time must not depend on the machine.
+    /// The memory of each member of this process. A cluster under virtual time must not depend on
+    /// the machine.
     pub(crate) fn member_memory(&self) -> Option<u64> {
-        let memory = (self.clock == ClusterClock::System).then(coracle_os::machine::memory).flatten()?;
+        let memory = (self.clock == ClusterClock::System)
+            .then(coracle_os::machine::memory)
+            .flatten()?;
         Some(memory.capacity / self.members_or_one())
     }
 
     /// The API server's default options, with the chosen pod range.
     pub(crate) fn server_defaults(&self) -> ServerOptions {
         let usual = ServerOptions::default();
-        let (pod_network, pod_prefix) = self.pod_range.unwrap_or((usual.ranges.pod_network, usual.ranges.pod_prefix));
-        ServerOptions { ranges: Ranges { pod_network, pod_prefix, ..usual.ranges }, ..usual }
+        let (pod_network, pod_prefix) = self
+            .pod_range
+            .unwrap_or((usual.ranges.pod_network, usual.ranges.pod_prefix));
+        ServerOptions {
+            ranges: Ranges {
+                pod_network,
+                pod_prefix,
+                ..usual.ranges
+            },
+            ..usual
+        }
     }
 
     /// Takes the range that the cluster has kept, and refuses a request for another.
     pub(crate) fn follow_pod_range(&mut self, kept: Option<(Ipv4Addr, u8)>) -> Result<(), String> {
         let asked = std::mem::replace(&mut self.pod_range, kept);
-        let Ranges { pod_network, pod_prefix, .. } = self.server_defaults().ranges;
+        let Ranges {
+            pod_network,
+            pod_prefix,
+            ..
+        } = self.server_defaults().ranges;
         if asked.is_some_and(|asked| asked != (pod_network, pod_prefix)) {
-            return Err(format!("the cluster keeps its pod range {pod_network}/{pod_prefix}: start without another"));
+            return Err(format!(
+                "the cluster keeps its pod range {pod_network}/{pod_prefix}: start without another"
+            ));
         }
         self.check_pod_range()
     }
 
     /// Refuses an unusable pod range.
     pub(crate) fn check_pod_range(&self) -> Result<(), String> {
-        let Some((network, prefix)) = self.pod_range else { return Ok(()) };
+        let Some((network, prefix)) = self.pod_range else {
+            return Ok(());
+        };
         let first = u32::from(network);
         let usual = ServerOptions::default();
         let common_bits = (first ^ u32::from(usual.ranges.service_network)).leading_zeros();
@@ -127,6 +160,9 @@ impl ClusterBuilder {
     /// The capacity of a real node, with `usual` as the default.
     pub(crate) fn capacity_or(&self, usual: impl FnOnce() -> Capacity) -> Capacity {
         let capacity = self.capacity.unwrap_or_else(usual);
-        Capacity { pods: self.max_pods.unwrap_or(capacity.pods), ..capacity }
+        Capacity {
+            pods: self.max_pods.unwrap_or(capacity.pods),
+            ..capacity
+        }
     }
 }

@@ -15,13 +15,16 @@ pub(crate) enum CodeCache {
 }
 
 impl ClusterBuilder {
-    /// The folder in which a cluster in memory keeps the machine code of its images; `None` keeps no code.
-    /// Members, tests and later runs then compile each image once. A cluster with a [data directory](Self::data_dir) keeps its code there instead.
+    /// The folder in which a cluster in memory keeps the machine code of its images; `None` keeps
+    /// no code. Members, tests and later runs then compile each image once. A cluster with a [data
+    /// directory](Self::data_dir) keeps its code there instead.
     ///
-    /// For a test or a bench that cargo has built, the default is `coracle-code` in its profile's folder, such as `target/debug`.
-    /// Other programs have no default. The folder holds at most 256 files and 1 GiB, and processes may share it.
+    /// For a test or a bench that cargo has built, the default is `coracle-code` in its profile's
+    /// folder, such as `target/debug`. Other programs have no default. The folder holds at most 256
+    /// files and 1 GiB, and processes may share it.
     ///
-    /// The folder must belong to this user, with mode 700. Otherwise the cluster logs a warning and compiles without it.
+    /// The folder must belong to this user, with mode 700. Otherwise the cluster logs a warning and
+    /// compiles without it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -50,10 +53,17 @@ impl CodeCache {
     }
 }
 
-/// Cargo puts tests into `deps`, and locks the folder above. `cargo clean` removes the code with them.
+/// Cargo puts tests into `deps`, and locks the folder above. `cargo clean` removes the code with
+/// them.
 fn beside_tests(program: &Path) -> Option<PathBuf> {
-    let profile = program.parent().filter(|folder| folder.ends_with("deps"))?.parent()?;
-    profile.join(".cargo-lock").exists().then(|| profile.join("coracle-code"))
+    let profile = program
+        .parent()
+        .filter(|folder| folder.ends_with("deps"))?
+        .parent()?;
+    profile
+        .join(".cargo-lock")
+        .exists()
+        .then(|| profile.join("coracle-code"))
 }
 
 #[cfg(test)]

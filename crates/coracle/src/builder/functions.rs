@@ -1,4 +1,5 @@
-//! The options that make the host a part of its cluster: functions as containers, and tower services as Services.
+//! The options that make the host a part of its cluster: functions as containers, and tower
+//! services as Services.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +15,16 @@ use crate::{ClusterBuilder, services};
 const FUNCTIONS_MAX: usize = 256;
 
 impl ClusterBuilder {
-    /// Registers an async function under an image name. Each start of a container with that image calls it.
+    /// Registers an async function under an image name. Each start of a container with that image
+    /// calls it.
     ///
-    /// Its result is the exit code ([`IntoExitCode`]), and a panic is a crash with code 101. The [`Context`] has the container's arguments,
-    /// environment, volumes, log and network. The scheduler places such pods only on members that have the function.
+    /// Its result is the exit code ([`IntoExitCode`]), and a panic is a crash with code 101. The
+    /// [`Context`] has the container's arguments, environment, volumes, log and network. The
+    /// scheduler places such pods only on members that have the function.
     ///
-    /// The function is trusted code on the host's own runtime: it must not block, and no limit of CPU or memory stops it.
-    /// It needs no WebAssembly runtime, and gives a cluster under virtual time a node. A later function replaces one of the same name.
+    /// The function is trusted code on the host's own runtime: it must not block, and no limit of
+    /// CPU or memory stops it. It needs no WebAssembly runtime, and gives a cluster under virtual
+    /// time a node. A later function replaces one of the same name.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -51,10 +55,13 @@ impl ClusterBuilder {
         self
     }
 
-    /// Makes a tower service, such as an axum router, the Service `name` on port 80 in the namespace `default`.
+    /// Makes a tower service, such as an axum router, the Service `name` on port 80 in the
+    /// namespace `default`.
     ///
-    /// [`Self::start`] applies the Service and a DaemonSet of that name, and waits until the Service answers. Each member that made this
-    /// call runs one pod, which serves as [`Context::serve`] does. For other ports or namespaces, use that method in a [`Self::function`].
+    /// [`Self::start`] applies the Service and a DaemonSet of that name, and waits until the
+    /// Service answers. Each member that made this call runs one pod, which serves as
+    /// [`Context::serve`] does. For other ports or namespaces, use that method in a
+    /// [`Self::function`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -71,7 +78,12 @@ impl ClusterBuilder {
     #[must_use]
     pub fn service<S, B>(mut self, name: impl Into<String>, service: S) -> Self
     where
-        S: tower::Service<Request<Incoming>, Response = Response<B>, Error: Into<BoxError>, Future: Send>,
+        S: tower::Service<
+                Request<Incoming>,
+                Response = Response<B>,
+                Error: Into<BoxError>,
+                Future: Send,
+            >,
         S: Clone + Send + Sync + 'static,
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
@@ -84,9 +96,12 @@ impl ClusterBuilder {
         })
     }
 
-    /// The functions by their canonical image names. The error names a function or a Service that the node could not run.
+    /// The functions by their canonical image names. The error names a function or a Service that
+    /// the node could not run.
     pub(crate) fn checked_functions(&self) -> Result<BTreeMap<String, Function>, String> {
-        let is_valid = |name: &str| coracle_api::selector::is_dns_label(name) && name.starts_with(char::is_alphabetic);
+        let is_valid = |name: &str| {
+            coracle_api::selector::is_dns_label(name) && name.starts_with(char::is_alphabetic)
+        };
         if let Some(name) = self.services.iter().find(|name| !is_valid(name)) {
             return Err(format!(
                 "{name:?} cannot be the name of a Service: at most 63 lower case letters, digits and '-', from a letter on"
@@ -96,16 +111,26 @@ impl ClusterBuilder {
         for (image, function) in &self.functions {
             let name = canonical_image_name(image)
                 .map_err(|why| format!("the function {image:?} needs an image name: {why}"))?;
-            if self.images.iter().any(|other| canonical_image_name(&other.name).as_ref() == Ok(&name)) {
-                return Err(format!("{image:?} names both a function and a WebAssembly image"));
+            if self
+                .images
+                .iter()
+                .any(|other| canonical_image_name(&other.name).as_ref() == Ok(&name))
+            {
+                return Err(format!(
+                    "{image:?} names both a function and a WebAssembly image"
+                ));
             }
             if self.nodes == Some(0) {
-                return Err(format!("the function {image:?} needs a real node: leave out `nodes(0)`"));
+                return Err(format!(
+                    "the function {image:?} needs a real node: leave out `nodes(0)`"
+                ));
             }
             functions.insert(name, function.clone());
         }
         if functions.len() > FUNCTIONS_MAX {
-            return Err(format!("a host has at most {FUNCTIONS_MAX} functions and services"));
+            return Err(format!(
+                "a host has at most {FUNCTIONS_MAX} functions and services"
+            ));
         }
         Ok(functions)
     }

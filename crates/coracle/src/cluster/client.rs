@@ -15,8 +15,9 @@ use crate::http::{Trusted, body, respond};
 impl Cluster {
     /// A `kube::Client` that talks to the cluster without a socket, as the user `admin`.
     ///
-    /// Each request goes to a running member of this process, so the client survives a failover. A watch ends with its member, and
-    /// kube's watcher resumes it on another. While no member runs, a request fails after 100 ms with a 503.
+    /// Each request goes to a running member of this process, so the client survives a failover. A
+    /// watch ends with its member, and kube's watcher resumes it on another. While no member runs,
+    /// a request fails after 100 ms with a 503.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -37,13 +38,18 @@ impl Cluster {
         let connector = self.connector();
         let service = tower::service_fn(move |request| {
             let connector = connector.clone();
-            Box::pin(async move { Ok::<_, Infallible>(connector.send(member, "admin", request).await) })
+            Box::pin(
+                async move { Ok::<_, Infallible>(connector.send(member, "admin", request).await) },
+            )
         });
         kube::Client::new(service, "default")
     }
 
     pub(crate) fn connector(&self) -> Connector {
-        Connector { servers: Arc::clone(&self.servers), spin: Arc::clone(&self.spin) }
+        Connector {
+            servers: Arc::clone(&self.servers),
+            spin: Arc::clone(&self.spin),
+        }
     }
 }
 
@@ -67,7 +73,9 @@ impl Connector {
             super::spin::name(request.method().as_str(), request.uri().path(), &query)
         });
         let mut request = request.map(axum::body::Body::new);
-        request.extensions_mut().insert(Trusted(UserInfo::admin(user)));
+        request
+            .extensions_mut()
+            .insert(Trusted(UserInfo::admin(user)));
         match self.servers.connect(member).await {
             Ok(server) => respond(server, request).await,
             Err(refusal) => body::plain(unavailable(&refusal.to_string()).into()),
@@ -83,7 +91,8 @@ impl Connector {
 impl ClusterMember<'_> {
     /// A `kube::Client` of this member alone, without a socket, as the user `admin`.
     ///
-    /// While the member is stopped, a request fails after 100 ms with a 503. The client works again after a restart.
+    /// While the member is stopped, a request fails after 100 ms with a 503. The client works again
+    /// after a restart.
     ///
     /// # Errors
     ///

@@ -1,4 +1,5 @@
-//! The text behind a timeout of `wait_for`: whether the object exists, its status, and why its pods do not run.
+//! The text behind a timeout of `wait_for`: whether the object exists, its status, and why its pods
+//! do not run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,13 +19,24 @@ const LINE_MAX: usize = 2000;
 
 /// Indented lines, each behind a line break.
 pub(super) fn of(view: &View, key: &ObjectKey) -> String {
-    let lines = view.object(key).map_or_else(|| absent(view, key), |object| present(view, object));
-    lines.iter().flat_map(|line| "\n  ".chars().chain(line.chars().take(LINE_MAX))).collect()
+    let lines = view
+        .object(key)
+        .map_or_else(|| absent(view, key), |object| present(view, object));
+    lines
+        .iter()
+        .flat_map(|line| "\n  ".chars().chain(line.chars().take(LINE_MAX)))
+        .collect()
 }
 
 fn absent(view: &View, key: &ObjectKey) -> Vec<String> {
-    let others = view.list(&key.resource, None).take(LISTED_MAX).map(|other| format!("{} exists", other.key()));
-    [format!("{key} does not exist")].into_iter().chain(others).collect()
+    let others = view
+        .list(&key.resource, None)
+        .take(LISTED_MAX)
+        .map(|other| format!("{} exists", other.key()));
+    [format!("{key} does not exist")]
+        .into_iter()
+        .chain(others)
+        .collect()
 }
 
 fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
@@ -34,24 +46,43 @@ fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
         Value::Null => "the object exists and has no status".to_owned(),
         status => format!("status: {status}"),
     }];
-    if let Some(observed) = value["status"]["observedGeneration"].as_i64().filter(|seen| *seen < metadata.generation) {
-        lines.push(format!("the status is about generation {observed}, the object is at {}", metadata.generation));
+    if let Some(observed) = value["status"]["observedGeneration"]
+        .as_i64()
+        .filter(|seen| *seen < metadata.generation)
+    {
+        lines.push(format!(
+            "the status is about generation {observed}, the object is at {}",
+            metadata.generation
+        ));
     }
     if metadata.deletion_timestamp.is_some() {
-        lines.push(format!("the object is being deleted; finalizers: {:?}", metadata.finalizers));
+        lines.push(format!(
+            "the object is being deleted; finalizers: {:?}",
+            metadata.finalizers
+        ));
     }
     let mut family = vec![object];
     let mut uids = BTreeSet::new();
     let mut next = 0;
     while let Some(&member) = family.get(next) {
-        if let Some(uid) = member.metadata().uid.as_ref().filter(|uid| uids.insert(uid.as_str())) {
+        if let Some(uid) = member
+            .metadata()
+            .uid
+            .as_ref()
+            .filter(|uid| uids.insert(uid.as_str()))
+        {
             family.extend(view.owned_by(uid).take(DEPENDENTS_MAX - family.len()));
         }
         next += 1;
     }
     let pods = family.iter().filter(|member| member.key().resource == PODS);
-    let troubled =
-        pods.filter_map(|pod| Some(format!("pod {}: {}", pod.key().name, trouble(&pod.value(None)["status"])?)));
+    let troubled = pods.filter_map(|pod| {
+        Some(format!(
+            "pod {}: {}",
+            pod.key().name,
+            trouble(&pod.value(None)["status"])?
+        ))
+    });
     lines.extend(troubled.take(LISTED_MAX));
     let concerns = |event: &&Arc<Object>| {
         event.attribute("type") == "Warning" && uids.contains(event.attribute("involvedObject.uid"))
@@ -61,13 +92,20 @@ fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
     lines.extend(warnings.iter().rev().take(LISTED_MAX).map(|event| {
         let kind = event.attribute("involvedObject.kind");
         let name = event.attribute("involvedObject.name");
-        format!("warning about {kind} {name}: {}", reason(&event.value(None)))
+        format!(
+            "warning about {kind} {name}: {}",
+            reason(&event.value(None))
+        )
     }));
     lines
 }
 
 fn reason(state: &Value) -> String {
-    ["reason", "message"].iter().filter_map(|field| state[field].as_str()).collect::<Vec<_>>().join(": ")
+    ["reason", "message"]
+        .iter()
+        .filter_map(|field| state[field].as_str())
+        .collect::<Vec<_>>()
+        .join(": ")
 }
 
 /// Why a pod is not ready; `None` for a pod that is ready or has succeeded.
@@ -76,13 +114,23 @@ fn trouble(status: &Value) -> Option<String> {
     if PodStatus(status).ready().is_true() || status["phase"] == "Succeeded" {
         return None;
     }
-    let stopped = list("initContainerStatuses").chain(list("containerStatuses")).find_map(|container| {
-        let ended = container["state"].get("terminated").filter(|ended| ended["exitCode"] != 0);
-        let state = container["state"].get("waiting").or(ended)?;
-        let code = ended.unwrap_or(&container["lastState"]["terminated"])["exitCode"].as_i64();
-        let code = code.map(|code| format!(" (exit code {code})")).unwrap_or_default();
-        Some(format!("container {}: {}{code}", container["name"].as_str()?, reason(state)))
-    });
+    let stopped = list("initContainerStatuses")
+        .chain(list("containerStatuses"))
+        .find_map(|container| {
+            let ended = container["state"]
+                .get("terminated")
+                .filter(|ended| ended["exitCode"] != 0);
+            let state = container["state"].get("waiting").or(ended)?;
+            let code = ended.unwrap_or(&container["lastState"]["terminated"])["exitCode"].as_i64();
+            let code = code
+                .map(|code| format!(" (exit code {code})"))
+                .unwrap_or_default();
+            Some(format!(
+                "container {}: {}{code}",
+                container["name"].as_str()?,
+                reason(state)
+            ))
+        });
     let unmet = || {
         list("conditions")
             .filter(|condition| condition["status"] == "False")
@@ -90,5 +138,7 @@ fn trouble(status: &Value) -> Option<String> {
             .map(reason)
             .find(|why| !why.is_empty())
     };
-    stopped.or_else(unmet).or_else(|| status["phase"].as_str().map(str::to_owned))
+    stopped
+        .or_else(unmet)
+        .or_else(|| status["phase"].as_str().map(str::to_owned))
 }

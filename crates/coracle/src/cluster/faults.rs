@@ -1,4 +1,5 @@
-//! Faults of the cluster itself: cut links, failed nodes, a wall clock that jumps, and pods that go or crash.
+//! Faults of the cluster itself: cut links, failed nodes, a wall clock that jumps, and pods that go
+//! or crash.
 
 use std::time::SystemTime;
 
@@ -14,7 +15,8 @@ use crate::node::News;
 use crate::{Error, ErrorKind};
 
 impl Cluster {
-    /// Drops all messages between two members, until [`Self::repair`]. Clients and the traffic of pods still reach both.
+    /// Drops all messages between two members, until [`Self::repair`]. Clients and the traffic of
+    /// pods still reach both.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -38,13 +40,15 @@ impl Cluster {
         self.set_link(other, one, false);
     }
 
-    /// Drops the messages from one member to another, and delivers those of the other direction. It panics as [`Self::partition`] does.
+    /// Drops the messages from one member to another, and delivers those of the other direction. It
+    /// panics as [`Self::partition`] does.
     #[track_caller]
     pub fn partition_oneway(&self, from: u64, to: u64) {
         self.set_link(from, to, false);
     }
 
-    /// Delivers the messages between two members again, in both directions. It panics as [`Self::partition`] does.
+    /// Delivers the messages between two members again, in both directions. It panics as
+    /// [`Self::partition`] does.
     #[track_caller]
     pub fn repair(&self, one: u64, other: u64) {
         self.set_link(one, other, true);
@@ -54,32 +58,47 @@ impl Cluster {
     #[track_caller]
     fn set_link(&self, from: u64, to: u64, delivers: bool) {
         assert!(from != to, "member {from} has no link to itself");
-        self.process.peers.set_link(self.member(from).id, self.member(to).id, delivers);
+        self.process
+            .peers
+            .set_link(self.member(from).id, self.member(to).id, delivers);
     }
 
-    /// Sets the cluster's wall clock, forward or back. Timers keep their durations, and the clocks of WebAssembly guests do not move.
+    /// Sets the cluster's wall clock, forward or back. Timers keep their durations, and the clocks
+    /// of WebAssembly guests do not move.
     ///
     /// # Errors
     ///
     /// Without [`crate::ClusterClock::Virtual`], and for a time before 1970 or after 2200.
     pub fn set_time(&self, time: SystemTime) -> ClusterResult<()> {
         const SECONDS_UNTIL_2200: u64 = 7_258_118_400;
-        let since =
-            time.duration_since(SystemTime::UNIX_EPOCH).ok().filter(|since| since.as_secs() < SECONDS_UNTIL_2200);
-        let since = since.ok_or_else(|| Error::new(ErrorKind::Invalid, "the time must lie between 1970 and 2200"))?;
+        let since = time
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .ok()
+            .filter(|since| since.as_secs() < SECONDS_UNTIL_2200);
+        let since = since.ok_or_else(|| {
+            Error::new(
+                ErrorKind::Invalid,
+                "the time must lie between 1970 and 2200",
+            )
+        })?;
         if !self.process.clock.set_wall(Timestamp::EPOCH + since) {
-            return Err(Error::new(ErrorKind::Invalid, "only a virtual clock can be set"));
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                "only a virtual clock can be set",
+            ));
         }
         // Each member steps, and quiescent ones wake.
         self.process.peers.links_changed();
         Ok(())
     }
 
-    /// Silences a fake node, until [`Self::recover_node`]. After its grace the cluster taints it, and later replaces its pods.
+    /// Silences a fake node, until [`Self::recover_node`]. After its grace the cluster taints it,
+    /// and later replaces its pods.
     ///
     /// # Errors
     ///
-    /// When there is no such node, or it is a member's own. That one fails with [`super::ClusterMember::kill`].
+    /// When there is no such node, or it is a member's own. That one fails with
+    /// [`super::ClusterMember::kill`].
     pub async fn fail_node(&self, name: &str) -> ClusterResult<()> {
         self.mark_node(name, "failed").await
     }
@@ -92,11 +111,19 @@ impl Cluster {
     async fn mark_node(&self, name: &str, mark: &str) -> ClusterResult<()> {
         let node = self.object(&ObjectKey::new(NODES, "", name))?;
         if node["metadata"]["annotations"][FAKE_NODE_ANNOTATION].is_null() {
-            return Err(Error::new(ErrorKind::Invalid, format!("node {name} is not fake; kill its member instead")));
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                format!("node {name} is not fake; kill its member instead"),
+            ));
         }
-        let patch = Request::new(Method::Patch, format!("/api/v1/nodes/{name}"), UserInfo::default());
+        let patch = Request::new(
+            Method::Patch,
+            format!("/api/v1/nodes/{name}"),
+            UserInfo::default(),
+        );
         let patch = patch.json(json!({"metadata": {"annotations": {FAKE_NODE_ANNOTATION: mark}}}));
-        self.write(patch.content_type("application/merge-patch+json")).await
+        self.write(patch.content_type("application/merge-patch+json"))
+            .await
     }
 
     /// Evicts a pod as `kubectl drain` does. Name it as `web`, or with a namespace as `shop/web`.
@@ -105,13 +132,18 @@ impl Cluster {
     ///
     /// When there is no such pod, or a disruption budget refuses.
     pub async fn evict_pod(&self, pod: &str) -> ClusterResult<()> {
-        let ObjectKey { namespace, name, .. } = pod_key(pod);
+        let ObjectKey {
+            namespace, name, ..
+        } = pod_key(pod);
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/eviction");
-        let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
-        self.write(Request::new(Method::Post, path, UserInfo::default()).json(eviction)).await
+        let eviction =
+            json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
+        self.write(Request::new(Method::Post, path, UserInfo::default()).json(eviction))
+            .await
     }
 
-    /// Kills the running containers of a pod, which exit with code 137. The pod's restart policy decides what follows.
+    /// Kills the running containers of a pod, which exit with code 137. The pod's restart policy
+    /// decides what follows.
     ///
     /// # Errors
     ///
@@ -119,8 +151,13 @@ impl Cluster {
     pub fn crash_pod(&self, pod: &str) -> ClusterResult<()> {
         let object = self.object(&pod_key(pod))?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let statuses = ["initContainerStatuses", "containerStatuses"].map(|list| object["status"][list].as_array());
-        let running = statuses.into_iter().flatten().flatten().filter(|status| status["state"]["running"].is_object());
+        let statuses = ["initContainerStatuses", "containerStatuses"]
+            .map(|list| object["status"][list].as_array());
+        let running = statuses
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|status| status["state"]["running"].is_object());
         let id = |status: &Value| ContainerId {
             pod: text(&object["metadata"]["uid"]).as_str().into(),
             container: text(&status["name"]),
@@ -129,23 +166,43 @@ impl Cluster {
         let containers: Vec<_> = running.map(id).collect();
         let node = text(&object["spec"]["nodeName"]);
         if containers.is_empty() || self.process.peers.elsewhere(&node).is_some() {
-            return Err(Error::new(ErrorKind::Invalid, format!("pod {pod} runs no container in this process")));
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                format!("pod {pod} runs no container in this process"),
+            ));
         }
-        for nodes in self.members.read().expect(UNBROKEN).values().filter_map(|member| member.nodes.as_ref()) {
+        for nodes in self
+            .members
+            .read()
+            .expect(UNBROKEN)
+            .values()
+            .filter_map(|member| member.nodes.as_ref())
+        {
             for container in &containers {
-                let _ = nodes.send(News::Input(NodeSetInput::Kill(node.as_str().into(), container.clone())));
+                let _ = nodes.send(News::Input(NodeSetInput::Kill(
+                    node.as_str().into(),
+                    container.clone(),
+                )));
             }
         }
         Ok(())
     }
 
     fn object(&self, key: &ObjectKey) -> ClusterResult<Value> {
-        let found = self.server().replica.view().object(key).map(|object| object.value(None));
+        let found = self
+            .server()
+            .replica
+            .view()
+            .object(key)
+            .map(|object| object.value(None));
         found.ok_or_else(|| Status::not_found(&key.resource, &key.name).into())
     }
 
     async fn write(&self, request: Request) -> ClusterResult<()> {
-        self.request(request).await.failure().map_or(Ok(()), |status| Err(status.into()))
+        self.request(request)
+            .await
+            .failure()
+            .map_or(Ok(()), |status| Err(status.into()))
     }
 }
 

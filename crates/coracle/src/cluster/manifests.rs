@@ -15,11 +15,14 @@ use crate::manifest::run::{Run, Verb};
 use crate::manifest::{IntoManifest, Manifest};
 
 impl Cluster {
-    /// Applies a text, a file, a folder or a typed object ([`IntoManifest`]), and ends where `kubectl apply` would.
+    /// Applies a text, a file, a folder or a typed object ([`IntoManifest`]), and ends where
+    /// `kubectl apply` would.
     ///
-    /// **It forces conflicts:** the field manager `coracle` takes over the fields that others have set. [`Self::apply_with`] can refuse instead.
+    /// **It forces conflicts:** the field manager `coracle` takes over the fields that others have
+    /// set. [`Self::apply_with`] can refuse instead.
     ///
-    /// Namespaces and definitions go first, and a dry run checks all objects before the first write. Objects without a namespace go to `default`.
+    /// Namespaces and definitions go first, and a dry run checks all objects before the first
+    /// write. Objects without a namespace go to `default`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -42,10 +45,12 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] for an unreadable or empty manifest, and [`ErrorKind::Api`] for a refused object. The error has the first
-    /// refusal's [`Error::status`] and [`Error::location`]. Its last line says whether other objects were written.
+    /// [`ErrorKind::Invalid`] for an unreadable or empty manifest, and [`ErrorKind::Api`] for a
+    /// refused object. The error has the first refusal's [`Error::status`] and [`Error::location`].
+    /// Its last line says whether other objects were written.
     pub async fn apply<M>(&self, manifest: impl IntoManifest<M>) -> ClusterResult<Vec<Applied>> {
-        self.apply_with(manifest, &ApplyOptions::new().force(true)).await
+        self.apply_with(manifest, &ApplyOptions::new().force(true))
+            .await
     }
 
     /// Applies a manifest with options. It forces conflicts only with [`ApplyOptions::force`].
@@ -62,16 +67,19 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// As [`Self::apply`]. A wait ends in [`ErrorKind::Timeout`] or [`ErrorKind::Failed`], with a sentence for each object that is not ready.
+    /// As [`Self::apply`]. A wait ends in [`ErrorKind::Timeout`] or [`ErrorKind::Failed`], with a
+    /// sentence for each object that is not ready.
     pub async fn apply_with<M>(
         &self,
         manifest: impl IntoManifest<M>,
         options: &ApplyOptions,
     ) -> ClusterResult<Vec<Applied>> {
-        self.run(Verb::Apply, manifest.into_manifest()?, options).await
+        self.run(Verb::Apply, manifest.into_manifest()?, options)
+            .await
     }
 
-    /// Deletes the objects of a manifest, in the reverse order of an apply. An absent object is no error. The call does not wait.
+    /// Deletes the objects of a manifest, in the reverse order of an apply. An absent object is no
+    /// error. The call does not wait.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -91,7 +99,8 @@ impl Cluster {
         self.delete_with(manifest, &ApplyOptions::new()).await
     }
 
-    /// Deletes the objects of a manifest with a namespace, as a dry run, or with a wait until they are gone.
+    /// Deletes the objects of a manifest with a namespace, as a dry run, or with a wait until they
+    /// are gone.
     ///
     /// # Errors
     ///
@@ -101,20 +110,34 @@ impl Cluster {
         manifest: impl IntoManifest<M>,
         options: &ApplyOptions,
     ) -> ClusterResult<Vec<Applied>> {
-        self.run(Verb::Delete, manifest.into_manifest()?, options).await
+        self.run(Verb::Delete, manifest.into_manifest()?, options)
+            .await
     }
 
     fn caller(&self) -> Caller {
         crate::http::caller(&self.server(), UserInfo::admin("admin"))
     }
 
-    async fn run(&self, verb: Verb, manifest: Manifest, options: &ApplyOptions) -> ClusterResult<Vec<Applied>> {
-        let run = Run { caller: &self.caller(), verb, options, keeps_objects: true };
-        Box::pin(run.report(&manifest)).await.map_err(|why| Error::new(ErrorKind::Invalid, why))?.into_result()
+    async fn run(
+        &self,
+        verb: Verb,
+        manifest: Manifest,
+        options: &ApplyOptions,
+    ) -> ClusterResult<Vec<Applied>> {
+        let run = Run {
+            caller: &self.caller(),
+            verb,
+            options,
+            keeps_objects: true,
+        };
+        Box::pin(run.report(&manifest))
+            .await
+            .map_err(|why| Error::new(ErrorKind::Invalid, why))?
+            .into_result()
     }
 
-    /// Waits until an object meets a [`Condition`]. Name the object as `deployment/web`, or with a namespace as `shop/deployment/web`.
-    /// It need not exist yet.
+    /// Waits until an object meets a [`Condition`]. Name the object as `deployment/web`, or with a
+    /// namespace as `shop/deployment/web`. It need not exist yet.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -129,13 +152,15 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::Invalid`] at once, for an unserved kind or a condition that the kind does not have. A definition does not list the
-    ///   types of its conditions, so a misspelt one of a custom kind waits.
-    /// - [`ErrorKind::Failed`] as soon as a pod has ended, a Job has failed or a rollout has exceeded its deadline, if that rules out
-    ///   `Ready`, `RolledOut` or `Complete`.
+    /// - [`ErrorKind::Invalid`] at once, for an unserved kind or a condition that the kind does not
+    ///   have. A definition does not list the types of its conditions, so a misspelt one of a
+    ///   custom kind waits.
+    /// - [`ErrorKind::Failed`] as soon as a pod has ended, a Job has failed or a rollout has
+    ///   exceeded its deadline, if that rules out `Ready`, `RolledOut` or `Complete`.
     /// - [`ErrorKind::Timeout`] after `timeout`.
     ///
-    /// The last two give the cause in their first line. Further lines have the status, the pods in trouble and the last warnings.
+    /// The last two give the cause in their first line. Further lines have the status, the pods in
+    /// trouble and the last warnings.
     pub async fn wait_for(
         &self,
         object: &str,
@@ -145,7 +170,12 @@ impl Cluster {
         Box::pin(self.wait(object, condition.into(), timeout)).await
     }
 
-    async fn wait(&self, object: &str, condition: Condition, timeout: Duration) -> ClusterResult<()> {
+    async fn wait(
+        &self,
+        object: &str,
+        condition: Condition,
+        timeout: Duration,
+    ) -> ClusterResult<()> {
         let invalid = |message| Error::new(ErrorKind::Invalid, message);
         let (namespace, kind, name) = match object.split('/').collect::<Vec<_>>()[..] {
             [kind, name] => ("default", kind, name),
@@ -155,42 +185,69 @@ impl Cluster {
         let mut caller = self.caller();
         let registry = caller.view().registry();
         let resource = registry.by_name(kind);
-        let resource = resource.ok_or_else(|| invalid(format!("the server doesn't have a resource type {kind:?}")))?;
-        let key =
-            ObjectKey::new(resource.group_resource.clone(), if resource.namespaced { namespace } else { "" }, name);
+        let resource = resource
+            .ok_or_else(|| invalid(format!("the server doesn't have a resource type {kind:?}")))?;
+        let key = ObjectKey::new(
+            resource.group_resource.clone(),
+            if resource.namespaced { namespace } else { "" },
+            name,
+        );
         let first = caller.view().object(&key).cloned();
         condition
-            .check(&registry, resource, &first.as_ref().map(|it| it.value(None)).unwrap_or_default())
+            .check(
+                &registry,
+                resource,
+                &first.as_ref().map(|it| it.value(None)).unwrap_or_default(),
+            )
             .map_err(invalid)?;
         let look = |view: &View| {
             let found = view.object(&key);
             if matches!(condition, Condition::Deleted) {
-                let is_same =
-                    found.zip(first.as_ref()).is_some_and(|(now, first)| now.metadata().uid == first.metadata().uid);
+                let is_same = found
+                    .zip(first.as_ref())
+                    .is_some_and(|(now, first)| now.metadata().uid == first.metadata().uid);
                 return (!is_same).then_some(Progress::Met);
             }
             let progress = condition.progress(view, &key, &found?.value(Some(&resource.gvk)));
             (progress != Progress::Pending).then_some(progress)
         };
-        let goal = if matches!(condition, Condition::Exists) { "there".into() } else { condition.to_string() };
+        let goal = if matches!(condition, Condition::Exists) {
+            "there".into()
+        } else {
+            condition.to_string()
+        };
         let began = tokio::time::Instant::now();
         let mut waited = caller.until(timeout, look).await;
         // Another member of this process takes over from one that has stopped.
-        while matches!(waited, Err(Interrupted::Stopped)) && self.server().replica.views.has_changed().is_ok() {
+        while matches!(waited, Err(Interrupted::Stopped))
+            && self.server().replica.views.has_changed().is_ok()
+        {
             caller = self.caller();
-            waited = caller.until(timeout.saturating_sub(began.elapsed()), look).await;
+            waited = caller
+                .until(timeout.saturating_sub(began.elapsed()), look)
+                .await;
         }
         let (kind, mut message) = match waited {
-            Ok(Progress::Failed(why)) => (ErrorKind::Failed, format!("{object} will not be {goal}: {why}")),
+            Ok(Progress::Failed(why)) => (
+                ErrorKind::Failed,
+                format!("{object} will not be {goal}: {why}"),
+            ),
             Ok(_) => return Ok(()),
             Err(Interrupted::Stopped) => return Err(self.why_stopped()),
-            Err(Interrupted::Timeout) => {
-                (ErrorKind::Timeout, format!("{object} is not {goal} within {} s", timeout.as_secs_f32()))
-            }
+            Err(Interrupted::Timeout) => (
+                ErrorKind::Timeout,
+                format!("{object} is not {goal} within {} s", timeout.as_secs_f32()),
+            ),
         };
         if let Some(cause) = caller.why(&key).await {
-            message = format!("{message}{} {cause}", if kind == ErrorKind::Timeout { ":" } else { "" });
+            message = format!(
+                "{message}{} {cause}",
+                if kind == ErrorKind::Timeout { ":" } else { "" }
+            );
         }
-        Err(Error::new(kind, message + &diagnosis::of(&caller.view(), &key)))
+        Err(Error::new(
+            kind,
+            message + &diagnosis::of(&caller.view(), &key),
+        ))
     }
 }

@@ -16,7 +16,8 @@ use crate::{Error, ErrorKind, services};
 const SERVICE_RETRY: Duration = Duration::from_millis(10);
 
 impl Cluster {
-    /// Opens a TCP connection to a Service or a pod, on any member. Within this process it uses no socket.
+    /// Opens a TCP connection to a Service or a pod, on any member. Within this process it uses no
+    /// socket.
     ///
     /// | `host` | leads to |
     /// | --- | --- |
@@ -24,17 +25,23 @@ impl Cluster {
     /// | `web-0.shop.pod` | the pod `web-0` in the namespace `shop`, ready or not |
     /// | `10.42.0.130` | the Service or the pod with this address |
     ///
-    /// A connection wakes a Service that was scaled to zero. NetworkPolicies treat the host as a node.
-    /// The module [`function`](crate::function) has an example.
+    /// A connection wakes a Service that was scaled to zero. NetworkPolicies treat the host as a
+    /// node. The module [`function`](crate::function) has an example.
     ///
     /// # Errors
     ///
-    /// When the cluster has no such name. `ConnectionRefused` when no pod is ready, nothing listens, or no member runs.
+    /// When the cluster has no such name. `ConnectionRefused` when no pod is ready, nothing
+    /// listens, or no member runs.
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<Connection> {
-        self.dialer()(Destination { host: host.to_owned(), port }).await
+        self.dialer()(Destination {
+            host: host.to_owned(),
+            port,
+        })
+        .await
     }
 
-    /// An HTTP client for Services and pods, with the hosts of [`Self::connect`]. It survives a failover.
+    /// An HTTP client for Services and pods, with the hosts of [`Self::connect`]. It survives a
+    /// failover.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -52,7 +59,10 @@ impl Cluster {
         http_client(self.dialer())
     }
 
-    fn dialer(&self) -> impl Fn(Destination) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync + use<> {
+    fn dialer(
+        &self,
+    ) -> impl Fn(Destination) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync + use<>
+    {
         let servers = Arc::clone(&self.servers);
         let spin = Arc::clone(&self.spin);
         let stopped = self.process.shutdown.clone();
@@ -68,15 +78,22 @@ impl Cluster {
         }
     }
 
-    /// Applies the objects of [`crate::ClusterBuilder::service`], and waits until each Service takes connections.
+    /// Applies the objects of [`crate::ClusterBuilder::service`], and waits until each Service
+    /// takes connections.
     ///
-    /// A Service that stays silent does not fail the start: only a running cluster lets its user remove the cause, such as a taint.
+    /// A Service that stays silent does not fail the start: only a running cluster lets its user
+    /// remove the cause, such as a taint.
     pub(crate) async fn publish_services(&self, patience: Duration) -> ClusterResult<()> {
         let names = &self.process.settings.services;
-        for (name, request) in names.iter().flat_map(|name| services::applications(name).map(|request| (name, request)))
+        for (name, request) in names
+            .iter()
+            .flat_map(|name| services::applications(name).map(|request| (name, request)))
         {
             if let Some(status) = self.request(request).await.failure() {
-                let message = format!("the host's Service {name:?} cannot be applied: {}", status.message);
+                let message = format!(
+                    "the host's Service {name:?} cannot be applied: {}",
+                    status.message
+                );
                 return Err(Error::new(ErrorKind::Api, message));
             }
         }

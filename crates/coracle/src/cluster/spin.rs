@@ -1,6 +1,8 @@
-//! Fails a test whose virtual clock cannot advance, because a client sends requests without ever waiting.
+//! Fails a test whose virtual clock cannot advance, because a client sends requests without ever
+//! waiting.
 //!
-//! tokio advances a paused clock only when every task waits. No timer fires during such a loop, so the requests themselves look at real time.
+//! tokio advances a paused clock only when every task waits. No timer fires during such a loop, so
+//! the requests themselves look at real time.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,7 +17,8 @@ use crate::clock::Clock;
 const SPIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Fewer requests at one virtual instant are no loop.
 const REQUESTS_MIN: u64 = 1_000;
-/// The most that a pause between two requests counts. A longer one is other work, such as a compilation.
+/// The most that a pause between two requests counts. A longer one is other work, such as a
+/// compilation.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The most distinct requests that are counted, and the bytes of each name.
 const NAMES_MAX: usize = 1_024;
@@ -53,10 +56,18 @@ impl SpinDetector {
         failure: Arc<OnceLock<String>>,
     ) -> Self {
         let timeout = timeout.unwrap_or(SPIN_TIMEOUT);
-        Self { clock, timeout, stop, failure, burst: Mutex::default(), verdict: OnceLock::new() }
+        Self {
+            clock,
+            timeout,
+            stop,
+            failure,
+            burst: Mutex::default(),
+            verdict: OnceLock::new(),
+        }
     }
 
-    /// Counts a request. Once the clock has stood still for too long, it panics, which ends the caller's loop.
+    /// Counts a request. Once the clock has stood still for too long, it panics, which ends the
+    /// caller's loop.
     pub(super) fn note(&self, name: impl FnOnce() -> String) {
         if !self.clock.is_virtual() {
             return;
@@ -64,14 +75,17 @@ impl SpinDetector {
         let mut burst = self.burst.lock().unwrap_or_else(PoisonError::into_inner);
         burst.add(self.clock.now().mono, Instant::now(), name);
         if burst.requests >= REQUESTS_MIN && burst.took >= self.timeout {
-            let _ = self.failure.set(self.verdict.get_or_init(|| burst.describe()).clone());
+            let _ = self
+                .failure
+                .set(self.verdict.get_or_init(|| burst.describe()).clone());
             self.stop.cancel();
         }
         drop(burst);
         self.fail_the_test();
     }
 
-    /// Panics if a client has spun. The first panic may have ended only a spawned task, whose result no test reads.
+    /// Panics if a client has spun. The first panic may have ended only a spawned task, whose
+    /// result no test reads.
     pub(super) fn fail_the_test(&self) {
         if let Some(verdict) = self.verdict.get().filter(|_| !std::thread::panicking()) {
             panic!("{verdict}");
@@ -82,9 +96,15 @@ impl SpinDetector {
 impl Burst {
     fn add(&mut self, at: coracle_base::Instant, real: Instant, name: impl FnOnce() -> String) {
         if self.at != Some(at) {
-            *self = Self { at: Some(at), ..Self::default() };
+            *self = Self {
+                at: Some(at),
+                ..Self::default()
+            };
         }
-        self.took += self.last.replace(real).map_or(Duration::ZERO, |last| (real - last).min(PAUSE_MAX));
+        self.took += self
+            .last
+            .replace(real)
+            .map_or(Duration::ZERO, |last| (real - last).min(PAUSE_MAX));
         self.requests += 1;
         let mut name = name();
         name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
@@ -117,13 +137,19 @@ impl Burst {
 
 /// The name of a request, without the parts of its query that change in a loop.
 pub(super) fn name(method: &str, path: &str, query: &[(String, String)]) -> String {
-    let is_watch = query.iter().any(|(name, value)| name == "watch" && !matches!(value.as_str(), "false" | "0"));
+    let is_watch = query
+        .iter()
+        .any(|(name, value)| name == "watch" && !matches!(value.as_str(), "false" | "0"));
     format!("{} {path}", if is_watch { "WATCH" } else { method })
 }
 
 /// The same for a plain request.
 pub(super) fn name_of(request: &coracle_api::Request) -> String {
-    name(&format!("{:?}", request.method).to_uppercase(), &request.path, &request.query)
+    name(
+        &format!("{:?}", request.method).to_uppercase(),
+        &request.path,
+        &request.query,
+    )
 }
 
 #[cfg(test)]
@@ -142,8 +168,15 @@ mod tests {
             burst.add(at, real + Duration::from_mins(1), || "PUT /loop".into());
         }
         assert!(burst.by_name.len() <= NAMES_MAX);
-        assert_eq!((burst.describe().lines().nth(1).map(str::trim), burst.took), (Some("10  PUT /loop"), PAUSE_MAX));
-        burst.add(at + Duration::from_millis(1), real + Duration::from_mins(2), || "PUT /loop".into());
+        assert_eq!(
+            (burst.describe().lines().nth(1).map(str::trim), burst.took),
+            (Some("10  PUT /loop"), PAUSE_MAX)
+        );
+        burst.add(
+            at + Duration::from_millis(1),
+            real + Duration::from_mins(2),
+            || "PUT /loop".into(),
+        );
         assert_eq!((burst.requests, burst.took), (1, Duration::ZERO));
     }
 }

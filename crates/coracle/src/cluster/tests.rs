@@ -36,10 +36,27 @@ impl Runtime for Slow {
 
 async fn with_a_slow_runtime(builder: ClusterBuilder) -> (Cluster, Arc<Slow>) {
     let cluster = builder.nodes(0).start().await.unwrap();
-    let news = start::node::start_loop(&cluster.process, cluster.members.write().unwrap().values_mut().next().unwrap());
+    let news = start::node::start_loop(
+        &cluster.process,
+        cluster
+            .members
+            .write()
+            .unwrap()
+            .values_mut()
+            .next()
+            .unwrap(),
+    );
     let slow = Arc::new(Slow::default());
-    let agent = NodeAgent::new(NodeConfig::new("slow"), None, cluster.server().api.fork_rng());
-    let joining = Joining { agent, runtime: slow.clone(), keeper: None };
+    let agent = NodeAgent::new(
+        NodeConfig::new("slow"),
+        None,
+        cluster.server().api.fork_rng(),
+    );
+    let joining = Joining {
+        agent,
+        runtime: slow.clone(),
+        keeper: None,
+    };
     news.send(News::Join(Box::new(joining))).unwrap();
     while cluster.process.nodes.runtime("slow").is_none() {
         tokio::task::yield_now().await;
@@ -49,15 +66,21 @@ async fn with_a_slow_runtime(builder: ClusterBuilder) -> (Cluster, Arc<Slow>) {
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_waits_until_a_slow_runtime_has_removed_its_containers() {
-    let (cluster, slow) = with_a_slow_runtime(Cluster::builder().clock(ClusterClock::Virtual)).await;
+    let (cluster, slow) =
+        with_a_slow_runtime(Cluster::builder().clock(ClusterClock::Virtual)).await;
     cluster.shutdown().await;
     assert!(slow.is_clean.load(Ordering::Relaxed));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_waits_for_a_member_whose_stop_was_abandoned() {
-    let (cluster, slow) = with_a_slow_runtime(Cluster::builder().clock(ClusterClock::Virtual)).await;
-    assert!(tokio::time::timeout(Duration::from_secs(5), cluster.member(1).stop()).await.is_err());
+    let (cluster, slow) =
+        with_a_slow_runtime(Cluster::builder().clock(ClusterClock::Virtual)).await;
+    assert!(
+        tokio::time::timeout(Duration::from_secs(5), cluster.member(1).stop())
+            .await
+            .is_err()
+    );
     cluster.shutdown().await;
     assert!(slow.is_clean.load(Ordering::Relaxed));
 }
@@ -70,6 +93,14 @@ async fn a_data_directory_is_in_use_until_the_node_has_removed_its_containers() 
     drop(cluster);
     // The brain ends after it has closed the log.
     while views.changed().await.is_ok() {}
-    let error = Cluster::builder().nodes(0).data_dir(directory.path()).start().await.unwrap_err();
-    assert!(error.to_string().ends_with("is in use by another process"), "{error}");
+    let error = Cluster::builder()
+        .nodes(0)
+        .data_dir(directory.path())
+        .start()
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().ends_with("is in use by another process"),
+        "{error}"
+    );
 }

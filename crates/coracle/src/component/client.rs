@@ -3,7 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use coracle_api::resources::{DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, SERVICES, STATEFUL_SETS};
+use coracle_api::resources::{
+    DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, SERVICES, STATEFUL_SETS,
+};
 use coracle_api::{ObjectKey, Registry};
 use coracle_network::DataPlane;
 use coracle_network::dialer::{Callee, CalleePod, Callees};
@@ -23,10 +25,12 @@ pub(crate) struct Reach {
     pub(crate) images: Arc<Images>,
 }
 
-/// Calls the functions that the components of a Service, a workload or a pod export. Clones are cheap, and calls may overlap.
+/// Calls the functions that the components of a Service, a workload or a pod export. Clones are
+/// cheap, and calls may overlap.
 ///
-/// Each call goes to one ready pod on any member. If that pod refuses before the call begins, the client tries the next.
-/// It never repeats a call that has begun. Dropping a call's future withdraws a waiting call; a running one goes on to its end.
+/// Each call goes to one ready pod on any member. If that pod refuses before the call begins, the
+/// client tries the next. It never repeats a call that has begun. Dropping a call's future
+/// withdraws a waiting call; a running one goes on to its end.
 ///
 /// [The module](super) has an example.
 #[derive(Clone)]
@@ -38,28 +42,51 @@ pub struct ComponentClient {
 
 impl fmt::Debug for ComponentClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ComponentClient").field("target", &self.target).finish_non_exhaustive()
+        f.debug_struct("ComponentClient")
+            .field("target", &self.target)
+            .finish_non_exhaustive()
     }
 }
 
 impl ComponentClient {
-    /// A client of `[NAMESPACE/]KIND/NAME` through the member that `reach` gives for each call. The error is a sentence.
-    pub(crate) fn new(target: &str, reach: impl Fn() -> Reach + Send + Sync + 'static) -> Result<Self, String> {
+    /// A client of `[NAMESPACE/]KIND/NAME` through the member that `reach` gives for each call. The
+    /// error is a sentence.
+    pub(crate) fn new(
+        target: &str,
+        reach: impl Fn() -> Reach + Send + Sync + 'static,
+    ) -> Result<Self, String> {
         let (namespace, kind, name) = match target.split('/').collect::<Vec<_>>()[..] {
             [kind, name] => ("default", kind, name),
             [namespace, kind, name] => (namespace, kind, name),
             _ => ("", "", ""),
         };
         if namespace.is_empty() || name.is_empty() {
-            return Err(format!("{target:?} is not KIND/NAME or NAMESPACE/KIND/NAME"));
+            return Err(format!(
+                "{target:?} is not KIND/NAME or NAMESPACE/KIND/NAME"
+            ));
         }
-        let resource = Registry::builtin().by_name(kind).map(|resource| resource.group_resource.clone());
-        let resource = resource
-            .filter(|one| [SERVICES, PODS, DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, REPLICA_SETS].contains(one));
+        let resource = Registry::builtin()
+            .by_name(kind)
+            .map(|resource| resource.group_resource.clone());
+        let resource = resource.filter(|one| {
+            [
+                SERVICES,
+                PODS,
+                DEPLOYMENTS,
+                STATEFUL_SETS,
+                DAEMON_SETS,
+                REPLICA_SETS,
+            ]
+            .contains(one)
+        });
         let resource = resource.ok_or_else(|| {
             format!("cannot call a {kind:?}: name a Service, Pod, Deployment, StatefulSet, DaemonSet or ReplicaSet")
         })?;
-        Ok(Self { reach: Arc::new(reach), target: ObjectKey::new(resource, namespace, name), container: None })
+        Ok(Self {
+            reach: Arc::new(reach),
+            target: ObjectKey::new(resource, namespace, name),
+            container: None,
+        })
     }
 
     pub(crate) fn target(&self) -> &ObjectKey {
@@ -75,9 +102,10 @@ impl ComponentClient {
 
     /// Runs `closure` with an instance of the component, for the bindings of `bindgen!`.
     ///
-    /// The closure should call one function and return its error. The pod's bounds of time, fuel and memory cover the whole closure.
-    /// For a pod on the caller's own member, it may also call several functions and use resources, streams and futures.
-    /// For a pod on another member those are errors, and the arguments and the result may each have 1 MiB.
+    /// The closure should call one function and return its error. The pod's bounds of time, fuel
+    /// and memory cover the whole closure. For a pod on the caller's own member, it may also call
+    /// several functions and use resources, streams and futures. For a pod on another member those
+    /// are errors, and the arguments and the result may each have 1 MiB.
     ///
     /// # Errors
     ///
@@ -90,22 +118,40 @@ impl ComponentClient {
         F: Future<Output = wasmtime::Result<R>> + Send + 'static,
         R: Send + 'static,
     {
-        Ok(*self.typed(Job::new(closure)).await?.downcast().expect("the job returns the closure's type"))
+        Ok(*self
+            .typed(Job::new(closure))
+            .await?
+            .downcast()
+            .expect("the job returns the closure's type"))
     }
 
-    /// Calls a function with wasmtime's values, and returns its result if it has one. Both may have 1 MiB, and no resources.
+    /// Calls a function with wasmtime's values, and returns its result if it has one. Both may have
+    /// 1 MiB, and no resources.
     ///
-    /// `function` is a name such as `quote`. If several interfaces have that name, give the full one: `acme:shop/pricing.quote@1.0.0`.
+    /// `function` is a name such as `quote`. If several interfaces have that name, give the full
+    /// one: `acme:shop/pricing.quote@1.0.0`.
     ///
     /// # Errors
     ///
-    /// As for [`Self::call`]. The error for a wrong name lists the functions, and that for a wrong argument shows the parameters.
-    pub async fn call_dynamic(&self, function: &str, arguments: Vec<Val>) -> Result<Option<Val>, CallError> {
-        let values = arguments.into_iter().map(Value::try_from).collect::<Result<_, _>>()?;
-        Ok(self.dynamic(Invocation::Values(function.to_owned(), values)).await?.map(Val::from))
+    /// As for [`Self::call`]. The error for a wrong name lists the functions, and that for a wrong
+    /// argument shows the parameters.
+    pub async fn call_dynamic(
+        &self,
+        function: &str,
+        arguments: Vec<Val>,
+    ) -> Result<Option<Val>, CallError> {
+        let values = arguments
+            .into_iter()
+            .map(Value::try_from)
+            .collect::<Result<_, _>>()?;
+        Ok(self
+            .dynamic(Invocation::Values(function.to_owned(), values))
+            .await?
+            .map(Val::from))
     }
 
-    /// The same in wasmtime's WAVE notation, as `coracle call` takes it: `quote("A7", 3)` may give `{cents: 450}`. The call may have 64 KiB.
+    /// The same in wasmtime's WAVE notation, as `coracle call` takes it: `quote("A7", 3)` may give
+    /// `{cents: 450}`. The call may have 64 KiB.
     ///
     /// # Errors
     ///
@@ -137,7 +183,9 @@ impl ComponentClient {
                     }
                 } else {
                     match Box::pin(self.stub(&reach, &pod)).await {
-                        Ok(stub) => return Box::pin(self.through(&stub, job, &reach, pod, pods)).await,
+                        Ok(stub) => {
+                            return Box::pin(self.through(&stub, job, &reach, pod, pods)).await;
+                        }
                         Err(attempt) => attempt,
                     }
                 };
@@ -149,7 +197,8 @@ impl ComponentClient {
         })
     }
 
-    /// The stub for a pod on another member. Asking for its signature runs no guest, so a lost answer is only a refusal.
+    /// The stub for a pod on another member. Asking for its signature runs no guest, so a lost
+    /// answer is only a refusal.
     async fn stub(&self, reach: &Reach, pod: &CalleePod) -> Result<Arc<Stub>, Attempt<Output>> {
         let stubs = &reach.images.stubs;
         let key = (pod.pod.clone(), self.container.clone());
@@ -157,9 +206,17 @@ impl ComponentClient {
             return Ok(stub);
         }
         match ask(reach, pod, self.container.as_deref(), Question::Signature).await {
-            Reply::Signature(signature) => stubs.add(key, signature).await.map_err(|error| Attempt::Ended(Err(error))),
-            Reply::Ended(Err(error)) if error.kind() != CallErrorKind::Unknown => Err(Attempt::Ended(Err(error))),
-            Reply::Ended(_) => Err(Attempt::Refused((), format!("node {:?} does not answer", pod.node))),
+            Reply::Signature(signature) => stubs
+                .add(key, signature)
+                .await
+                .map_err(|error| Attempt::Ended(Err(error))),
+            Reply::Ended(Err(error)) if error.kind() != CallErrorKind::Unknown => {
+                Err(Attempt::Ended(Err(error)))
+            }
+            Reply::Ended(_) => Err(Attempt::Refused(
+                (),
+                format!("node {:?} does not answer", pod.node),
+            )),
             Reply::Refused(why) => Err(Attempt::Refused((), why)),
         }
     }
@@ -173,8 +230,13 @@ impl ComponentClient {
         pods: Callees<'_>,
     ) -> Result<Output, CallError> {
         let key = (pod.pod.clone(), self.container.clone());
-        let ended = stub.run(job, |invocation| self.invoke(reach, pod, pods, invocation)).await;
-        if ended.as_ref().is_err_and(|error| error.kind() == CallErrorKind::Invalid) {
+        let ended = stub
+            .run(job, |invocation| self.invoke(reach, pod, pods, invocation))
+            .await;
+        if ended
+            .as_ref()
+            .is_err_and(|error| error.kind() == CallErrorKind::Invalid)
+        {
             reach.images.stubs.forget(&key);
         }
         ended
@@ -199,9 +261,20 @@ impl ComponentClient {
         invocation: Invocation,
     ) -> Result<Option<Value>, CallError> {
         loop {
-            match ask(reach, &pod, self.container.as_deref(), Question::Call(invocation.clone())).await {
+            match ask(
+                reach,
+                &pod,
+                self.container.as_deref(),
+                Question::Call(invocation.clone()),
+            )
+            .await
+            {
                 Reply::Ended(ended) => return ended.inspect(|_| pods.taken()),
-                Reply::Signature(_) => return Err(CallError::unknown("the pod's member answered another question")),
+                Reply::Signature(_) => {
+                    return Err(CallError::unknown(
+                        "the pod's member answered another question",
+                    ));
+                }
                 Reply::Refused(why) => pods.refused(why),
             }
             pod = self.next(reach, &mut pods).await?;
@@ -209,19 +282,28 @@ impl ComponentClient {
     }
 
     async fn next(&self, reach: &Reach, pods: &mut Callees<'_>) -> Result<CalleePod, CallError> {
-        let ObjectKey { resource, namespace, name } = &self.target;
+        let ObjectKey {
+            resource,
+            namespace,
+            name,
+        } = &self.target;
         if reach.plane.shutdown.is_cancelled() {
-            return Err(CallError::new(CallErrorKind::Unavailable, "the cluster has stopped"));
-        }
-        pods.next().await.map_err(|why| match reach.plane.views.borrow().object(&self.target) {
-            Some(_) => CallError::new(
+            return Err(CallError::new(
                 CallErrorKind::Unavailable,
-                format!("no pod took the call of {resource} {name:?}: {why}"),
-            ),
-            None => CallError::new(
-                CallErrorKind::NotFound,
-                format!("{resource} {name:?} not found in namespace {namespace:?}"),
-            ),
-        })
+                "the cluster has stopped",
+            ));
+        }
+        pods.next().await.map_err(
+            |why| match reach.plane.views.borrow().object(&self.target) {
+                Some(_) => CallError::new(
+                    CallErrorKind::Unavailable,
+                    format!("no pod took the call of {resource} {name:?}: {why}"),
+                ),
+                None => CallError::new(
+                    CallErrorKind::NotFound,
+                    format!("{resource} {name:?} not found in namespace {namespace:?}"),
+                ),
+            },
+        )
     }
 }

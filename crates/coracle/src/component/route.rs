@@ -1,4 +1,5 @@
-//! `POST /coracle/v1/namespaces/NAMESPACE/RESOURCE/NAME/call`: a call in WAVE, for `coracle call` and curl.
+//! `POST /coracle/v1/namespaces/NAMESPACE/RESOURCE/NAME/call`: a call in WAVE, for `coracle call`
+//! and curl.
 
 use coracle_api::{Method, Reason, Request, Response, Status};
 use coracle_apiserver::ServerOptions;
@@ -9,19 +10,28 @@ use super::{ComponentClient, Reach};
 
 /// The target of a call as `NAMESPACE/RESOURCE/NAME`, if the path is that of a call.
 pub(crate) fn target_of(path: &str) -> Option<&str> {
-    let target = path.strip_prefix("/coracle/v1/namespaces/")?.strip_suffix("/call")?;
+    let target = path
+        .strip_prefix("/coracle/v1/namespaces/")?
+        .strip_suffix("/call")?;
     (target.split('/').count() == 3).then_some(target)
 }
 
 /// The client for a request, if its user may make the call.
-pub(crate) fn authorize(reach: Reach, options: &ServerOptions, request: &Request) -> Result<ComponentClient, Status> {
+pub(crate) fn authorize(
+    reach: Reach,
+    options: &ServerOptions,
+    request: &Request,
+) -> Result<ComponentClient, Status> {
     let view = reach.plane.views.borrow().clone();
     let target = target_of(&request.path).unwrap_or_default();
-    let client = ComponentClient::new(target, move || reach.clone()).map_err(Status::bad_request)?;
+    let client =
+        ComponentClient::new(target, move || reach.clone()).map_err(Status::bad_request)?;
     check_call(options, &view, request, client.target())?;
     // Ignoring an option such as `dryRun` would run a function that the client meant only to check.
     if let Some((name, _)) = request.query.iter().find(|(name, _)| name != "container") {
-        return Err(Status::bad_request(format!("a call has no parameter {name:?}")));
+        return Err(Status::bad_request(format!(
+            "a call has no parameter {name:?}"
+        )));
     }
     match (request.method, request.param("container")) {
         (Method::Post, Some(container)) => Ok(client.container(container)),
@@ -44,5 +54,8 @@ pub(crate) async fn respond(client: &ComponentClient, body: &[u8]) -> Result<Res
         };
         Status::failure(code, Some(reason), error.to_string())
     })?;
-    Ok(Response::text(200, result.map_or_else(String::new, |result| result + "\n")))
+    Ok(Response::text(
+        200,
+        result.map_or_else(String::new, |result| result + "\n"),
+    ))
 }

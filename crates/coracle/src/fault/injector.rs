@@ -1,6 +1,10 @@
-//! The faults that wait for their requests and events, and the journal of a test's client. `http/faults.rs` carries the faults out.
+//! The faults that wait for their requests and events, and the journal of a test's client.
+//! `http/faults.rs` carries the faults out.
 
-#![cfg_attr(not(feature = "client"), allow(dead_code, reason = "only the clients of tests read the journal"))]
+#![cfg_attr(
+    not(feature = "client"),
+    allow(dead_code, reason = "only the clients of tests read the journal")
+)]
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -65,7 +69,8 @@ struct Holding {
     steps: Option<u32>,
 }
 
-/// A fault that lasts. It also ends with this value, so that a client which has left holds nothing up.
+/// A fault that lasts. It also ends with this value, so that a client which has left holds nothing
+/// up.
 #[derive(Debug)]
 pub(crate) struct Hold {
     ended: CancellationToken,
@@ -76,7 +81,11 @@ pub(crate) struct Hold {
 impl Hold {
     fn new(duration: Duration) -> Self {
         let ended = CancellationToken::new();
-        Self { _guard: ended.clone().drop_guard(), ended, until: Instant::now() + duration }
+        Self {
+            _guard: ended.clone().drop_guard(),
+            ended,
+            until: Instant::now() + duration,
+        }
     }
 
     /// Waits until its time is over, or the injector ends it.
@@ -137,14 +146,21 @@ pub(crate) struct Outcome {
 
 impl Record {
     pub(crate) fn exchange(&self) -> Option<&Exchange> {
-        if let Recorded::Exchange(exchange) = &self.what { Some(exchange) } else { None }
+        if let Recorded::Exchange(exchange) = &self.what {
+            Some(exchange)
+        } else {
+            None
+        }
     }
 }
 
 impl Injector {
     /// An injector that also records its client's requests and events.
     pub(crate) fn with_journal() -> Self {
-        Self { has_journal: true, ..Self::default() }
+        Self {
+            has_journal: true,
+            ..Self::default()
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -155,9 +171,15 @@ impl Injector {
     pub(crate) fn inject(&self, faults: Vec<Fault>) -> Result<(), String> {
         let mut state = self.state();
         if state.rules.len() + faults.len() > FAULTS_MAX {
-            return Err(format!("at most {FAULTS_MAX} faults fit; remove the earlier ones first"));
+            return Err(format!(
+                "at most {FAULTS_MAX} faults fit; remove the earlier ones first"
+            ));
         }
-        state.rules.extend(faults.into_iter().map(|fault| Rule { fault, selected: 0, happened: 0 }));
+        state.rules.extend(faults.into_iter().map(|fault| Rule {
+            fault,
+            selected: 0,
+            happened: 0,
+        }));
         Ok(())
     }
 
@@ -170,13 +192,19 @@ impl Injector {
         let mut state = self.state();
         state.rules.clear();
         state.older.clear();
-        state.holds.drain(..).for_each(|holding| holding.ended.cancel());
+        state
+            .holds
+            .drain(..)
+            .for_each(|holding| holding.ended.cancel());
     }
 
-    /// Counts and records a request or an event. Returns its place in the journal, and the first fault that is due.
+    /// Counts and records a request or an event. Returns its place in the journal, and the first
+    /// fault that is due.
     pub(crate) fn arrive(&self, mut exchange: Exchange, can_crash: bool) -> (usize, Option<Fault>) {
         let mut state = self.state();
-        let applies = |fault: &Fault| fault.selects(&exchange.subject) && (can_crash || fault.effect != Effect::Crash);
+        let applies = |fault: &Fault| {
+            fault.selects(&exchange.subject) && (can_crash || fault.effect != Effect::Crash)
+        };
         let mut due = None;
         for rule in state.rules.iter_mut().filter(|rule| applies(&rule.fault)) {
             rule.selected += 1;
@@ -203,7 +231,10 @@ impl Injector {
                 state.journal.pop_front();
                 state.dropped += 1;
             }
-            state.journal.push_back(Record { at: Instant::now(), what });
+            state.journal.push_back(Record {
+                at: Instant::now(),
+                what,
+            });
         }
         place
     }
@@ -211,9 +242,17 @@ impl Injector {
     /// Records the outcome of the request at a place.
     pub(crate) fn answered(&self, place: usize, mut outcome: Outcome) {
         let mut state = self.state();
-        let record = place.checked_sub(state.dropped).and_then(|index| state.journal.get_mut(index));
-        if let Some(Record { what: Recorded::Exchange(exchange), .. }) = record {
-            outcome.message.truncate(outcome.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        let record = place
+            .checked_sub(state.dropped)
+            .and_then(|index| state.journal.get_mut(index));
+        if let Some(Record {
+            what: Recorded::Exchange(exchange),
+            ..
+        }) = record
+        {
+            outcome
+                .message
+                .truncate(outcome.message.floor_char_boundary(MESSAGE_BYTES_MAX));
             exchange.outcome = outcome;
         }
     }
@@ -222,7 +261,10 @@ impl Injector {
     pub(crate) fn journal(&self, from: usize) -> (Vec<Record>, usize) {
         let state = self.state();
         let first = from.saturating_sub(state.dropped).min(state.journal.len());
-        (state.journal.range(first..).cloned().collect(), state.dropped + state.journal.len())
+        (
+            state.journal.range(first..).cloned().collect(),
+            state.dropped + state.journal.len(),
+        )
     }
 
     /// The place of the next record.
@@ -250,7 +292,11 @@ impl Injector {
     /// When a fault last kept the client from being quiet.
     pub(crate) fn disturbed(&self) -> Option<Instant> {
         let state = self.state();
-        if state.waits.iter().all(CancellationToken::is_cancelled) { state.disturbed } else { Some(Instant::now()) }
+        if state.waits.iter().all(CancellationToken::is_cancelled) {
+            state.disturbed
+        } else {
+            Some(Instant::now())
+        }
     }
 
     /// Begins the fault of a watch.
@@ -258,19 +304,31 @@ impl Injector {
         let hold = Hold::new(fault.duration());
         let mut state = self.state();
         state.holds.retain(|holding| !holding.ended.is_cancelled());
-        state.holds.push(Holding { ended: hold.ended.clone(), steps: fault.steps });
+        state.holds.push(Holding {
+            ended: hold.ended.clone(),
+            steps: fault.steps,
+        });
         hold
     }
 
     /// Whether the fault of a watch is under way.
     pub(crate) fn is_holding(&self) -> bool {
-        self.state().holds.iter().any(|holding| !holding.ended.is_cancelled())
+        self.state()
+            .holds
+            .iter()
+            .any(|holding| !holding.ended.is_cancelled())
     }
 
-    /// A step of a scenario is over. Ends the faults of watches that last no further step, or all. Returns whether any ended.
+    /// A step of a scenario is over. Ends the faults of watches that last no further step, or all.
+    /// Returns whether any ended.
     pub(crate) fn end_step(&self, ends_all: bool) -> bool {
         let mut has_ended = false;
-        for holding in self.state().holds.iter_mut().filter(|holding| !holding.ended.is_cancelled()) {
+        for holding in self
+            .state()
+            .holds
+            .iter_mut()
+            .filter(|holding| !holding.ended.is_cancelled())
+        {
             holding.steps = holding.steps.and_then(|steps| steps.checked_sub(1));
             if ends_all || holding.steps.is_none() {
                 holding.ended.cancel();
@@ -286,14 +344,23 @@ impl Injector {
         let resource = watch.resource.clone();
         let until = Instant::now() + OLDER_VIEW_WAIT;
         let older = &mut self.state().older;
-        older.push_front(Older { user, resource, view, until, is_listed: false });
+        older.push_front(Older {
+            user,
+            resource,
+            view,
+            until,
+            is_listed: false,
+        });
         older.truncate(OLDER_VIEWS_MAX);
     }
 
     fn older<T>(&self, subject: &Subject, look: impl FnOnce(&mut Older) -> Option<T>) -> Option<T> {
         let older = &mut self.state().older;
         older.retain(|older| older.until > Instant::now());
-        older.iter_mut().find(|older| older.user == subject.user && older.resource == subject.resource).and_then(look)
+        older
+            .iter_mut()
+            .find(|older| older.user == subject.user && older.resource == subject.resource)
+            .and_then(look)
     }
 
     /// The older view for a list that accepts any `resourceVersion`.
@@ -306,8 +373,13 @@ impl Injector {
         })
     }
 
-    /// For a watch that follows such a list: the revision of its server, and when that server catches up.
+    /// For a watch that follows such a list: the revision of its server, and when that server
+    /// catches up.
     pub(crate) fn behind(&self, watch: &Subject) -> Option<(Revision, Instant)> {
-        self.older(watch, |older| older.is_listed.then(|| (older.view.revision(), older.until)))
+        self.older(watch, |older| {
+            older
+                .is_listed
+                .then(|| (older.view.revision(), older.until))
+        })
     }
 }

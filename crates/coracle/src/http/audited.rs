@@ -27,23 +27,50 @@ struct Recording {
 
 impl Audited {
     /// A request is here, from this user.
-    pub(super) async fn begin(server: &Arc<HttpServer>, parts: &Parts, id: &str, path: &str, user: &UserInfo) -> Self {
-        let Some(log) = &server.access.audit else { return Self(None) };
-        let Ok(method) = method(&parts.method) else { return Self(None) };
+    pub(super) async fn begin(
+        server: &Arc<HttpServer>,
+        parts: &Parts,
+        id: &str,
+        path: &str,
+        user: &UserInfo,
+    ) -> Self {
+        let Some(log) = &server.access.audit else {
+            return Self(None);
+        };
+        let Ok(method) = method(&parts.method) else {
+            return Self(None);
+        };
         let mut request = Request::new(method, path, user.clone());
         request.query = query(parts.uri.query().unwrap_or_default());
         request.user_agent = header(&parts.headers, "user-agent");
         let arrival = Arrival {
             id: id.to_owned(),
-            uri: parts.uri.path_and_query().map(ToString::to_string).unwrap_or_default(),
-            source: parts.extensions.get::<Outside>().map(|outside| outside.from.to_string()).unwrap_or_default(),
+            uri: parts
+                .uri
+                .path_and_query()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            source: parts
+                .extensions
+                .get::<Outside>()
+                .map(|outside| outside.from.to_string())
+                .unwrap_or_default(),
             received: server.replica.now().wall,
         };
-        let Some(mut record) = Record::begin(&log.policy, &request, &arrival) else { return Self(None) };
-        log.write(record.line(Stage::RequestReceived, None, arrival.received)).await;
+        let Some(mut record) = Record::begin(&log.policy, &request, &arrival) else {
+            return Self(None);
+        };
+        log.write(record.line(Stage::RequestReceived, None, arrival.received))
+            .await;
         let log = Arc::clone(log);
         let server = Arc::clone(server);
-        Self(Some(Recording { log, server, record, answered: None, is_stream: false }))
+        Self(Some(Recording {
+            log,
+            server,
+            record,
+            answered: None,
+            is_stream: false,
+        }))
     }
 
     /// The whole request is here.
@@ -55,16 +82,25 @@ impl Audited {
 
     /// Whether the answer's object is wanted.
     pub(super) fn keeps_answers(&self) -> bool {
-        self.0.as_ref().is_some_and(|recording| recording.record.keeps_answers())
+        self.0
+            .as_ref()
+            .is_some_and(|recording| recording.record.keeps_answers())
     }
 
     /// Notes a complete response.
     pub(super) fn answered(&mut self, response: &coracle_api::Response) {
         let Some(recording) = &mut self.0 else { return };
         recording.record.annotate(&response.annotations);
-        let object = || recording.record.keeps_answers().then(|| response.value()).filter(|object| !object.is_null());
+        let object = || {
+            recording
+                .record
+                .keeps_answers()
+                .then(|| response.value())
+                .filter(|object| !object.is_null())
+        };
         let answered = response.failure().map(Answered::Failed);
-        recording.answered = Some(answered.unwrap_or_else(|| Answered::Code(response.status, object())));
+        recording.answered =
+            Some(answered.unwrap_or_else(|| Answered::Code(response.status, object())));
     }
 
     /// Notes a streamed response.
@@ -74,9 +110,15 @@ impl Audited {
         }
     }
 
-    /// Records the response when its head is sent. The end of a stream is recorded when its body is dropped.
-    pub(super) async fn ended(self, answer: Result<Response<Body>, Status>) -> Result<Response<Body>, Status> {
-        let Some(mut recording) = self.0 else { return answer };
+    /// Records the response when its head is sent. The end of a stream is recorded when its body is
+    /// dropped.
+    pub(super) async fn ended(
+        self,
+        answer: Result<Response<Body>, Status>,
+    ) -> Result<Response<Body>, Status> {
+        let Some(mut recording) = self.0 else {
+            return answer;
+        };
         let answered = match (&answer, recording.answered.take()) {
             (Err(status), _) => Answered::Failed(status.clone()),
             (Ok(_), Some(answered)) => answered,
@@ -86,11 +128,15 @@ impl Audited {
         if recording.is_stream
             && let Ok(response) = answer
         {
-            let line = recording.record.line(Stage::ResponseStarted, Some(answered), now);
+            let line = recording
+                .record
+                .line(Stage::ResponseStarted, Some(answered), now);
             recording.log.write(line).await;
             return Ok(response.map(|body| body::holding(body, Some(Ending(recording)))));
         }
-        let line = recording.record.line(Stage::ResponseComplete, Some(answered), now);
+        let line = recording
+            .record
+            .line(Stage::ResponseComplete, Some(answered), now);
         recording.log.write(line).await;
         answer
     }
@@ -108,12 +154,21 @@ impl Drop for Ending {
 }
 
 /// Records a request that failed authentication.
-pub(super) async fn sent_away(server: &Arc<HttpServer>, parts: &Parts, id: &str, status: Status) -> Status {
+pub(super) async fn sent_away(
+    server: &Arc<HttpServer>,
+    parts: &Parts,
+    id: &str,
+    status: Status,
+) -> Status {
     let nobody = UserInfo::default();
     let mut audited = Audited::begin(server, parts, id, parts.uri.path(), &nobody).await;
     if let Some(recording) = &mut audited.0 {
         let message = "Authentication failed, attempted: bearer";
-        recording.answered = Some(Answered::Failed(Status::failure(401, Some(Reason::Unauthorized), message)));
+        recording.answered = Some(Answered::Failed(Status::failure(
+            401,
+            Some(Reason::Unauthorized),
+            message,
+        )));
     }
     // Without a body: the answer is the status.
     let _ = audited.ended(Ok(Response::new(Body::empty()))).await;

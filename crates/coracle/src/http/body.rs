@@ -1,4 +1,5 @@
-//! How a whole answer goes out: in pieces that fill records, and compressed where the client asks for that and it is large.
+//! How a whole answer goes out: in pieces that fill records, and compressed where the client asks
+//! for that and it is large.
 
 use std::convert::Infallible;
 use std::io::Write as _;
@@ -13,19 +14,26 @@ use http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LEN
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode, Version};
 
-/// From this size on an answer to a GET is compressed if the client accepts gzip (Kubernetes' `defaultGzipThresholdBytes`).
+/// From this size on an answer to a GET is compressed if the client accepts gzip (Kubernetes'
+/// `defaultGzipThresholdBytes`).
 const GZIP_BYTES: usize = 128 << 10;
 /// Kubernetes' `defaultGzipContentEncodingLevel`.
 const GZIP_LEVEL: u32 = 1;
 /// The most bytes to compress at once: about a millisecond's work.
 const GZIP_PIECE_BYTES: usize = 256 << 10;
-/// An HTTP/2 frame has 16,384 bytes by default, plus a header of nine. With this size, a frame fits exactly one TLS record.
+/// An HTTP/2 frame has 16,384 bytes by default, plus a header of nine. With this size, a frame fits
+/// exactly one TLS record.
 const FRAME_BYTES: usize = 16_384 - 9;
 
 /// A response without content negotiation.
 pub(crate) fn plain(response: coracle_api::Response) -> Response<Body> {
     let length = length(&response);
-    let coracle_api::Response { status, headers, mut body, .. } = response;
+    let coracle_api::Response {
+        status,
+        headers,
+        mut body,
+        ..
+    } = response;
     let body = match body.len() {
         0 | 1 => Body::from(body.pop().unwrap_or_default()),
         _ => streamed(body.into_iter()),
@@ -36,28 +44,48 @@ pub(crate) fn plain(response: coracle_api::Response) -> Response<Body> {
 /// An answer in the form that the client's head asks for.
 pub(crate) fn respond(response: coracle_api::Response, parts: &Parts) -> Response<Body> {
     let length = length(&response);
-    let coracle_api::Response { status, headers, body, .. } = response;
+    let coracle_api::Response {
+        status,
+        headers,
+        body,
+        ..
+    } = response;
     if length >= GZIP_BYTES && accepts_gzip(parts) {
         return compressed(status, &headers, body.into_iter());
     }
     if parts.version == Version::HTTP_2 && length > FRAME_BYTES {
-        return with_head(status, &headers, Some(length), streamed(cut(body.into_iter(), FRAME_BYTES)));
+        return with_head(
+            status,
+            &headers,
+            Some(length),
+            streamed(cut(body.into_iter(), FRAME_BYTES)),
+        );
     }
-    plain(coracle_api::Response { status, headers, body, ..Default::default() })
+    plain(coracle_api::Response {
+        status,
+        headers,
+        body,
+        ..Default::default()
+    })
 }
 
 /// The same body, which drops `held` when it ends.
 pub(crate) fn holding<T: Send + 'static>(body: Body, held: Option<T>) -> Body {
     let Some(held) = held else { return body };
-    Body::from_stream(stream::unfold((body.into_data_stream(), held), |(mut pieces, held)| async move {
-        let piece = pieces.next().await?;
-        Some((piece, (pieces, held)))
-    }))
+    Body::from_stream(stream::unfold(
+        (body.into_data_stream(), held),
+        |(mut pieces, held)| async move {
+            let piece = pieces.next().await?;
+            Some((piece, (pieces, held)))
+        },
+    ))
 }
 
 /// A large list, whose pieces are written when the connection takes them.
 pub(crate) fn list(listing: Listing, parts: &Parts) -> Response<Body> {
-    let coracle_api::Response { status, headers, .. } = listing.head().clone();
+    let coracle_api::Response {
+        status, headers, ..
+    } = listing.head().clone();
     if accepts_gzip(parts) {
         return compressed(status, &headers, listing);
     }
@@ -73,8 +101,15 @@ fn length(response: &coracle_api::Response) -> usize {
 }
 
 fn accepts_gzip(parts: &Parts) -> bool {
-    let lines = parts.headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
-    parts.method == Method::GET && lines.flat_map(|line| line.split(',')).any(|coding| coding.trim() == "gzip")
+    let lines = parts
+        .headers
+        .get_all(ACCEPT_ENCODING)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    parts.method == Method::GET
+        && lines
+            .flat_map(|line| line.split(','))
+            .any(|coding| coding.trim() == "gzip")
 }
 
 fn streamed(pieces: impl Iterator<Item = Bytes> + Send + 'static) -> Body {
@@ -103,23 +138,38 @@ fn compressed(
     let compressed = std::iter::from_fn(move || {
         while let Some(writer) = &mut encoder {
             let Some(piece) = pieces.next() else { break };
-            writer.write_all(&piece).expect("bytes are compressed in memory");
+            writer
+                .write_all(&piece)
+                .expect("bytes are compressed in memory");
             if !writer.get_ref().is_empty() {
                 return Some(Bytes::from(std::mem::take(writer.get_mut())));
             }
         }
-        let rest = encoder.take()?.finish().expect("bytes are compressed in memory");
+        let rest = encoder
+            .take()?
+            .finish()
+            .expect("bytes are compressed in memory");
         Some(Bytes::from(rest))
     });
     let mut answer = with_head(status, headers, None, streamed(compressed));
-    answer.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    answer.headers_mut().append(VARY, HeaderValue::from_static("Accept-Encoding"));
+    answer
+        .headers_mut()
+        .insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    answer
+        .headers_mut()
+        .append(VARY, HeaderValue::from_static("Accept-Encoding"));
     answer
 }
 
-fn with_head(status: u16, headers: &[(&'static str, String)], length: Option<usize>, body: Body) -> Response<Body> {
+fn with_head(
+    status: u16,
+    headers: &[(&'static str, String)],
+    length: Option<usize>,
+    body: Body,
+) -> Response<Body> {
     let mut response = Response::new(body);
-    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    *response.status_mut() =
+        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let fields = response.headers_mut();
     for (name, value) in headers {
         if let Ok(value) = HeaderValue::from_str(value) {
@@ -145,24 +195,35 @@ mod tests {
 
     fn list() -> coracle_api::Response {
         let pieces: Vec<Bytes> = (0..5_u8).map(|n| Bytes::from(vec![n; 100_000])).collect();
-        coracle_api::Response { body: pieces, ..coracle_api::Response::json(200, "") }
+        coracle_api::Response {
+            body: pieces,
+            ..coracle_api::Response::json(200, "")
+        }
     }
 
     fn asked(method: Method, version: Version, encoding: &str) -> Parts {
-        let request = http::Request::builder().method(method).version(version).header(ACCEPT_ENCODING, encoding);
+        let request = http::Request::builder()
+            .method(method)
+            .version(version)
+            .header(ACCEPT_ENCODING, encoding);
         request.body(()).unwrap().into_parts().0
     }
 
     #[tokio::test]
     async fn a_large_answer_is_compressed_for_who_accepts_it() {
-        let response = respond(list(), &asked(Method::GET, Version::HTTP_11, "deflate, gzip"));
+        let response = respond(
+            list(),
+            &asked(Method::GET, Version::HTTP_11, "deflate, gzip"),
+        );
         assert_eq!(response.headers()[CONTENT_ENCODING], "gzip");
         assert_eq!(response.headers()[VARY], "Accept-Encoding");
         assert!(!response.headers().contains_key(CONTENT_LENGTH));
         let bytes = response.into_body().collect().await.unwrap().to_bytes();
         assert!(bytes.len() < 10_000, "{}", bytes.len());
         let mut decoded = Vec::new();
-        flate2::read::GzDecoder::new(&bytes[..]).read_to_end(&mut decoded).unwrap();
+        flate2::read::GzDecoder::new(&bytes[..])
+            .read_to_end(&mut decoded)
+            .unwrap();
         assert_eq!(decoded, list().bytes());
     }
 
@@ -177,8 +238,21 @@ mod tests {
         ] {
             let response = respond(response, &parts);
             assert!(!response.headers().contains_key(CONTENT_ENCODING));
-            let length: usize = response.headers()[CONTENT_LENGTH].to_str().unwrap().parse().unwrap();
-            assert_eq!(response.into_body().collect().await.unwrap().to_bytes().len(), length);
+            let length: usize = response.headers()[CONTENT_LENGTH]
+                .to_str()
+                .unwrap()
+                .parse()
+                .unwrap();
+            assert_eq!(
+                response
+                    .into_body()
+                    .collect()
+                    .await
+                    .unwrap()
+                    .to_bytes()
+                    .len(),
+                length
+            );
         }
     }
 
@@ -194,6 +268,9 @@ mod tests {
             full += usize::from(data.len() == FRAME_BYTES);
             all.extend_from_slice(&data);
         }
-        assert_eq!((all, full), (list().bytes().to_vec(), 5 * (100_000 / FRAME_BYTES)));
+        assert_eq!(
+            (all, full),
+            (list().bytes().to_vec(), 5 * (100_000 / FRAME_BYTES))
+        );
     }
 }

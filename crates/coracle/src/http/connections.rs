@@ -1,7 +1,8 @@
 //! Counts a member's connections, and keeps a reserve for administrators and other members.
 //!
-//! The server learns a client's name only after it has accepted the connection. So a connection beyond the limits enters the reserve.
-//! It stays there once it proves to be an administrator's or a member's. Until then a newer connection may take its place.
+//! The server learns a client's name only after it has accepted the connection. So a connection
+//! beyond the limits enters the reserve. It stays there once it proves to be an administrator's or
+//! a member's. Until then a newer connection may take its place.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -47,34 +48,55 @@ pub(super) struct Counted {
 }
 
 impl Connections {
-    /// `descriptors` is the process's limit. Clients get a quarter of it, because the reserve, the log and guests need descriptors too.
+    /// `descriptors` is the process's limit. Clients get a quarter of it, because the reserve, the
+    /// log and guests need descriptors too.
     pub(super) fn new(limits: &Limits, descriptors: Option<u64>) -> Arc<Self> {
-        let total_max = (limits.connections as u64).min(descriptors.unwrap_or(u64::MAX) / 4) as usize;
+        let total_max =
+            (limits.connections as u64).min(descriptors.unwrap_or(u64::MAX) / 4) as usize;
         // The limit of one address shrinks in proportion, so that it stays below the total.
         let share = limits.connections_per_address.saturating_mul(total_max) / limits.connections;
         let per_address_max = share.max(1);
-        Arc::new(Self { total_max, per_address_max, open: Mutex::default() })
+        Arc::new(Self {
+            total_max,
+            per_address_max,
+            open: Mutex::default(),
+        })
     }
 
     /// Counts a new connection. `None`: administrators and members fill the reserve.
     pub(super) fn enter(self: &Arc<Self>, address: IpAddr) -> Option<Counted> {
         let mut open = self.lock();
         let mut reserved = None;
-        if open.total < self.total_max && open.by_address.get(&address).is_none_or(|&n| n < self.per_address_max) {
+        if open.total < self.total_max
+            && open
+                .by_address
+                .get(&address)
+                .is_none_or(|&n| n < self.per_address_max)
+        {
             open.total += 1;
             *open.by_address.entry(address).or_default() += 1;
         } else {
             if open.reserve.len() >= RESERVE_MAX {
-                let oldest = open.reserve.iter().position(|other| !other.is_kept.load(Ordering::Relaxed))?;
+                let oldest = open
+                    .reserve
+                    .iter()
+                    .position(|other| !other.is_kept.load(Ordering::Relaxed))?;
                 open.reserve.remove(oldest)?.displaced.cancel();
             }
-            open.reserve.push_back(Arc::clone(reserved.insert(Arc::default())));
+            open.reserve
+                .push_back(Arc::clone(reserved.insert(Arc::default())));
         }
-        Some(Counted { connections: Arc::clone(self), address, reserved })
+        Some(Counted {
+            connections: Arc::clone(self),
+            address,
+            reserved,
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Open> {
-        self.open.lock().expect("nothing panics while it holds the lock")
+        self.open
+            .lock()
+            .expect("nothing panics while it holds the lock")
     }
 }
 
@@ -102,7 +124,11 @@ impl Drop for Counted {
             return open.reserve.retain(|other| !Arc::ptr_eq(other, reserved));
         }
         open.total -= 1;
-        if let Some(count) = open.by_address.remove(&self.address).filter(|&count| count > 1) {
+        if let Some(count) = open
+            .by_address
+            .remove(&self.address)
+            .filter(|&count| count > 1)
+        {
             open.by_address.insert(self.address, count - 1);
         }
     }
@@ -120,9 +146,18 @@ mod tests {
 
     #[test]
     fn an_address_has_so_many_connections_and_further_ones_enter_the_reserve() {
-        let connections = Connections::new(&Limits { connections_per_address: 2, ..Limits::default() }, None);
+        let connections = Connections::new(
+            &Limits {
+                connections_per_address: 2,
+                ..Limits::default()
+            },
+            None,
+        );
         let is_ordinary = |address| connections.enter(address).unwrap().reserved.is_none();
-        let open = [connections.enter(HERE).unwrap(), connections.enter(HERE).unwrap()];
+        let open = [
+            connections.enter(HERE).unwrap(),
+            connections.enter(HERE).unwrap(),
+        ];
         assert!(!is_ordinary(HERE));
         assert!(is_ordinary(IpAddr::V4(Ipv4Addr::BROADCAST)));
         drop(open);
@@ -134,17 +169,24 @@ mod tests {
     #[test]
     fn one_address_leaves_room_for_others_where_descriptors_are_few() {
         let connections = Connections::new(&Limits::default(), Some(1_024));
-        assert_eq!((connections.total_max, connections.per_address_max), (256, 192));
+        assert_eq!(
+            (connections.total_max, connections.per_address_max),
+            (256, 192)
+        );
     }
 
     #[test]
     fn a_new_connection_displaces_the_oldest_of_the_reserve_that_is_not_kept() {
         let connections = Connections::new(&Limits::default(), Some(4));
-        let open: Vec<_> = (0..=RESERVE_MAX).map(|_| connections.enter(HERE).unwrap()).collect();
+        let open: Vec<_> = (0..=RESERVE_MAX)
+            .map(|_| connections.enter(HERE).unwrap())
+            .collect();
         let keep = |counted: &Counted| counted.reserved.as_ref().unwrap().keep();
         keep(&open[1]);
         let newest = connections.enter(HERE).unwrap();
-        let displaced: Vec<_> = (0..open.len()).filter(|&at| open[at].displaced().now_or_never().is_some()).collect();
+        let displaced: Vec<_> = (0..open.len())
+            .filter(|&at| open[at].displaced().now_or_never().is_some())
+            .collect();
         assert_eq!(displaced, [2]);
         open[1..].iter().chain([&newest]).for_each(keep);
         assert!(connections.enter(HERE).is_none());

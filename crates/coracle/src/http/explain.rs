@@ -1,6 +1,7 @@
 //! `/coracle/v1/why` and `/coracle/v1/status`, for every authenticated user.
 //!
-//! The answers hold only facts that the caller could read with other requests: the authorizer decides about each object, list and log.
+//! The answers hold only facts that the caller could read with other requests: the authorizer
+//! decides about each object, list and log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub(super) const PATHS: [&str; 2] = [WHY, "/coracle/v1/status"];
 const MEMBERS: &str = "/coracle/v1/members";
 /// How long the leader or a node may take. An explanation is needed most when they do not answer.
 const WAIT: Duration = Duration::from_secs(2);
-/// How many lines at the end of a log are read. The cause of a crash comes before its stack, and Go prints 200 lines of that.
+/// How many lines at the end of a log are read. The cause of a crash comes before its stack, and Go
+/// prints 200 lines of that.
 const LOG_LINES: usize = 500;
 /// As much as a node keeps of a log. A lower limit would cut the end off.
 const LOG_BYTES_MAX: usize = 1 << 20;
@@ -50,9 +52,18 @@ pub(super) async fn serve(
         return Err(Status::method_not_allowed());
     }
     let is_current = matches!(timeout(WAIT, server.replica.read()).await, Ok(Ok(())));
-    let view = if is_current { server.replica.view() } else { server.replica.last_view() };
-    let stale = (!is_current).then(|| "the newest state: no leader answers, so this is the last known one".to_owned());
-    let caller = Caller { server, view, request };
+    let view = if is_current {
+        server.replica.view()
+    } else {
+        server.replica.last_view()
+    };
+    let stale = (!is_current)
+        .then(|| "the newest state: no leader answers, so this is the last known one".to_owned());
+    let caller = Caller {
+        server,
+        view,
+        request,
+    };
     let answer = if path == WHY {
         let mut explanation = caller.why().await?;
         explanation.unread.extend(stale);
@@ -62,7 +73,10 @@ pub(super) async fn serve(
         overview.unread.extend(stale);
         json!(overview)
     };
-    Ok(body::plain(coracle_api::Response::json(200, answer.to_string())))
+    Ok(body::plain(coracle_api::Response::json(
+        200,
+        answer.to_string(),
+    )))
 }
 
 struct Caller<'a> {
@@ -78,13 +92,27 @@ impl Caller<'_> {
         check_request(
             &self.server.api.options,
             &self.view,
-            &Request { headers: self.request.headers.clone(), ..request },
+            &Request {
+                headers: self.request.headers.clone(),
+                ..request
+            },
         )
     }
 
-    fn look<T>(&self, members: Option<&Members>, logs: &[Log], look: impl FnOnce(&Sight<'_>) -> T) -> T {
+    fn look<T>(
+        &self,
+        members: Option<&Members>,
+        logs: &[Log],
+        look: impl FnOnce(&Sight<'_>) -> T,
+    ) -> T {
         let may = |key: &ObjectKey| path_of(key).is_some_and(|path| self.check(&path).is_ok());
-        look(&Sight::new(&self.view, self.server.replica.now().wall, &may, members, logs))
+        look(&Sight::new(
+            &self.view,
+            self.server.replica.now().wall,
+            &may,
+            members,
+            logs,
+        ))
     }
 
     /// Asks each member, because a connection to a machine that has just died still looks open.
@@ -98,7 +126,9 @@ impl Caller<'_> {
         let machine = members.is_some().then(|| self.server.machine_facts());
         let namespace = self.request.param("namespace").unwrap_or_default();
         let members = members.as_ref();
-        let mut overview = self.look(members, &[], |sight| coracle_why::overview(sight, namespace, machine));
+        let mut overview = self.look(members, &[], |sight| {
+            coracle_why::overview(sight, namespace, machine)
+        });
         let unwell = overview.pods.iter_mut().flat_map(|pods| &mut pods.unwell);
         let quoting: Vec<_> = unwell.map(|pod| self.quote(members, pod)).collect();
         futures_util::future::join_all(quoting).await;
@@ -107,8 +137,14 @@ impl Caller<'_> {
 
     /// Adds a crash's last line to its cause, if the caller may read the log.
     async fn quote(&self, members: Option<&Members>, pod: &mut coracle_why::Unwell) {
-        let (Some(namespace), Some(log)) = (pod.namespace.clone(), pod.wanted.clone()) else { return };
-        let lines = timeout(WAIT, self.lines(&namespace, &log)).await.ok().and_then(Result::ok).unwrap_or_default();
+        let (Some(namespace), Some(log)) = (pod.namespace.clone(), pod.wanted.clone()) else {
+            return;
+        };
+        let lines = timeout(WAIT, self.lines(&namespace, &log))
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or_default();
         if !lines.is_empty() {
             self.look(members, &[Log { lines, ..log }], |sight| pod.quote(sight));
         }
@@ -120,19 +156,33 @@ impl Caller<'_> {
             return self.subject_of(kind);
         }
         let mut keys = KINDS.iter().filter_map(|kind| self.subject_of(kind).ok());
-        keys.find(|key| self.view.object(key).is_some()).map_or_else(|| self.subject_of("Pod"), Ok)
+        keys.find(|key| self.view.object(key).is_some())
+            .map_or_else(|| self.subject_of("Pod"), Ok)
     }
 
     fn subject_of(&self, kind: &str) -> Result<ObjectKey, Status> {
         let param = |name| self.request.param(name).filter(|value| !value.is_empty());
         let registry = Registry::builtin();
-        let resource = registry.by_name(kind).filter(|resource| KINDS.contains(&&*resource.gvk.kind));
+        let resource = registry
+            .by_name(kind)
+            .filter(|resource| KINDS.contains(&&*resource.gvk.kind));
         let resource = resource.ok_or_else(|| {
-            Status::bad_request(format!("the kind {kind:?} has no explanation; these have one: {}", KINDS.join(", ")))
+            Status::bad_request(format!(
+                "the kind {kind:?} has no explanation; these have one: {}",
+                KINDS.join(", ")
+            ))
         })?;
-        let namespace = if resource.namespaced { param("namespace").unwrap_or("default") } else { "" };
+        let namespace = if resource.namespaced {
+            param("namespace").unwrap_or("default")
+        } else {
+            ""
+        };
         let invalid = || Status::bad_request("the object needs a valid name and namespace");
-        let key = ObjectKey::new(resource.group_resource.clone(), namespace, param("name").ok_or_else(invalid)?);
+        let key = ObjectKey::new(
+            resource.group_resource.clone(),
+            namespace,
+            param("name").ok_or_else(invalid)?,
+        );
         self.check(&path_of(&key).ok_or_else(invalid)?)?;
         Ok(key)
     }
@@ -140,14 +190,22 @@ impl Caller<'_> {
     async fn why(&self) -> Result<Explanation, Status> {
         let key = self.subject()?;
         let members = self.members().await;
-        let explain = |logs: &[Log]| self.look(members.as_ref(), logs, |sight| coracle_why::explain(sight, &key));
+        let explain = |logs: &[Log]| {
+            self.look(members.as_ref(), logs, |sight| {
+                coracle_why::explain(sight, &key)
+            })
+        };
         let draft = explain(&[])?;
         if draft.wanted.is_empty() {
             return Ok(draft);
         }
         let mut logs = Vec::new();
         let mut unread = None;
-        let reading: Vec<_> = draft.wanted.iter().map(|log| timeout(WAIT, self.lines(&key.namespace, log))).collect();
+        let reading: Vec<_> = draft
+            .wanted
+            .iter()
+            .map(|log| timeout(WAIT, self.lines(&key.namespace, log)))
+            .collect();
         let read = futures_util::future::join_all(reading).await;
         for (log, lines) in draft.wanted.into_iter().zip(read) {
             match lines.unwrap_or(Err(NO_ANSWER)) {
@@ -160,21 +218,40 @@ impl Caller<'_> {
         Ok(explanation)
     }
 
-    /// Reads a log by a request of the caller's own, which the member authorizes, audits and passes on to the pod's machine.
+    /// Reads a log by a request of the caller's own, which the member authorizes, audits and passes
+    /// on to the pod's machine.
     async fn lines(&self, namespace: &str, log: &Log) -> Result<Vec<String>, &'static str> {
-        let Log { pod, container, parameter, .. } = log;
-        let query =
-            format!("container={container}&instance={parameter}&tailLines={LOG_LINES}&limitBytes={LOG_BYTES_MAX}");
-        let mut request = http::Request::get(format!("/api/v1/namespaces/{namespace}/pods/{pod}/log?{query}"));
+        let Log {
+            pod,
+            container,
+            parameter,
+            ..
+        } = log;
+        let query = format!(
+            "container={container}&instance={parameter}&tailLines={LOG_LINES}&limitBytes={LOG_BYTES_MAX}"
+        );
+        let mut request = http::Request::get(format!(
+            "/api/v1/namespaces/{namespace}/pods/{pod}/log?{query}"
+        ));
         for (name, value) in &self.request.headers {
             request = request.header(name, value);
         }
-        let request = request.extension(Trusted(self.request.user.clone())).body(Body::empty());
-        let Ok(response) = router(Arc::clone(self.server)).oneshot(request.map_err(|_| "invalid name")?).await;
+        let request = request
+            .extension(Trusted(self.request.user.clone()))
+            .body(Body::empty());
+        let Ok(response) = router(Arc::clone(self.server))
+            .oneshot(request.map_err(|_| "invalid name")?)
+            .await;
         match response.status().as_u16() {
             200 => {
-                let bytes = axum::body::to_bytes(response.into_body(), LOG_BYTES_MAX).await.map_err(|_| NO_ANSWER)?;
-                Ok(String::from_utf8_lossy(&bytes).lines().take(LOG_LINES).map(str::to_owned).collect())
+                let bytes = axum::body::to_bytes(response.into_body(), LOG_BYTES_MAX)
+                    .await
+                    .map_err(|_| NO_ANSWER)?;
+                Ok(String::from_utf8_lossy(&bytes)
+                    .lines()
+                    .take(LOG_LINES)
+                    .map(str::to_owned)
+                    .collect())
             }
             // The node keeps no log of this instance.
             400 => Ok(Vec::new()),
@@ -186,14 +263,39 @@ impl Caller<'_> {
 
 const NO_ANSWER: &str = "the node does not answer";
 
-/// The path of an object or a list. `None`: a name would lead the authorizer to another path than the key's.
+/// The path of an object or a list. `None`: a name would lead the authorizer to another path than
+/// the key's.
 fn path_of(key: &ObjectKey) -> Option<String> {
-    if [&key.namespace, &key.name].iter().any(|part| !part.is_empty() && !path_segment_name(part).is_empty()) {
+    if [&key.namespace, &key.name]
+        .iter()
+        .any(|part| !part.is_empty() && !path_segment_name(part).is_empty())
+    {
         return None;
     }
-    let root = if key.resource.group.is_empty() { "/api" } else { "/apis" };
-    let scope = if key.namespace.is_empty() { "" } else { "namespaces" };
+    let root = if key.resource.group.is_empty() {
+        "/api"
+    } else {
+        "/apis"
+    };
+    let scope = if key.namespace.is_empty() {
+        ""
+    } else {
+        "namespaces"
+    };
     let version = kind_of(&key.resource)?.api_version();
-    let parts: [&str; 6] = [root, &version, scope, &key.namespace, &key.resource.resource, &key.name];
-    Some(parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/"))
+    let parts: [&str; 6] = [
+        root,
+        &version,
+        scope,
+        &key.namespace,
+        &key.resource.resource,
+        &key.name,
+    ];
+    Some(
+        parts
+            .into_iter()
+            .filter(|part| !part.is_empty())
+            .collect::<Vec<_>>()
+            .join("/"),
+    )
 }

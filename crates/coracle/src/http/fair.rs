@@ -1,10 +1,11 @@
 //! Fair queuing: under overload clients take turns, and a flooding client delays only itself.
 //!
-//! The queue gives slots to clients round-robin, not in the order of requests. So a light client waits for one free slot,
-//! however many requests other clients send.
+//! The queue gives slots to clients round-robin, not in the order of requests. So a light client
+//! waits for one free slot, however many requests other clients send.
 //!
-//! A client keeps a stream or a body for as long as it likes, so turns cannot share them. Instead a client may hold only as much as remains
-//! free: the first gets half, the next a quarter. The names "flow" and "priority level" are those of API Priority and Fairness.
+//! A client keeps a stream or a body for as long as it likes, so turns cannot share them. Instead a
+//! client may hold only as much as remains free: the first gets half, the next a quarter. The names
+//! "flow" and "priority level" are those of API Priority and Fairness.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -23,7 +24,8 @@ const RATE_SECONDS: f64 = 2.0;
 /// The flow of the other members' own requests.
 const MEMBERS: &str = "system:coracle:members";
 
-/// Two queues with the same limits: one for `system:masters` and the members, and one for all other clients.
+/// Two queues with the same limits: one for `system:masters` and the members, and one for all other
+/// clients.
 #[derive(Debug)]
 pub(crate) struct PriorityLevels {
     system: Arc<FairQueue>,
@@ -90,8 +92,17 @@ pub(crate) struct BodyShare {
 
 impl PriorityLevels {
     pub(crate) fn new(limits: &Limits) -> Self {
-        let level = |is_system| Arc::new(FairQueue { is_system, limits: limits.clone(), state: Mutex::default() });
-        Self { system: level(true), workload: level(false) }
+        let level = |is_system| {
+            Arc::new(FairQueue {
+                is_system,
+                limits: limits.clone(),
+                state: Mutex::default(),
+            })
+        };
+        Self {
+            system: level(true),
+            workload: level(false),
+        }
     }
 
     /// The bounds of each level.
@@ -101,21 +112,34 @@ impl PriorityLevels {
 
     /// The flow of an authenticated user. An impersonation does not change it.
     pub(crate) fn flow(&self, user: &UserInfo) -> Flow {
-        let account = user.name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
+        let account = user
+            .name
+            .strip_prefix("system:serviceaccount:")
+            .and_then(|rest| rest.split_once(':'));
         let client = match account {
             Some((namespace, _)) => format!("system:serviceaccounts:{namespace}").into(),
             None => user.name.as_str().into(),
         };
-        Flow { queue: Arc::clone(self.level(user.is_master())), client }
+        Flow {
+            queue: Arc::clone(self.level(user.is_master())),
+            client,
+        }
     }
 
     /// The flow of the other members.
     pub(crate) fn members(&self) -> Flow {
-        Flow { queue: Arc::clone(&self.system), client: MEMBERS.into() }
+        Flow {
+            queue: Arc::clone(&self.system),
+            client: MEMBERS.into(),
+        }
     }
 
     fn level(&self, is_system: bool) -> &Arc<FairQueue> {
-        if is_system { &self.system } else { &self.workload }
+        if is_system {
+            &self.system
+        } else {
+            &self.workload
+        }
     }
 }
 
@@ -124,7 +148,8 @@ impl Flow {
     ///
     /// # Errors
     ///
-    /// 429 when the client asks too often, too many of its requests wait, or this one waited too long.
+    /// 429 when the client asks too often, too many of its requests wait, or this one waited too
+    /// long.
     pub(crate) async fn turn(&self) -> Result<Turn, Status> {
         self.queue.take(&self.client).await
     }
@@ -140,7 +165,11 @@ impl Flow {
 
     /// A share of no bytes yet.
     pub(crate) fn body_share(&self) -> BodyShare {
-        BodyShare { queue: Arc::clone(&self.queue), client: Arc::clone(&self.client), bytes: 0 }
+        BodyShare {
+            queue: Arc::clone(&self.queue),
+            client: Arc::clone(&self.client),
+            bytes: 0,
+        }
     }
 }
 
@@ -151,12 +180,26 @@ impl BodyShare {
     ///
     /// 429 when the client would then hold more bytes than remain free.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
-        let Some(more) = bytes.checked_sub(self.bytes).filter(|more| *more > 0) else { return Ok(()) };
+        let Some(more) = bytes.checked_sub(self.bytes).filter(|more| *more > 0) else {
+            return Ok(());
+        };
         let mut state = self.queue.lock();
-        let State { body_bytes, clients, .. } = &mut *state;
+        let State {
+            body_bytes,
+            clients,
+            ..
+        } = &mut *state;
         let (_, client) = self.queue.client(clients, &self.client);
-        if client.body_bytes + more > self.queue.limits.body_bytes.saturating_sub(*body_bytes + more) {
-            return Err(too_many("the bodies of the user's requests take too much memory"));
+        if client.body_bytes + more
+            > self
+                .queue
+                .limits
+                .body_bytes
+                .saturating_sub(*body_bytes + more)
+        {
+            return Err(too_many(
+                "the bodies of the user's requests take too much memory",
+            ));
         }
         *body_bytes += more;
         client.body_bytes += more;
@@ -189,7 +232,12 @@ impl FairQueue {
 
     fn ask(self: &Arc<Self>, name: &str) -> Result<Asked, Status> {
         let mut state = self.lock();
-        let State { running, clients, circle, .. } = &mut *state;
+        let State {
+            running,
+            clients,
+            circle,
+            ..
+        } = &mut *state;
         let (key, client) = self.client(clients, name);
         if !client.spend(self.limits.rate_per_client) {
             return Err(too_many("the user makes too many requests a second"));
@@ -198,7 +246,10 @@ impl FairQueue {
         if *running < self.limits.requests && client.running < self.limits.requests_per_client {
             *running += 1;
             client.running += 1;
-            return Ok(Asked::Go(Turn { queue: Arc::clone(self), client: key }));
+            return Ok(Asked::Go(Turn {
+                queue: Arc::clone(self),
+                client: key,
+            }));
         }
         if client.waiting.len() >= self.limits.waiting_per_client {
             // Cancelled requests are still in the queue.
@@ -217,25 +268,44 @@ impl FairQueue {
 
     fn stream(self: &Arc<Self>, name: &str) -> Result<Arc<StreamPermit>, Status> {
         let mut state = self.lock();
-        let State { streams, clients, .. } = &mut *state;
+        let State {
+            streams, clients, ..
+        } = &mut *state;
         let (key, client) = self.client(clients, name);
         if *streams >= self.limits.streams {
             return Err(too_many("too many watches, logs and tunnels are open"));
         }
-        if client.streams >= self.limits.streams_per_client.min(self.limits.streams - *streams) {
-            return Err(too_many("the user has too many watches, logs and tunnels open"));
+        if client.streams
+            >= self
+                .limits
+                .streams_per_client
+                .min(self.limits.streams - *streams)
+        {
+            return Err(too_many(
+                "the user has too many watches, logs and tunnels open",
+            ));
         }
         *streams += 1;
         client.streams += 1;
-        Ok(Arc::new(StreamPermit { queue: Arc::clone(self), client: key }))
+        Ok(Arc::new(StreamPermit {
+            queue: Arc::clone(self),
+            client: key,
+        }))
     }
 
-    fn client<'a>(&self, clients: &'a mut BTreeMap<Arc<str>, Client>, name: &str) -> (Arc<str>, &'a mut Client) {
-        let known = clients.get_key_value(name).map(|(name, _)| Arc::clone(name));
+    fn client<'a>(
+        &self,
+        clients: &'a mut BTreeMap<Arc<str>, Client>,
+        name: &str,
+    ) -> (Arc<str>, &'a mut Client) {
+        let known = clients
+            .get_key_value(name)
+            .map(|(name, _)| Arc::clone(name));
         let key = known.unwrap_or_else(|| {
             if clients.len() > IDLE_MAX {
                 clients.retain(|_, client| {
-                    client.running + client.streams + client.body_bytes > 0 || !client.waiting.is_empty()
+                    client.running + client.streams + client.body_bytes > 0
+                        || !client.waiting.is_empty()
                 });
             }
             name.into()
@@ -256,12 +326,21 @@ impl FairQueue {
     fn give(self: &Arc<Self>) {
         let mut given = Vec::new();
         let mut state = self.lock();
-        let State { running, clients, circle, .. } = &mut *state;
+        let State {
+            running,
+            clients,
+            circle,
+            ..
+        } = &mut *state;
         // A client at its limit stays in the rotation and is skipped.
         let mut passed = 0;
         while *running < self.limits.requests && passed < circle.len() {
-            let Some(name) = circle.pop_front() else { break };
-            let Some(client) = clients.get_mut(&name) else { continue };
+            let Some(name) = circle.pop_front() else {
+                break;
+            };
+            let Some(client) = clients.get_mut(&name) else {
+                continue;
+            };
             if client.running >= self.limits.requests_per_client {
                 circle.push_back(name);
                 passed += 1;
@@ -270,7 +349,13 @@ impl FairQueue {
             if let Some(waiting) = client.next_waiting() {
                 *running += 1;
                 client.running += 1;
-                given.push((waiting, Turn { queue: Arc::clone(self), client: Arc::clone(&name) }));
+                given.push((
+                    waiting,
+                    Turn {
+                        queue: Arc::clone(self),
+                        client: Arc::clone(&name),
+                    },
+                ));
                 passed = 0;
             }
             if !client.waiting.is_empty() {
@@ -285,7 +370,9 @@ impl FairQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nothing panics while it holds the lock")
+        self.state
+            .lock()
+            .expect("nothing panics while it holds the lock")
     }
 }
 
@@ -321,7 +408,8 @@ impl Client {
 }
 
 impl Turn {
-    /// Gives this slot back for one at the same level of other queues, unless it is of those queues.
+    /// Gives this slot back for one at the same level of other queues, unless it is of those
+    /// queues.
     pub(crate) async fn move_to(&mut self, levels: &PriorityLevels) -> Result<(), Status> {
         let queue = levels.level(self.queue.is_system);
         if !Arc::ptr_eq(&self.queue, queue) {
@@ -356,7 +444,10 @@ impl Drop for StreamPermit {
 /// Kubernetes' words, and why.
 pub(super) fn too_many(why: &str) -> Status {
     let message = format!("Too many requests, please try again later: {why}");
-    let details = StatusDetails { retry_after_seconds: 1, ..StatusDetails::default() };
+    let details = StatusDetails {
+        retry_after_seconds: 1,
+        ..StatusDetails::default()
+    };
     Status::failure(429, Some(Reason::TooManyRequests), message).with_details(details)
 }
 
@@ -407,7 +498,11 @@ mod tests {
         for task in tasks.drain(..).rev().take(1) {
             task.await.unwrap();
         }
-        assert_eq!(*order.lock().unwrap(), ["calm"], "the flood has all that one may have");
+        assert_eq!(
+            *order.lock().unwrap(),
+            ["calm"],
+            "the flood has all that one may have"
+        );
         drop(flood);
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert_eq!(order.lock().unwrap().len(), 11);
@@ -423,7 +518,10 @@ mod tests {
         let waiting: Vec<_> = (0..2).map(|_| turns.ask("a").unwrap()).collect();
         assert!(waiting.iter().all(|asked| matches!(asked, Asked::Wait(_))));
         let refused = turns.take("a").await.unwrap_err();
-        assert_eq!((refused.code, refused.details.unwrap().retry_after_seconds), (429, 1));
+        assert_eq!(
+            (refused.code, refused.details.unwrap().retry_after_seconds),
+            (429, 1)
+        );
         turns.take("b").await.unwrap();
         // A cancelled request frees its place.
         drop(waiting);
@@ -436,7 +534,11 @@ mod tests {
         let held = turns.take("a").await.unwrap();
         let begun = Instant::now();
         let refused = turns.take("b").await.unwrap_err();
-        assert!(refused.message.ends_with("waited too long for its turn"), "{}", refused.message);
+        assert!(
+            refused.message.ends_with("waited too long for its turn"),
+            "{}",
+            refused.message
+        );
         assert_eq!(begun.elapsed(), Duration::from_secs(15));
         drop(held);
         turns.take("b").await.unwrap();
@@ -463,7 +565,11 @@ mod tests {
         let a = [turns.stream("a").unwrap(), turns.stream("a").unwrap()];
         assert_eq!(turns.stream("a").unwrap_err().code, 429);
         let b = turns.stream("b").unwrap();
-        assert_eq!(turns.stream("b").unwrap_err().code, 429, "there are no more");
+        assert_eq!(
+            turns.stream("b").unwrap_err().code,
+            429,
+            "there are no more"
+        );
         turns.take("a").await.unwrap();
         drop((a, b));
         turns.stream("b").unwrap();

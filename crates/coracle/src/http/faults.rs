@@ -1,4 +1,5 @@
-//! The answers and the watches that the faults of an [`Injector`] give, and the route `/coracle/v1/faults`.
+//! The answers and the watches that the faults of an [`Injector`] give, and the route
+//! `/coracle/v1/faults`.
 
 use std::sync::Arc;
 
@@ -58,14 +59,18 @@ impl Interception {
             frames: frames.flat_map(stream::iter).boxed(),
             older: None,
         };
-        stream::unfold(watch, |mut watch| async move { Some((vec![watch.next().await?], watch)) }).boxed()
+        stream::unfold(watch, |mut watch| async move {
+            Some((vec![watch.next().await?], watch))
+        })
+        .boxed()
     }
 }
 
 /// The response that stands for none: its connection or stream breaks before the body.
 pub(super) fn broken() -> http::Response<Body> {
     let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
-    let mut response = http::Response::new(Body::from_stream(stream::iter([Err::<Bytes, _>(reset)])));
+    let mut response =
+        http::Response::new(Body::from_stream(stream::iter([Err::<Bytes, _>(reset)])));
     response.extensions_mut().insert(Broken);
     response
 }
@@ -73,8 +78,15 @@ pub(super) fn broken() -> http::Response<Body> {
 /// The refusals of kube-apiserver under load or without its etcd.
 pub(super) fn refusal(code: u16) -> Status {
     match code {
-        429 => Status::failure(code, Some(Reason::TooManyRequests), "Too many requests, please try again later.")
-            .with_details(StatusDetails { retry_after_seconds: 1, ..StatusDetails::default() }),
+        429 => Status::failure(
+            code,
+            Some(Reason::TooManyRequests),
+            "Too many requests, please try again later.",
+        )
+        .with_details(StatusDetails {
+            retry_after_seconds: 1,
+            ..StatusDetails::default()
+        }),
         503 => unavailable("the server is currently unable to handle the request"),
         504 => Status::failure(
             code,
@@ -151,7 +163,11 @@ impl Watch {
             },
             None => self.frames.next().await?,
         };
-        let Ok(Frame { r#type, object: FrameObject { metadata } }) = serde_json::from_slice(&frame) else {
+        let Ok(Frame {
+            r#type,
+            object: FrameObject { metadata },
+        }) = serde_json::from_slice(&frame)
+        else {
             return Some(frame);
         };
         let revision = Revision::parse(&metadata.resource_version).unwrap_or_default();
@@ -166,9 +182,23 @@ impl Watch {
             _ => return Some(frame),
         };
         let is_terminating = verb == "deleted" || metadata.deletion_timestamp.is_some();
-        let subject = Subject { verb, namespace: metadata.namespace, name: metadata.name, ..self.subject.clone() };
-        let (_, fault) = self.injector.arrive(Exchange { subject, is_terminating, ..Exchange::default() }, false);
-        let Some(fault) = fault else { return Some(frame) };
+        let subject = Subject {
+            verb,
+            namespace: metadata.namespace,
+            name: metadata.name,
+            ..self.subject.clone()
+        };
+        let (_, fault) = self.injector.arrive(
+            Exchange {
+                subject,
+                is_terminating,
+                ..Exchange::default()
+            },
+            false,
+        );
+        let Some(fault) = fault else {
+            return Some(frame);
+        };
         let hold = self.injector.hold(&fault);
         if fault.effect() == Effect::OlderView {
             let view = self.replica.view();
@@ -188,7 +218,10 @@ impl Watch {
     }
 
     fn note(&self, what: &str) {
-        self.injector.note(format!("the watch of {} {what}", without_group(&self.subject.resource)));
+        self.injector.note(format!(
+            "the watch of {} {what}",
+            without_group(&self.subject.resource)
+        ));
     }
 
     /// The last frame of a watch whose revision the server has lost.
@@ -196,9 +229,18 @@ impl Watch {
         self.note("ends with 410");
         self.frames = stream::empty().boxed();
         self.older = None;
-        let status =
-            Status::failure(410, Some(Reason::Expired), "The resourceVersion for the provided watch is too old.");
-        [br#"{"type":"ERROR","object":"#, &status.to_json()[..], b"}\n"].concat().into()
+        let status = Status::failure(
+            410,
+            Some(Reason::Expired),
+            "The resourceVersion for the provided watch is too old.",
+        );
+        [
+            br#"{"type":"ERROR","object":"#,
+            &status.to_json()[..],
+            b"}\n",
+        ]
+        .concat()
+        .into()
     }
 }
 
@@ -210,7 +252,9 @@ pub(super) fn serve(
     body: &[u8],
 ) -> Result<Value, Status> {
     let Some(injector) = injector else {
-        return Err(Status::bad_request("this server injects no faults; start it with --allow-faults"));
+        return Err(Status::bad_request(
+            "this server injects no faults; start it with --allow-faults",
+        ));
     };
     match *method {
         http::Method::GET => {}
@@ -239,5 +283,9 @@ fn read(body: &[u8], view: &View) -> Result<Vec<Fault>, String> {
         }
         fault.checked(&view.registry())
     };
-    faults.map_err(|error| format!("the body is no fault: {error}"))?.into_iter().map(check).collect()
+    faults
+        .map_err(|error| format!("the body is no fault: {error}"))?
+        .into_iter()
+        .map(check)
+        .collect()
 }

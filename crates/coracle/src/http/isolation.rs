@@ -1,4 +1,5 @@
-//! Tests that no client takes the memory, the request slots, the streams or the connections of the others.
+//! Tests that no client takes the memory, the request slots, the streams or the connections of the
+//! others.
 
 use std::time::Duration;
 
@@ -23,26 +24,59 @@ const ACCOUNTS_MAY_EDIT: &str =
     subjects: [{apiGroup: rbac.authorization.k8s.io, kind: Group, name: 'system:serviceaccounts'}]}";
 
 async fn cluster(limits: Limits) -> Cluster {
-    let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(0).limits(limits).start().await.unwrap();
+    let cluster = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .nodes(0)
+        .limits(limits)
+        .start()
+        .await
+        .unwrap();
     cluster.apply(ACCOUNTS_MAY_EDIT).await.unwrap();
     // The role gets its rules from the aggregation controller.
-    while send(&cluster, account("a", "a"), "GET", MAPS, Body::empty()).await.status() != 200 {
+    while send(&cluster, account("a", "a"), "GET", MAPS, Body::empty())
+        .await
+        .status()
+        != 200
+    {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     cluster
 }
 
 fn account(namespace: &str, name: &str) -> UserInfo {
-    let groups = vec!["system:serviceaccounts".into(), "system:authenticated".into()];
-    UserInfo { name: format!("system:serviceaccount:{namespace}:{name}"), groups, ..UserInfo::default() }
+    let groups = vec![
+        "system:serviceaccounts".into(),
+        "system:authenticated".into(),
+    ];
+    UserInfo {
+        name: format!("system:serviceaccount:{namespace}:{name}"),
+        groups,
+        ..UserInfo::default()
+    }
 }
 
-fn send(cluster: &Cluster, user: UserInfo, method: &str, uri: &str, body: Body) -> BoxFuture<'static, Response<Body>> {
-    let request = http::Request::builder().method(method).uri(uri).header("content-type", "application/json");
+fn send(
+    cluster: &Cluster,
+    user: UserInfo,
+    method: &str,
+    uri: &str,
+    body: Body,
+) -> BoxFuture<'static, Response<Body>> {
+    let request = http::Request::builder()
+        .method(method)
+        .uri(uri)
+        .header("content-type", "application/json");
     let mut request = request.body(body).unwrap();
     request.extensions_mut().insert(Trusted(user));
-    request.extensions_mut().insert(Outside { movement: Arc::default(), from: [192, 0, 2, 1].into() });
-    Box::pin(router(cluster.server()).oneshot(request).map(Result::unwrap))
+    request.extensions_mut().insert(Outside {
+        movement: Arc::default(),
+        from: [192, 0, 2, 1].into(),
+    });
+    Box::pin(
+        router(cluster.server())
+            .oneshot(request)
+            .map(Result::unwrap),
+    )
 }
 
 /// A body that stops after these bytes, and never ends.
@@ -70,7 +104,14 @@ async fn creates_at_once(cluster: &Cluster, user: UserInfo) -> bool {
 async fn the_paths_of_health_and_version_read_no_body() {
     let cluster = cluster(Limits::default()).await;
     for path in ["/healthz", "/livez", "/readyz", "/version", "/version/"] {
-        let answer = send(&cluster, UserInfo::anonymous(), "GET", path, unfinished(Bytes::from("a"))).await;
+        let answer = send(
+            &cluster,
+            UserInfo::anonymous(),
+            "GET",
+            path,
+            unfinished(Bytes::from("a")),
+        )
+        .await;
         assert_eq!(answer.status(), 200, "{path}");
     }
     cluster.shutdown().await;
@@ -81,10 +122,16 @@ async fn the_bodies_of_one_namespace_are_bounded_in_bytes_and_leave_room_for_oth
     let cluster = cluster(Limits::default()).await;
     let large = Bytes::from(vec![b' '; 2 << 20]);
     let names = (0..40).map(|number| number.to_string());
-    let posts: Vec<_> = names.map(|name| stall(&cluster, account("a", &name), MAPS, large.clone())).collect();
+    let posts: Vec<_> = names
+        .map(|name| stall(&cluster, account("a", &name), MAPS, large.clone()))
+        .collect();
     until_idle().await;
     let (refused, held): (Vec<_>, Vec<_>) = posts.into_iter().partition(JoinHandle::is_finished);
-    assert!((16..=32).contains(&held.len()), "the server holds {} bodies of 2 MiB", held.len());
+    assert!(
+        (16..=32).contains(&held.len()),
+        "the server holds {} bodies of 2 MiB",
+        held.len()
+    );
     assert_eq!(select_all(refused).await.0.unwrap().status(), 429);
     assert!(creates_at_once(&cluster, account("b", "a")).await);
     assert!(creates_at_once(&cluster, UserInfo::admin("admin")).await);
@@ -98,7 +145,12 @@ async fn the_bodies_of_one_namespace_are_bounded_in_bytes_and_leave_room_for_oth
 
 #[tokio::test(start_paused = true)]
 async fn bodies_that_never_come_hold_no_request_slot() {
-    let cluster = cluster(Limits { requests: 4, requests_per_client: 3, ..Limits::default() }).await;
+    let cluster = cluster(Limits {
+        requests: 4,
+        requests_per_client: 3,
+        ..Limits::default()
+    })
+    .await;
     let clients = [
         (account("a", "a"), MAPS),
         (account("b", "a"), MAPS),
@@ -117,30 +169,74 @@ async fn bodies_that_never_come_hold_no_request_slot() {
 
 #[tokio::test(start_paused = true)]
 async fn the_watches_of_a_namespace_count_together_and_the_administrator_has_room_of_its_own() {
-    let cluster = cluster(Limits { streams: 8, streams_per_client: 4, ..Limits::default() }).await;
+    let cluster = cluster(Limits {
+        streams: 8,
+        streams_per_client: 4,
+        ..Limits::default()
+    })
+    .await;
     let mut open = Vec::new();
     let mut counts = Vec::new();
     for namespace in ["a", "b", "c", "d", "e"] {
         for name in ["0", "1", "2", "3", "4", "5", "6", "7"] {
-            open.push(send(&cluster, account(namespace, name), "GET", WATCH, Body::empty()).await);
+            open.push(
+                send(
+                    &cluster,
+                    account(namespace, name),
+                    "GET",
+                    WATCH,
+                    Body::empty(),
+                )
+                .await,
+            );
         }
-        counts.push(open.iter().rev().take(8).filter(|watch| watch.status() == 200).count());
+        counts.push(
+            open.iter()
+                .rev()
+                .take(8)
+                .filter(|watch| watch.status() == 200)
+                .count(),
+        );
     }
     assert_eq!(counts, [4, 2, 1, 1, 0]);
-    assert_eq!(send(&cluster, UserInfo::admin("admin"), "GET", WATCH, Body::empty()).await.status(), 200);
+    assert_eq!(
+        send(
+            &cluster,
+            UserInfo::admin("admin"),
+            "GET",
+            WATCH,
+            Body::empty()
+        )
+        .await
+        .status(),
+        200
+    );
     cluster.shutdown().await;
 }
 
 /// The status line of a GET on a new connection.
 async fn status_line(cluster: &Cluster, header: &str) -> String {
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(cluster.ca_certificate().as_bytes()).unwrap()).unwrap();
+    roots
+        .add(CertificateDer::from_pem_slice(cluster.ca_certificate().as_bytes()).unwrap())
+        .unwrap();
     let config = rustls::ClientConfig::builder_with_provider(crate::tls::provider());
-    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let config = config
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots);
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config.with_no_client_auth()));
-    let stream = TcpStream::connect(cluster.address().unwrap()).await.unwrap();
-    let mut stream = connector.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap();
-    stream.write_all(format!("GET {MAPS} HTTP/1.1\r\nhost: localhost\r\n{header}\r\n").as_bytes()).await.unwrap();
+    let stream = TcpStream::connect(cluster.address().unwrap())
+        .await
+        .unwrap();
+    let mut stream = connector
+        .connect(ServerName::try_from("localhost").unwrap(), stream)
+        .await
+        .unwrap();
+    stream
+        .write_all(format!("GET {MAPS} HTTP/1.1\r\nhost: localhost\r\n{header}\r\n").as_bytes())
+        .await
+        .unwrap();
     let mut line = [0; 12];
     stream.read_exact(&mut line).await.unwrap();
     String::from_utf8_lossy(&line).into_owned()
@@ -148,11 +244,25 @@ async fn status_line(cluster: &Cluster, header: &str) -> String {
 
 #[tokio::test]
 async fn the_administrator_connects_while_strangers_hold_all_connections() {
-    let limits = Limits { connections: 4, connections_per_address: 4, ..Limits::default() };
-    let cluster = Cluster::builder().nodes(0).limits(limits).listen(([127, 0, 0, 1], 0).into()).start().await.unwrap();
+    let limits = Limits {
+        connections: 4,
+        connections_per_address: 4,
+        ..Limits::default()
+    };
+    let cluster = Cluster::builder()
+        .nodes(0)
+        .limits(limits)
+        .listen(([127, 0, 0, 1], 0).into())
+        .start()
+        .await
+        .unwrap();
     let mut silent = Vec::new();
     for _ in 0..100 {
-        silent.push(TcpStream::connect(cluster.address().unwrap()).await.unwrap());
+        silent.push(
+            TcpStream::connect(cluster.address().unwrap())
+                .await
+                .unwrap(),
+        );
     }
     let administrator = format!("authorization: Bearer {}\r\n", cluster.token());
     assert_eq!(status_line(&cluster, &administrator).await, "HTTP/1.1 200");

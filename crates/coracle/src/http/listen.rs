@@ -1,4 +1,5 @@
-//! The listening socket: TLS, HTTP/1.1 and HTTP/2 on one port, with bounds on unauthenticated connections.
+//! The listening socket: TLS, HTTP/1.1 and HTTP/2 on one port, with bounds on unauthenticated
+//! connections.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -45,11 +46,17 @@ const STREAMS_MAX: u32 = 1000;
 pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, Error> {
     TcpListener::bind(address).await.map_err(|source| {
         let hint = match source.kind() {
-            std::io::ErrorKind::AddrInUse => ": another program listens there; choose another with --listen ADDR:PORT",
+            std::io::ErrorKind::AddrInUse => {
+                ": another program listens there; choose another with --listen ADDR:PORT"
+            }
             std::io::ErrorKind::PermissionDenied => ": this user may not use that port",
             _ => "",
         };
-        Error::new(ErrorKind::Listen, format!("cannot listen on {address}{hint}")).because(source)
+        Error::new(
+            ErrorKind::Listen,
+            format!("cannot listen on {address}{hint}"),
+        )
+        .because(source)
     })
 }
 
@@ -104,14 +111,23 @@ async fn shake_hands(
     authority: &Authority,
     stream: TcpStream,
 ) -> std::io::Result<(TlsStream<Transport>, Option<Arc<Network>>)> {
-    let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), Transport::Left(stream)).await?;
-    let api = doors.stand_in.map_or_else(|| doors.certificate.config(authority), Ok);
+    let start =
+        LazyConfigAcceptor::new(rustls::server::Acceptor::default(), Transport::Left(stream))
+            .await?;
+    let api = doors
+        .stand_in
+        .map_or_else(|| doors.certificate.config(authority), Ok);
     match doors.network.filter(|_| is_peer(&start.client_hello())) {
         Some(network) => {
             let config = Arc::clone(&network.credentials.server);
             Ok((start.into_stream(config).await?, Some(network)))
         }
-        None => Ok((start.into_stream(api.map_err(std::io::Error::other)?).await?, None)),
+        None => Ok((
+            start
+                .into_stream(api.map_err(std::io::Error::other)?)
+                .await?,
+            None,
+        )),
     }
 }
 
@@ -122,14 +138,21 @@ async fn connection(
     reserved: Option<Arc<Reserved>>,
 ) {
     let _ = stream.set_nodelay(true);
-    let keepalive = TcpKeepalive::new().with_time(SILENCE).with_interval(ASK_EVERY);
+    let keepalive = TcpKeepalive::new()
+        .with_time(SILENCE)
+        .with_interval(ASK_EVERY);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
     let identity = server.api.keyring.identity();
-    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, shake_hands(doors, &identity.authority, stream));
+    let handshake = tokio::time::timeout(
+        HANDSHAKE_TIMEOUT,
+        shake_hands(doors, &identity.authority, stream),
+    );
     let stream = match handshake.await {
         Ok(Ok((stream, Some(network)))) => {
             // A member's other connections carry the traffic of pods, which could fill the reserve.
-            if let Some(reserved) = reserved.filter(|_| stream.get_ref().1.alpn_protocol() == Some(CONTROL)) {
+            if let Some(reserved) =
+                reserved.filter(|_| stream.get_ref().1.alpn_protocol() == Some(CONTROL))
+            {
                 reserved.keep();
             }
             return network.accept(stream, from).await;
@@ -138,31 +161,57 @@ async fn connection(
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => return tracing::debug!("TLS handshake took too long"),
     };
-    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let certificate = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(<[_]>::first);
     let user = certificate.and_then(|certificate| {
         let user = crate::tls::user_of(certificate)?;
-        let holder = Holder::User { name: user.name.clone(), signed_at: crate::tls::signed_at(certificate) };
-        Some((Certified { user, expires: crate::tls::end_of(certificate)? }, Credential::new(&identity, holder)))
+        let holder = Holder::User {
+            name: user.name.clone(),
+            signed_at: crate::tls::signed_at(certificate),
+        };
+        Some((
+            Certified {
+                user,
+                expires: crate::tls::end_of(certificate)?,
+            },
+            Credential::new(&identity, holder),
+        ))
     });
     let movement = Arc::new(Movement::default());
     let stall = server.access.requests.limits().stall;
-    let outside = Outside { movement: Arc::clone(&movement), from: from.ip() };
+    let outside = Outside {
+        movement: Arc::clone(&movement),
+        from: from.ip(),
+    };
     let own = Arc::clone(server);
-    let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-        request.extensions_mut().insert(outside.clone());
-        if let Some((user, credential)) = &user {
-            request.extensions_mut().insert(credential.clone());
-            request.extensions_mut().insert(user.clone());
-        }
-        if let Some(reserved) = &reserved {
-            request.extensions_mut().insert(Arc::clone(reserved));
-        }
-        let is_head = request.method() == http::Method::HEAD;
-        let own = Arc::clone(&own);
-        // The box keeps hyper from copying the large future. With HTTP/2, hyper would send a body for HEAD.
-        discard_unread(request, |request| Box::pin(super::respond(own, request.map(Body::new))))
-            .map(move |response| Ok::<_, Infallible>(if is_head { response.map(|_| Body::empty()) } else { response }))
-    });
+    let service =
+        hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+            request.extensions_mut().insert(outside.clone());
+            if let Some((user, credential)) = &user {
+                request.extensions_mut().insert(credential.clone());
+                request.extensions_mut().insert(user.clone());
+            }
+            if let Some(reserved) = &reserved {
+                request.extensions_mut().insert(Arc::clone(reserved));
+            }
+            let is_head = request.method() == http::Method::HEAD;
+            let own = Arc::clone(&own);
+            // The box keeps hyper from copying the large future. With HTTP/2, hyper would send a
+            // body for HEAD.
+            discard_unread(request, |request| {
+                Box::pin(super::respond(own, request.map(Body::new)))
+            })
+            .map(move |response| {
+                Ok::<_, Infallible>(if is_head {
+                    response.map(|_| Body::empty())
+                } else {
+                    response
+                })
+            })
+        });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http1()

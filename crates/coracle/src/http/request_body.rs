@@ -1,4 +1,5 @@
-//! The bodies of requests. This is the only place that buffers one, and it counts each against [`crate::Limits::body_bytes`].
+//! The bodies of requests. This is the only place that buffers one, and it counts each against
+//! [`crate::Limits::body_bytes`].
 
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
@@ -12,7 +13,8 @@ use crate::manifest::route::MANIFEST_BYTES_MAX;
 
 /// The HTTP/2 window of a connection: the bytes that a client can send before the server reads any.
 pub(super) const WINDOW_BYTES: u32 = 256 << 10;
-/// The memory that a request takes beside its body. It bounds the number of requests whose bodies never come.
+/// The memory that a request takes beside its body. It bounds the number of requests whose bodies
+/// never come.
 const OVERHEAD_BYTES: usize = 16 << 10;
 
 /// A request's body. Its bytes count for the client's flow until this value is dropped.
@@ -22,7 +24,8 @@ pub(crate) struct RequestBody {
 }
 
 impl RequestBody {
-    /// Counts the bytes that the connection may buffer for a body. A client in the process has no flow, and nothing counts.
+    /// Counts the bytes that the connection may buffer for a body. A client in the process has no
+    /// flow, and nothing counts.
     ///
     /// # Errors
     ///
@@ -30,10 +33,17 @@ impl RequestBody {
     pub(crate) fn admit(flow: Option<&Flow>, body: Body) -> Result<Self, Status> {
         let mut share = flow.filter(|_| !body.is_end_stream()).map(Flow::body_share);
         if let Some(share) = &mut share {
-            let buffered = body.size_hint().upper().unwrap_or(u64::MAX).min(WINDOW_BYTES.into());
+            let buffered = body
+                .size_hint()
+                .upper()
+                .unwrap_or(u64::MAX)
+                .min(WINDOW_BYTES.into());
             share.grow_to(OVERHEAD_BYTES + buffered as usize)?;
         }
-        Ok(Self { unread: body, share })
+        Ok(Self {
+            unread: body,
+            share,
+        })
     }
 
     /// Whether the request has no body, or the body was taken.
@@ -52,26 +62,45 @@ impl RequestBody {
     ///
     /// 429 when the flow has no room for these bytes.
     pub(crate) fn count(&mut self, bytes: usize) -> Result<(), Status> {
-        self.share.as_mut().map_or(Ok(()), |share| share.grow_to(OVERHEAD_BYTES + bytes))
+        self.share
+            .as_mut()
+            .map_or(Ok(()), |share| share.grow_to(OVERHEAD_BYTES + bytes))
     }
 
     /// Reads the whole body.
     ///
     /// # Errors
     ///
-    /// 413 beyond `limit` bytes, 408 after the time that a client may stall, and 429 when the flow has no room.
-    pub(crate) async fn read(&mut self, server: &HttpServer, limit: usize) -> Result<Bytes, Status> {
+    /// 413 beyond `limit` bytes, 408 after the time that a client may stall, and 429 when the flow
+    /// has no room.
+    pub(crate) async fn read(
+        &mut self,
+        server: &HttpServer,
+        limit: usize,
+    ) -> Result<Bytes, Status> {
         let mut body = self.take();
         let mut bytes = Vec::new();
         let mut began = Instant::now();
-        let declared = body.size_hint().upper().map_or(limit, |declared| declared.min(limit as u64) as usize);
+        let declared = body
+            .size_hint()
+            .upper()
+            .map_or(limit, |declared| declared.min(limit as u64) as usize);
         let stall = server.access.requests.limits().stall;
-        while let Some(frame) = timeout_at(began + stall, body.frame()).await.map_err(|_| late())? {
-            let Ok(piece) = frame.map_err(|error| unreadable(&error))?.into_data() else { continue };
+        while let Some(frame) = timeout_at(began + stall, body.frame())
+            .await
+            .map_err(|_| late())?
+        {
+            let Ok(piece) = frame.map_err(|error| unreadable(&error))?.into_data() else {
+                continue;
+            };
             let length = bytes.len() + piece.len();
             if length > limit {
                 let message = format!("Request entity too large: limit is {limit}");
-                return Err(Status::failure(413, Some(Reason::RequestEntityTooLarge), message));
+                return Err(Status::failure(
+                    413,
+                    Some(Reason::RequestEntityTooLarge),
+                    message,
+                ));
             }
             if length > bytes.capacity() {
                 let capacity = (bytes.capacity() * 2).min(declared).max(length);
@@ -93,7 +122,11 @@ impl RequestBody {
 
 /// The answer to a body that stalls.
 pub(super) fn late() -> Status {
-    Status::failure(408, Some(Reason::Timeout), "the body of the request did not come in time")
+    Status::failure(
+        408,
+        Some(Reason::Timeout),
+        "the body of the request did not come in time",
+    )
 }
 
 /// The answer to a body that breaks off.

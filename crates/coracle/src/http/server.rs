@@ -1,4 +1,5 @@
-//! The state behind a member's routes. Only the handlers of HTTP and the embedding API take it; other parts take single handles.
+//! The state behind a member's routes. Only the handlers of HTTP and the embedding API take it;
+//! other parts take single handles.
 
 use std::sync::Arc;
 
@@ -39,7 +40,8 @@ pub(crate) struct Access {
     pub(crate) stands_in: bool,
     /// The bounds on requests.
     pub(crate) requests: PriorityLevels,
-    /// Bounds the WebAssembly images in memory, which are too large for [`crate::Limits::body_bytes`].
+    /// Bounds the WebAssembly images in memory, which are too large for
+    /// [`crate::Limits::body_bytes`].
     pub(crate) image_uploads: Semaphore,
     /// The log of requests, where one is wanted.
     pub(crate) audit: Option<Arc<AuditLog>>,
@@ -72,12 +74,19 @@ impl HttpServer {
     /// The handles with which this member calls pods.
     #[cfg(feature = "wasm")]
     pub(crate) fn reach(&self) -> crate::component::Reach {
-        crate::component::Reach { plane: Arc::clone(&self.api.data_plane), images: Arc::clone(&self.images) }
+        crate::component::Reach {
+            plane: Arc::clone(&self.api.data_plane),
+            images: Arc::clone(&self.images),
+        }
     }
 
-    /// Makes a join token as [`crate::join::create`] does, if another machine can join. Its maker is the member whose token the client
-    /// has, or else this one.
-    pub(crate) async fn join_token(&self, client: Option<&Credential>, asked: &Value) -> Result<Value, Status> {
+    /// Makes a join token as [`crate::join::create`] does, if another machine can join. Its maker
+    /// is the member whose token the client has, or else this one.
+    pub(crate) async fn join_token(
+        &self,
+        client: Option<&Credential>,
+        asked: &Value,
+    ) -> Result<Value, Status> {
         self.replica.check_is_full()?;
         if self.access.gate.is_none() {
             let message = "no other machine can join this cluster: it is in memory, or its members share a process";
@@ -87,33 +96,53 @@ impl HttpServer {
         crate::join::create(&self.api, maker.unwrap_or(self.origin.id), asked).await
     }
 
-    /// A backup of everything that was acknowledged before now, in pieces; sealed with the keys to the data, or with a passphrase.
-    /// `with_files` adds the imported images and the files of local volumes.
-    pub(crate) async fn save(&self, passphrase: Option<String>, with_files: bool) -> Result<Chunks, Status> {
+    /// A backup of everything that was acknowledged before now, in pieces; sealed with the keys to
+    /// the data, or with a passphrase. `with_files` adds the imported images and the files of local
+    /// volumes.
+    pub(crate) async fn save(
+        &self,
+        passphrase: Option<String>,
+        with_files: bool,
+    ) -> Result<Chunks, Status> {
         self.replica.check_is_full()?;
         self.replica.read().await?;
         // A restored member follows its state to newer keys, never to older ones.
-        let source = BackupSource { identity: self.api.keyring.identity().files(), ..self.backup.clone() };
+        let source = BackupSource {
+            identity: self.api.keyring.identity().files(),
+            ..self.backup.clone()
+        };
         let (reply, state) = oneshot::channel();
         self.replica.brain.send(Message::State(reply)).await;
         let (view, place) = state.await.map_err(|_| stopping())?;
         let files = with_files.then(|| (self.api.copies(), self.api.volumes(), view.clone()));
         let now = self.replica.now().wall;
-        let saved =
-            tokio::task::spawn_blocking(move || crate::backup::save(&source, &view, place, now, passphrase.as_deref()));
-        let saved = saved.await.map_err(|error| Status::internal(format!("the backup was not made: {error}")))?;
-        Ok(crate::backup::parts::stream(saved.map_err(|error| Status::bad_request(error.to_string()))?, files))
+        let saved = tokio::task::spawn_blocking(move || {
+            crate::backup::save(&source, &view, place, now, passphrase.as_deref())
+        });
+        let saved = saved
+            .await
+            .map_err(|error| Status::internal(format!("the backup was not made: {error}")))?;
+        Ok(crate::backup::parts::stream(
+            saved.map_err(|error| Status::bad_request(error.to_string()))?,
+            files,
+        ))
     }
 }
 
 impl Interception {
-    /// Counts a request, and waits for its delay. `None`: no injector applies, or the request names no resource.
+    /// Counts a request, and waits for its delay. `None`: no injector applies, or the request names
+    /// no resource.
     pub(super) async fn begin(
         server: &HttpServer,
         extensions: &http::Extensions,
         request: &Request,
     ) -> Option<Box<Self>> {
-        let of_server = || Some(Tested { injector: server.faults.clone()?, controller: None });
+        let of_server = || {
+            Some(Tested {
+                injector: server.faults.clone()?,
+                controller: None,
+            })
+        };
         let tested = extensions.get::<Tested>().cloned().or_else(of_server)?;
         let info = RequestInfo::of(&server.replica.view().registry(), request)?;
         let slash = if info.subresource.is_empty() { "" } else { "/" };
@@ -126,13 +155,30 @@ impl Interception {
             name: info.key.name.to_string(),
             is_conditional: info.is_conditional,
         };
-        let accepts_stale = matches!(info.verb, "list" | "watch") && request.param("resourceVersion") == Some("0");
-        let exchange = Exchange { subject: subject.clone(), accepts_stale, ..Exchange::default() };
-        let (place, fault) = tested.injector.arrive(exchange, tested.controller.is_some());
-        if let Some(fault) = fault.as_ref().filter(|fault| fault.effect() == Effect::Delay) {
+        let accepts_stale =
+            matches!(info.verb, "list" | "watch") && request.param("resourceVersion") == Some("0");
+        let exchange = Exchange {
+            subject: subject.clone(),
+            accepts_stale,
+            ..Exchange::default()
+        };
+        let (place, fault) = tested
+            .injector
+            .arrive(exchange, tested.controller.is_some());
+        if let Some(fault) = fault
+            .as_ref()
+            .filter(|fault| fault.effect() == Effect::Delay)
+        {
             tested.injector.wait(fault.duration()).await;
         }
-        Some(Box::new(Self { tested, info, subject, accepts_stale, place, fault }))
+        Some(Box::new(Self {
+            tested,
+            info,
+            subject,
+            accepts_stale,
+            place,
+            fault,
+        }))
     }
 
     /// Answers the request. `None`: the client gets no answer.
@@ -147,28 +193,57 @@ impl Interception {
         if effect == Some(Effect::Conflict) {
             self.change_object(server, &request).await;
         }
-        let revision = || server.replica.view().object(&self.info.key).map(|object| object.revision());
+        let revision = || {
+            server
+                .replica
+                .view()
+                .object(&self.info.key)
+                .map(|object| object.revision())
+        };
         let before = revision();
         let is_dry_run = request.param("dryRun").is_some();
-        let older = self.accepts_stale.then(|| injector.older_view(&self.subject)).flatten();
+        let older = self
+            .accepts_stale
+            .then(|| injector.older_view(&self.subject))
+            .flatten();
         let answer = match (&self.fault, older) {
-            (Some(fault), _) if fault.effect() == Effect::Error => Answer::Response(refusal(fault.code()).into()),
+            (Some(fault), _) if fault.effect() == Effect::Error => {
+                Answer::Response(refusal(fault.code()).into())
+            }
             (_, Some(view)) => {
-                injector.record(Recorded::Note(format!("`{}` gets the older state", self.subject)));
-                server.api.answer_from(&Behind(view), request, None, turn).await
+                injector.record(Recorded::Note(format!(
+                    "`{}` gets the older state",
+                    self.subject
+                )));
+                server
+                    .api
+                    .answer_from(&Behind(view), request, None, turn)
+                    .await
             }
             _ => server.api.answer(request, turn).await,
         };
-        let mut outcome = Outcome { code: Some(200), ..Outcome::default() };
+        let mut outcome = Outcome {
+            code: Some(200),
+            ..Outcome::default()
+        };
         if let Answer::Response(response) = &answer {
             outcome.code = Some(response.status);
-            outcome.message = response.failure().map(|status| status.message).unwrap_or_default();
+            outcome.message = response
+                .failure()
+                .map(|status| status.message)
+                .unwrap_or_default();
             if self.subject.is_write() && response.is_success() && !is_dry_run {
                 if self.subject.verb == "create" && self.info.subresource.is_empty() {
-                    outcome.created = response.value()["metadata"]["name"].as_str().map(str::to_owned);
+                    outcome.created = response.value()["metadata"]["name"]
+                        .as_str()
+                        .map(str::to_owned);
                 }
-                let is_generated = outcome.created.as_ref().is_some_and(|name| *name != self.subject.name);
-                outcome.has_changed = is_generated || self.subject.verb == "deletecollection" || revision() != before;
+                let is_generated = outcome
+                    .created
+                    .as_ref()
+                    .is_some_and(|name| *name != self.subject.name);
+                outcome.has_changed =
+                    is_generated || self.subject.verb == "deletecollection" || revision() != before;
             }
         }
         let answer = match effect {
@@ -191,18 +266,31 @@ impl Interception {
         answer
     }
 
-    /// A conflict without a change would be a lie: a client may rely on the event that follows each real one.
+    /// A conflict without a change would be a lie: a client may rely on the event that follows each
+    /// real one.
     async fn change_object(&self, server: &HttpServer, request: &Request) {
         // A client without the right to write must not cause writes.
         if super::check_head(server, request).await.is_err() {
             return;
         }
         for value in [json!("injected"), Value::Null] {
-            let patch = Request::new(Method::Patch, &self.info.path, UserInfo::admin("coracle-faults"));
-            let patch = patch.json(json!({"metadata": {"annotations": {CONFLICT_ANNOTATION: value}}}));
-            if let Some(status) = server.api.respond(patch.content_type("application/merge-patch+json")).await.failure()
+            let patch = Request::new(
+                Method::Patch,
+                &self.info.path,
+                UserInfo::admin("coracle-faults"),
+            );
+            let patch =
+                patch.json(json!({"metadata": {"annotations": {CONFLICT_ANNOTATION: value}}}));
+            if let Some(status) = server
+                .api
+                .respond(patch.content_type("application/merge-patch+json"))
+                .await
+                .failure()
             {
-                tracing::warn!(why = status.message, "the change that causes a conflict is refused");
+                tracing::warn!(
+                    why = status.message,
+                    "the change that causes a conflict is refused"
+                );
             }
         }
     }

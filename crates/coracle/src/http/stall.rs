@@ -1,7 +1,8 @@
 //! Closes the connections of clients that stop reading.
 //!
-//! A client can stall in two ways. The writer ([`Watched`]) sees a full socket buffer. The body ([`Moving`]) sees an HTTP/2 stream whose
-//! window stays closed although the connection answers pings. The connection's task polls [`Movement::is_stalled`] for that case.
+//! A client can stall in two ways. The writer ([`Watched`]) sees a full socket buffer. The body
+//! ([`Moving`]) sees an HTTP/2 stream whose window stays closed although the connection answers
+//! pings. The connection's task polls [`Movement::is_stalled`] for that case.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,7 +42,10 @@ struct Given {
 impl Movement {
     /// Whether a body waits for longer than this to be asked for more.
     pub(crate) fn is_stalled(&self, longest: Duration) -> bool {
-        self.lock().since.values().any(|since| since.elapsed() > longest)
+        self.lock()
+            .since
+            .values()
+            .any(|since| since.elapsed() > longest)
     }
 
     /// From here on nothing stalls.
@@ -55,13 +59,17 @@ impl Movement {
     }
 
     fn is_cut(&self, cx: &mut Context<'_>) -> bool {
-        let Some(cut) = self.cut.get() else { return false };
+        let Some(cut) = self.cut.get() else {
+            return false;
+        };
         let mut cut = cut.lock().expect("nothing panics while it holds the lock");
         cut.is_terminated() || cut.poll_unpin(cx).is_ready()
     }
 
     fn lock(&self) -> MutexGuard<'_, Given> {
-        self.given.lock().expect("nothing panics while it holds the lock")
+        self.given
+            .lock()
+            .expect("nothing panics while it holds the lock")
     }
 }
 
@@ -86,7 +94,10 @@ impl HttpBody for Moving {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         self.movement.lock().since.remove(&self.id);
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if frame.is_some() {
@@ -122,24 +133,42 @@ pub(crate) struct Watched<S> {
 
 impl<S> Watched<S> {
     pub(crate) fn new(stream: S, movement: Arc<Movement>, longest: Duration) -> Self {
-        Self { stream, movement, longest, deadline: None }
+        Self {
+            stream,
+            movement,
+            longest,
+            deadline: None,
+        }
     }
 
     /// Returns a write's result, or an error if the write has been pending too long.
-    fn judge<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn judge<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        written: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         if written.is_ready() || self.movement.is_tunnel.load(Ordering::Relaxed) {
             self.deadline = None;
             return written;
         }
         let longest = self.longest;
-        let deadline = self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(longest)));
+        let deadline = self
+            .deadline
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(longest)));
         ready!(deadline.as_mut().poll(cx));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading its response")))
+        Poll::Ready(Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "the client stopped reading its response",
+        )))
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.movement.is_cut(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
@@ -148,7 +177,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.judge(cx, written)
     }
@@ -232,7 +265,11 @@ mod tests {
         let _ = body.frame().await.unwrap();
         assert!(!movement.is_stalled(LONGEST));
         // It waits for the next event, and so may the client.
-        assert!(tokio::time::timeout(2 * LONGEST, body.frame()).await.is_err());
+        assert!(
+            tokio::time::timeout(2 * LONGEST, body.frame())
+                .await
+                .is_err()
+        );
         assert!(!movement.is_stalled(LONGEST));
         drop(body);
         assert!(!movement.is_stalled(Duration::ZERO));

@@ -1,4 +1,5 @@
-//! A watch as a stream: the watcher pulls from the newest view at its own pace, and nothing in the brain knows it.
+//! A watch as a stream: the watcher pulls from the newest view at its own pace, and nothing in the
+//! brain knows it.
 
 use std::sync::Arc;
 
@@ -36,7 +37,8 @@ pub(super) fn respond(
     faults: Option<Box<Interception>>,
 ) -> Response<Body> {
     let fields = watcher.headers();
-    let frames = frames(server, watcher, permit, faults).map(|frames| Ok::<_, std::convert::Infallible>(join(frames)));
+    let frames = frames(server, watcher, permit, faults)
+        .map(|frames| Ok::<_, std::convert::Infallible>(join(frames)));
     let mut response = Response::new(Body::from_stream(frames));
     let headers = response.headers_mut();
     for (name, value) in fields {
@@ -44,12 +46,15 @@ pub(super) fn respond(
             headers.append(name, value);
         }
     }
-    headers.insert(http::header::CACHE_CONTROL, http::HeaderValue::from_static("no-cache, private"));
+    headers.insert(
+        http::header::CACHE_CONTROL,
+        http::HeaderValue::from_static("no-cache, private"),
+    );
     response
 }
 
-/// The same frames as text messages of a WebSocket. As in Kubernetes, the client must send an origin. It may name any one subprotocol,
-/// which has no effect.
+/// The same frames as text messages of a WebSocket. As in Kubernetes, the client must send an
+/// origin. It may name any one subprotocol, which has no effect.
 pub(super) fn tell(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
@@ -62,18 +67,30 @@ pub(super) fn tell(
         let why = "unable to upgrade: a watch over a WebSocket needs the header Origin";
         return Err(Status::failure(403, Some(Reason::Forbidden), why));
     }
-    let named: Vec<_> = websocket.requested_protocols().filter(|name| !name.is_empty()).cloned().collect();
+    let named: Vec<_> = websocket
+        .requested_protocols()
+        .filter(|name| !name.is_empty())
+        .cloned()
+        .collect();
     match <[_; 1]>::try_from(named) {
         Ok([protocol]) => websocket.set_selected_protocol(protocol),
         Err(none) if none.is_empty() => {}
-        Err(_) => return Err(Status::bad_request("unable to upgrade: a watch has one subprotocol at most")),
+        Err(_) => {
+            return Err(Status::bad_request(
+                "unable to upgrade: a watch has one subprotocol at most",
+            ));
+        }
     }
     let stall = server.access.requests.limits().stall;
     let messages = frames(server, watcher, permit, faults).flat_map(|frames| {
-        let texts = frames.into_iter().map(|frame| Utf8Bytes::try_from(frame).expect("JSON is text"));
+        let texts = frames
+            .into_iter()
+            .map(|frame| Utf8Bytes::try_from(frame).expect("JSON is text"));
         stream::iter(texts.map(Message::Text))
     });
-    Ok(coracle_network::tunnel::tell(websocket, messages, stall, None))
+    Ok(coracle_network::tunnel::tell(
+        websocket, messages, stall, None,
+    ))
 }
 
 /// The frames of a watch as they come, several at once where there are several.
@@ -95,7 +112,9 @@ fn frames(
         Some((frames, state))
     });
     match faults {
-        Some(faults) => faults.frames(Arc::clone(&server.replica), frames).left_stream(),
+        Some(faults) => faults
+            .frames(Arc::clone(&server.replica), frames)
+            .left_stream(),
         None => frames.right_stream(),
     }
 }
@@ -118,7 +137,9 @@ async fn next(state: &mut State) -> Option<Vec<Bytes>> {
         if calls.is_empty() {
             wait(state, polled, poll.wake_at).await;
         } else {
-            state.watcher.answered(state.server.api.call_webhooks(&calls, None).await.ok()?);
+            state
+                .watcher
+                .answered(state.server.api.call_webhooks(&calls, None).await.ok()?);
         }
     }
     None

@@ -1,4 +1,5 @@
-//! Parses WebSocket upgrade requests, including the token that a browser can send only as a subprotocol.
+//! Parses WebSocket upgrade requests, including the token that a browser can send only as a
+//! subprotocol.
 
 use axum::extract::{FromRequestParts as _, WebSocketUpgrade};
 use base64::Engine as _;
@@ -13,7 +14,8 @@ use http::{HeaderMap, HeaderValue};
 const TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
 
 fn is_asked(headers: &HeaderMap) -> bool {
-    upgrade_of(headers).is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    upgrade_of(headers)
+        .is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 /// The WebSocket that a request asks for; `None` when it asks for none.
@@ -26,7 +28,9 @@ pub(super) async fn asked(parts: &mut Parts) -> Result<Option<WebSocketUpgrade>,
         return Ok(None);
     }
     let websocket = WebSocketUpgrade::from_request_parts(parts, &()).await;
-    websocket.map(Some).map_err(|why| Status::bad_request(format!("unable to upgrade: {}", why.body_text())))
+    websocket
+        .map(Some)
+        .map_err(|why| Status::bad_request(format!("unable to upgrade: {}", why.body_text())))
 }
 
 /// Takes the bearer token out of the subprotocols, so that one of the others can be agreed on.
@@ -38,16 +42,23 @@ pub(super) fn take_token(headers: &mut HeaderMap) -> Result<Option<String>, Stat
     if !is_asked(headers) {
         return Ok(None);
     }
-    let lines = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|line| line.to_str().ok());
+    let lines = headers
+        .get_all(SEC_WEBSOCKET_PROTOCOL)
+        .iter()
+        .filter_map(|line| line.to_str().ok());
     let named = lines.flat_map(|line| line.split(',')).map(str::trim);
     let (tokens, others): (Vec<_>, Vec<_>) = named.partition(|name| name.starts_with(TOKEN));
     let token = match tokens.as_slice() {
         [] => return Ok(None),
-        [token] if !others.is_empty() => URL_SAFE_NO_PAD.decode(token.trim_start_matches(TOKEN)).ok(),
+        [token] if !others.is_empty() => {
+            URL_SAFE_NO_PAD.decode(token.trim_start_matches(TOKEN)).ok()
+        }
         _ => None,
     };
     let others = HeaderValue::from_str(&others.join(", "));
-    let read = token.and_then(|token| String::from_utf8(token).ok()).zip(others.ok());
+    let read = token
+        .and_then(|token| String::from_utf8(token).ok())
+        .zip(others.ok());
     let unreadable = || Status::failure(401, Some(Reason::Unauthorized), "Unauthorized");
     let (token, others) = read.ok_or_else(unreadable)?;
     headers.insert(SEC_WEBSOCKET_PROTOCOL, others);
@@ -67,32 +78,53 @@ mod tests {
     use super::*;
     use crate::Cluster;
 
-    const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps?watch=1&fieldSelector=metadata.name%3Dseen";
+    const CONFIG_MAPS: &str =
+        "/api/v1/namespaces/default/configmaps?watch=1&fieldSelector=metadata.name%3Dseen";
     /// The code of an end in good order.
     const NORMAL: [u8; 2] = 1000_u16.to_be_bytes();
 
     fn asking(protocols: &str) -> HeaderMap {
-        let lines =
-            [("connection", "keep-alive, Upgrade"), ("upgrade", "WebSocket"), ("sec-websocket-protocol", protocols)];
-        lines.into_iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+        let lines = [
+            ("connection", "keep-alive, Upgrade"),
+            ("upgrade", "WebSocket"),
+            ("sec-websocket-protocol", protocols),
+        ];
+        lines
+            .into_iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+            .collect()
     }
 
     /// A browser's request for a WebSocket, over a connection of its own.
-    async fn open(cluster: &Cluster, path: &str, origin: &str, protocols: &str) -> Response<Incoming> {
+    async fn open(
+        cluster: &Cluster,
+        path: &str,
+        origin: &str,
+        protocols: &str,
+    ) -> Response<Incoming> {
         let (client, server) = tokio::io::duplex(64 << 10);
         let router = crate::http::router(cluster.server());
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             router.clone().oneshot(request.map(Body::new))
         });
         let builder = hyper::server::conn::http1::Builder::new();
-        tokio::spawn(builder.serve_connection(TokioIo::new(server), service).with_upgrades());
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(client)).await.unwrap();
+        tokio::spawn(
+            builder
+                .serve_connection(TokioIo::new(server), service)
+                .with_upgrades(),
+        );
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(client))
+            .await
+            .unwrap();
         tokio::spawn(connection.with_upgrades());
         let token = format!("{TOKEN}{}", URL_SAFE_NO_PAD.encode(cluster.token()));
         let mut request = Request::get(path).body(Body::empty()).unwrap();
         *request.headers_mut() = asking(&format!("{token}, {protocols}"));
-        let more =
-            [("origin", origin), ("sec-websocket-version", "13"), ("sec-websocket-key", "MTIzNDU2Nzg5MDEyMzQ1Ng==")];
+        let more = [
+            ("origin", origin),
+            ("sec-websocket-version", "13"),
+            ("sec-websocket-key", "MTIzNDU2Nzg5MDEyMzQ1Ng=="),
+        ];
         for (name, value) in more {
             request.headers_mut().insert(name, value.parse().unwrap());
         }
@@ -128,9 +160,14 @@ mod tests {
     }
 
     async fn event(socket: &mut (impl AsyncRead + Unpin)) -> (Value, Value) {
-        let Said::Text(text) = hear(socket).await else { panic!("no text") };
+        let Said::Text(text) = hear(socket).await else {
+            panic!("no text")
+        };
         let event: Value = serde_json::from_str(&text).unwrap();
-        (event["type"].clone(), event["object"]["data"]["value"].clone())
+        (
+            event["type"].clone(),
+            event["object"]["data"]["value"].clone(),
+        )
     }
 
     fn config_map(value: &str) -> String {
@@ -142,12 +179,24 @@ mod tests {
     async fn a_watch_over_a_websocket_tells_each_event_in_a_message_and_ends_in_good_order() {
         let cluster = Cluster::builder().nodes(0).start().await.unwrap();
         cluster.apply(&config_map("first")).await.unwrap();
-        let response = open(&cluster, CONFIG_MAPS, "https://localhost", "base64.binary.k8s.io").await;
-        assert_eq!(response.headers()[SEC_WEBSOCKET_PROTOCOL], "base64.binary.k8s.io");
+        let response = open(
+            &cluster,
+            CONFIG_MAPS,
+            "https://localhost",
+            "base64.binary.k8s.io",
+        )
+        .await;
+        assert_eq!(
+            response.headers()[SEC_WEBSOCKET_PROTOCOL],
+            "base64.binary.k8s.io"
+        );
         let mut watch = socket(response).await;
         assert_eq!(event(&mut watch).await, ("ADDED".into(), "first".into()));
         cluster.apply(&config_map("second")).await.unwrap();
-        assert_eq!(event(&mut watch).await, ("MODIFIED".into(), "second".into()));
+        assert_eq!(
+            event(&mut watch).await,
+            ("MODIFIED".into(), "second".into())
+        );
 
         let short = format!("{CONFIG_MAPS}&timeoutSeconds=1");
         let mut watch = socket(open(&cluster, &short, "https://localhost", "any").await).await;
@@ -160,7 +209,12 @@ mod tests {
     async fn a_watch_over_a_websocket_needs_an_origin_and_takes_one_subprotocol() {
         let cluster = Cluster::builder().nodes(0).start().await.unwrap();
         assert_eq!(open(&cluster, CONFIG_MAPS, "", "any").await.status(), 403);
-        assert_eq!(open(&cluster, CONFIG_MAPS, "https://localhost", "one, other").await.status(), 400);
+        assert_eq!(
+            open(&cluster, CONFIG_MAPS, "https://localhost", "one, other")
+                .await
+                .status(),
+            400
+        );
         cluster.shutdown().await;
     }
 
@@ -172,15 +226,32 @@ mod tests {
             (memory (export "memory") 1)
             (data (i32.const 0) "\08\00\00\00\06\00\00\00hello\n")
             (func (export "_start") (drop (call $write (i32.const 1) (i32.const 0) (i32.const 1) (i32.const 16)))))"#;
-        let cluster = Cluster::builder().image("example.com/hello:1", HELLO.as_bytes()).start().await.unwrap();
+        let cluster = Cluster::builder()
+            .image("example.com/hello:1", HELLO.as_bytes())
+            .start()
+            .await
+            .unwrap();
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "hello"}, "spec": {
             "restartPolicy": "Never", "containers": [{"name": "hello", "image": "example.com/hello:1"}]}});
         cluster.apply(&pod.to_string()).await.unwrap();
-        cluster.wait_for("pod/hello", "phase=Succeeded", std::time::Duration::from_mins(1)).await.unwrap();
+        cluster
+            .wait_for(
+                "pod/hello",
+                "phase=Succeeded",
+                std::time::Duration::from_mins(1),
+            )
+            .await
+            .unwrap();
         let log = "/api/v1/namespaces/default/pods/hello/log";
         for (protocol, said) in [
-            ("binary.k8s.io", [Said::Bytes(Vec::new()), Said::Bytes(b"hello\n".into())]),
-            ("base64.binary.k8s.io", [Said::Text(String::new()), Said::Text("aGVsbG8K".into())]),
+            (
+                "binary.k8s.io",
+                [Said::Bytes(Vec::new()), Said::Bytes(b"hello\n".into())],
+            ),
+            (
+                "base64.binary.k8s.io",
+                [Said::Text(String::new()), Said::Text("aGVsbG8K".into())],
+            ),
         ] {
             let mut socket = socket(open(&cluster, log, "", protocol).await).await;
             for expected in said {
@@ -188,7 +259,10 @@ mod tests {
             }
             assert_eq!(hear(&mut socket).await, Said::End(NORMAL.into()));
         }
-        assert_eq!(open(&cluster, log, "", "v4.channel.k8s.io").await.status(), 400);
+        assert_eq!(
+            open(&cluster, log, "", "v4.channel.k8s.io").await.status(),
+            400
+        );
         cluster.shutdown().await;
     }
 
@@ -196,11 +270,25 @@ mod tests {
     fn a_browser_names_its_token_among_the_subprotocols() {
         let token = format!("{TOKEN}{}", URL_SAFE_NO_PAD.encode("secret?"));
         let mut headers = asking(&format!("{token}, v4.channel.k8s.io,channel.k8s.io"));
-        assert_eq!(take_token(&mut headers).unwrap().as_deref(), Some("secret?"));
-        assert_eq!(headers["sec-websocket-protocol"], "v4.channel.k8s.io, channel.k8s.io");
+        assert_eq!(
+            take_token(&mut headers).unwrap().as_deref(),
+            Some("secret?")
+        );
+        assert_eq!(
+            headers["sec-websocket-protocol"],
+            "v4.channel.k8s.io, channel.k8s.io"
+        );
         assert_eq!(take_token(&mut headers).unwrap(), None);
-        for wrong in [token.clone(), format!("{token}, {token}, a"), format!("{TOKEN}!, a")] {
-            assert_eq!(take_token(&mut asking(&wrong)).unwrap_err().code, 401, "{wrong}");
+        for wrong in [
+            token.clone(),
+            format!("{token}, {token}, a"),
+            format!("{TOKEN}!, a"),
+        ] {
+            assert_eq!(
+                take_token(&mut asking(&wrong)).unwrap_err().code,
+                401,
+                "{wrong}"
+            );
         }
         let mut other = asking(&format!("{token}, a"));
         other.remove("upgrade");

@@ -16,7 +16,8 @@ pub(crate) trait Store: fmt::Debug + Send + Sync {
     /// Whether it holds container images, and not WebAssembly.
     fn holds_containers(&self) -> bool;
 
-    /// The names of the images that belong in the cluster's list although no pod has asked for them. It may wait for the disk.
+    /// The names of the images that belong in the cluster's list although no pod has asked for
+    /// them. It may wait for the disk.
     fn imported(&self) -> Vec<String>;
 
     /// The image of a name.
@@ -28,8 +29,10 @@ pub(crate) trait Store: fmt::Debug + Send + Sync {
     /// The contents of an image that [`Self::find`] gave.
     fn export<'a>(&'a self, name: &'a str, found: &'a ImageVersion) -> Work<'a, Chunks>;
 
-    /// Takes such contents in and verifies them. The name points at them only after the returned work.
-    fn receive<'a>(&'a self, version: &'a ImageVersion, contents: Chunks) -> Work<'a, Work<'a, ()>>;
+    /// Takes such contents in and verifies them. The name points at them only after the returned
+    /// work.
+    fn receive<'a>(&'a self, version: &'a ImageVersion, contents: Chunks)
+    -> Work<'a, Work<'a, ()>>;
 
     /// Removes a name. An unknown one is no error.
     fn remove<'a>(&'a self, name: &'a str) -> Work<'a, ()>;

@@ -28,8 +28,9 @@ impl Wasm {
     ) -> Result<T, String> {
         let runtime = Arc::clone(&self.0);
         let name = name.to_owned();
-        let done =
-            tokio::task::spawn_blocking(move || work(&runtime, &name)).await.map_err(|error| error.to_string())?;
+        let done = tokio::task::spawn_blocking(move || work(&runtime, &name))
+            .await
+            .map_err(|error| error.to_string())?;
         done.map_err(|error| match std::error::Error::source(&error) {
             Some(cause) => format!("{error}: {cause}"),
             None => error.to_string(),
@@ -43,7 +44,12 @@ impl Store for Wasm {
     }
 
     fn imported(&self) -> Vec<String> {
-        let imported = self.0.images().named().into_iter().filter(|(_, image)| image.manifest.is_none());
+        let imported = self
+            .0
+            .images()
+            .named()
+            .into_iter()
+            .filter(|(_, image)| image.manifest.is_none());
         imported.map(|(name, _)| name).collect()
     }
 
@@ -51,19 +57,42 @@ impl Store for Wasm {
         let local = |image: coracle_images::Image| {
             // A built-in or pulled image is no copy of an imported one, even with the same program.
             let is_pulled = image.manifest.is_some() || image.created == Timestamp::EPOCH;
-            let checksum = if is_pulled { String::new() } else { image.checksum().to_owned() };
-            let coracle_images::Image { name, digest, size, created, .. } = image;
+            let checksum = if is_pulled {
+                String::new()
+            } else {
+                image.checksum().to_owned()
+            };
+            let coracle_images::Image {
+                name,
+                digest,
+                size,
+                created,
+                ..
+            } = image;
             LocalImage {
-                version: ImageVersion { name, digest, checksum, size, created, architecture: None },
+                version: ImageVersion {
+                    name,
+                    digest,
+                    checksum,
+                    size,
+                    created,
+                    architecture: None,
+                },
                 is_pulled,
             }
         };
-        self.with(name, move |runtime, name| Ok(runtime.images().find(name).map(local))).boxed()
+        self.with(name, move |runtime, name| {
+            Ok(runtime.images().find(name).map(local))
+        })
+        .boxed()
     }
 
     fn verify<'a>(&'a self, name: &'a str) -> Work<'a, ()> {
         self.with(name, |runtime, name| {
-            runtime.images().find(name).map_or(Ok(()), |image| runtime.images().verify(&image))
+            runtime
+                .images()
+                .find(name)
+                .map_or(Ok(()), |image| runtime.images().verify(&image))
         })
         .boxed()
     }
@@ -71,25 +100,43 @@ impl Store for Wasm {
     fn export<'a>(&'a self, name: &'a str, _: &'a ImageVersion) -> Work<'a, Chunks> {
         Box::pin(async move {
             let bytes = self.with(name, |runtime, name| {
-                runtime.images().find(name).map(|image| runtime.images().export(&image)).transpose()
+                runtime
+                    .images()
+                    .find(name)
+                    .map(|image| runtime.images().export(&image))
+                    .transpose()
             });
             Ok(stream::iter([Ok(bytes.await?.ok_or("the image was removed")?)]).boxed())
         })
     }
 
-    fn receive<'a>(&'a self, version: &'a ImageVersion, contents: Chunks) -> Work<'a, Work<'a, ()>> {
+    fn receive<'a>(
+        &'a self,
+        version: &'a ImageVersion,
+        contents: Chunks,
+    ) -> Work<'a, Work<'a, ()>> {
         Box::pin(async move {
             let bytes = transfer::whole(contents, IMAGE_SIZE_MAX).await?;
-            let (found, bytes) = self.with("", |_, _| Ok((hex::encode(digest(&SHA256, &bytes)), bytes))).await?;
+            let (found, bytes) = self
+                .with("", |_, _| Ok((hex::encode(digest(&SHA256, &bytes)), bytes)))
+                .await?;
             if version.checksum.strip_prefix("sha256:") != Some(found.as_str()) {
-                return Err(format!("the copy does not have the digest {}", version.checksum));
+                return Err(format!(
+                    "the copy does not have the digest {}",
+                    version.checksum
+                ));
             }
-            Ok(self.with(&version.name, move |runtime, name| runtime.import(name, &bytes).map(drop)).boxed())
+            Ok(self
+                .with(&version.name, move |runtime, name| {
+                    runtime.import(name, &bytes).map(drop)
+                })
+                .boxed())
         })
     }
 
     fn remove<'a>(&'a self, name: &'a str) -> Work<'a, ()> {
-        self.with(name, |runtime, name| runtime.remove(name).map(drop)).boxed()
+        self.with(name, |runtime, name| runtime.remove(name).map(drop))
+            .boxed()
     }
 }
 
@@ -106,7 +153,10 @@ impl Store for coracle_runtime_docker::DockerRuntime {
     fn find<'a>(&'a self, name: &'a str) -> Work<'a, Option<LocalImage>> {
         Box::pin(async move {
             let found = self.engine_images()?.find(name).await?;
-            Ok(found.map(|(version, is_local)| LocalImage { version, is_pulled: !is_local }))
+            Ok(found.map(|(version, is_local)| LocalImage {
+                version,
+                is_pulled: !is_local,
+            }))
         })
     }
 
@@ -119,13 +169,19 @@ impl Store for coracle_runtime_docker::DockerRuntime {
         Box::pin(async move { Ok(self.engine_images()?.save(&found.digest)) })
     }
 
-    fn receive<'a>(&'a self, version: &'a ImageVersion, contents: Chunks) -> Work<'a, Work<'a, ()>> {
+    fn receive<'a>(
+        &'a self,
+        version: &'a ImageVersion,
+        contents: Chunks,
+    ) -> Work<'a, Work<'a, ()>> {
         Box::pin(async move {
             let engine = self.engine_images()?;
             let mut left = super::ARCHIVE_BYTES_MAX;
             let bounded = contents.map(move |chunk| {
                 let chunk = chunk?;
-                left = left.checked_sub(chunk.len() as u64).ok_or(std::io::ErrorKind::FileTooLarge)?;
+                left = left
+                    .checked_sub(chunk.len() as u64)
+                    .ok_or(std::io::ErrorKind::FileTooLarge)?;
                 Ok(chunk)
             });
             let id = engine.load(&version.checksum, bounded.boxed()).await?;

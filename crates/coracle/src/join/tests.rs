@@ -21,7 +21,11 @@ const PATIENCE: Duration = Duration::from_mins(2);
 const SECRET: &str = "0123456789abcdef";
 
 fn machine(directory: &TempDir, name: &str) -> ClusterBuilder {
-    Cluster::builder().nodes(0).name(name).data_dir(directory.path().join(name)).listen(([127, 0, 0, 1], 0).into())
+    Cluster::builder()
+        .nodes(0)
+        .name(name)
+        .data_dir(directory.path().join(name))
+        .listen(([127, 0, 0, 1], 0).into())
 }
 
 fn credential_of(token: &str) -> &str {
@@ -34,7 +38,11 @@ async fn apply(cluster: &Cluster, credential: &str, key: &KeyPair) -> Result<Mem
         credential: credential.into(),
         name: "shed".into(),
         addresses: Vec::new(),
-        request: rcgen::CertificateParams::default().serialize_request(key).unwrap().pem().unwrap(),
+        request: rcgen::CertificateParams::default()
+            .serialize_request(key)
+            .unwrap()
+            .pem()
+            .unwrap(),
         worker: true,
     };
     let body = serde_json::to_vec(&application).unwrap();
@@ -48,13 +56,26 @@ async fn apply_as_new_machine(cluster: &Cluster, credential: &str) -> Result<Mem
 }
 
 async fn write(cluster: &Cluster, writes: Vec<Write>) {
-    let transaction = Transaction { writes, ..Transaction::default() };
-    cluster.server().replica.propose(transaction).await.unwrap().unwrap();
+    let transaction = Transaction {
+        writes,
+        ..Transaction::default()
+    };
+    cluster
+        .server()
+        .replica
+        .propose(transaction)
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 /// The Secret of a token that does not expire, with these further fields.
 fn token_secret(id: &str, fields: &[(&str, &str)]) -> Write {
-    let usual = [("token-id", id), ("usage-coracle-join", "true"), ("expiration", "2200-01-01T00:00:00Z")];
+    let usual = [
+        ("token-id", id),
+        ("usage-coracle-join", "true"),
+        ("expiration", "2200-01-01T00:00:00Z"),
+    ];
     let name = format!("bootstrap-token-{id}");
     let mut secret = json!({
         "metadata": {"name": name, "namespace": "kube-system", "uid": id},
@@ -64,14 +85,22 @@ fn token_secret(id: &str, fields: &[(&str, &str)]) -> Write {
         secret["data"][*field] = STANDARD.encode(value).into();
     }
     let key = ObjectKey::new(SECRETS, "kube-system", &name);
-    Write::Put { key, body: canonical_json(&secret).into(), attributes: Attributes::new() }
+    Write::Put {
+        key,
+        body: canonical_json(&secret).into(),
+        attributes: Attributes::new(),
+    }
 }
 
 /// The writes that add these members to the list.
 fn records(cluster: &Cluster, ids: impl Iterator<Item = usize>, wants: Wants) -> Vec<Write> {
     let view = cluster.server().replica.view();
-    let record = |id| MemberRecord { wants, ..MemberRecord::voter(MemberId(id as u64)) };
-    ids.flat_map(|id| record(id).create(&view).unwrap().writes).collect()
+    let record = |id| MemberRecord {
+        wants,
+        ..MemberRecord::voter(MemberId(id as u64))
+    };
+    ids.flat_map(|id| record(id).create(&view).unwrap().writes)
+        .collect()
 }
 
 #[tokio::test]
@@ -79,12 +108,17 @@ async fn after_an_interrupted_join_a_single_use_token_admits_the_same_machine_an
     let directory = tempfile::tempdir().unwrap();
     let desk = machine(&directory, "desk").start().await.unwrap();
     let token = desk.worker_token(PATIENCE).await.unwrap();
-    let key = member_key(&DataDirectory::open(&directory.path().join("shed"), None).unwrap()).unwrap();
+    let key =
+        member_key(&DataDirectory::open(&directory.path().join("shed"), None).unwrap()).unwrap();
     let id = apply(&desk, credential_of(&token), &key).await.unwrap();
 
-    let refusal = apply_as_new_machine(&desk, credential_of(&token)).await.unwrap_err();
+    let refusal = apply_as_new_machine(&desk, credential_of(&token))
+        .await
+        .unwrap_err();
     assert!(refusal.message.contains("it has no uses left"), "{refusal}");
-    let joining = machine(&directory, "shed").join(desk.address().unwrap().to_string(), token).worker();
+    let joining = machine(&directory, "shed")
+        .join(desk.address().unwrap().to_string(), token)
+        .worker();
     let shed = joining.start().await.unwrap();
     assert_eq!(shed.members(), [id.0]);
     shed.shutdown().await;
@@ -104,8 +138,16 @@ async fn a_token_that_lacks_its_secret_or_cannot_be_read_admits_no_machine() {
     ];
     write(&desk, tokens).await;
     let mut admitted = Vec::new();
-    for (id, secret) in [("sound1", SECRET), ("secret", ""), ("number", SECRET), ("member", SECRET)] {
-        if apply_as_new_machine(&desk, &format!("{id}.{secret}")).await.is_ok() {
+    for (id, secret) in [
+        ("sound1", SECRET),
+        ("secret", ""),
+        ("number", SECRET),
+        ("member", SECRET),
+    ] {
+        if apply_as_new_machine(&desk, &format!("{id}.{secret}"))
+            .await
+            .is_ok()
+        {
             admitted.push(id);
         }
     }
@@ -117,10 +159,17 @@ async fn a_token_that_lacks_its_secret_or_cannot_be_read_admits_no_machine() {
 async fn a_thousand_spent_tokens_leave_room_for_a_new_one() {
     let directory = tempfile::tempdir().unwrap();
     let desk = machine(&directory, "desk").start().await.unwrap();
-    let spent = |number| token_secret(&format!("{number:06}"), &[("token-secret", SECRET), ("coracle-uses-left", "0")]);
+    let spent = |number| {
+        token_secret(
+            &format!("{number:06}"),
+            &[("token-secret", SECRET), ("coracle-uses-left", "0")],
+        )
+    };
     write(&desk, (0..1000).map(spent).collect()).await;
     let token = desk.worker_token(PATIENCE).await.unwrap();
-    apply_as_new_machine(&desk, credential_of(&token)).await.unwrap();
+    apply_as_new_machine(&desk, credential_of(&token))
+        .await
+        .unwrap();
     desk.shutdown().await;
 }
 
@@ -132,13 +181,18 @@ async fn a_machine_joins_after_any_number_of_removals_and_gets_an_unused_id() {
     write(&desk, records(&desk, 2..=last_id, Wants::Removed)).await;
 
     let token = desk.worker_token(PATIENCE).await.unwrap();
-    let joining = machine(&directory, "shed").join(desk.address().unwrap().to_string(), token).worker();
+    let joining = machine(&directory, "shed")
+        .join(desk.address().unwrap().to_string(), token)
+        .worker();
     let shed = joining.start().await.unwrap();
     assert_eq!(shed.members(), [last_id as u64 + 1]);
     let mut views = desk.server().replica.views.clone();
     let shrunk = views.wait_for(|view| view.count(&MEMBERS, None) == 1002);
     let has_shrunk = tokio::time::timeout(PATIENCE, shrunk).await.is_ok();
-    assert!(has_shrunk, "the list keeps both members and the last 1,000 removed ones");
+    assert!(
+        has_shrunk,
+        "the list keeps both members and the last 1,000 removed ones"
+    );
     shed.shutdown().await;
     desk.shutdown().await;
 }
@@ -150,10 +204,14 @@ async fn a_join_that_a_full_cluster_refuses_does_not_spend_the_token() {
     let token = desk.worker_token(PATIENCE).await.unwrap();
     let removal = records(&desk, 2..3, Wants::Removed);
     write(&desk, records(&desk, 2..=MEMBERS_MAX, Wants::Worker)).await;
-    let refusal = apply_as_new_machine(&desk, credential_of(&token)).await.unwrap_err();
+    let refusal = apply_as_new_machine(&desk, credential_of(&token))
+        .await
+        .unwrap_err();
     assert_eq!(refusal.code, 403, "{refusal}");
 
     write(&desk, removal).await;
-    apply_as_new_machine(&desk, credential_of(&token)).await.unwrap();
+    apply_as_new_machine(&desk, credential_of(&token))
+        .await
+        .unwrap();
     desk.shutdown().await;
 }

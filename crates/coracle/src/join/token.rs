@@ -1,8 +1,8 @@
 //! Join tokens: `C1<SHA-256 of the authority's certificate>::<id>.<secret>`.
 //!
 //! Each is a Secret of the type that Kubernetes has for them, `bootstrap-token-<id>` in kube-system
-//! (<https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>). It only admits machines and gives no access to the
-//! API.
+//! (<https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>). It only admits
+//! machines and gives no access to the API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +33,12 @@ const USE: &str = "usage-coracle-join";
 const WORKER_USE: &str = "usage-coracle-join-worker";
 /// How often it may still be used, where that is bounded.
 const LEFT: &str = "coracle-uses-left";
-/// The ids of the members that joined with it, separated by commas. They may repeat their join, and the removal of one ends the token.
+/// The ids of the members that joined with it, separated by commas. They may repeat their join, and
+/// the removal of one ends the token.
 const JOINED: &str = "coracle-joined-members";
-/// The member that made it, and the hash of the cluster's authority then. The token ends with either.
-/// A thief could write the next generation's number into a Secret, but cannot know the next hash.
+/// The member that made it, and the hash of the cluster's authority then. The token ends with
+/// either. A thief could write the next generation's number into a Secret, but cannot know the next
+/// hash.
 const MAKER: &str = "coracle-member";
 const AUTHORITY: &str = "coracle-authority";
 const ID_CHARS: usize = 6;
@@ -59,9 +61,14 @@ impl JoinToken {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (ca, credential) = text.trim().strip_prefix(VERSION)?.split_once("::")?;
         let (id, secret) = credential.split_once('.')?;
-        let plain = |text: &str, length| text.len() == length && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let plain = |text: &str, length| {
+            text.len() == length && text.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        };
         let sound = plain(ca, 64) && plain(id, ID_CHARS) && plain(secret, SECRET_CHARS);
-        sound.then(|| Self { ca: ca.to_owned(), credential: credential.to_owned() })
+        sound.then(|| Self {
+            ca: ca.to_owned(),
+            credential: credential.to_owned(),
+        })
     }
 }
 
@@ -71,14 +78,22 @@ pub(crate) fn ca_hash(certificate: &str) -> Option<String> {
     Some(fingerprint(&der))
 }
 
-/// Makes a token: `ttlSeconds`, and where they are bounded `uses`; `worker` admits only workers; `description` is for people.
-pub(crate) async fn create(api: &ApiServer, maker: MemberId, asked: &Value) -> Result<Value, Status> {
+/// Makes a token: `ttlSeconds`, and where they are bounded `uses`; `worker` admits only workers;
+/// `description` is for people.
+pub(crate) async fn create(
+    api: &ApiServer,
+    maker: MemberId,
+    asked: &Value,
+) -> Result<Value, Status> {
     let life = match &asked["ttlSeconds"] {
         Value::Null => Duration::from_hours(24),
         seconds => Duration::from_secs(seconds.as_u64().unwrap_or(0)),
     };
     if life.is_zero() || life > LIFE_MAX {
-        return Err(Status::bad_request(format!("a token must be valid for 1 to {} seconds", LIFE_MAX.as_secs())));
+        return Err(Status::bad_request(format!(
+            "a token must be valid for 1 to {} seconds",
+            LIFE_MAX.as_secs()
+        )));
     }
     let uses = match &asked["uses"] {
         Value::Null => None,
@@ -94,7 +109,8 @@ pub(crate) async fn create(api: &ApiServer, maker: MemberId, asked: &Value) -> R
     let secret = &random[ID_CHARS..ID_CHARS + SECRET_CHARS];
     let expires = (api.replica.now().wall + life).rfc3339();
     let identity = api.keyring.identity();
-    let ca = ca_hash(&identity.authority.certificate).ok_or_else(|| Status::internal("the authority has no hash"))?;
+    let ca = ca_hash(&identity.authority.certificate)
+        .ok_or_else(|| Status::internal("the authority has no hash"))?;
     let usage = match asked["worker"] {
         Value::Bool(true) => WORKER_USE,
         Value::Bool(false) | Value::Null => USE,
@@ -112,19 +128,26 @@ pub(crate) async fn create(api: &ApiServer, maker: MemberId, asked: &Value) -> R
         "kind": "Secret", "apiVersion": "v1", "type": TYPE, "stringData": data,
         "metadata": {"name": format!("{PREFIX}{id}"), "namespace": NAMESPACE},
     });
-    ask(api, Request::new(Method::Post, path(""), admin()).json(secret_object)).await?;
+    ask(
+        api,
+        Request::new(Method::Post, path(""), admin()).json(secret_object),
+    )
+    .await?;
     Ok(json!({ "id": id, "token": format!("{VERSION}{ca}::{id}.{secret}"), "expires": expires }))
 }
 
-/// Deletes the oldest spent token if there is no room for another. Until then a spent token stays, for a join that was interrupted.
+/// Deletes the oldest spent token if there is no room for another. Until then a spent token stays,
+/// for a join that was interrupted.
 async fn make_room(api: &ApiServer) -> Result<(), Status> {
     let all: Vec<Value> = tokens(&api.replica.view()).collect();
     if all.len() < TOKENS_MAX {
         return Ok(());
     }
     let spent = all.iter().filter(|token| uses_left(token) == Some(0));
-    let Some(oldest) = spent.min_by_key(|token| token["metadata"]["creationTimestamp"].as_str()) else {
-        let message = format!("there are {TOKENS_MAX} join tokens; revoke some with `coracle token revoke`");
+    let Some(oldest) = spent.min_by_key(|token| token["metadata"]["creationTimestamp"].as_str())
+    else {
+        let message =
+            format!("there are {TOKENS_MAX} join tokens; revoke some with `coracle token revoke`");
         return Err(Status::failure(429, Some(Reason::TooManyRequests), message));
     };
     match delete(api, oldest).await {
@@ -159,7 +182,12 @@ pub(crate) async fn revoke(api: &ApiServer, id: &str) -> Result<(), Status> {
         let message = format!("there is no join token {id:?}; `coracle token list` lists them");
         return Err(Status::failure(404, Some(Reason::NotFound), message));
     }
-    ask(api, Request::new(Method::Delete, path(&format!("/{PREFIX}{id}")), admin())).await.map(drop)
+    ask(
+        api,
+        Request::new(Method::Delete, path(&format!("/{PREFIX}{id}")), admin()),
+    )
+    .await
+    .map(drop)
 }
 
 /// A token that a joining machine has presented, and that is valid apart from its number of uses.
@@ -170,7 +198,12 @@ pub(super) struct Presented {
 
 impl Presented {
     /// Checks the credential of a machine that joins as a worker, or as a full member.
-    pub(super) fn check(api: &ApiServer, view: &View, credential: &str, is_worker: bool) -> Result<Self, Status> {
+    pub(super) fn check(
+        api: &ApiServer,
+        view: &View,
+        credential: &str,
+        is_worker: bool,
+    ) -> Result<Self, Status> {
         let (id, secret) = credential.split_once('.').unwrap_or_default();
         let key = ObjectKey::new(SECRETS, NAMESPACE, &format!("{PREFIX}{id}"));
         let unknown = || {
@@ -179,9 +212,12 @@ impl Presented {
             )
         };
         let stored = view.object(&key).ok_or_else(unknown)?;
-        let token = secret_of(stored).filter(|token| !is_revoked(api, view, token)).ok_or_else(unknown)?;
+        let token = secret_of(stored)
+            .filter(|token| !is_revoked(api, view, token))
+            .ok_or_else(unknown)?;
         // Digests are compared, so that the time it takes says nothing about the secret.
-        let is_equal = fingerprint(field(&token, "token-secret").as_bytes()) == fingerprint(secret.as_bytes());
+        let is_equal =
+            fingerprint(field(&token, "token-secret").as_bytes()) == fingerprint(secret.as_bytes());
         // A Secret without the field reads as an empty secret.
         if !is_equal || secret.is_empty() {
             return Err(unknown());
@@ -193,10 +229,14 @@ impl Presented {
         if !is_worker && field(&token, USE) != "true" {
             return Err(refused("it admits only workers, so join with --worker"));
         }
-        Ok(Self { stored: Arc::clone(stored), token })
+        Ok(Self {
+            stored: Arc::clone(stored),
+            token,
+        })
     }
 
-    /// The transaction that counts a member's use of the token. It is empty if the member has used the token before.
+    /// The transaction that counts a member's use of the token. It is empty if the member has used
+    /// the token before.
     pub(super) fn spend(self, member: MemberId) -> Result<Transaction, Status> {
         let Self { stored, mut token } = self;
         let id = member.0.to_string();
@@ -205,7 +245,9 @@ impl Presented {
             return Ok(Transaction::default());
         }
         if let Some(left) = uses_left(&token) {
-            let left = left.checked_sub(1).ok_or_else(|| refused("it has no uses left"))?;
+            let left = left
+                .checked_sub(1)
+                .ok_or_else(|| refused("it has no uses left"))?;
             token["data"][LEFT] = STANDARD.encode(left.to_string()).into();
         }
         joined.push(id);
@@ -214,14 +256,20 @@ impl Presented {
         let body = Object::body_of(&mut token);
         Ok(Transaction {
             preconditions: vec![Precondition::At(key.clone(), stored.revision())],
-            writes: vec![Write::Put { key: key.clone(), body, attributes: stored.attributes().clone() }],
+            writes: vec![Write::Put {
+                key: key.clone(),
+                body,
+                attributes: stored.attributes().clone(),
+            }],
             ..Transaction::default()
         })
     }
 }
 
 fn refused(why: &str) -> Status {
-    let message = format!("the join token is refused: {why}; `coracle token create` on a member creates a new one");
+    let message = format!(
+        "the join token is refused: {why}; `coracle token create` on a member creates a new one"
+    );
     Status::failure(401, Some(Reason::Unauthorized), message)
 }
 
@@ -237,12 +285,20 @@ fn secret_of(object: &Object) -> Option<Value> {
     let resource = coracle_api::registry::Registry::builtin();
     let resource = resource.by_group_resource(&SECRETS)?;
     let value = object.value(Some(&resource.gvk));
-    (value["type"] == TYPE && [USE, WORKER_USE].iter().any(|usage| field(&value, usage) == "true")).then_some(value)
+    (value["type"] == TYPE
+        && [USE, WORKER_USE]
+            .iter()
+            .any(|usage| field(&value, usage) == "true"))
+    .then_some(value)
 }
 
 fn field(token: &Value, name: &str) -> String {
     let encoded = token["data"][name].as_str().unwrap_or_default();
-    STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default()
+    STANDARD
+        .decode(encoded)
+        .ok()
+        .and_then(|bytes| String::from_utf8(bytes).ok())
+        .unwrap_or_default()
 }
 
 fn has_field(token: &Value, name: &str) -> bool {
@@ -254,9 +310,14 @@ fn uses_left(token: &Value) -> Option<u64> {
     has_field(token, LEFT).then(|| field(token, LEFT).parse().unwrap_or(0))
 }
 
-/// The entries of a field that lists members. An unreadable field gives one empty entry, which is no member's id.
+/// The entries of a field that lists members. An unreadable field gives one empty entry, which is
+/// no member's id.
 fn member_ids(token: &Value, name: &str) -> Vec<String> {
-    if has_field(token, name) { field(token, name).split(',').map(str::to_owned).collect() } else { Vec::new() }
+    if has_field(token, name) {
+        field(token, name).split(',').map(str::to_owned).collect()
+    } else {
+        Vec::new()
+    }
 }
 
 /// A token with an unreadable expiry counts as expired.
@@ -266,25 +327,37 @@ fn is_over(expires: &str, now: Timestamp) -> bool {
 
 /// Whether the keys were replaced since, or a member that made or used the token was removed.
 ///
-/// The removed machine still knows the token, and could join again under a new key. A revocation does not wait for the Secret's deletion.
+/// The removed machine still knows the token, and could join again under a new key. A revocation
+/// does not wait for the Secret's deletion.
 fn is_revoked(api: &ApiServer, view: &View, token: &Value) -> bool {
     let identity = api.keyring.identity();
-    if identity.generation() > 0 && ca_hash(&identity.authority.certificate) != Some(field(token, AUTHORITY)) {
+    if identity.generation() > 0
+        && ca_hash(&identity.authority.certificate) != Some(field(token, AUTHORITY))
+    {
         return true;
     }
     let is_member = |id: &String| {
-        let record = id.parse().ok().and_then(|id| MemberRecord::find(view, MemberId(id)));
+        let record = id
+            .parse()
+            .ok()
+            .and_then(|id| MemberRecord::find(view, MemberId(id)));
         record.is_some_and(|record| record.wants != Wants::Removed)
     };
-    !member_ids(token, MAKER).iter().chain(&member_ids(token, JOINED)).all(is_member)
+    !member_ids(token, MAKER)
+        .iter()
+        .chain(&member_ids(token, JOINED))
+        .all(is_member)
 }
 
-/// Removes expired and revoked tokens. Returns the ids of those that could otherwise still have admitted a machine.
+/// Removes expired and revoked tokens. Returns the ids of those that could otherwise still have
+/// admitted a machine.
 pub(crate) async fn sweep(api: &ApiServer) -> Vec<String> {
     let now = api.replica.now().wall;
     let view = api.replica.view();
     let is_expired = |token: &Value| is_over(&field(token, "expiration"), now);
-    let ended: Vec<Value> = tokens(&view).filter(|token| is_expired(token) || is_revoked(api, &view, token)).collect();
+    let ended: Vec<Value> = tokens(&view)
+        .filter(|token| is_expired(token) || is_revoked(api, &view, token))
+        .collect();
     let mut revoked = Vec::new();
     for token in &ended {
         // A token that stays is refused all the same, and the next sweep tries again.
@@ -298,7 +371,12 @@ pub(crate) async fn sweep(api: &ApiServer) -> Vec<String> {
 
 async fn delete(api: &ApiServer, token: &Value) -> Result<(), Status> {
     let name = coracle_api::json::text(&token["metadata"], "name");
-    ask(api, Request::new(Method::Delete, path(&format!("/{name}")), admin())).await.map(drop)
+    ask(
+        api,
+        Request::new(Method::Delete, path(&format!("/{name}")), admin()),
+    )
+    .await
+    .map(drop)
 }
 
 async fn ask(api: &ApiServer, request: Request) -> Result<Value, Status> {
@@ -326,7 +404,10 @@ mod tests {
         let ca = "0".repeat(64);
         let text = format!("C1{ca}::abc123.0123456789abcdef\n");
         let token = JoinToken::parse(&text).unwrap();
-        assert_eq!((token.ca, token.credential.as_str()), (ca.clone(), "abc123.0123456789abcdef"));
+        assert_eq!(
+            (token.ca, token.credential.as_str()),
+            (ca.clone(), "abc123.0123456789abcdef")
+        );
         for wrong in [
             String::new(),
             format!("C2{ca}::abc123.0123456789abcdef"),

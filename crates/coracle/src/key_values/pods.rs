@@ -1,4 +1,5 @@
-//! The key-value calls of a node's pods. Each pod has a scope, and either the replicated store or a server.
+//! The key-value calls of a node's pods. Each pod has a scope, and either the replicated store or a
+//! server.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -69,7 +70,9 @@ impl Pods {
         let object = view.by_uid(uid).ok_or(KeyValueError::AccessDenied)?;
         let pod = Pod {
             scope: scope_of(view, object),
-            secret: object.value(None)["metadata"]["annotations"][KEY_VALUE_SERVER].as_str().map(str::to_owned),
+            secret: object.value(None)["metadata"]["annotations"][KEY_VALUE_SERVER]
+                .as_str()
+                .map(str::to_owned),
             #[cfg(feature = "redis")]
             server: Server::new(self.io.clone()),
             warned: Mutex::default(),
@@ -90,7 +93,12 @@ impl Pods {
         if self.store.replica.is_worker {
             coracle_key_value::check(call, coracle_key_value::VALUE_BYTES_MAX)?;
             let call = Call::KeyValue(uid.clone(), name.to_owned(), call.clone());
-            return self.store.replica.call(call).await.map_err(super::unanswered)?;
+            return self
+                .store
+                .replica
+                .call(call)
+                .await
+                .map_err(super::unanswered)?;
         }
         super::answer(&self.store, &|view| self.bucket(view, (uid, name)), call).await
     }
@@ -105,7 +113,9 @@ impl Pods {
     ) -> Result<KeyValueAnswer, KeyValueError> {
         let bucket = super::bucket_of(&self.store, &|view| self.bucket(view, (uid, name))).await?;
         let pod = self.pod(&self.store.replica.view(), uid)?;
-        let Some(secret) = &pod.secret else { return self.answer_from_store((uid, name), call).await };
+        let Some(secret) = &pod.secret else {
+            return self.answer_from_store((uid, name), call).await;
+        };
         #[cfg(feature = "redis")]
         let answered = pod.server.answer((plane, uid, secret), &bucket, call).await;
         #[cfg(not(feature = "redis"))]
@@ -114,7 +124,8 @@ impl Pods {
             Err("this program was built without the feature `redis` of the crate coracle")
         };
         answered.unwrap_or_else(|why| {
-            let message = format!("the key-value server of Secret {secret:?} cannot be used: {why}");
+            let message =
+                format!("the key-value server of Secret {secret:?} cannot be used: {why}");
             let mut warned = pod.warned.lock().unwrap_or_else(PoisonError::into_inner);
             if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                 *warned = Some(Instant::now());

@@ -1,4 +1,5 @@
-//! `/coracle/v1/namespaces/NAMESPACE/keyvalues`: the replicated key-value store, for `coracle kv` and curl.
+//! `/coracle/v1/namespaces/NAMESPACE/keyvalues`: the replicated key-value store, for `coracle kv`
+//! and curl.
 
 use bytes::Bytes;
 use coracle_api::resources::SERVICE_ACCOUNTS;
@@ -28,20 +29,39 @@ pub(crate) fn split(path: &str) -> Option<(&str, Vec<&str>)> {
     (segments.next()? == "keyvalues").then(|| (namespace, segments.collect()))
 }
 
-/// The operation of a request, if its user may do it. Afterwards the view has every acknowledged write.
+/// The operation of a request, if its user may do it. Afterwards the view has every acknowledged
+/// write.
 pub(crate) async fn authorize(store: &KeyValues, request: &Request) -> Result<Operation, Status> {
     let (namespace, segments) = split(&request.path).ok_or_else(Status::unknown_path)?;
     let (verb, account, operation) = match segments[..] {
-        [] if request.method == Method::Get => ("list", "", Operation::Buckets { namespace: namespace.into() }),
+        [] if request.method == Method::Get => (
+            "list",
+            "",
+            Operation::Buckets {
+                namespace: namespace.into(),
+            },
+        ),
         [] => return Err(Status::method_not_allowed()),
         [account, name, part @ ("keys" | "value")] => {
-            let malformed = "a bucket is NAME or SCOPE:NAME; names have only letters, digits, '-', '_' and '.'";
-            let bucket = Bucket::named(namespace, account, name).ok_or_else(|| Status::bad_request(malformed))?;
-            let key =
-                || request.param("key").map(str::to_owned).ok_or_else(|| Status::bad_request("the query has no key"));
+            let malformed =
+                "a bucket is NAME or SCOPE:NAME; names have only letters, digits, '-', '_' and '.'";
+            let bucket = Bucket::named(namespace, account, name)
+                .ok_or_else(|| Status::bad_request(malformed))?;
+            let key = || {
+                request
+                    .param("key")
+                    .map(str::to_owned)
+                    .ok_or_else(|| Status::bad_request("the query has no key"))
+            };
             // Ignoring an option such as `dryRun` or `key` would delete more than the client meant.
-            if let Some((name, _)) = request.query.iter().find(|(name, _)| name != "key" || part == "keys") {
-                return Err(Status::bad_request(format!("this path has no parameter {name:?}")));
+            if let Some((name, _)) = request
+                .query
+                .iter()
+                .find(|(name, _)| name != "key" || part == "keys")
+            {
+                return Err(Status::bad_request(format!(
+                    "this path has no parameter {name:?}"
+                )));
             }
             let (verb, operation) = match (part, request.method) {
                 ("keys", Method::Get) => ("list", Operation::Keys(bucket)),
@@ -56,12 +76,22 @@ pub(crate) async fn authorize(store: &KeyValues, request: &Request) -> Result<Op
         _ => return Err(Status::unknown_path()),
     };
     store.replica.read().await?;
-    check_key_values(&store.options, &store.replica.view(), request, verb, (namespace, account))?;
+    check_key_values(
+        &store.options,
+        &store.replica.view(),
+        request,
+        verb,
+        (namespace, account),
+    )?;
     Ok(operation)
 }
 
 /// Does an operation. `body` is the value of a write.
-pub(crate) async fn respond(store: &KeyValues, operation: Operation, body: Bytes) -> Result<Response, Status> {
+pub(crate) async fn respond(
+    store: &KeyValues,
+    operation: Operation,
+    body: Bytes,
+) -> Result<Response, Status> {
     let answer = match operation {
         Operation::Buckets { namespace } => {
             let view = store.replica.view();
@@ -79,31 +109,55 @@ pub(crate) async fn respond(store: &KeyValues, operation: Operation, body: Bytes
             json!({"deleted": keys.len()})
         }
         Operation::Read(bucket, key) => {
-            let absent = Status::failure(404, Some(Reason::NotFound), format!("the bucket has no key {key:?}"));
-            let value = call(store, &bucket, KeyValueCall::Get(vec![key])).await?.value().map_err(failure)?;
+            let absent = Status::failure(
+                404,
+                Some(Reason::NotFound),
+                format!("the bucket has no key {key:?}"),
+            );
+            let value = call(store, &bucket, KeyValueCall::Get(vec![key]))
+                .await?
+                .value()
+                .map_err(failure)?;
             // A guest chose the bytes, so a browser must not take them for a page.
-            let headers = [("content-type", "application/octet-stream"), ("x-content-type-options", "nosniff")];
+            let headers = [
+                ("content-type", "application/octet-stream"),
+                ("x-content-type-options", "nosniff"),
+            ];
             let headers = headers.map(|(name, value)| (name, value.to_owned())).into();
-            return Ok(Response { headers, ..Response::text(200, value.ok_or(absent)?) });
+            return Ok(Response {
+                headers,
+                ..Response::text(200, value.ok_or(absent)?)
+            });
         }
         Operation::Write(bucket, key) => {
             let (namespace, account) = bucket.account();
-            if store.replica.view().object(&ObjectKey::new(SERVICE_ACCOUNTS, namespace, account)).is_none() {
+            if store
+                .replica
+                .view()
+                .object(&ObjectKey::new(SERVICE_ACCOUNTS, namespace, account))
+                .is_none()
+            {
                 return Err(Status::not_found(&SERVICE_ACCOUNTS, account));
             }
             let set = KeyValueCall::Set(vec![(key, body)]);
             check(&set, VALUE_BYTES_MAX).map_err(|error| Status::bad_request(error.to_string()))?;
             call(store, &bucket, set).await.map(|_| json!({}))?
         }
-        Operation::Delete(bucket, key) => {
-            call(store, &bucket, KeyValueCall::Delete(vec![key])).await.map(|_| json!({}))?
-        }
+        Operation::Delete(bucket, key) => call(store, &bucket, KeyValueCall::Delete(vec![key]))
+            .await
+            .map(|_| json!({}))?,
     };
     Ok(Response::json(200, answer.to_string()))
 }
 
-async fn call(store: &KeyValues, bucket: &Bucket, call: KeyValueCall) -> Result<KeyValueAnswer, Status> {
-    super::answer(store, &|_: &View| Ok(bucket.clone()), &call).await.map_err(failure)
+async fn call(
+    store: &KeyValues,
+    bucket: &Bucket,
+    call: KeyValueCall,
+) -> Result<KeyValueAnswer, Status> {
+    super::answer(store, &|_: &View| Ok(bucket.clone()), &call)
+        .await
+        .map_err(failure)
 }
 
 /// All keys of a bucket, in order. The bound of a ServiceAccount ends the pages.
@@ -111,7 +165,10 @@ async fn keys(store: &KeyValues, bucket: &Bucket) -> Result<Vec<String>, Status>
     let mut all = Vec::new();
     let mut after = None;
     loop {
-        let (keys, next) = call(store, bucket, KeyValueCall::Keys { after }).await?.page().map_err(failure)?;
+        let (keys, next) = call(store, bucket, KeyValueCall::Keys { after })
+            .await?
+            .page()
+            .map_err(failure)?;
         all.extend(keys);
         after = next;
         if after.is_none() {
@@ -123,7 +180,11 @@ async fn keys(store: &KeyValues, bucket: &Bucket) -> Result<Vec<String>, Status>
 
 fn failure(error: KeyValueError) -> Status {
     match error {
-        KeyValueError::AccessDenied => Status::failure(403, Some(Reason::Forbidden), "the namespace is being deleted"),
+        KeyValueError::AccessDenied => Status::failure(
+            403,
+            Some(Reason::Forbidden),
+            "the namespace is being deleted",
+        ),
         error => Status::failure(503, Some(Reason::ServiceUnavailable), error.to_string()),
     }
 }

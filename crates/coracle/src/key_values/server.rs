@@ -1,6 +1,7 @@
 //! A Valkey or Redis server as the backend of a pod's buckets.
 //!
-//! The node dials as the pod, so a Secret leads only to hosts that the pod may reach itself. Each pod has its own connections.
+//! The node dials as the pod, so a Secret leads only to hosts that the pod may reach itself. Each
+//! pod has its own connections.
 
 mod bounded;
 
@@ -18,8 +19,8 @@ use coracle_network::{DataPlane, guest_http};
 use coracle_runtime::{Destination, KeyValueAnswer, KeyValueCall, KeyValueError};
 use redis::aio::MultiplexedConnection;
 use redis::{
-    AsyncConnectionConfig, ConnectionAddr, IntoConnectionInfo as _, ProtocolVersion, RedisConnectionInfo, RedisResult,
-    cmd,
+    AsyncConnectionConfig, ConnectionAddr, IntoConnectionInfo as _, ProtocolVersion,
+    RedisConnectionInfo, RedisResult, cmd,
 };
 use serde_json::Value;
 use tokio::runtime::Handle;
@@ -69,14 +70,19 @@ struct Address {
 
 impl Server {
     pub(super) fn new(io: Handle) -> Self {
-        Self { io, turns: Semaphore::new(CONNECTIONS_MAX), idle: Mutex::default() }
+        Self {
+            io,
+            turns: Semaphore::new(CONNECTIONS_MAX),
+            idle: Mutex::default(),
+        }
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes a call once: a write without an answer may have happened. The outer error says why the server cannot be used.
+    /// Makes a call once: a write without an answer may have happened. The outer error says why the
+    /// server cannot be used.
     pub(super) async fn answer(
         &self,
         (plane, pod, secret): (&Arc<DataPlane>, &Uid, &str),
@@ -87,35 +93,60 @@ impl Server {
             return Ok(Err(error));
         }
         let answering = async {
-            let _turn = self.turns.acquire().await.map_err(|error| error.to_string())?;
+            let _turn = self
+                .turns
+                .acquire()
+                .await
+                .map_err(|error| error.to_string())?;
             let key = ObjectKey::new(SECRETS, bucket.account().0, secret);
-            let secret = plane.views.borrow().object(&key).cloned().ok_or("the Secret does not exist")?;
-            self.idle().retain(|idle| idle.secret == secret.revision() && !idle.driver.is_finished());
+            let secret = plane
+                .views
+                .borrow()
+                .object(&key)
+                .cloned()
+                .ok_or("the Secret does not exist")?;
+            self.idle()
+                .retain(|idle| idle.secret == secret.revision() && !idle.driver.is_finished());
             let idle = self.idle().pop();
             let mut connection = if let Some(idle) = idle {
                 idle
             } else {
                 let address = Address::of_secret(&secret.value(None))?;
                 let secret = secret.revision();
-                let connecting = self.io.spawn(connect(Arc::clone(plane), pod.clone(), address, secret));
-                AbortOnDropHandle::new(connecting).await.map_err(|error| error.to_string())??
+                let connecting =
+                    self.io
+                        .spawn(connect(Arc::clone(plane), pod.clone(), address, secret));
+                AbortOnDropHandle::new(connecting)
+                    .await
+                    .map_err(|error| error.to_string())??
             };
             // A failed or cancelled call drops its connection, whose state is unknown.
-            let answered =
-                run(&mut connection.client, &bucket.prefix(), call).await.map_err(|error| error.to_string())?;
+            let answered = run(&mut connection.client, &bucket.prefix(), call)
+                .await
+                .map_err(|error| error.to_string())?;
             self.idle().push(connection);
             Ok(answered)
         };
         let answered = tokio::time::timeout(CALL_TIMEOUT, Box::pin(answering)).await;
-        let answered = answered.unwrap_or_else(|_| Err(format!("no answer within {} seconds", CALL_TIMEOUT.as_secs())));
+        let answered = answered.unwrap_or_else(|_| {
+            Err(format!(
+                "no answer within {} seconds",
+                CALL_TIMEOUT.as_secs()
+            ))
+        });
         answered.map_err(|why| why.chars().take(FAILURE_CHARS_MAX).collect())
     }
 }
 
 impl Address {
     fn of_secret(secret: &Value) -> Result<Self, &'static str> {
-        let url = secret["data"]["url"].as_str().ok_or("the Secret has no key `url`")?;
-        let url = STANDARD.decode(url).ok().and_then(|url| String::from_utf8(url).ok());
+        let url = secret["data"]["url"]
+            .as_str()
+            .ok_or("the Secret has no key `url`")?;
+        let url = STANDARD
+            .decode(url)
+            .ok()
+            .and_then(|url| String::from_utf8(url).ok());
         // The message omits the URL, because it may have a password.
         url.and_then(|url| Self::parse(url.trim())).ok_or(
             "its `url` must have the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss://… for TLS",
@@ -124,41 +155,81 @@ impl Address {
 
     fn parse(url: &str) -> Option<Self> {
         // Options would choose another protocol, or turn verification off.
-        let (scheme, rest) = url.split_once("://").filter(|_| !url.contains(['?', '#']))?;
+        let (scheme, rest) = url
+            .split_once("://")
+            .filter(|_| !url.contains(['?', '#']))?;
         let is_tls = match scheme {
             "redis" | "valkey" => false,
             "rediss" | "valkeys" => true,
             _ => return None,
         };
         let info = format!("redis://{rest}").into_connection_info().ok()?;
-        let ConnectionAddr::Tcp(host, port) = info.addr().clone() else { return None };
-        let login = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP2);
-        Some(Self { to: Destination { host, port }, is_tls, login })
+        let ConnectionAddr::Tcp(host, port) = info.addr().clone() else {
+            return None;
+        };
+        let login = info
+            .redis_settings()
+            .clone()
+            .set_protocol(ProtocolVersion::RESP2);
+        Some(Self {
+            to: Destination { host, port },
+            is_tls,
+            login,
+        })
     }
 }
 
-async fn connect(plane: Arc<DataPlane>, pod: Uid, address: Address, secret: Revision) -> Result<Connection, String> {
+async fn connect(
+    plane: Arc<DataPlane>,
+    pod: Uid,
+    address: Address,
+    secret: Revision,
+) -> Result<Connection, String> {
     let Address { to, is_tls, login } = address;
-    let object = plane.views.borrow().by_uid(&pod).ok_or("the pod is deleted")?.value(None);
+    let object = plane
+        .views
+        .borrow()
+        .by_uid(&pod)
+        .ok_or("the pod is deleted")?
+        .value(None);
     if let Some(allowed) = object["metadata"]["annotations"][ALLOWED_HOSTS].as_str()
         && to.host != "localhost"
         && !AllowedHosts::parse(allowed)?.allow(Transport::Socket, &to.host, to.port)
     {
-        return Err(format!("the pod's annotation {ALLOWED_HOSTS} does not allow {}:{}", to.host, to.port));
+        return Err(format!(
+            "the pod's annotation {ALLOWED_HOSTS} does not allow {}:{}",
+            to.host, to.port
+        ));
     }
-    let stream = guest_http::connect_stream(&plane, &pod, &to, is_tls).await.map_err(|error| error.to_string())?;
+    let stream = guest_http::connect_stream(&plane, &pod, &to, is_tls)
+        .await
+        .map_err(|error| error.to_string())?;
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
-    let connected = MultiplexedConnection::new_with_config(&login, Bounded::new(stream.compat()), config).await;
+    let connected =
+        MultiplexedConnection::new_with_config(&login, Bounded::new(stream.compat()), config).await;
     let (client, driver) = connected.map_err(|error| error.to_string())?;
-    Ok(Connection { client, driver: AbortOnDropHandle::new(tokio::spawn(driver)), secret })
+    Ok(Connection {
+        client,
+        driver: AbortOnDropHandle::new(tokio::spawn(driver)),
+        secret,
+    })
 }
 
 /// Sends the one command of a call.
-async fn run(client: &mut MultiplexedConnection, prefix: &str, call: &KeyValueCall) -> RedisResult<Answered> {
+async fn run(
+    client: &mut MultiplexedConnection,
+    prefix: &str,
+    call: &KeyValueCall,
+) -> RedisResult<Answered> {
     let name = |key: &String| format!("{prefix}{key}");
     let names = |keys: &[String]| keys.iter().map(name).collect::<Vec<_>>();
     let values = |values: Vec<Option<Vec<u8>>>| {
-        KeyValueAnswer::Values(values.into_iter().map(|value| value.map(Bytes::from)).collect())
+        KeyValueAnswer::Values(
+            values
+                .into_iter()
+                .map(|value| value.map(Bytes::from))
+                .collect(),
+        )
     };
     let done = |()| KeyValueAnswer::Done;
     Ok(Ok(match call {
@@ -171,28 +242,60 @@ async fn run(client: &mut MultiplexedConnection, prefix: &str, call: &KeyValueCa
         KeyValueCall::Get(keys) => values(cmd("MGET").arg(names(keys)).query_async(client).await?),
         KeyValueCall::Delete(keys) => done(cmd("DEL").arg(names(keys)).exec_async(client).await?),
         KeyValueCall::Set(pairs) => {
-            let pairs: Vec<(String, &[u8])> = pairs.iter().map(|(key, value)| (name(key), &value[..])).collect();
+            let pairs: Vec<(String, &[u8])> = pairs
+                .iter()
+                .map(|(key, value)| (name(key), &value[..]))
+                .collect();
             done(cmd("MSET").arg(pairs).exec_async(client).await?)
         }
         KeyValueCall::Keys { after } => {
             let mut scan = cmd("SCAN");
-            scan.arg(after.unwrap_or(0)).arg("MATCH").arg(format!("{prefix}*")).arg("COUNT").arg(PAGE_KEYS);
+            scan.arg(after.unwrap_or(0))
+                .arg("MATCH")
+                .arg(format!("{prefix}*"))
+                .arg("COUNT")
+                .arg(PAGE_KEYS);
             let (next, found): (u64, Vec<Vec<u8>>) = scan.query_async(client).await?;
-            let key = |name: &Vec<u8>| Some(str::from_utf8(name).ok()?.strip_prefix(prefix)?.to_owned());
-            KeyValueAnswer::Keys { keys: found.iter().filter_map(key).collect(), next: (next != 0).then_some(next) }
+            let key =
+                |name: &Vec<u8>| Some(str::from_utf8(name).ok()?.strip_prefix(prefix)?.to_owned());
+            KeyValueAnswer::Keys {
+                keys: found.iter().filter_map(key).collect(),
+                next: (next != 0).then_some(next),
+            }
         }
         KeyValueCall::Increment { key, delta } => {
-            match cmd("INCRBY").arg(name(key)).arg(delta).query_async(client).await {
-                Err(error) if error.to_string().contains("not an integer") => return Ok(Err(no_number(key))),
-                Err(error) if error.to_string().contains("would overflow") => return Ok(Err(overflow(key))),
+            match cmd("INCRBY")
+                .arg(name(key))
+                .arg(delta)
+                .query_async(client)
+                .await
+            {
+                Err(error) if error.to_string().contains("not an integer") => {
+                    return Ok(Err(no_number(key)));
+                }
+                Err(error) if error.to_string().contains("would overflow") => {
+                    return Ok(Err(overflow(key)));
+                }
                 sum => KeyValueAnswer::Number(sum?),
             }
         }
-        KeyValueCall::Swap { key, expected, value } => {
+        KeyValueCall::Swap {
+            key,
+            expected,
+            value,
+        } => {
             let mut swap = cmd("EVAL");
-            swap.arg(SWAP).arg(1).arg(name(key)).arg(&value[..]).arg(expected.as_deref());
+            swap.arg(SWAP)
+                .arg(1)
+                .arg(name(key))
+                .arg(&value[..])
+                .arg(expected.as_deref());
             let found: Vec<Option<Vec<u8>>> = swap.query_async(client).await?;
-            if found.is_empty() { KeyValueAnswer::Done } else { values(found) }
+            if found.is_empty() {
+                KeyValueAnswer::Done
+            } else {
+                values(found)
+            }
         }
     }))
 }
@@ -204,9 +307,16 @@ mod tests {
     #[test]
     fn a_url_names_a_host_of_the_network_and_no_option() {
         let address = Address::parse("rediss://me:p%40ss@db.example.com/3").unwrap();
-        assert_eq!((address.to.host.as_str(), address.to.port, address.is_tls), ("db.example.com", 6379, true));
         assert_eq!(
-            (address.login.username(), address.login.password(), address.login.db()),
+            (address.to.host.as_str(), address.to.port, address.is_tls),
+            ("db.example.com", 6379, true)
+        );
+        assert_eq!(
+            (
+                address.login.username(),
+                address.login.password(),
+                address.login.db()
+            ),
             (Some("me"), Some("p@ss"), 3)
         );
         for url in [

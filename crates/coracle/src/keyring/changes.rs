@@ -1,4 +1,5 @@
-//! The writes about credentials: a member's own token, the revocation of a user, and the replacement of the keys.
+//! The writes about credentials: a member's own token, the revocation of a user, and the
+//! replacement of the keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +37,10 @@ impl TokenPublisher {
             loop {
                 let failure = self.publish().await.err();
                 if let Some(status) = failure.as_ref().filter(|_| !has_failed) {
-                    tracing::warn!(why = status.message, "this member's credentials are not saved or published yet");
+                    tracing::warn!(
+                        why = status.message,
+                        "this member's credentials are not saved or published yet"
+                    );
                 }
                 has_failed = failure.is_some();
                 tokio::select! {
@@ -62,15 +66,26 @@ impl TokenPublisher {
         let wanted = {
             let view = self.replica.last_view();
             // Members without a key of their own share one process, and its token.
-            let member = MemberRecord::find(&view, self.id).filter(|it| it.wants.is_full() && !it.identity.is_empty());
-            let token =
-                member.map(|it| Administrator { digest: trust.own.clone(), generation, member_key: it.identity });
+            let member = MemberRecord::find(&view, self.id)
+                .filter(|it| it.wants.is_full() && !it.identity.is_empty());
+            let token = member.map(|it| Administrator {
+                digest: trust.own.clone(),
+                generation,
+                member_key: it.identity,
+            });
             let published = read::<Administrator>(&view, &name).ok().flatten();
             token.filter(|token| published.as_ref() != Some(token))
         };
         let Some(token) = wanted else { return Ok(()) };
-        let transaction = Transaction { writes: vec![put(&name, &token)], ..Transaction::default() };
-        self.replica.propose_to_a_leader(transaction).await?.map(drop).map_err(Status::internal)
+        let transaction = Transaction {
+            writes: vec![put(&name, &token)],
+            ..Transaction::default()
+        };
+        self.replica
+            .propose_to_a_leader(transaction)
+            .await?
+            .map(drop)
+            .map_err(Status::internal)
     }
 }
 
@@ -82,7 +97,9 @@ pub(crate) async fn revoke_user(replica: &Replica, user: &str) -> Result<(), Sta
         let mut users = Revocations::of(&view).map_err(Status::internal)?.users;
         users.insert(user.to_owned(), view.revision().0);
         if users.len() > REVOKED_USERS_MAX {
-            let message = format!("{REVOKED_USERS_MAX} users are revoked already; `coracle keys replace` revokes all");
+            let message = format!(
+                "{REVOKED_USERS_MAX} users are revoked already; `coracle keys replace` revokes all"
+            );
             return Err(Status::failure(403, Some(Reason::Forbidden), message));
         }
         put_revocations(&view, users, &mut transaction);
@@ -98,8 +115,9 @@ pub(crate) async fn replace_keys(replica: &Replica, keyring: &Keyring) -> Result
     for _ in 0..TRIES {
         let view = replica.view();
         let group = replica.status().await.ok_or_else(stopping)?.membership;
-        let is_leaving =
-            |member: &MemberRecord| !member.wants.is_full() && group.suffrage(member.id) != Suffrage::Outside;
+        let is_leaving = |member: &MemberRecord| {
+            !member.wants.is_full() && group.suffrage(member.id) != Suffrage::Outside
+        };
         if let Some(member) = MemberRecord::all(&view).into_iter().find(is_leaving) {
             let message = format!(
                 "the removed member {} still receives the log, and would get the new keys; try again",
@@ -110,7 +128,11 @@ pub(crate) async fn replace_keys(replica: &Replica, keyring: &Keyring) -> Result
         let keys = keyring.identity().next_keys().map_err(Status::internal)?;
         let public_keys = Some(keys.public_keys().map_err(Status::internal)?);
         // The record's precondition also orders two replacements.
-        let mut transaction = ClusterRecord { public_keys, ..ClusterRecord::of(&view) }.update(&view);
+        let mut transaction = ClusterRecord {
+            public_keys,
+            ..ClusterRecord::of(&view)
+        }
+        .update(&view);
         transaction.writes.push(put(KEYS, &keys));
         put_revocations(&view, BTreeMap::new(), &mut transaction);
         if replica.propose_to_a_leader(transaction).await?.is_ok() {
@@ -121,5 +143,9 @@ pub(crate) async fn replace_keys(replica: &Replica, keyring: &Keyring) -> Result
 }
 
 fn overtaken() -> Status {
-    Status::failure(409, Some(Reason::Conflict), "other clients keep changing the cluster's credentials; try again")
+    Status::failure(
+        409,
+        Some(Reason::Conflict),
+        "other clients keep changing the cluster's credentials; try again",
+    )
 }

@@ -64,7 +64,12 @@ impl LogQuery {
                 }
             },
         };
-        Ok(Self { pod: pod.clone(), container: container.to_owned(), instance, options })
+        Ok(Self {
+            pod: pod.clone(),
+            container: container.to_owned(),
+            instance,
+            options,
+        })
     }
 }
 
@@ -84,29 +89,57 @@ impl LogStore {
         let left = query.options.limit_bytes;
         drop(instances);
         let logs = SharedLogs::clone(logs);
-        Some(Reader { logs, query, number, changes, next, in_line: false, since, left, done: false })
+        Some(Reader {
+            logs,
+            query,
+            number,
+            changes,
+            next,
+            in_line: false,
+            since,
+            left,
+            done: false,
+        })
     }
 }
 
 fn select(instances: &Instances, instance: Instance) -> Option<u32> {
-    let ended = || instances.iter().rev().filter(|(_, log)| log.ended).map(|(number, _)| *number);
+    let ended = || {
+        instances
+            .iter()
+            .rev()
+            .filter(|(_, log)| log.ended)
+            .map(|(number, _)| *number)
+    };
     match instance {
         Instance::Current => instances.keys().next_back().copied(),
         Instance::Previous => instances.keys().rev().nth(1).copied(),
-        Instance::FirstFailed => instances.iter().find(|(_, log)| log.failed).map(|(number, _)| *number),
+        Instance::FirstFailed => instances
+            .iter()
+            .find(|(_, log)| log.failed)
+            .map(|(number, _)| *number),
         Instance::Ended(number) => ended().nth(number - 1),
     }
 }
 
 /// The number of the first line to send, counting the tail among the selected lines.
 fn first_line(log: &InstanceLog, query: &LogQuery, since: Option<Timestamp>) -> u64 {
-    let Some(tail) = query.options.tail_lines else { return log.first };
-    let wanted = log.lines.iter().enumerate().rev().filter(|(_, line)| is_wanted(query, since, line.stream, line.at));
+    let Some(tail) = query.options.tail_lines else {
+        return log.first;
+    };
+    let wanted = log
+        .lines
+        .iter()
+        .enumerate()
+        .rev()
+        .filter(|(_, line)| is_wanted(query, since, line.stream, line.at));
     if tail == 0 {
         return log.first + log.lines.len() as u64;
     }
-    let from =
-        wanted.take(usize::try_from(tail).unwrap_or(usize::MAX)).last().map_or(log.lines.len(), |(index, _)| index);
+    let from = wanted
+        .take(usize::try_from(tail).unwrap_or(usize::MAX))
+        .last()
+        .map_or(log.lines.len(), |(index, _)| index);
     log.first + from as u64
 }
 
@@ -120,7 +153,8 @@ fn is_wanted(query: &LogQuery, since: Option<Timestamp>, stream: LogStream, at: 
 }
 
 impl Reader {
-    /// The next piece; `None` at the end. With `follow` it waits for more output until the container ends.
+    /// The next piece; `None` at the end. With `follow` it waits for more output until the
+    /// container ends.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
         loop {
             if self.done {
@@ -140,9 +174,13 @@ impl Reader {
 
     /// Takes the output that is available now.
     fn take(&mut self) -> Bytes {
-        let Some(shared) = self.logs.instances(&self.query.pod, &self.query.container) else { return Bytes::new() };
+        let Some(shared) = self.logs.instances(&self.query.pod, &self.query.container) else {
+            return Bytes::new();
+        };
         let instances = lock(&shared);
-        let Some(log) = instances.get(&self.number) else { return Bytes::new() };
+        let Some(log) = instances.get(&self.number) else {
+            return Bytes::new();
+        };
         let skip = self.next.saturating_sub(log.first) as usize;
         let mut out = BytesMut::new();
         for line in log.lines.iter().skip(skip) {

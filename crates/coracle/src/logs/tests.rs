@@ -8,7 +8,11 @@ use coracle_apiserver::LogOptions;
 use coracle_base::Now;
 
 fn id(instance: u32) -> ContainerId {
-    ContainerId { pod: Uid::from("uid"), container: "web".into(), instance }
+    ContainerId {
+        pod: Uid::from("uid"),
+        container: "web".into(),
+        instance,
+    }
 }
 
 fn at(seconds: i64) -> Timestamp {
@@ -17,7 +21,14 @@ fn at(seconds: i64) -> Timestamp {
 
 async fn read(logs: &SharedLogs, options: LogOptions) -> Option<String> {
     let query = LogQuery::new(&Uid::from("uid"), "web", options).unwrap();
-    let mut reader = LogStore::read(logs, query, Now { wall: at(100), ..Now::default() })?;
+    let mut reader = LogStore::read(
+        logs,
+        query,
+        Now {
+            wall: at(100),
+            ..Now::default()
+        },
+    )?;
     let mut text = String::new();
     while let Some(piece) = reader.next().await {
         text.push_str(&String::from_utf8_lossy(&piece));
@@ -33,13 +44,29 @@ async fn lines_come_out_as_they_were_written_with_times_and_tails() {
     logs.append(&id(0), LogStream::Stdout, b" and a half\nthree\n", at(90));
     let all = read(&logs, LogOptions::default()).await.unwrap();
     assert_eq!(all, "one\noops\ntwo and a half\nthree\n");
-    let options = LogOptions { tail_lines: Some(1), timestamps: true, ..LogOptions::default() };
-    assert_eq!(read(&logs, options).await.unwrap(), "1970-01-01T00:01:30.000000000Z three\n");
-    let options = LogOptions { since_seconds: Some(20), ..LogOptions::default() };
+    let options = LogOptions {
+        tail_lines: Some(1),
+        timestamps: true,
+        ..LogOptions::default()
+    };
+    assert_eq!(
+        read(&logs, options).await.unwrap(),
+        "1970-01-01T00:01:30.000000000Z three\n"
+    );
+    let options = LogOptions {
+        since_seconds: Some(20),
+        ..LogOptions::default()
+    };
     assert_eq!(read(&logs, options).await.unwrap(), "three\n");
-    let options = LogOptions { stream: Some("Stderr".into()), ..LogOptions::default() };
+    let options = LogOptions {
+        stream: Some("Stderr".into()),
+        ..LogOptions::default()
+    };
     assert_eq!(read(&logs, options).await.unwrap(), "oops\n");
-    let options = LogOptions { limit_bytes: Some(5), ..LogOptions::default() };
+    let options = LogOptions {
+        limit_bytes: Some(5),
+        ..LogOptions::default()
+    };
     assert_eq!(read(&logs, options).await.unwrap(), "one\no");
 }
 
@@ -49,8 +76,19 @@ async fn a_line_that_was_cut_has_its_time_once() {
     let long = "x".repeat(LINE_BYTES_MAX + 1);
     logs.append(&id(0), LogStream::Stdout, long.as_bytes(), at(1));
     logs.append(&id(0), LogStream::Stdout, b"\nnext\n", at(2));
-    let all = read(&logs, LogOptions { timestamps: true, ..LogOptions::default() }).await.unwrap();
-    assert_eq!(all, format!("1970-01-01T00:00:01.000000000Z {long}\n1970-01-01T00:00:02.000000000Z next\n"));
+    let all = read(
+        &logs,
+        LogOptions {
+            timestamps: true,
+            ..LogOptions::default()
+        },
+    )
+    .await
+    .unwrap();
+    assert_eq!(
+        all,
+        format!("1970-01-01T00:00:01.000000000Z {long}\n1970-01-01T00:00:02.000000000Z next\n")
+    );
 }
 
 #[tokio::test]
@@ -59,7 +97,10 @@ async fn a_last_line_without_its_newline_is_there_even_when_it_is_read_after_the
     logs.append(&id(0), LogStream::Stdout, b"first\n", at(1));
     logs.ended(&id(0), false);
     logs.append(&id(0), LogStream::Stdout, b"last", at(2));
-    assert_eq!(read(&logs, LogOptions::default()).await.unwrap(), "first\nlast");
+    assert_eq!(
+        read(&logs, LogOptions::default()).await.unwrap(),
+        "first\nlast"
+    );
 }
 
 #[tokio::test]
@@ -73,7 +114,10 @@ async fn how_a_container_ended_while_no_process_looked_is_kept() {
     next.ended(&id(0), true);
     let last = SharedLogs::default();
     last.keep_in(directory.path()).unwrap();
-    let first = LogOptions { instance: Some("first".into()), ..LogOptions::default() };
+    let first = LogOptions {
+        instance: Some("first".into()),
+        ..LogOptions::default()
+    };
     assert_eq!(read(&last, first).await.unwrap(), "before\n");
 }
 
@@ -85,13 +129,24 @@ async fn a_line_that_a_full_disk_has_cut_is_dropped_at_the_next_start() {
         logs.keep_in(directory.path()).unwrap();
         logs
     };
-    start().append(&id(0), LogStream::Stdout, b"whole\nthis line is much longer than the record of the end\n", at(1));
-    let file = File::options().write(true).open(path(directory.path(), &id(0))).unwrap();
+    start().append(
+        &id(0),
+        LogStream::Stdout,
+        b"whole\nthis line is much longer than the record of the end\n",
+        at(1),
+    );
+    let file = File::options()
+        .write(true)
+        .open(path(directory.path(), &id(0)))
+        .unwrap();
     file.set_len(file.metadata().unwrap().len() - 2).unwrap();
     let next = start();
     assert_eq!(read(&next, LogOptions::default()).await.unwrap(), "whole\n");
     next.ended(&id(0), true);
-    let first = LogOptions { instance: Some("first".into()), ..LogOptions::default() };
+    let first = LogOptions {
+        instance: Some("first".into()),
+        ..LogOptions::default()
+    };
     assert_eq!(read(&start(), first).await.unwrap(), "whole\n");
 }
 
@@ -99,17 +154,36 @@ async fn a_line_that_a_full_disk_has_cut_is_dropped_at_the_next_start() {
 async fn the_first_failure_and_the_last_five_instances_are_kept() {
     let logs = SharedLogs::default();
     for instance in 0..10 {
-        logs.append(&id(instance), LogStream::Stdout, format!("run {instance}\n").as_bytes(), at(1));
+        logs.append(
+            &id(instance),
+            LogStream::Stdout,
+            format!("run {instance}\n").as_bytes(),
+            at(1),
+        );
         if instance < 9 {
             logs.ended(&id(instance), instance >= 2);
         }
     }
     assert_eq!(read(&logs, LogOptions::default()).await.unwrap(), "run 9\n");
-    let of = |instance: &str| LogOptions { instance: Some(instance.into()), ..LogOptions::default() };
+    let of = |instance: &str| LogOptions {
+        instance: Some(instance.into()),
+        ..LogOptions::default()
+    };
     assert_eq!(read(&logs, of("first")).await.unwrap(), "run 2\n");
     assert_eq!(read(&logs, of("1")).await.unwrap(), "run 8\n");
     assert_eq!(read(&logs, of("5")).await.unwrap(), "run 4\n");
-    assert_eq!(read(&logs, LogOptions { previous: true, ..LogOptions::default() }).await.unwrap(), "run 8\n");
+    assert_eq!(
+        read(
+            &logs,
+            LogOptions {
+                previous: true,
+                ..LogOptions::default()
+            }
+        )
+        .await
+        .unwrap(),
+        "run 8\n"
+    );
     assert!(LogQuery::new(&Uid::from("uid"), "web", of("6")).is_err());
 }
 
@@ -117,7 +191,15 @@ async fn the_first_failure_and_the_last_five_instances_are_kept() {
 async fn who_follows_a_container_that_has_written_nothing_yet_waits_for_it() {
     let logs = SharedLogs::default();
     logs.started(&id(0));
-    let query = LogQuery::new(&Uid::from("uid"), "web", LogOptions { follow: true, ..LogOptions::default() }).unwrap();
+    let query = LogQuery::new(
+        &Uid::from("uid"),
+        "web",
+        LogOptions {
+            follow: true,
+            ..LogOptions::default()
+        },
+    )
+    .unwrap();
     let mut reader = LogStore::read(&logs, query, Now::default()).unwrap();
     let writer = SharedLogs::clone(&logs);
     tokio::spawn(async move { writer.append(&id(0), LogStream::Stdout, b"a\n", at(1)) });
@@ -128,7 +210,15 @@ async fn who_follows_a_container_that_has_written_nothing_yet_waits_for_it() {
 async fn who_follows_hears_everything_until_the_container_ends() {
     let logs = SharedLogs::default();
     logs.append(&id(0), LogStream::Stdout, b"a\n", at(1));
-    let query = LogQuery::new(&Uid::from("uid"), "web", LogOptions { follow: true, ..LogOptions::default() }).unwrap();
+    let query = LogQuery::new(
+        &Uid::from("uid"),
+        "web",
+        LogOptions {
+            follow: true,
+            ..LogOptions::default()
+        },
+    )
+    .unwrap();
     let mut reader = LogStore::read(&logs, query, Now::default()).unwrap();
     assert_eq!(reader.next().await.unwrap(), "a\n");
     let writer = SharedLogs::clone(&logs);
@@ -152,10 +242,15 @@ async fn logs_outlive_the_process() {
     logs.ended(&id(0), true);
     let again = SharedLogs::default();
     again.keep_in(directory.path()).unwrap();
-    let first = LogOptions { instance: Some("first".into()), ..LogOptions::default() };
+    let first = LogOptions {
+        instance: Some("first".into()),
+        ..LogOptions::default()
+    };
     assert_eq!(read(&again, first).await.unwrap(), "before\n");
     // Where there is no runtime, files are gone when this is done.
-    std::thread::spawn(move || again.pod_deleted(&Uid::from("uid"))).join().unwrap();
+    std::thread::spawn(move || again.pod_deleted(&Uid::from("uid")))
+        .join()
+        .unwrap();
     assert!(fs::read_dir(directory.path()).unwrap().next().is_none());
 }
 
@@ -169,14 +264,21 @@ async fn a_file_has_the_end_of_what_was_written_and_is_never_longer_than_twice_t
     for (bytes, times) in [(&ends_of_lines[..], 100), (&lines, 3_000)] {
         for _ in 0..times {
             logs.append(&id(0), LogStream::Stdout, bytes, at(1));
-            assert!(fs::metadata(path(directory.path(), &id(0))).unwrap().len() <= 2 * INSTANCE_BYTES_MAX as u64);
+            assert!(
+                fs::metadata(path(directory.path(), &id(0))).unwrap().len()
+                    <= 2 * INSTANCE_BYTES_MAX as u64
+            );
         }
     }
     logs.append(&id(0), LogStream::Stdout, b"the last one\n", at(2));
     let again = SharedLogs::default();
     again.keep_in(directory.path()).unwrap();
     let kept = read(&again, LogOptions::default()).await.unwrap();
-    assert!(kept.len() > INSTANCE_BYTES_MAX / 2 && kept.ends_with("x\nthe last one\n"), "{}", kept.len());
+    assert!(
+        kept.len() > INSTANCE_BYTES_MAX / 2 && kept.ends_with("x\nthe last one\n"),
+        "{}",
+        kept.len()
+    );
 }
 
 #[tokio::test]
@@ -191,7 +293,10 @@ async fn lines_that_could_not_be_written_are_written_with_the_next() {
     logs.append(&id(0), LogStream::Stdout, b"second\n", at(2));
     let again = SharedLogs::default();
     again.keep_in(directory.path()).unwrap();
-    assert_eq!(read(&again, LogOptions::default()).await.unwrap(), "first\nsecond\n");
+    assert_eq!(
+        read(&again, LogOptions::default()).await.unwrap(),
+        "first\nsecond\n"
+    );
 }
 
 #[test]
@@ -222,7 +327,12 @@ fn the_log_of_a_pod_that_has_ended_stays_until_the_pod_is_deleted() {
     logs.append(&id(0), LogStream::Stdout, b"still stopping\n", at(2));
     logs.sandbox_removed(&pod);
     assert_eq!(kept(), 0);
-    logs.append(&id(0), LogStream::Stdout, b"of before the process was started again\n", at(2));
+    logs.append(
+        &id(0),
+        LogStream::Stdout,
+        b"of before the process was started again\n",
+        at(2),
+    );
     logs.synced();
     assert_eq!(kept(), 0);
 }
@@ -236,12 +346,23 @@ fn a_disk_that_takes_its_time_holds_up_nobody_elses_log() {
     // Opening a pipe for writing blocks until it has a reader.
     let pipe = path(directory.path(), &id(0));
     fs::create_dir_all(pipe.parent().unwrap()).unwrap();
-    rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR).unwrap();
-    let other = ContainerId { container: "other".into(), ..id(0) };
+    rustix::fs::mkfifoat(
+        rustix::fs::CWD,
+        &pipe,
+        rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR,
+    )
+    .unwrap();
+    let other = ContainerId {
+        container: "other".into(),
+        ..id(0)
+    };
     let deadline = Instant::now() + Duration::from_secs(10);
     std::thread::scope(|scope| {
         let slow = scope.spawn(|| logs.append(&id(0), LogStream::Stdout, b"slow\n", at(1)));
-        while logs.instances(&id(0).pod, "web").is_none_or(|shared| shared.try_lock().is_ok()) {
+        while logs
+            .instances(&id(0).pod, "web")
+            .is_none_or(|shared| shared.try_lock().is_ok())
+        {
             std::thread::yield_now();
         }
         let fast = scope.spawn(|| logs.append(&other, LogStream::Stdout, b"fast\n", at(1)));
@@ -250,7 +371,11 @@ fn a_disk_that_takes_its_time_holds_up_nobody_elses_log() {
         }
         let in_order = (fast.is_finished(), slow.is_finished());
         fs::read(&pipe).unwrap();
-        assert_eq!(in_order, (true, false), "who writes elsewhere does not wait");
+        assert_eq!(
+            in_order,
+            (true, false),
+            "who writes elsewhere does not wait"
+        );
     });
 }
 

@@ -1,4 +1,5 @@
-//! The parent of an ApplySet: the object that records in which kinds and namespaces the set has members.
+//! The parent of an ApplySet: the object that records in which kinds and namespaces the set has
+//! members.
 //!
 //! The labels and annotations are those of KEP-3659, as kubectl writes them.
 
@@ -36,7 +37,8 @@ const KINDS: &str = "applyset.kubernetes.io/contains-group-kinds";
 const RESOURCES: &str = "applyset.kubernetes.io/contains-group-resources";
 const NAMESPACES: &str = "applyset.kubernetes.io/additional-namespaces";
 
-/// kubectl refuses the sets of any other tool, and ignores the version. So a set that both can manage has to carry its name.
+/// kubectl refuses the sets of any other tool, and ignores the version. So a set that both can
+/// manage has to carry its name.
 const TOOL: &str = "kubectl";
 const TOOL_VERSION: &str = concat!("v1.36.0+coracle.", env!("CARGO_PKG_VERSION"));
 /// kubectl warns of a conflict if another manager owns the parent's fields.
@@ -74,8 +76,13 @@ pub(super) struct Scope {
 }
 
 impl ApplySet {
-    /// Reads the parent that `reference` names as `[RESOURCE[.GROUP]/]NAME`. A missing Secret or ConfigMap is an empty set.
-    pub(super) async fn open(caller: &Caller, reference: &str, namespace: Option<&str>) -> Result<Self, Status> {
+    /// Reads the parent that `reference` names as `[RESOURCE[.GROUP]/]NAME`. A missing Secret or
+    /// ConfigMap is an empty set.
+    pub(super) async fn open(
+        caller: &Caller,
+        reference: &str,
+        namespace: Option<&str>,
+    ) -> Result<Self, Status> {
         let mut parent = Parent::named(&caller.view().registry(), reference, namespace)?;
         let id = parent.id();
         let refuse = |why: String| Status::bad_request(format!("the parent {reference:?} {why}"));
@@ -86,12 +93,20 @@ impl ApplySet {
                 Some(scope.map_err(|error| refuse(error.to_string()))?)
             }
             None if parent.resource.type_id.is_custom() => {
-                return Err(refuse("does not exist, and only a Secret or a ConfigMap is created on demand".into()));
+                return Err(refuse(
+                    "does not exist, and only a Secret or a ConfigMap is created on demand".into(),
+                ));
             }
             None => None,
         };
         let earlier = stored.clone().unwrap_or_default();
-        Ok(Self { parent, id, widened: earlier.clone(), earlier, stored })
+        Ok(Self {
+            parent,
+            id,
+            widened: earlier.clone(),
+            earlier,
+            stored,
+        })
     }
 
     /// The label selector of the members.
@@ -101,18 +116,24 @@ impl ApplySet {
 
     /// Marks the metadata of a configuration as a member's.
     pub(super) fn label(&self, metadata: &mut Value) -> Result<(), Status> {
-        let Some(labels) = json::object_mut(metadata, "labels") else { return Ok(()) };
+        let Some(labels) = json::object_mut(metadata, "labels") else {
+            return Ok(());
+        };
         if labels.get(PART_OF).is_some() {
-            let message = format!("the object has the label {PART_OF}, which only pruning may set; remove it");
+            let message = format!(
+                "the object has the label {PART_OF}, which only pruning may set; remove it"
+            );
             return Err(mistake(&format!("metadata.labels.{PART_OF}"), message));
         }
         json::set(labels, PART_OF, self.id.as_str());
         Ok(())
     }
 
-    /// Records the kind and the namespace of an object before its write, so that an interrupted call loses no member.
+    /// Records the kind and the namespace of an object before its write, so that an interrupted
+    /// call loses no member.
     ///
-    /// A kind is recorded only once the cluster serves it, because kubectl refuses a parent that names an unknown kind.
+    /// A kind is recorded only once the cluster serves it, because kubectl refuses a parent that
+    /// names an unknown kind.
     pub(super) async fn include(
         &mut self,
         caller: &Caller,
@@ -120,7 +141,8 @@ impl ApplySet {
         namespace: Option<&str>,
     ) -> Result<(), Status> {
         self.widened.add(&self.parent, entry, namespace);
-        // A new parent needs its namespace first. The next write of the parent records that one too.
+        // A new parent needs its namespace first. The next write of the parent records that one
+        // too.
         let is_too_early = self.stored.is_none() && self.parent.lives_in(entry);
         if is_too_early || self.stored.as_ref() == Some(&self.widened) {
             return Ok(());
@@ -162,13 +184,27 @@ impl ApplySet {
             KINDS: joined(&scope.kinds),
             NAMESPACES: joined(&scope.namespaces),
         });
-        let metadata = json!({"name": self.parent.name, "labels": {ID: self.id}, "annotations": annotations});
-        let object = json!({"apiVersion": gvk.api_version(), "kind": gvk.kind, "metadata": metadata});
-        let query = format!("fieldManager={FIELD_MANAGER}&force=true&{REPORT_STAGE}=true{more_query}");
-        match caller.send(Method::PATCH, &self.parent.path(), &query, object.to_string().into()).await {
+        let metadata =
+            json!({"name": self.parent.name, "labels": {ID: self.id}, "annotations": annotations});
+        let object =
+            json!({"apiVersion": gvk.api_version(), "kind": gvk.kind, "metadata": metadata});
+        let query =
+            format!("fieldManager={FIELD_MANAGER}&force=true&{REPORT_STAGE}=true{more_query}");
+        match caller
+            .send(
+                Method::PATCH,
+                &self.parent.path(),
+                &query,
+                object.to_string().into(),
+            )
+            .await
+        {
             Ok(_) => Ok(()),
             Err(status) => {
-                let message = format!("cannot write the parent of the ApplySet: {}", status.message);
+                let message = format!(
+                    "cannot write the parent of the ApplySet: {}",
+                    status.message
+                );
                 Err(Status { message, ..status })
             }
         }
@@ -176,13 +212,25 @@ impl ApplySet {
 }
 
 impl Parent {
-    fn named(registry: &Registry, reference: &str, namespace: Option<&str>) -> Result<Self, Status> {
+    fn named(
+        registry: &Registry,
+        reference: &str,
+        namespace: Option<&str>,
+    ) -> Result<Self, Status> {
         let (kind, name) = reference.split_once('/').unwrap_or(("secrets", reference));
         if name.is_empty() || !path_segment_name(name).is_empty() {
-            return Err(Status::bad_request(format!("{name:?} cannot be the name of an ApplySet's parent")));
+            return Err(Status::bad_request(format!(
+                "{name:?} cannot be the name of an ApplySet's parent"
+            )));
         }
-        let may_be_parent = |resource: &&Resource| match registry.definition(&resource.group_resource) {
-            Some(definition) => definition.object.metadata().labels.contains_key(IS_PARENT_TYPE),
+        let may_be_parent = |resource: &&Resource| match registry
+            .definition(&resource.group_resource)
+        {
+            Some(definition) => definition
+                .object
+                .metadata()
+                .labels
+                .contains_key(IS_PARENT_TYPE),
             None => resource.group_resource == SECRETS || resource.group_resource == CONFIG_MAPS,
         };
         let Some(resource) = registry.by_name(kind).filter(may_be_parent) else {
@@ -195,15 +243,30 @@ impl Parent {
             _ if !resource.namespaced => "",
             Some(namespace) => namespace,
             // A default could silently pick another set of the same name.
-            None => return Err(Status::bad_request("pruning needs the namespace of the ApplySet's parent")),
+            None => {
+                return Err(Status::bad_request(
+                    "pruning needs the namespace of the ApplySet's parent",
+                ));
+            }
         };
-        Ok(Self { resource: resource.clone(), namespace: namespace.into(), name: name.into(), uid: String::new() })
+        Ok(Self {
+            resource: resource.clone(),
+            namespace: namespace.into(),
+            name: name.into(),
+            uid: String::new(),
+        })
     }
 
     fn id(&self) -> String {
         let gvk = &self.resource.gvk;
-        let identity = format!("{}.{}.{}.{}", self.name, self.namespace, gvk.kind, gvk.group_version.group);
-        format!("applyset-{}-v1", URL_SAFE_NO_PAD.encode(Sha256::digest(identity)))
+        let identity = format!(
+            "{}.{}.{}.{}",
+            self.name, self.namespace, gvk.kind, gvk.group_version.group
+        );
+        format!(
+            "applyset-{}-v1",
+            URL_SAFE_NO_PAD.encode(Sha256::digest(identity))
+        )
     }
 
     fn path(&self) -> String {
@@ -231,8 +294,12 @@ impl Scope {
     /// Reads the metadata of a parent, whose set must have this ID.
     fn recorded(registry: &Registry, metadata: &Value, id: &str) -> Result<Self, ParentError> {
         let annotations = &metadata["annotations"];
-        let tooling = annotations[TOOLING].as_str().ok_or(ParentError::Missing(TOOLING))?;
-        let tool = tooling.rsplit_once('/').map_or(tooling, |(tool, _version)| tool);
+        let tooling = annotations[TOOLING]
+            .as_str()
+            .ok_or(ParentError::Missing(TOOLING))?;
+        let tool = tooling
+            .rsplit_once('/')
+            .map_or(tooling, |(tool, _version)| tool);
         if tool != TOOL {
             return Err(ParentError::Tool(tool.to_owned()));
         }
@@ -245,27 +312,50 @@ impl Scope {
             (None, Some(resources)) => {
                 let names = split(resources);
                 let served = names.iter().filter_map(|name| registry.by_name(name));
-                served.map(|resource| group_kind(&resource.gvk.group_version.group, &resource.gvk.kind)).collect()
+                served
+                    .map(|resource| {
+                        group_kind(&resource.gvk.group_version.group, &resource.gvk.kind)
+                    })
+                    .collect()
             }
             (None, None) => return Err(ParentError::Missing(KINDS)),
         };
-        Ok(Self { kinds, namespaces: split(text(annotations, NAMESPACES)) })
+        Ok(Self {
+            kinds,
+            namespaces: split(text(annotations, NAMESPACES)),
+        })
     }
 
     fn add(&mut self, parent: &Parent, entry: &Entry, namespace: Option<&str>) {
-        self.kinds.insert(group_kind(&entry.version.group, &entry.kind));
-        self.namespaces.extend(namespace.filter(|namespace| *namespace != parent.namespace).map(str::to_owned));
+        self.kinds
+            .insert(group_kind(&entry.version.group, &entry.kind));
+        self.namespaces.extend(
+            namespace
+                .filter(|namespace| *namespace != parent.namespace)
+                .map(str::to_owned),
+        );
     }
 }
 
 fn group_kind(group: &str, kind: &str) -> String {
-    if group.is_empty() { kind.to_owned() } else { format!("{kind}.{group}") }
+    if group.is_empty() {
+        kind.to_owned()
+    } else {
+        format!("{kind}.{group}")
+    }
 }
 
 fn split(list: &str) -> BTreeSet<String> {
-    list.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    list.split(',')
+        .filter(|name| !name.is_empty())
+        .map(str::to_owned)
+        .collect()
 }
 
 fn joined(names: &BTreeSet<String>) -> String {
-    names.iter().map(String::as_str).collect::<Vec<_>>().join(",")
+    names
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(",")
 }

@@ -1,4 +1,5 @@
-//! Requests in a user's name. Each passes the member's router, so it is authorized, queued, audited and counted like the user's own.
+//! Requests in a user's name. Each passes the member's router, so it is authorized, queued, audited
+//! and counted like the user's own.
 
 use std::time::Duration;
 
@@ -13,12 +14,14 @@ use tower::ServiceExt as _;
 
 /// The bytes of one answer. An aggregated server could send any number.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// How often a request is sent while the answer is 429 with `Retry-After`, and the pause between two tries.
+/// How often a request is sent while the answer is 429 with `Retry-After`, and the pause between
+/// two tries.
 const TRIES_MAX: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Asks for a list without the objects' contents. An aggregated server may not have that form.
-const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
+const METADATA_LIST: &str =
+    "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
 
 /// A user at one member.
 pub(crate) struct Caller {
@@ -45,7 +48,8 @@ pub(crate) enum Interrupted {
 }
 
 impl Caller {
-    /// Sends a request. `path` is not encoded yet. The body of a PATCH is a configuration to apply, and any other is JSON.
+    /// Sends a request. `path` is not encoded yet. The body of a PATCH is a configuration to apply,
+    /// and any other is JSON.
     pub(crate) async fn send(
         &self,
         method: http::Method,
@@ -55,8 +59,15 @@ impl Caller {
     ) -> Result<Answer, Status> {
         let mut headers = self.headers.clone();
         if !body.is_empty() {
-            let media = if method == http::Method::PATCH { "application/apply-patch+yaml" } else { "application/json" };
-            headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static(media));
+            let media = if method == http::Method::PATCH {
+                "application/apply-patch+yaml"
+            } else {
+                "application/json"
+            };
+            headers.insert(
+                http::header::CONTENT_TYPE,
+                http::HeaderValue::from_static(media),
+            );
         }
         self.exchange(method, path, query, headers, body).await
     }
@@ -73,31 +84,53 @@ impl Caller {
         let uri = format!("{}{separator}{query}", percent::encode(path, "-._~/:"));
         let mut tries = 1;
         let (head, body) = loop {
-            let request = http::Request::builder().method(&method).uri(&uri).body(Body::from(body.clone()));
+            let request = http::Request::builder()
+                .method(&method)
+                .uri(&uri)
+                .body(Body::from(body.clone()));
             let mut request = request.map_err(|error| Status::bad_request(error.to_string()))?;
             request.extensions_mut().clone_from(&self.extensions);
             request.headers_mut().clone_from(&headers);
             let Ok(response) = self.router.clone().oneshot(request).await;
-            if response.status() != 429 || !response.headers().contains_key("retry-after") || tries == TRIES_MAX {
+            if response.status() != 429
+                || !response.headers().contains_key("retry-after")
+                || tries == TRIES_MAX
+            {
                 break response.into_parts();
             }
             tries += 1;
             tokio::time::sleep(RETRY_PAUSE).await;
         };
-        let bytes = axum::body::to_bytes(body, ANSWER_BYTES_MAX).await.map_err(Status::internal)?;
+        let bytes = axum::body::to_bytes(body, ANSWER_BYTES_MAX)
+            .await
+            .map_err(Status::internal)?;
         let response = Response::json(head.status.as_u16(), bytes);
         if let Some(status) = response.failure() {
-            return Err(Status { code: response.status, ..status });
+            return Err(Status {
+                code: response.status,
+                ..status
+            });
         }
-        let warnings = head.headers.get_all(http::header::WARNING).iter().map(|warning| {
-            let text = String::from_utf8_lossy(warning.as_bytes());
-            serde_json::from_str(text.trim_start_matches("299 - ")).unwrap_or_else(|_| text.into_owned())
-        });
-        Ok(Answer { code: response.status, value: response.value(), warnings: warnings.collect() })
+        let warnings = head
+            .headers
+            .get_all(http::header::WARNING)
+            .iter()
+            .map(|warning| {
+                let text = String::from_utf8_lossy(warning.as_bytes());
+                serde_json::from_str(text.trim_start_matches("299 - "))
+                    .unwrap_or_else(|_| text.into_owned())
+            });
+        Ok(Answer {
+            code: response.status,
+            value: response.value(),
+            warnings: warnings.collect(),
+        })
     }
 
     pub(crate) async fn get(&self, path: &str, query: &str) -> Result<Value, Status> {
-        self.send(http::Method::GET, path, query, Bytes::new()).await.map(|answer| answer.value)
+        self.send(http::Method::GET, path, query, Bytes::new())
+            .await
+            .map(|answer| answer.value)
     }
 
     /// The object or document at a path; `None` after a 404.
@@ -111,15 +144,26 @@ impl Caller {
     /// A list whose items may have only their metadata.
     pub(crate) async fn list_metadata(&self, path: &str, query: &str) -> Result<Value, Status> {
         let mut headers = self.headers.clone();
-        headers.insert(http::header::ACCEPT, http::HeaderValue::from_static(METADATA_LIST));
-        self.exchange(http::Method::GET, path, query, headers, Bytes::new()).await.map(|answer| answer.value)
+        headers.insert(
+            http::header::ACCEPT,
+            http::HeaderValue::from_static(METADATA_LIST),
+        );
+        self.exchange(http::Method::GET, path, query, headers, Bytes::new())
+            .await
+            .map(|answer| answer.value)
     }
 
-    /// The sentence of `coracle why`; `None` where the kind has none, or the user may not read the object.
+    /// The sentence of `coracle why`; `None` where the kind has none, or the user may not read the
+    /// object.
     pub(crate) async fn why(&self, key: &ObjectKey) -> Option<String> {
-        let [kind, namespace, name] =
-            [&*key.resource.to_string(), &key.namespace, &key.name].map(|part| percent::encode(part, ""));
-        let answer = self.get("/coracle/v1/why", &format!("kind={kind}&namespace={namespace}&name={name}")).await;
+        let [kind, namespace, name] = [&*key.resource.to_string(), &key.namespace, &key.name]
+            .map(|part| percent::encode(part, ""));
+        let answer = self
+            .get(
+                "/coracle/v1/why",
+                &format!("kind={kind}&namespace={namespace}&name={name}"),
+            )
+            .await;
         answer.ok()?["cause"].as_str().map(str::to_owned)
     }
 
@@ -145,6 +189,8 @@ impl Caller {
                 views.changed().await.map_err(|_| Interrupted::Stopped)?;
             }
         };
-        tokio::time::timeout(timeout, found).await.unwrap_or(Err(Interrupted::Timeout))
+        tokio::time::timeout(timeout, found)
+            .await
+            .unwrap_or(Err(Interrupted::Timeout))
     }
 }

@@ -13,8 +13,12 @@ use super::report::ApplyOutcome;
 /// The kinds that give permissions.
 const PERMISSIONS: &[&str] = &["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"];
 /// The kinds that change other objects before their validation.
-const MUTATORS: &[&str] =
-    &["LimitRange", "MutatingAdmissionPolicy", "MutatingAdmissionPolicyBinding", "MutatingWebhookConfiguration"];
+const MUTATORS: &[&str] = &[
+    "LimitRange",
+    "MutatingAdmissionPolicy",
+    "MutatingAdmissionPolicyBinding",
+    "MutatingWebhookConfiguration",
+];
 /// The other kinds that admission reads when it judges an object.
 const READ_BY_ADMISSION: &[&str] = &[
     "APIService",
@@ -45,7 +49,10 @@ pub(super) struct Changes {
 impl Changes {
     /// The kinds that these items may change, before any of them is sent.
     pub(super) fn at_most(items: &[Item<'_>]) -> Self {
-        Self { kinds: items.iter().map(|item| item.entry.kind.clone()).collect(), ..Self::default() }
+        Self {
+            kinds: items.iter().map(|item| item.entry.kind.clone()).collect(),
+            ..Self::default()
+        }
     }
 
     /// Notes an item after its request.
@@ -66,7 +73,8 @@ impl Changes {
     /// Notes the two states of an applied object.
     pub(super) fn note_update(&mut self, entry: &Entry, before: &Value, after: &Value) {
         if is_service(entry) {
-            self.released.extend(allocations(before).difference(&allocations(after)).cloned());
+            self.released
+                .extend(allocations(before).difference(&allocations(after)).cloned());
         }
     }
 
@@ -74,25 +82,34 @@ impl Changes {
         self.new_namespaces.contains(name)
     }
 
-    /// Whether a dry run could not judge an item, because the manifest changes what the refusing step has read.
+    /// Whether a dry run could not judge an item, because the manifest changes what the refusing
+    /// step has read.
     pub(super) fn excuse(&self, item: &Item<'_>) -> bool {
         let entry = item.entry;
-        let changes_crd = self.definitions.contains(&(entry.version.group.to_string(), entry.kind.clone()));
+        let changes_crd = self
+            .definitions
+            .contains(&(entry.version.group.to_string(), entry.kind.clone()));
         match item.obstacle {
             None | Some(Obstacle::Mistake | Obstacle::Permission | Obstacle::Unavailable) => false,
             Some(_) if changes_crd => true,
-            Some(Obstacle::Admission) => [PERMISSIONS, MUTATORS, READ_BY_ADMISSION].iter().any(|kinds| self.has(kinds)),
+            Some(Obstacle::Admission) => [PERMISSIONS, MUTATORS, READ_BY_ADMISSION]
+                .iter()
+                .any(|kinds| self.has(kinds)),
             Some(Obstacle::Invalid) => {
                 is_service(entry)
-                    && entry.value().is_ok_and(|service| !allocations(&service).is_disjoint(&self.released))
+                    && entry
+                        .value()
+                        .is_ok_and(|service| !allocations(&service).is_disjoint(&self.released))
             }
             Some(Obstacle::Schema | Obstacle::Unserved | Obstacle::State) => false,
         }
     }
 
-    /// Whether an item's refusal keeps the whole manifest from being written, because no other object can cure it.
+    /// Whether an item's refusal keeps the whole manifest from being written, because no other
+    /// object can cure it.
     ///
-    /// A webhook may read any object, and any workload may be the operator that installs a kind. So their refusals never do.
+    /// A webhook may read any object, and any workload may be the operator that installs a kind. So
+    /// their refusals never do.
     pub(super) fn are_held_back_by(&self, item: &Item<'_>) -> bool {
         let is_incurable = match item.obstacle {
             None | Some(Obstacle::Admission | Obstacle::Unserved | Obstacle::State) => false,
@@ -115,7 +132,10 @@ fn is_service(entry: &Entry) -> bool {
 /// The node ports and the address that a Service holds or asks for.
 fn allocations(service: &Value) -> BTreeSet<String> {
     let spec = Service(service).spec();
-    let ports = spec.ports().map(ServicePort::node_port).chain([spec.health_check_node_port()]);
+    let ports = spec
+        .ports()
+        .map(ServicePort::node_port)
+        .chain([spec.health_check_node_port()]);
     let ports = ports.filter(|port| *port != 0).map(|port| port.to_string());
     let address = Some(spec.cluster_ip()).filter(|address| !matches!(*address, "" | "None"));
     ports.chain(address.map(str::to_owned)).collect()

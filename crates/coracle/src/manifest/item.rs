@@ -51,13 +51,23 @@ pub(super) struct Identity<'a> {
 
 impl<'a> Identity<'a> {
     pub(super) fn new(entry: &'a Entry, namespace: &'a str) -> Self {
-        Self { group: &entry.version.group, kind: &entry.kind, namespace, name: &entry.name }
+        Self {
+            group: &entry.version.group,
+            kind: &entry.kind,
+            namespace,
+            name: &entry.name,
+        }
     }
 }
 
 impl<'a> Item<'a> {
     /// An item that counts as skipped until it is sent.
-    pub(super) fn new(index: usize, entry: &'a Entry, action: Action<'a>, options: &ApplyOptions) -> Self {
+    pub(super) fn new(
+        index: usize,
+        entry: &'a Entry,
+        action: Action<'a>,
+        options: &ApplyOptions,
+    ) -> Self {
         let applied = Applied {
             index,
             api_version: entry.version.to_string(),
@@ -72,7 +82,14 @@ impl<'a> Item<'a> {
             status: None,
             unready: None,
         };
-        Self { entry, action, applied, existed: false, written: None, obstacle: None }
+        Self {
+            entry,
+            action,
+            applied,
+            existed: false,
+            written: None,
+            obstacle: None,
+        }
     }
 
     /// Forgets the result of an earlier attempt.
@@ -89,10 +106,17 @@ impl<'a> Item<'a> {
 
     /// Turns the refusal of a dry run into a warning, and the outcome into the likely one.
     pub(super) fn excuse(&mut self) {
-        let Some(status) = self.applied.status.take() else { return };
+        let Some(status) = self.applied.status.take() else {
+            return;
+        };
         match self.obstacle.take() {
-            Some(Obstacle::Unserved) => self.warn("not checked, because its CRD is not installed yet"),
-            _ => self.warn(&format!("not checked, because other objects may change this refusal: {}", status.message)),
+            Some(Obstacle::Unserved) => {
+                self.warn("not checked, because its CRD is not installed yet")
+            }
+            _ => self.warn(&format!(
+                "not checked, because other objects may change this refusal: {}",
+                status.message
+            )),
         }
         self.applied.location = self.entry.start();
         self.applied.outcome = match self.action {
@@ -114,14 +138,21 @@ impl<'a> Item<'a> {
     /// Whether the request has changed the object, or would have without a dry run.
     pub(super) fn is_changed(&self) -> bool {
         use ApplyOutcome::{Configured, Created, Deleted, Pruned};
-        matches!(self.applied.outcome, Created | Configured | Deleted | Pruned)
+        matches!(
+            self.applied.outcome,
+            Created | Configured | Deleted | Pruned
+        )
     }
 }
 
-/// Sorts namespaces first and CRDs second, because other objects need them. Deletions take the reverse order.
+/// Sorts namespaces first and CRDs second, because other objects need them. Deletions take the
+/// reverse order.
 pub(super) fn sort(items: &mut [Item<'_>]) {
     items.sort_by_key(|item| (!item.entry.is_namespace(), item.entry.defines.is_none()));
-    if items.first().is_some_and(|item| item.action != Action::Apply) {
+    if items
+        .first()
+        .is_some_and(|item| item.action != Action::Apply)
+    {
         items.reverse();
     }
 }

@@ -12,9 +12,11 @@ pub(super) const DEFAULT_MANAGER: &str = "coracle";
 /// The longest wait that a request may ask for.
 const WAIT_MAX: Duration = Duration::from_hours(1);
 
-/// Options of [`Cluster::apply_with`](crate::Cluster::apply_with) and [`Cluster::delete_with`](crate::Cluster::delete_with).
+/// Options of [`Cluster::apply_with`](crate::Cluster::apply_with) and
+/// [`Cluster::delete_with`](crate::Cluster::delete_with).
 ///
-/// The default writes as the field manager `coracle`, does not force conflicts, does not prune and does not wait.
+/// The default writes as the field manager `coracle`, does not force conflicts, does not prune and
+/// does not wait.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -41,23 +43,27 @@ impl ApplyOptions {
         Self::default()
     }
 
-    /// The namespace of objects that state none, instead of `default`. As in kubectl, an object that states another one is refused.
+    /// The namespace of objects that state none, instead of `default`. As in kubectl, an object
+    /// that states another one is refused.
     #[must_use]
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
         self.namespace = Some(namespace.into());
         self
     }
 
-    /// The owner of the applied fields, instead of `coracle`. An apply removes the fields that its manager applied before and now omits.
+    /// The owner of the applied fields, instead of `coracle`. An apply removes the fields that its
+    /// manager applied before and now omits.
     ///
-    /// Only `coracle` takes over from kubectl. For any other manager, the fields that kubectl has set are another manager's.
+    /// Only `coracle` takes over from kubectl. For any other manager, the fields that kubectl has
+    /// set are another manager's.
     #[must_use]
     pub fn field_manager(mut self, manager: impl Into<String>) -> Self {
         self.field_manager = Some(manager.into());
         self
     }
 
-    /// Whether to take over fields that another manager has set to other values. Otherwise such an object is refused with 409.
+    /// Whether to take over fields that another manager has set to other values. Otherwise such an
+    /// object is refused with 409.
     #[must_use]
     pub fn force(mut self, force: bool) -> Self {
         self.force = force;
@@ -71,10 +77,12 @@ impl ApplyOptions {
         self
     }
 
-    /// Makes the objects the members of an ApplySet, and deletes its earlier members that the manifest no longer has.
+    /// Makes the objects the members of an ApplySet, and deletes its earlier members that the
+    /// manifest no longer has.
     ///
-    /// `parent` names the object that records the set, as kubectl's `--applyset` does: `NAME` for a Secret, or `RESOURCE[.GROUP]/NAME`.
-    /// A namespaced parent needs [`Self::namespace`]. The call creates a missing Secret or ConfigMap, and prunes nothing after a refusal.
+    /// `parent` names the object that records the set, as kubectl's `--applyset` does: `NAME` for a
+    /// Secret, or `RESOURCE[.GROUP]/NAME`. A namespaced parent needs [`Self::namespace`]. The call
+    /// creates a missing Secret or ConfigMap, and prunes nothing after a refusal.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -92,7 +100,8 @@ impl ApplyOptions {
         self
     }
 
-    /// Waits this long after the last write, until the objects are ready or gone. A Job must complete, and a pod may.
+    /// Waits this long after the last write, until the objects are ready or gone. A Job must
+    /// complete, and a pod may.
     ///
     /// An object at rest, such as a suspended Job, gets a warning instead.
     #[must_use]
@@ -103,12 +112,20 @@ impl ApplyOptions {
 
     /// The namespace of an object, if its kind has namespaces.
     pub(super) fn namespace_of<'a>(&'a self, entry: &'a Entry) -> &'a str {
-        if entry.namespace.is_empty() { self.namespace.as_deref().unwrap_or("default") } else { &entry.namespace }
+        if entry.namespace.is_empty() {
+            self.namespace.as_deref().unwrap_or("default")
+        } else {
+            &entry.namespace
+        }
     }
 
     /// Refuses options that would do nothing, or that no object could follow.
     pub(crate) fn check(&self, is_delete: bool) -> Result<(), String> {
-        if let Some(namespace) = self.namespace.as_ref().filter(|namespace| !dns_label(namespace).is_empty()) {
+        if let Some(namespace) = self
+            .namespace
+            .as_ref()
+            .filter(|namespace| !dns_label(namespace).is_empty())
+        {
             return Err(format!("{namespace:?} cannot be the name of a namespace"));
         }
         if self.dry_run && self.wait.is_some() {
@@ -126,7 +143,10 @@ impl ApplyOptions {
     /// Reads the pairs of a query. A misspelt `dryRun` would write, so an unknown name is an error.
     pub(crate) fn from_query(pairs: Vec<(String, String)>) -> Result<Self, String> {
         // As in kubectl, a client has to ask for the deletions and name the set.
-        let prunes = pairs.iter().rfind(|(name, _)| name == "prune").is_some_and(|(_, value)| value != "false");
+        let prunes = pairs
+            .iter()
+            .rfind(|(name, _)| name == "prune")
+            .is_some_and(|(_, value)| value != "false");
         if prunes != pairs.iter().any(|(name, _)| name == "applySet") {
             return Err("prune=true and applySet=NAME need each other".into());
         }
@@ -161,7 +181,13 @@ impl ApplyOptions {
             ("applySet", self.apply_set.clone()),
             ("wait", self.wait.map(|time| format!("{}s", time.as_secs()))),
         ];
-        let pair = |(name, value): (&str, Option<String>)| Some(format!("{name}={}", percent::encode(value?, "")));
-        pairs.into_iter().filter_map(pair).collect::<Vec<_>>().join("&")
+        let pair = |(name, value): (&str, Option<String>)| {
+            Some(format!("{name}={}", percent::encode(value?, "")))
+        };
+        pairs
+            .into_iter()
+            .filter_map(pair)
+            .collect::<Vec<_>>()
+            .join("&")
     }
 }

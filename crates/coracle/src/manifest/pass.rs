@@ -24,7 +24,8 @@ use super::refusal::{Obstacle, Refusal, mistake};
 use super::report::{ApplyOutcome, FAILURES_MAX};
 use super::served::{Discovery, Served};
 
-/// How often the writes try one object. Each round lets an object stand above one more level of the objects that it needs.
+/// How often the writes try one object. Each round lets an object stand above one more level of the
+/// objects that it needs.
 const ROUNDS_MAX: usize = 5;
 /// The API server's warnings for all objects of a pass.
 const WARNINGS_MAX: usize = 200;
@@ -47,7 +48,11 @@ pub(super) struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    pub(super) fn new(caller: &'a Caller, options: &'a ApplyOptions, set: Option<&'a mut ApplySet>) -> Self {
+    pub(super) fn new(
+        caller: &'a Caller,
+        options: &'a ApplyOptions,
+        set: Option<&'a mut ApplySet>,
+    ) -> Self {
         Self {
             caller,
             options,
@@ -63,7 +68,10 @@ impl<'a> Pass<'a> {
 
     /// Sets whether the items get the objects that the API server returns.
     pub(super) fn keeping_objects(self, keeps_objects: bool) -> Self {
-        Self { keeps_objects, ..self }
+        Self {
+            keeps_objects,
+            ..self
+        }
     }
 
     /// Sends every item as a dry run, and returns what the writes would change.
@@ -89,15 +97,19 @@ impl<'a> Pass<'a> {
         self.changes
     }
 
-    /// Writes every item. As kubectl does, it goes on after a refusal. Then it retries the refused ones while others change.
+    /// Writes every item. As kubectl does, it goes on after a refusal. Then it retries the refused
+    /// ones while others change.
     pub(super) async fn write(mut self, items: &mut [Item<'_>]) {
         let superseded = superseded(items, self.options);
         // For each item, the number of changes before its last attempt.
         let mut attempted: Vec<Option<usize>> = vec![None; items.len()];
         for _ in 0..ROUNDS_MAX {
             for (index, item) in items.iter_mut().enumerate() {
-                let may_pass = item.obstacle.is_some_and(Obstacle::is_worth_a_retry) && !superseded[index];
-                if attempted[index].is_some_and(|changes| !may_pass || changes == self.changes.count) {
+                let may_pass =
+                    item.obstacle.is_some_and(Obstacle::is_worth_a_retry) && !superseded[index];
+                if attempted[index]
+                    .is_some_and(|changes| !may_pass || changes == self.changes.count)
+                {
                     continue;
                 }
                 attempted[index] = Some(self.changes.count);
@@ -127,11 +139,18 @@ impl<'a> Pass<'a> {
 
     async fn send(&mut self, item: &mut Item<'_>) -> Result<(), Refusal> {
         let entry = item.entry;
-        let served = self.discovery.resource(self.caller, &entry.version, &entry.kind).await;
+        let served = self
+            .discovery
+            .resource(self.caller, &entry.version, &entry.kind)
+            .await;
         let Some(served) = served.map_err(Refusal::of_aggregated)? else {
             return self.without_resource(item);
         };
-        let namespace = if served.is_namespaced { Some(self.namespace(item)?) } else { None };
+        let namespace = if served.is_namespaced {
+            Some(self.namespace(item)?)
+        } else {
+            None
+        };
         item.applied.namespace.clone_from(&namespace);
         let earlier = self.caller.view().revision();
         let answer = match item.action {
@@ -141,7 +160,11 @@ impl<'a> Pass<'a> {
         let answer = match answer {
             Ok(answer) => answer,
             // A webhook may refuse with 404, too.
-            Err(status) if status.code == 404 && item.action != Action::Apply && Stage::of(&status).is_none() => {
+            Err(status)
+                if status.code == 404
+                    && item.action != Action::Apply
+                    && Stage::of(&status).is_none() =>
+            {
                 item.applied.outcome = ApplyOutcome::Absent;
                 return Ok(());
             }
@@ -155,10 +178,16 @@ impl<'a> Pass<'a> {
 
         let metadata = &answer.value["metadata"];
         // An unchanged object keeps its old revision.
-        let revision = Revision::parse(text(metadata, "resourceVersion")).map_or(earlier, |own| own.max(earlier));
+        let revision = Revision::parse(text(metadata, "resourceVersion"))
+            .map_or(earlier, |own| own.max(earlier));
         // A deletion may answer with a Status.
-        let uid = metadata["uid"].as_str().unwrap_or_else(|| text(&answer.value["details"], "uid")).to_owned();
-        let key = served.stored.map(|stored| ObjectKey::new(stored, &namespace.unwrap_or_default(), &entry.name));
+        let uid = metadata["uid"]
+            .as_str()
+            .unwrap_or_else(|| text(&answer.value["details"], "uid"))
+            .to_owned();
+        let key = served
+            .stored
+            .map(|stored| ObjectKey::new(stored, &namespace.unwrap_or_default(), &entry.name));
         item.written = key.map(|key| Written { key, revision, uid });
         if item.action != Action::Apply {
             return Ok(());
@@ -177,7 +206,9 @@ impl<'a> Pass<'a> {
         let entry = item.entry;
         let registry = self.caller.view().registry();
         let may_be_added = registry.may_define(&entry.version.group);
-        let has_other_version = registry.resources_of(&entry.version.group).any(|other| *other.gvk.kind == *entry.kind);
+        let has_other_version = registry
+            .resources_of(&entry.version.group)
+            .any(|other| *other.gvk.kind == *entry.kind);
         // A second deletion finds the CRD gone.
         if item.action != Action::Apply && may_be_added && !has_other_version {
             item.applied.outcome = ApplyOutcome::Absent;
@@ -185,8 +216,15 @@ impl<'a> Pass<'a> {
         }
         // No deletion adds a version.
         let is_curable = may_be_added && item.action == Action::Apply;
-        let obstacle = if is_curable { Obstacle::Unserved } else { Obstacle::Mistake };
-        Err(Refusal { obstacle, status: entry.unserved(&registry) })
+        let obstacle = if is_curable {
+            Obstacle::Unserved
+        } else {
+            Obstacle::Mistake
+        };
+        Err(Refusal {
+            obstacle,
+            status: entry.unserved(&registry),
+        })
     }
 
     fn namespace(&self, item: &Item<'_>) -> Result<String, Status> {
@@ -195,7 +233,9 @@ impl<'a> Pass<'a> {
         let is_from_manifest = !matches!(item.action, Action::Prune { .. });
         match self.options.namespace.as_deref() {
             Some(asked) if asked != stated && is_from_manifest => {
-                let message = format!("the object's namespace {stated:?} is not the namespace {asked:?} of the call");
+                let message = format!(
+                    "the object's namespace {stated:?} is not the namespace {asked:?} of the call"
+                );
                 Err(mistake("metadata.namespace", message))
             }
             _ => Ok(stated.to_owned()),
@@ -220,7 +260,14 @@ impl<'a> Pass<'a> {
             item.applied.outcome = ApplyOutcome::Pruned;
         }
         let path = served.path(item.applied.namespace.as_deref(), &item.entry.name);
-        self.caller.send(Method::DELETE, &path, &self.query(), options.to_string().into()).await
+        self.caller
+            .send(
+                Method::DELETE,
+                &path,
+                &self.query(),
+                options.to_string().into(),
+            )
+            .await
     }
 
     async fn apply(&mut self, item: &mut Item<'_>, served: &Served) -> Result<Answer, Status> {
@@ -235,10 +282,15 @@ impl<'a> Pass<'a> {
         if let Some(set) = self.set.as_deref_mut()
             && !self.is_check
         {
-            set.include(self.caller, entry, namespace.as_deref()).await?;
+            set.include(self.caller, entry, namespace.as_deref())
+                .await?;
         }
 
-        let manager = self.options.field_manager.as_deref().unwrap_or(DEFAULT_MANAGER);
+        let manager = self
+            .options
+            .field_manager
+            .as_deref()
+            .unwrap_or(DEFAULT_MANAGER);
         let mut query = vec![
             format!("fieldManager={}", percent::encode(manager, "-._")),
             format!("force={}", self.options.force),
@@ -249,10 +301,15 @@ impl<'a> Pass<'a> {
         if manager == DEFAULT_MANAGER {
             query.push(format!("{REPLACE_KUBECTL}=true"));
         }
-        if self.is_check && namespace.is_some_and(|namespace| self.changes.creates_namespace(&namespace)) {
+        if self.is_check
+            && namespace.is_some_and(|namespace| self.changes.creates_namespace(&namespace))
+        {
             query.push(format!("{ASSUME_NAMESPACE}=true"));
         }
-        let answer = self.caller.send(Method::PATCH, &path, &query.join("&"), body).await?;
+        let answer = self
+            .caller
+            .send(Method::PATCH, &path, &query.join("&"), body)
+            .await?;
 
         if let Some(before) = &before {
             self.changes.note_update(entry, before, &answer.value);
@@ -269,10 +326,15 @@ impl<'a> Pass<'a> {
     }
 
     /// The body of an object's apply. `found` is the answer to a GET of the object.
-    fn configuration(&self, entry: &Entry, found: &Result<Option<Value>, Status>) -> Result<Bytes, Status> {
+    fn configuration(
+        &self,
+        entry: &Entry,
+        found: &Result<Option<Value>, Status>,
+    ) -> Result<Bytes, Status> {
         let mut object = entry.value()?;
         let metadata = &mut object["metadata"];
-        // In an exported object these guard the original against a lost update. A new object has nothing to lose.
+        // In an exported object these guard the original against a lost update. A new object has
+        // nothing to lose.
         if matches!(found, Ok(None)) {
             json::set(metadata, "uid", Value::Null);
             json::set(metadata, "resourceVersion", Value::Null);
@@ -293,20 +355,36 @@ impl<'a> Pass<'a> {
         let (code, why) = match self.caller.until(NAMES_WAIT, decided).await {
             Ok(None) => return Ok(()),
             Ok(Some(conflict)) => (409, conflict),
-            Err(Interrupted::Timeout) => (504, format!("no controller has acted within {} s", NAMES_WAIT.as_secs())),
+            Err(Interrupted::Timeout) => (
+                504,
+                format!("no controller has acted within {} s", NAMES_WAIT.as_secs()),
+            ),
             Err(Interrupted::Stopped) => (503, "the member has stopped".into()),
         };
-        let message = format!("CustomResourceDefinition {name:?} is stored, but is not established: {why}");
-        Err(Status { code, reason: None, ..mistake("spec.names", message) }.into())
+        let message =
+            format!("CustomResourceDefinition {name:?} is stored, but is not established: {why}");
+        Err(Status {
+            code,
+            reason: None,
+            ..mistake("spec.names", message)
+        }
+        .into())
     }
 }
 
-/// For each item, whether a later one is the same object. A retry of such an item would undo the later one.
+/// For each item, whether a later one is the same object. A retry of such an item would undo the
+/// later one.
 fn superseded(items: &[Item<'_>], options: &ApplyOptions) -> Vec<bool> {
-    let identities: Vec<Identity<'_>> =
-        items.iter().map(|item| Identity::new(item.entry, options.namespace_of(item.entry))).collect();
+    let identities: Vec<Identity<'_>> = items
+        .iter()
+        .map(|item| Identity::new(item.entry, options.namespace_of(item.entry)))
+        .collect();
     let last: BTreeMap<&Identity<'_>, usize> = identities.iter().zip(0..).collect();
-    identities.iter().enumerate().map(|(index, identity)| last[identity] != index).collect()
+    identities
+        .iter()
+        .enumerate()
+        .map(|(index, identity)| last[identity] != index)
+        .collect()
 }
 
 /// An object without the parts that change with no apply.

@@ -1,4 +1,5 @@
-//! Finds the members of an ApplySet that have left its manifest. Every list is a request with the caller's permissions.
+//! Finds the members of an ApplySet that have left its manifest. Every list is a request with the
+//! caller's permissions.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,8 @@ use super::{Entry, OBJECTS_MAX};
 
 /// The members in one answer. The annotations of each may take 256 KiB, and an answer has a limit.
 const PAGE_SIZE: usize = 50;
-/// The lookups and pages of one search. A parent could record thousands of kinds in thousands of namespaces.
+/// The lookups and pages of one search. A parent could record thousands of kinds in thousands of
+/// namespaces.
 const LISTS_MAX: usize = 10_000;
 /// The label of the Endpoints that a controller keeps for a Service. They name no owner.
 const ENDPOINTS_MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
@@ -61,17 +63,30 @@ struct Kept<'a> {
 }
 
 impl Leftovers {
-    /// Lists the members in every kind and namespace that the parent had recorded, and leaves out the `applied` ones.
-    pub(super) async fn find(caller: &Caller, set: &ApplySet, applied: &[Item<'_>]) -> Result<Self, Status> {
+    /// Lists the members in every kind and namespace that the parent had recorded, and leaves out
+    /// the `applied` ones.
+    pub(super) async fn find(
+        caller: &Caller,
+        set: &ApplySet,
+        applied: &[Item<'_>],
+    ) -> Result<Self, Status> {
         let kept = Kept::new(&set.parent, applied);
-        let mut search = Search { caller, set, kept, requests: 0, found: Self::default() };
+        let mut search = Search {
+            caller,
+            set,
+            kept,
+            requests: 0,
+            found: Self::default(),
+        };
         let namespaces = namespaces(set);
         let mut discovery = Discovery::default();
         for recorded in &set.earlier.kinds {
             let (kind, group) = recorded.split_once('.').unwrap_or((recorded.as_str(), ""));
             search.count_request()?;
             // The objects of a deleted CRD are gone with it.
-            let Some(served) = discovery.any_version(caller, group, kind).await? else { continue };
+            let Some(served) = discovery.any_version(caller, group, kind).await? else {
+                continue;
+            };
             if served.is_namespaced {
                 for namespace in &namespaces {
                     search.list(&served, kind, Some(namespace)).await?;
@@ -85,8 +100,14 @@ impl Leftovers {
 
     /// The deletions, in their order. Their indexes begin at `first`.
     pub(super) fn pruned(&self, first: usize, options: &ApplyOptions) -> Vec<Item<'_>> {
-        let members = self.members.iter().zip(first..).filter(|(member, _)| member.spared.is_none());
-        let mut items: Vec<Item<'_>> = members.map(|(member, index)| member.item(index, options)).collect();
+        let members = self
+            .members
+            .iter()
+            .zip(first..)
+            .filter(|(member, _)| member.spared.is_none());
+        let mut items: Vec<Item<'_>> = members
+            .map(|(member, index)| member.item(index, options))
+            .collect();
         item::sort(&mut items);
         items
     }
@@ -106,7 +127,11 @@ impl Leftovers {
 
     /// The failure of a search that stopped at its limit.
     pub(super) fn overflow(&self) -> Option<Status> {
-        self.is_full().then(|| too_large(format!("one call prunes {OBJECTS_MAX} objects, so apply the file again")))
+        self.is_full().then(|| {
+            too_large(format!(
+                "one call prunes {OBJECTS_MAX} objects, so apply the file again"
+            ))
+        })
     }
 
     fn is_full(&self) -> bool {
@@ -116,7 +141,12 @@ impl Leftovers {
 
 impl Leftover {
     fn item(&self, index: usize, options: &ApplyOptions) -> Item<'_> {
-        Item::new(index, &self.entry, Action::Prune { uid: &self.uid }, options)
+        Item::new(
+            index,
+            &self.entry,
+            Action::Prune { uid: &self.uid },
+            options,
+        )
     }
 }
 
@@ -124,14 +154,24 @@ impl Search<'_> {
     fn count_request(&mut self) -> Result<(), Status> {
         self.requests += 1;
         if self.requests > LISTS_MAX {
-            return Err(too_large(format!("finding the members of the ApplySet takes more than {LISTS_MAX} requests")));
+            return Err(too_large(format!(
+                "finding the members of the ApplySet takes more than {LISTS_MAX} requests"
+            )));
         }
         Ok(())
     }
 
-    async fn list(&mut self, served: &Served, kind: &str, namespace: Option<&str>) -> Result<(), Status> {
+    async fn list(
+        &mut self,
+        served: &Served,
+        kind: &str,
+        namespace: Option<&str>,
+    ) -> Result<(), Status> {
         let path = served.path(namespace, "");
-        let first = format!("labelSelector={}&limit={PAGE_SIZE}", percent::encode(self.set.selector(), "-._"));
+        let first = format!(
+            "labelSelector={}&limit={PAGE_SIZE}",
+            percent::encode(self.set.selector(), "-._")
+        );
         let mut query = first.clone();
         while !self.found.is_full() {
             self.count_request()?;
@@ -154,19 +194,28 @@ impl Search<'_> {
     fn consider(&mut self, served: &Served, kind: &str, member: &Value) -> Result<(), Status> {
         let metadata = &member["metadata"];
         let names = json!({"name": metadata["name"], "namespace": metadata["namespace"]});
-        let object = json!({"apiVersion": served.version.to_string(), "kind": kind, "metadata": names});
+        let object =
+            json!({"apiVersion": served.version.to_string(), "kind": kind, "metadata": names});
         let entry = Entry::new(&object, None).map_err(Status::internal)?;
         let uid = text(metadata, "uid");
-        let is_kept =
-            self.kept.uids.contains(uid) || self.kept.identities.contains(&Identity::new(&entry, &entry.namespace));
+        let is_kept = self.kept.uids.contains(uid)
+            || self
+                .kept
+                .identities
+                .contains(&Identity::new(&entry, &entry.namespace));
         if !is_kept && !self.found.is_full() {
             let spared = self.reason_to_spare(&entry, member);
-            self.found.members.push(Leftover { entry, uid: uid.to_owned(), spared });
+            self.found.members.push(Leftover {
+                entry,
+                uid: uid.to_owned(),
+                spared,
+            });
         }
         Ok(())
     }
 
-    /// kubectl would delete these members, and with some of them the objects that it has just applied.
+    /// kubectl would delete these members, and with some of them the objects that it has just
+    /// applied.
     fn reason_to_spare(&self, entry: &Entry, member: &Value) -> Option<&'static str> {
         let parent = &self.set.parent;
         let metadata = AnyObject(member).metadata();
@@ -175,7 +224,11 @@ impl Search<'_> {
             Some("it is the parent of the ApplySet")
         } else if entry.is_namespace() && self.kept.namespaces.contains(entry.name.as_str()) {
             Some("the ApplySet has objects in this namespace")
-        } else if entry.defines.is_some() && self.kept.needs_crd(&self.caller.view().registry(), &entry.name) {
+        } else if entry.defines.is_some()
+            && self
+                .kept
+                .needs_crd(&self.caller.view().registry(), &entry.name)
+        {
             Some("the ApplySet has objects of this CRD")
         } else if owners.any(|owner| owner.controller() == Some(true) && owner.uid() != parent.uid)
             || metadata.labels().get(ENDPOINTS_MANAGED_BY).is_some()
@@ -195,27 +248,39 @@ impl<'a> Kept<'a> {
         kept.namespaces.insert(&parent.namespace);
         kept.kinds.insert((&*gvk.group_version.group, &*gvk.kind));
         for item in applied {
-            let identity = Identity::new(item.entry, item.applied.namespace.as_deref().unwrap_or_default());
+            let identity = Identity::new(
+                item.entry,
+                item.applied.namespace.as_deref().unwrap_or_default(),
+            );
             kept.identities.insert(identity);
             kept.namespaces.insert(identity.namespace);
             kept.kinds.insert((identity.group, identity.kind));
-            kept.uids.extend(item.written.as_ref().map(|written| written.uid.as_str()));
+            kept.uids
+                .extend(item.written.as_ref().map(|written| written.uid.as_str()));
         }
         kept
     }
 
     fn needs_crd(&self, registry: &Registry, name: &str) -> bool {
-        let Some(definition) = registry.definition_named(name) else { return false };
+        let Some(definition) = registry.definition_named(name) else {
+            return false;
+        };
         let group = &*definition.group_resource.group;
         let kind = text(&definition.names, "kind");
-        self.kinds.iter().any(|kept| kept.0 == group && kept.1 == kind)
+        self.kinds
+            .iter()
+            .any(|kept| kept.0 == group && kept.1 == kind)
     }
 }
 
-/// The namespaces in which a set had members. A recorded text that is no namespace's name could lead to another path.
+/// The namespaces in which a set had members. A recorded text that is no namespace's name could
+/// lead to another path.
 fn namespaces(set: &ApplySet) -> BTreeSet<String> {
     let recorded = set.earlier.namespaces.iter().chain([&set.parent.namespace]);
-    recorded.filter(|namespace| dns_label(namespace).is_empty()).cloned().collect()
+    recorded
+        .filter(|namespace| dns_label(namespace).is_empty())
+        .cloned()
+        .collect()
 }
 
 fn too_large(message: String) -> Status {

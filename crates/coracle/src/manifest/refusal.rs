@@ -10,7 +10,8 @@ use super::report::one_line;
 /// What stands in the way of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
-    /// Only the user can cure it: a malformed object, a kind that cannot exist, a field of another manager.
+    /// Only the user can cure it: a malformed object, a kind that cannot exist, a field of another
+    /// manager.
     Mistake,
     /// The object does not fit the schema of its kind.
     Schema,
@@ -18,11 +19,13 @@ pub(super) enum Obstacle {
     Invalid,
     /// The caller lacks a permission.
     Permission,
-    /// A webhook, a policy or one of Kubernetes' plugins refuses the object, or a webhook does not answer.
+    /// A webhook, a policy or one of Kubernetes' plugins refuses the object, or a webhook does not
+    /// answer.
     Admission,
     /// The cluster does not serve the kind, but a CRD or an APIService could add it.
     Unserved,
-    /// The state of the cluster: a missing namespace, a newer version of the object, a conversion webhook or an aggregated server that is down.
+    /// The state of the cluster: a missing namespace, a newer version of the object, a conversion
+    /// webhook or an aggregated server that is down.
     State,
     /// The API server cannot take requests now, and a write may or may not have happened.
     Unavailable,
@@ -47,7 +50,8 @@ impl Obstacle {
         let is_field_conflict = causes.any(|cause| cause.reason == "FieldManagerConflict");
         match status.code {
             404 if details.is_some_and(|details| details.kind == "namespaces") => Self::State,
-            // The other objects that a write can miss are those that admission reads, such as the role of a binding.
+            // The other objects that a write can miss are those that admission reads, such as the
+            // role of a binding.
             403 | 404 => Self::Admission,
             409 if !is_field_conflict => Self::State,
             422 => Self::Invalid,
@@ -65,15 +69,22 @@ impl Obstacle {
 
 impl From<Status> for Refusal {
     fn from(status: Status) -> Self {
-        Self { obstacle: Obstacle::of(&status), status }
+        Self {
+            obstacle: Obstacle::of(&status),
+            status,
+        }
     }
 }
 
 impl Refusal {
-    /// The answer of an aggregated server. If it is down, the cluster still takes the objects that would repair it.
+    /// The answer of an aggregated server. If it is down, the cluster still takes the objects that
+    /// would repair it.
     pub(super) fn of_aggregated(status: Status) -> Self {
         match Obstacle::of(&status) {
-            Obstacle::Unavailable => Self { obstacle: Obstacle::State, status },
+            Obstacle::Unavailable => Self {
+                obstacle: Obstacle::State,
+                status,
+            },
             obstacle => Self { obstacle, status },
         }
     }
@@ -87,6 +98,12 @@ impl Refusal {
 
 /// A 400 about one field.
 pub(super) fn mistake(field: &str, message: String) -> Status {
-    let causes = vec![Cause { field: field.into(), ..Cause::default() }];
-    Status::bad_request(message).with_details(StatusDetails { causes, ..StatusDetails::default() })
+    let causes = vec![Cause {
+        field: field.into(),
+        ..Cause::default()
+    }];
+    Status::bad_request(message).with_details(StatusDetails {
+        causes,
+        ..StatusDetails::default()
+    })
 }

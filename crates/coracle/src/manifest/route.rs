@@ -1,4 +1,5 @@
-//! `POST /coracle/v1/apply` and `POST /coracle/v1/delete`: a whole manifest in, a line for each object out.
+//! `POST /coracle/v1/apply` and `POST /coracle/v1/delete`: a whole manifest in, a line for each
+//! object out.
 
 use coracle_api::{Reason, Response, Status};
 use http::request::Parts;
@@ -21,7 +22,9 @@ impl Verb {
     }
 
     pub(crate) fn of_path(path: &str) -> Option<Self> {
-        [Self::Apply, Self::Delete].into_iter().find(|verb| verb.path() == path)
+        [Self::Apply, Self::Delete]
+            .into_iter()
+            .find(|verb| verb.path() == path)
     }
 }
 
@@ -30,13 +33,21 @@ pub(crate) fn options(parts: &Parts, query: Vec<(String, String)>) -> Result<App
     if parts.method != http::Method::POST {
         return Err(Status::method_not_allowed());
     }
-    // Any web page can make a browser post a form, with the user's certificate or to `kubectl proxy`. These types need the server's consent.
-    let media = parts.headers.get(http::header::CONTENT_TYPE).map_or(&[][..], http::HeaderValue::as_bytes);
+    // Any web page can make a browser post a form, with the user's certificate or to
+    // `kubectl proxy`. These types need the server's consent.
+    let media = parts
+        .headers
+        .get(http::header::CONTENT_TYPE)
+        .map_or(&[][..], http::HeaderValue::as_bytes);
     if parts.headers.contains_key(http::header::ORIGIN)
         && !(media.starts_with(b"application/yaml") || media.starts_with(b"application/json"))
     {
         let message = "a browser must send a manifest as application/yaml or application/json";
-        return Err(Status::failure(415, Some(Reason::UnsupportedMediaType), message));
+        return Err(Status::failure(
+            415,
+            Some(Reason::UnsupportedMediaType),
+            message,
+        ));
     }
     ApplyOptions::from_query(query).map_err(Status::bad_request)
 }
@@ -46,19 +57,42 @@ pub(crate) fn read(body: &[u8]) -> Result<Manifest, Report> {
     Manifest::parse(body).map_err(|error| {
         // `curl -d` removes the line breaks of a file.
         let is_joined = !body.contains(&b'\n') && !body.starts_with(b"{");
-        let advice =
-            if is_joined { "; the body is one line, so with curl use --data-binary instead of -d" } else { "" };
-        Report { location: error.location().cloned(), ..bad_request(format!("{error}{advice}")) }
+        let advice = if is_joined {
+            "; the body is one line, so with curl use --data-binary instead of -d"
+        } else {
+            ""
+        };
+        Report {
+            location: error.location().cloned(),
+            ..bad_request(format!("{error}{advice}"))
+        }
     })
 }
 
 /// The bytes that a manifest holds beside its text.
 pub(crate) fn size(manifest: &Manifest) -> usize {
-    manifest.entries.iter().map(|entry| size_of_val(entry) + entry.json.len()).sum()
+    manifest
+        .entries
+        .iter()
+        .map(|entry| size_of_val(entry) + entry.json.len())
+        .sum()
 }
 
-pub(crate) async fn run(caller: &Caller, verb: Verb, options: &ApplyOptions, manifest: &Manifest) -> Report {
-    Run { caller, verb, options, keeps_objects: false }.report(manifest).await.unwrap_or_else(bad_request)
+pub(crate) async fn run(
+    caller: &Caller,
+    verb: Verb,
+    options: &ApplyOptions,
+    manifest: &Manifest,
+) -> Report {
+    Run {
+        caller,
+        verb,
+        options,
+        keeps_objects: false,
+    }
+    .report(manifest)
+    .await
+    .unwrap_or_else(bad_request)
 }
 
 fn bad_request(message: String) -> Report {
@@ -71,5 +105,12 @@ pub(crate) fn respond(report: &Report, accept: Option<&str>) -> Response {
         return Response::json(report.code, serde_json::json!(report).to_string());
     }
     let error = (report.code != 200).then(|| format!("error: {}", report.message));
-    Response::text(report.code, report.lines().chain(error).map(|line| line + "\n").collect::<String>())
+    Response::text(
+        report.code,
+        report
+            .lines()
+            .chain(error)
+            .map(|line| line + "\n")
+            .collect::<String>(),
+    )
 }

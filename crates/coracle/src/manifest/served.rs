@@ -1,4 +1,5 @@
-//! Finds the resource of a kind, among the cluster's own or in the discovery of an aggregated server.
+//! Finds the resource of a kind, among the cluster's own or in the discovery of an aggregated
+//! server.
 
 use std::collections::BTreeMap;
 
@@ -50,15 +51,27 @@ impl Discovery {
         version: &GroupVersion,
         kind: &str,
     ) -> Result<Option<Served>, Status> {
-        let own = || caller.view().registry().by_gvk(&version.group, &version.version, kind).map(Served::from);
+        let own = || {
+            caller
+                .view()
+                .registry()
+                .by_gvk(&version.group, &version.version, kind)
+                .map(Served::from)
+        };
         if own().is_none() && !version.group.is_empty() && !self.versions.contains_key(version) {
             let document = caller.find(&format!("/apis/{version}")).await?;
-            self.versions.insert(version.clone(), document.unwrap_or_default());
+            self.versions
+                .insert(version.clone(), document.unwrap_or_default());
         }
-        // The request has brought this member's state up to date, so a second look may find a new CRD.
+        // The request has brought this member's state up to date, so a second look may find a new
+        // CRD.
         Ok(own().or_else(|| {
-            let is_it = |one: &&Value| one["kind"] == kind && path_segment_name(text(one, "name")).is_empty();
-            let found = items(self.versions.get(version)?, "resources").iter().find(is_it)?;
+            let is_it = |one: &&Value| {
+                one["kind"] == kind && path_segment_name(text(one, "name")).is_empty()
+            };
+            let found = items(self.versions.get(version)?, "resources")
+                .iter()
+                .find(is_it)?;
             Some(Served {
                 version: version.clone(),
                 plural: text(found, "name").into(),
@@ -76,13 +89,21 @@ impl Discovery {
         kind: &str,
     ) -> Result<Option<Served>, Status> {
         let registry = caller.view().registry();
-        let own = registry.resources_of(group).find(|resource| resource.gvk.kind == kind).map(Served::from);
+        let own = registry
+            .resources_of(group)
+            .find(|resource| resource.gvk.kind == kind)
+            .map(Served::from);
         if own.is_some() || group.is_empty() || !path_segment_name(group).is_empty() {
             return Ok(own);
         }
-        let document = caller.find(&format!("/apis/{group}")).await?.unwrap_or_default();
+        let document = caller
+            .find(&format!("/apis/{group}"))
+            .await?
+            .unwrap_or_default();
         for listed in items(&document, "versions") {
-            let Some(version) = GroupVersion::parse(text(listed, "groupVersion")) else { continue };
+            let Some(version) = GroupVersion::parse(text(listed, "groupVersion")) else {
+                continue;
+            };
             if let Some(served) = self.resource(caller, &version, kind).await? {
                 return Ok(Some(served));
             }

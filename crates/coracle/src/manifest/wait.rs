@@ -1,6 +1,8 @@
-//! The wait after the writes of a manifest. It ends when nothing more will happen: each object is ready, gone or at rest, or one has failed.
+//! The wait after the writes of a manifest. It ends when nothing more will happen: each object is
+//! ready, gone or at rest, or one has failed.
 //!
-//! The state is read directly. The caller has just received each of these objects, so the result reveals little.
+//! The state is read directly. The caller has just received each of these objects, so the result
+//! reveals little.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,9 +35,19 @@ struct Awaited {
 }
 
 /// Waits for the written items, and tells each that is not ready why. The report has no objects.
-pub(super) async fn until_settled(caller: &Caller, items: &mut [Item<'_>], timeout: Duration) -> Report {
-    let mut open: Vec<Awaited> = items.iter().enumerate().filter_map(|(at, item)| Awaited::new(at, item)).collect();
-    let ended = caller.until(timeout, |view| has_ended(view, &mut open).then_some(())).await;
+pub(super) async fn until_settled(
+    caller: &Caller,
+    items: &mut [Item<'_>],
+    timeout: Duration,
+) -> Report {
+    let mut open: Vec<Awaited> = items
+        .iter()
+        .enumerate()
+        .filter_map(|(at, item)| Awaited::new(at, item))
+        .collect();
+    let ended = caller
+        .until(timeout, |view| has_ended(view, &mut open).then_some(()))
+        .await;
     let view = caller.view();
     let mut claims = Claims::default();
     let mut unready = 0;
@@ -51,8 +63,14 @@ pub(super) async fn until_settled(caller: &Caller, items: &mut [Item<'_>], timeo
         } else if failure.is_some() || ended.is_err() {
             let object = view.object(&awaited.key);
             let explains = unready < FAILURES_MAX && object.is_some();
-            let why = if explains { caller.why(&awaited.key).await } else { None };
-            let why = why.or(failure).unwrap_or_else(|| condition::describe(object.map(|it| it.value(None)).as_ref()));
+            let why = if explains {
+                caller.why(&awaited.key).await
+            } else {
+                None
+            };
+            let why = why
+                .or(failure)
+                .unwrap_or_else(|| condition::describe(object.map(|it| it.value(None)).as_ref()));
             item.applied.unready = Some(one_line(&why));
             unready += 1;
             if awaited.deleted.is_none() {
@@ -63,11 +81,20 @@ pub(super) async fn until_settled(caller: &Caller, items: &mut [Item<'_>], timeo
     let share = format!("{unready} of {} objects", items.len());
     match ended {
         _ if unready == 0 => Report::new(200, String::new()),
-        Ok(()) => Report::new(Report::FAILED, format!("{share} failed for good; the changes stay")),
-        Err(Interrupted::Stopped) => Report::new(503, "the member stopped during the wait; the changes stay".into()),
+        Ok(()) => Report::new(
+            Report::FAILED,
+            format!("{share} failed for good; the changes stay"),
+        ),
+        Err(Interrupted::Stopped) => Report::new(
+            503,
+            "the member stopped during the wait; the changes stay".into(),
+        ),
         Err(Interrupted::Timeout) => {
             let seconds = timeout.as_secs_f32();
-            Report::new(504, format!("{share} did not become {goal} within {seconds} s; the changes stay"))
+            Report::new(
+                504,
+                format!("{share} did not become {goal} within {seconds} s; the changes stay"),
+            )
         }
     }
 }
@@ -78,15 +105,23 @@ fn has_ended(view: &View, open: &mut Vec<Awaited>) -> bool {
         awaited.look(view);
         awaited.progress != Progress::Met
     });
-    if open.iter().any(|awaited| matches!(awaited.progress, Progress::Failed(_))) {
+    if open
+        .iter()
+        .any(|awaited| matches!(awaited.progress, Progress::Failed(_)))
+    {
         return true;
     }
-    // Claims come last: a workload that is still pending may yet create their pods, and judging them reads all pods.
-    if open.iter().any(|awaited| awaited.progress == Progress::Pending && !awaited.is_applied_claim()) {
+    // Claims come last: a workload that is still pending may yet create their pods, and judging
+    // them reads all pods.
+    if open
+        .iter()
+        .any(|awaited| awaited.progress == Progress::Pending && !awaited.is_applied_claim())
+    {
         return false;
     }
     let mut claims = Claims::default();
-    open.iter().all(|awaited| awaited.rest(view, &mut claims).is_some())
+    open.iter()
+        .all(|awaited| awaited.rest(view, &mut claims).is_some())
 }
 
 impl Awaited {
@@ -106,7 +141,9 @@ impl Awaited {
         let object = view.object(&self.key);
         if let Some(deleted) = &self.deleted {
             let uid = object.and_then(|object| object.metadata().uid.as_ref());
-            self.progress = uid.is_none_or(|uid| uid.as_str() != deleted.as_str()).into();
+            self.progress = uid
+                .is_none_or(|uid| uid.as_str() != deleted.as_str())
+                .into();
             return;
         }
         if view.revision() < self.looked_at {
@@ -126,7 +163,8 @@ impl Awaited {
         self.looked_at = view.revision();
     }
 
-    /// How a Job or a pod had ended that is gone now. With `ttlSecondsAfterFinished: 0`, both may happen between two looks.
+    /// How a Job or a pod had ended that is gone now. With `ttlSecondsAfterFinished: 0`, both may
+    /// happen between two looks.
     fn end_before_deletion(&self, view: &View) -> Option<Progress> {
         let resource = &self.key.resource;
         if *resource != JOBS && *resource != PODS {
@@ -134,8 +172,11 @@ impl Awaited {
         }
         let changes = view.changes_after(resource, self.looked_at).ok()?;
         let deletions = changes.into_iter().filter(|change| change.new.is_none());
-        let last = deletions.filter_map(|change| change.old).find(|object| *object.key() == self.key)?;
-        Some(condition::of_deleted(resource, &last.value(None))).filter(|progress| *progress != Progress::Pending)
+        let last = deletions
+            .filter_map(|change| change.old)
+            .find(|object| *object.key() == self.key)?;
+        Some(condition::of_deleted(resource, &last.value(None)))
+            .filter(|progress| *progress != Progress::Pending)
     }
 
     fn is_applied_claim(&self) -> bool {
@@ -146,7 +187,9 @@ impl Awaited {
     fn rest(&self, view: &View, claims: &mut Claims) -> Option<&'static str> {
         match self.progress {
             Progress::AtRest(why) => Some(why),
-            Progress::Pending if self.is_applied_claim() && claims.waits_for_a_pod(view, &self.key) => {
+            Progress::Pending
+                if self.is_applied_claim() && claims.waits_for_a_pod(view, &self.key) =>
+            {
                 Some("the claim is bound when a pod first uses it")
             }
             _ => None,
@@ -163,14 +206,25 @@ struct Claims {
 impl Claims {
     /// Whether a claim's class binds it at its first pod, and no pod is on its way there.
     fn waits_for_a_pod(&mut self, view: &View, key: &ObjectKey) -> bool {
-        let Some(claim) = view.object(key).map(|claim| claim.value(None)) else { return false };
-        let Some(class) = view.object(&storage::class_of(&claim)) else { return false };
+        let Some(claim) = view.object(key).map(|claim| claim.value(None)) else {
+            return false;
+        };
+        let Some(class) = view.object(&storage::class_of(&claim)) else {
+            return false;
+        };
         let is_assigned = PersistentVolumeClaim(&claim).volume_key().is_some()
-            || PersistentVolumeClaim(&claim).metadata().annotations().get(storage::SELECTED_NODE).is_some();
+            || PersistentVolumeClaim(&claim)
+                .metadata()
+                .annotations()
+                .get(storage::SELECTED_NODE)
+                .is_some();
         if is_assigned || !StorageClass(&class.value(None)).waits_for_consumer() {
             return false;
         }
-        let used = self.used.entry(Arc::clone(&key.namespace)).or_insert_with(|| used_claims(view, &key.namespace));
+        let used = self
+            .used
+            .entry(Arc::clone(&key.namespace))
+            .or_insert_with(|| used_claims(view, &key.namespace));
         !used.contains(key)
     }
 }
@@ -179,10 +233,16 @@ impl Claims {
 fn used_claims(view: &View, namespace: &str) -> BTreeSet<ObjectKey> {
     let mut used = BTreeSet::new();
     for object in view.list(&PODS, Some(namespace)) {
-        if object.attribute(storage::attribute::CLAIMS).is_empty() || object.attribute("status.phase") != "Pending" {
+        if object.attribute(storage::attribute::CLAIMS).is_empty()
+            || object.attribute("status.phase") != "Pending"
+        {
             continue;
         }
-        if Pod(&object.value(None)).spec().scheduling_gates().is_empty() {
+        if Pod(&object.value(None))
+            .spec()
+            .scheduling_gates()
+            .is_empty()
+        {
             used.extend(storage::claims_of(object));
         }
     }

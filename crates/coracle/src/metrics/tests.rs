@@ -16,24 +16,45 @@ use crate::{Cluster, ClusterClock};
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 fn request(method: &str, uri: &str, body: Body) -> http::Request<Body> {
-    let media = if method == "PATCH" { "application/apply-patch+yaml" } else { "application/json" };
-    let request = http::Request::builder().method(method).uri(uri).header("content-type", media);
-    request.extension(Trusted(UserInfo::admin("admin"))).body(body).unwrap()
+    let media = if method == "PATCH" {
+        "application/apply-patch+yaml"
+    } else {
+        "application/json"
+    };
+    let request = http::Request::builder()
+        .method(method)
+        .uri(uri)
+        .header("content-type", media);
+    request
+        .extension(Trusted(UserInfo::admin("admin")))
+        .body(body)
+        .unwrap()
 }
 
 async fn send(cluster: &Cluster, method: &str, uri: &str, body: &'static str) -> Body {
-    router(cluster.server()).oneshot(request(method, uri, body.into())).await.unwrap().into_body()
+    router(cluster.server())
+        .oneshot(request(method, uri, body.into()))
+        .await
+        .unwrap()
+        .into_body()
 }
 
 async fn scrape(cluster: &Cluster) -> String {
-    let bytes = axum::body::to_bytes(send(cluster, "GET", "/metrics", "").await, usize::MAX).await.unwrap();
+    let bytes = axum::body::to_bytes(send(cluster, "GET", "/metrics", "").await, usize::MAX)
+        .await
+        .unwrap();
     String::from_utf8(bytes.into()).unwrap()
 }
 
 #[track_caller]
 fn value(text: &str, series: &str) -> f64 {
-    let found = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-    found.unwrap_or_else(|| panic!("{series} is missing in:\n{text}")).parse().unwrap()
+    let found = text
+        .lines()
+        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+    found
+        .unwrap_or_else(|| panic!("{series} is missing in:\n{text}"))
+        .parse()
+        .unwrap()
 }
 
 #[track_caller]
@@ -50,16 +71,30 @@ async fn requests_are_counted_by_verb_and_resource_and_invented_names_share_thei
         ("PATCH", &format!("{MAPS}/a?fieldManager=test")),
         ("GET", MAPS),
         ("GET", "/api/v1/configmaps?watch=1"),
-        ("GET", "/apis/apps/v1/namespaces/default/deployments/a/scale"),
+        (
+            "GET",
+            "/apis/apps/v1/namespaces/default/deployments/a/scale",
+        ),
         ("GET", "/api/v1/invented"),
         ("GET", &format!("{MAPS}/a/invented")),
         ("ONE", MAPS),
         ("TWO", MAPS),
     ] {
-        drop(send(&cluster, method, uri, if method == "GET" { "" } else { map }).await);
+        drop(
+            send(
+                &cluster,
+                method,
+                uri,
+                if method == "GET" { "" } else { map },
+            )
+            .await,
+        );
     }
     let text = scrape(&cluster).await;
-    let mut lines: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("apiserver_request_total")).collect();
+    let mut lines: Vec<_> = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("apiserver_request_total"))
+        .collect();
     lines.sort_unstable();
     assert_eq!(
         lines,
@@ -74,7 +109,13 @@ async fn requests_are_counted_by_verb_and_resource_and_invented_names_share_thei
         ]
     );
     let labels = r#"verb="LIST",group="",version="v1",resource="configmaps",subresource="",scope="namespace""#;
-    assert_eq!(count(&text, &format!("apiserver_request_duration_seconds_count{{{labels}}}")), 1);
+    assert_eq!(
+        count(
+            &text,
+            &format!("apiserver_request_duration_seconds_count{{{labels}}}")
+        ),
+        1
+    );
     cluster.shutdown().await;
 }
 
@@ -82,23 +123,47 @@ async fn requests_are_counted_by_verb_and_resource_and_invented_names_share_thei
 fn series_beyond_the_bound_lose_their_resource() {
     let metrics = Metrics::default();
     for number in (0..SERIES_MAX + 3).chain([0]) {
-        let labels = RequestLabels { verb: "GET", resource: format!("r{number}"), ..RequestLabels::default() };
+        let labels = RequestLabels {
+            verb: "GET",
+            resource: format!("r{number}"),
+            ..RequestLabels::default()
+        };
         metrics.request(labels, 200, Duration::ZERO);
     }
-    let text = metrics.text((&ServerOptions::default(), &Store::new(StoreOptions::default()).view()), None, None);
-    for name in ["apiserver_request_total{", "apiserver_request_duration_seconds_count{"] {
+    let text = metrics.text(
+        (
+            &ServerOptions::default(),
+            &Store::new(StoreOptions::default()).view(),
+        ),
+        None,
+        None,
+    );
+    for name in [
+        "apiserver_request_total{",
+        "apiserver_request_duration_seconds_count{",
+    ] {
         assert_eq!(text.matches(name).count(), SERIES_MAX + 1, "{name}");
     }
     for (resource, expected) in [("", 3), ("r0", 2)] {
-        let labels = format!(r#"verb="GET",group="",version="",resource="{resource}",subresource="",scope="""#);
-        assert_eq!(count(&text, &format!(r#"apiserver_request_total{{{labels},code="200"}}"#)), expected);
+        let labels = format!(
+            r#"verb="GET",group="",version="",resource="{resource}",subresource="",scope="""#
+        );
+        assert_eq!(
+            count(
+                &text,
+                &format!(r#"apiserver_request_total{{{labels},code="200"}}"#)
+            ),
+            expected
+        );
     }
 }
 
 #[tokio::test]
 async fn a_request_is_in_flight_until_its_client_leaves() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
-    let endless = Body::from_stream(futures_util::stream::pending::<Result<bytes::Bytes, std::io::Error>>());
+    let endless = Body::from_stream(futures_util::stream::pending::<
+        Result<bytes::Bytes, std::io::Error>,
+    >());
     let mut writing = Box::pin(router(cluster.server()).oneshot(request("POST", MAPS, endless)));
     assert!(futures_util::FutureExt::now_or_never(&mut writing).is_none());
     let series = r#"apiserver_current_inflight_requests{request_kind="mutating"}"#;
@@ -110,18 +175,46 @@ async fn a_request_is_in_flight_until_its_client_leaves() {
 
 #[tokio::test(start_paused = true)]
 async fn a_transfer_of_the_leadership_shows_in_the_term_the_role_and_the_queues() {
-    let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await.unwrap();
+    let cluster = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .members(3)
+        .start()
+        .await
+        .unwrap();
     cluster.member(2).lead().await.unwrap();
-    cluster.apply("{apiVersion: v1, kind: Namespace, metadata: {name: a}}").await.unwrap();
+    cluster
+        .apply("{apiVersion: v1, kind: Namespace, metadata: {name: a}}")
+        .await
+        .unwrap();
     let before = scrape(&cluster).await;
     cluster.member(1).lead().await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let after = scrape(&cluster).await;
-    for series in ["coracle_raft_term", "etcd_server_leader_changes_seen_total", "etcd_server_is_leader"] {
-        assert_eq!(count(&after, series), count(&before, series) + 1, "{series}");
+    for series in [
+        "coracle_raft_term",
+        "etcd_server_leader_changes_seen_total",
+        "etcd_server_is_leader",
+    ] {
+        assert_eq!(
+            count(&after, series),
+            count(&before, series) + 1,
+            "{series}"
+        );
     }
-    assert_eq!((count(&before, "etcd_server_has_leader"), count(&after, "etcd_server_proposals_pending")), (1, 0));
-    assert_eq!(count(&after, r#"apiserver_storage_objects{resource="namespaces"}"#), 5);
+    assert_eq!(
+        (
+            count(&before, "etcd_server_has_leader"),
+            count(&after, "etcd_server_proposals_pending")
+        ),
+        (1, 0)
+    );
+    assert_eq!(
+        count(
+            &after,
+            r#"apiserver_storage_objects{resource="namespaces"}"#
+        ),
+        5
+    );
     let adds = r#"workqueue_adds_total{name="service-account-controller"}"#;
     assert!(!before.contains(adds) && count(&after, adds) >= 5);
     cluster.shutdown().await;
@@ -131,12 +224,22 @@ async fn a_transfer_of_the_leadership_shows_in_the_term_the_role_and_the_queues(
 async fn two_machines_count_their_commits_and_their_traffic_and_every_metric_is_documented() {
     let first = tempfile::tempdir().unwrap();
     let second = tempfile::tempdir().unwrap();
-    let machine = |name, path| Cluster::builder().nodes(0).name(name).data_dir(path).listen(([127, 0, 0, 1], 0).into());
+    let machine = |name, path| {
+        Cluster::builder()
+            .nodes(0)
+            .name(name)
+            .data_dir(path)
+            .listen(([127, 0, 0, 1], 0).into())
+    };
     let cluster = machine("first", first.path()).start().await.unwrap();
     let token = send(&cluster, "POST", "/coracle/v1/tokens", "{}").await;
-    let token: serde_json::Value = serde_json::from_slice(&axum::body::to_bytes(token, 4096).await.unwrap()).unwrap();
+    let token: serde_json::Value =
+        serde_json::from_slice(&axum::body::to_bytes(token, 4096).await.unwrap()).unwrap();
     let joining = machine("second", second.path());
-    let joining = joining.join(cluster.address().unwrap().to_string(), token["token"].as_str().unwrap());
+    let joining = joining.join(
+        cluster.address().unwrap().to_string(),
+        token["token"].as_str().unwrap(),
+    );
     let other = joining.start().await.unwrap();
     let text = scrape(&cluster).await;
     let id = other.members()[0];
@@ -149,7 +252,10 @@ async fn two_machines_count_their_commits_and_their_traffic_and_every_metric_is_
         assert!(value(&text, series) > 0.0, "{series}");
     }
     let page = include_str!("../../../../docs/reference/operating.md");
-    for (name, _) in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')) {
+    for (name, _) in text
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))
+    {
         assert!(page.contains(&format!("`{name}`")), "{name}");
     }
     other.shutdown().await;
@@ -159,20 +265,44 @@ async fn two_machines_count_their_commits_and_their_traffic_and_every_metric_is_
 #[tokio::test]
 async fn a_client_gets_open_metrics_only_when_it_asks_for_them() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
-    let prometheus = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
+    let prometheus =
+        "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
     for (accept, content_type, suffix, end) in [
-        (prometheus, "application/openmetrics-text; version=1.0.0; charset=utf-8", "", true),
-        ("application/json, */*", "text/plain; version=0.0.4; charset=utf-8", "_total", false),
+        (
+            prometheus,
+            "application/openmetrics-text; version=1.0.0; charset=utf-8",
+            "",
+            true,
+        ),
+        (
+            "application/json, */*",
+            "text/plain; version=0.0.4; charset=utf-8",
+            "_total",
+            false,
+        ),
     ] {
         let mut scrape = request("GET", "/metrics", Body::empty());
-        scrape.headers_mut().insert("accept", accept.parse().unwrap());
+        scrape
+            .headers_mut()
+            .insert("accept", accept.parse().unwrap());
         let response = router(cluster.server()).oneshot(scrape).await.unwrap();
         assert_eq!(response.headers()["content-type"], content_type);
-        let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        let bytes = axum::body::to_bytes(response.into_body(), usize::MAX)
+            .await
+            .unwrap();
         let text = str::from_utf8(&bytes).unwrap();
         let name = format!("etcd_server_proposals_failed{suffix}");
-        assert!(text.contains(&format!("# HELP {name} W")) && text.contains(&format!("# TYPE {name} counter\n")));
-        assert_eq!((count(text, "etcd_server_proposals_failed_total"), text.ends_with("# EOF\n")), (0, end));
+        assert!(
+            text.contains(&format!("# HELP {name} W"))
+                && text.contains(&format!("# TYPE {name} counter\n"))
+        );
+        assert_eq!(
+            (
+                count(text, "etcd_server_proposals_failed_total"),
+                text.ends_with("# EOF\n")
+            ),
+            (0, end)
+        );
     }
     cluster.shutdown().await;
 }
@@ -188,7 +318,9 @@ impl tracing::Subscriber for Spans {
     fn new_span(&self, span: &Attributes<'_>) -> Id {
         let mut lines = self.0.lock().unwrap();
         write!(lines, "\n{}", span.metadata().name()).unwrap();
-        span.record(&mut |field: &Field, value: &dyn fmt::Debug| write!(lines, " {field}={value:?}").unwrap());
+        span.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            write!(lines, " {field}={value:?}").unwrap()
+        });
         Id::from_u64(1)
     }
 
@@ -202,11 +334,24 @@ impl tracing::Subscriber for Spans {
 #[tokio::test(start_paused = true)]
 async fn each_request_and_each_reconcile_has_a_span() {
     let lines = Arc::default();
-    // With only one subscriber, `tracing` lets the first thread at a span decide for all, and that may be another test's.
+    // With only one subscriber, `tracing` lets the first thread at a span decide for all, and that
+    // may be another test's.
     let _second = tracing::Dispatch::new(Spans(Arc::default()));
     let _guard = tracing::subscriber::set_default(Spans(Arc::clone(&lines)));
-    let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await.unwrap();
-    drop(send(&cluster, "POST", "/api/v1/namespaces", r#"{"metadata": {"name": "shop"}}"#).await);
+    let cluster = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .start()
+        .await
+        .unwrap();
+    drop(
+        send(
+            &cluster,
+            "POST",
+            "/api/v1/namespaces",
+            r#"{"metadata": {"name": "shop"}}"#,
+        )
+        .await,
+    );
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.shutdown().await;
     let lines = lines.lock().unwrap();
@@ -215,6 +360,9 @@ async fn each_request_and_each_reconcile_has_a_span() {
         r#"reconcile controller="service-account-controller" key="#,
         r#"reconcile controller="aggregator-sweep" key="#,
     ] {
-        assert!(lines.lines().any(|line| line.starts_with(start)), "{start} is missing in:{lines}");
+        assert!(
+            lines.lines().any(|line| line.starts_with(start)),
+            "{start} is missing in:{lines}"
+        );
     }
 }

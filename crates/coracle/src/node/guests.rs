@@ -1,8 +1,10 @@
-//! WebAssembly in pods whose sandbox is Docker's: a guest there has the pod's address, its loopback and its volumes.
+//! WebAssembly in pods whose sandbox is Docker's: a guest there has the pod's address, its loopback
+//! and its volumes.
 //!
-//! The WebAssembly runtime gets the sandbox as a foreign one. For each port of a guest, this module opens a socket in the pod's network and
-//! forwards its clients. A volume is a link to Docker's folder. `runtimes.rs` asks here which runtime gets a command. This module decides
-//! nothing about pods.
+//! The WebAssembly runtime gets the sandbox as a foreign one. For each port of a guest, this module
+//! opens a socket in the pod's network and forwards its clients. A volume is a link to Docker's
+//! folder. `runtimes.rs` asks here which runtime gets a command. This module decides nothing about
+//! pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,8 +18,8 @@ use coracle_network::services::{
     Ends, Flows, Socket, {self},
 };
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, OpenPort, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost,
-    RuntimeKind, Sandbox, StorageUse, StreamSpec, VolumeSource,
+    ContainerError, ContainerId, ContainerSpec, OpenPort, Runtime, RuntimeCommand, RuntimeEvent,
+    RuntimeHost, RuntimeKind, Sandbox, StorageUse, StreamSpec, VolumeSource,
 };
 use coracle_runtime_docker::{DockerRuntime, PodNetwork};
 use coracle_runtime_wasm::WasmRuntime;
@@ -30,8 +32,7 @@ use tokio_util::sync::CancellationToken;
 /// How many connections a port has at a time.
 const CONNECTIONS_MAX: usize = 1_024;
 /// The kernel counts containers and this process counts guests, so neither can limit their sum.
-const NO_SHARED_LIMITS: &str =
-    "spec.resources.limits is not supported where WebAssembly runs beside containers: limit each container";
+const NO_SHARED_LIMITS: &str = "spec.resources.limits is not supported where WebAssembly runs beside containers: limit each container";
 
 /// The guests of a node in pods of containers.
 #[derive(Debug)]
@@ -60,14 +61,22 @@ struct Pod {
 type Queue = mpsc::UnboundedReceiver<RuntimeCommand>;
 
 impl Guests {
-    /// Without runtimes, which know it: [`Self::begin`] has them. To be made in the async runtime that serves sockets.
+    /// Without runtimes, which know it: [`Self::begin`] has them. To be made in the async runtime
+    /// that serves sockets.
     pub(crate) fn new(host: Arc<dyn RuntimeHost>) -> Self {
-        Self { host, threads: Handle::current(), runtimes: OnceLock::new(), pods: Mutex::default() }
+        Self {
+            host,
+            threads: Handle::current(),
+            runtimes: OnceLock::new(),
+            pods: Mutex::default(),
+        }
     }
 
     pub(crate) fn begin(&self, wasm: &Arc<WasmRuntime>, docker: &Arc<DockerRuntime>) {
         // The runtimes are made once.
-        let _ = self.runtimes.set((Arc::downgrade(wasm), Arc::downgrade(docker)));
+        let _ = self
+            .runtimes
+            .set((Arc::downgrade(wasm), Arc::downgrade(docker)));
     }
 
     pub(crate) fn runtimes(&self) -> Option<(Arc<WasmRuntime>, Arc<DockerRuntime>)> {
@@ -99,7 +108,9 @@ impl Guests {
 
     /// Whether this container is a guest.
     pub(crate) fn has(&self, pod: &Uid, container: &str) -> bool {
-        self.pods().get(pod).is_some_and(|pod| pod.guests.iter().any(|id| id.container == container))
+        self.pods()
+            .get(pod)
+            .is_some_and(|pod| pod.guests.iter().any(|id| id.container == container))
     }
 
     /// Takes a command about a guest or a pod with guests, and returns any other command.
@@ -116,7 +127,9 @@ impl Guests {
             RuntimeCommand::RemoveSandbox(pod) | RuntimeCommand::MeasureStorage(pod) => pod,
             _ => return Some(command),
         };
-        let Some(pod) = pods.get_mut(uid) else { return Some(command) };
+        let Some(pod) = pods.get_mut(uid) else {
+            return Some(command);
+        };
         let is_for_guests = match &command {
             RuntimeCommand::CreateContainer(spec) => {
                 let is_guest = spec.runtime == Some(RuntimeKind::Wasm);
@@ -137,7 +150,8 @@ impl Guests {
         }
         let queue = pod.queue.get_or_insert_with(|| {
             let (sender, queue) = mpsc::unbounded_channel();
-            self.threads.spawn(Arc::clone(self).attend(uid.clone(), queue));
+            self.threads
+                .spawn(Arc::clone(self).attend(uid.clone(), queue));
             sender
         });
         // The receiving task lives as long as the pod.
@@ -149,22 +163,35 @@ impl Guests {
     async fn attend(self: Arc<Self>, pod: Uid, mut queue: Queue) {
         let mut has_entered = false;
         while let Some(command) = queue.recv().await {
-            let Some((wasm, docker)) = self.runtimes() else { return };
+            let Some((wasm, docker)) = self.runtimes() else {
+                return;
+            };
             match command {
                 RuntimeCommand::CreateContainer(mut spec) => {
-                    match self.prepare(&wasm, &docker, &mut spec, &mut has_entered).await {
+                    match self
+                        .prepare(&wasm, &docker, &mut spec, &mut has_entered)
+                        .await
+                    {
                         Ok(()) => wasm.command(RuntimeCommand::CreateContainer(spec)),
                         Err(why) => {
                             let result = Err(ContainerError::Create(why));
-                            self.host.event(RuntimeEvent::ContainerCreated { id: spec.id, result });
+                            self.host.event(RuntimeEvent::ContainerCreated {
+                                id: spec.id,
+                                result,
+                            });
                         }
                     }
                 }
                 RuntimeCommand::ResizeContainer(id, limits) if limits.shared.are_set() => {
-                    self.host.event(RuntimeEvent::ContainerResized { id, result: Err(NO_SHARED_LIMITS.into()) });
+                    self.host.event(RuntimeEvent::ContainerResized {
+                        id,
+                        result: Err(NO_SHARED_LIMITS.into()),
+                    });
                 }
                 // Docker's turn comes when the guests' part is done.
-                RuntimeCommand::RemoveSandbox(_) | RuntimeCommand::MeasureStorage(_) if !has_entered => {
+                RuntimeCommand::RemoveSandbox(_) | RuntimeCommand::MeasureStorage(_)
+                    if !has_entered =>
+                {
                     docker.command(command);
                 }
                 command => wasm.command(command),
@@ -186,9 +213,14 @@ impl Guests {
         }
         let uid = &spec.id.pod;
         let gone = || "the pod has no sandbox".to_owned();
-        let sandbox = self.pods().get(uid).map(|pod| pod.sandbox.clone()).ok_or_else(gone)?;
+        let sandbox = self
+            .pods()
+            .get(uid)
+            .map(|pod| pod.sandbox.clone())
+            .ok_or_else(gone)?;
         let network = docker.network_of(&sandbox).await;
-        let network = network.map_err(|why| format!("WebAssembly cannot be in a pod beside containers: {why}"))?;
+        let network = network
+            .map_err(|why| format!("WebAssembly cannot be in a pod beside containers: {why}"))?;
         if let Some(pod) = self.pods().get_mut(uid) {
             pod.network = Some(network);
         }
@@ -211,12 +243,17 @@ impl Guests {
                 fs_group: None,
                 size_limit: None,
             };
-            wasm.command(RuntimeCommand::WriteVolume { pod: uid.clone(), volume: mount.volume.clone(), source });
+            wasm.command(RuntimeCommand::WriteVolume {
+                pod: uid.clone(),
+                volume: mount.volume.clone(),
+                source,
+            });
         }
         Ok(())
     }
 
-    /// Filters the WebAssembly runtime's events. Events about only its part of a mixed pod stop here.
+    /// Filters the WebAssembly runtime's events. Events about only its part of a mixed pod stop
+    /// here.
     pub(crate) fn told_by_wasm(&self, event: RuntimeEvent) -> Option<RuntimeEvent> {
         let is_of_pods = matches!(
             event,
@@ -232,12 +269,18 @@ impl Guests {
         let next = match &event {
             RuntimeEvent::SandboxCreated { pod, result } => {
                 let entering = pods.get_mut(pod).map(|pod| pod.entering.take());
-                let Some(entering) = entering else { return Some(event) };
+                let Some(entering) = entering else {
+                    return Some(event);
+                };
                 // The caller may be gone.
                 let _ = entering.map(|entering| entering.send(result.clone()));
                 return None;
             }
-            RuntimeEvent::VolumeWritten { pod, volume, result } if pods.contains_key(pod) => {
+            RuntimeEvent::VolumeWritten {
+                pod,
+                volume,
+                result,
+            } if pods.contains_key(pod) => {
                 if let Err(error) = result {
                     tracing::warn!(%pod, volume, error, "a guest does not see a volume of its pod");
                 }
@@ -247,7 +290,9 @@ impl Guests {
                 RuntimeCommand::RemoveSandbox(pod.clone())
             }
             RuntimeEvent::StorageMeasured { pod, used } => {
-                let Some(known) = pods.get_mut(pod) else { return Some(event) };
+                let Some(known) = pods.get_mut(pod) else {
+                    return Some(event);
+                };
                 known.stored = used.clone();
                 RuntimeCommand::MeasureStorage(pod.clone())
             }
@@ -265,7 +310,11 @@ impl Guests {
         match &mut event {
             RuntimeEvent::SandboxRemoved { pod } => _ = self.pods().remove(pod),
             RuntimeEvent::StorageMeasured { pod, used } => {
-                let stored = self.pods().get_mut(pod).map(|pod| std::mem::take(&mut pod.stored)).unwrap_or_default();
+                let stored = self
+                    .pods()
+                    .get_mut(pod)
+                    .map(|pod| std::mem::take(&mut pod.stored))
+                    .unwrap_or_default();
                 // Its volumes are Docker's own.
                 used.containers.extend(stored.containers);
                 used.inodes += stored.inodes;
@@ -281,13 +330,21 @@ impl Guests {
             && pod.network.take().is_some()
         {
             for id in &pod.guests {
-                let _ = pod.queue.as_ref().map(|queue| queue.send(RuntimeCommand::KillContainer(id.clone())));
+                let _ = pod
+                    .queue
+                    .as_ref()
+                    .map(|queue| queue.send(RuntimeCommand::KillContainer(id.clone())));
             }
         }
     }
 
     /// Opens a port of a pod for a guest.
-    pub(crate) fn open_port(&self, pod: &Uid, at: SocketAddr, datagrams: bool) -> io::Result<OpenPort> {
+    pub(crate) fn open_port(
+        &self,
+        pod: &Uid,
+        at: SocketAddr,
+        datagrams: bool,
+    ) -> io::Result<OpenPort> {
         let network = self.pods().get(pod).and_then(|pod| pod.network.clone());
         let network = network.ok_or(io::ErrorKind::NetworkDown)?;
         let (wasm, _) = self.runtimes.get().ok_or(io::ErrorKind::NetworkDown)?;
@@ -298,12 +355,14 @@ impl Guests {
         let port = if datagrams {
             let socket = UdpSocket::from_std(network.bind(at)?)?;
             let port = socket.local_addr()?.port();
-            self.threads.spawn(receive(wasm, pod, port, socket, closed.clone()));
+            self.threads
+                .spawn(receive(wasm, pod, port, socket, closed.clone()));
             port
         } else {
             let listener = TcpListener::from_std(network.listen(at)?)?;
             let port = listener.local_addr()?.port();
-            self.threads.spawn(accept(wasm, pod, port, listener, closed.clone()));
+            self.threads
+                .spawn(accept(wasm, pod, port, listener, closed.clone()));
             port
         };
         Ok(OpenPort::new(port, closed.drop_guard()))
@@ -311,14 +370,26 @@ impl Guests {
 }
 
 fn text_of(path: std::path::PathBuf) -> Result<String, String> {
-    path.into_os_string().into_string().map_err(|path| format!("{} is not UTF-8", path.display()))
+    path.into_os_string()
+        .into_string()
+        .map_err(|path| format!("{} is not UTF-8", path.display()))
 }
 
 /// Forwards a port's clients to its guest until the port closes.
-async fn accept(wasm: Weak<WasmRuntime>, pod: Uid, port: u16, listener: TcpListener, closed: CancellationToken) {
+async fn accept(
+    wasm: Weak<WasmRuntime>,
+    pod: Uid,
+    port: u16,
+    listener: TcpListener,
+    closed: CancellationToken,
+) {
     let serve = |client, from| {
         let wasm = wasm.clone();
-        let spec = StreamSpec::Port { pod: pod.clone(), port, from: Some(from) };
+        let spec = StreamSpec::Port {
+            pod: pod.clone(),
+            port,
+            from: Some(from),
+        };
         async move {
             let Some(wasm) = wasm.upgrade() else { return };
             if let Err(error) = join(&wasm, spec, client).await {
@@ -330,12 +401,22 @@ async fn accept(wasm: Weak<WasmRuntime>, pod: Uid, port: u16, listener: TcpListe
 }
 
 /// The same for datagrams.
-async fn receive(wasm: Weak<WasmRuntime>, pod: Uid, port: u16, socket: UdpSocket, closed: CancellationToken) {
+async fn receive(
+    wasm: Weak<WasmRuntime>,
+    pod: Uid,
+    port: u16,
+    socket: UdpSocket,
+    closed: CancellationToken,
+) {
     let socket = Arc::new(socket);
     let flows = Flows::default();
     let begin = |ends: Ends, datagram| {
         let Some(wasm) = wasm.upgrade() else { return };
-        let opening = wasm.open(StreamSpec::Datagrams { pod: pod.clone(), port, from: Some(ends.0) });
+        let opening = wasm.open(StreamSpec::Datagrams {
+            pod: pod.clone(),
+            port,
+            from: Some(ends.0),
+        });
         let way = async move { Ok((opening.await?, std::future::pending())) };
         flows.begin_by(way, ends, Arc::clone(&socket), datagram, &closed);
     };
@@ -351,7 +432,10 @@ async fn join(wasm: &WasmRuntime, spec: StreamSpec, client: accept::Connection) 
             Ok(())
         }
         Err(client) => {
-            let guest = wasm.open(spec).await.map_err(|error| io::Error::other(error.0))?;
+            let guest = wasm
+                .open(spec)
+                .await
+                .map_err(|error| io::Error::other(error.0))?;
             both_ways(client.compat(), guest.compat()).await
         }
     }

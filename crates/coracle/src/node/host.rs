@@ -1,4 +1,5 @@
-//! The host of a node's runtime: events go to the loop, output to the logs, connections to the dialer.
+//! The host of a node's runtime: events go to the loop, output to the logs, connections to the
+//! dialer.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -7,8 +8,9 @@ use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_network::{DataPlane, dialer, guest_http};
 use coracle_runtime::{
-    Connecting, ConnectingHttp, ContainerId, Destination, KeyValueAnswering, KeyValueCall, KeyValueError,
-    LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,
+    Connecting, ConnectingHttp, ContainerId, Destination, KeyValueAnswering, KeyValueCall,
+    KeyValueError, LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent,
+    RuntimeHost,
 };
 use coracle_runtime_function::FunctionRuntime;
 use tokio::sync::mpsc;
@@ -17,7 +19,8 @@ use super::News;
 use crate::key_values::pods::Pods;
 use crate::logs::LogStore;
 
-/// The host of one node's runtime. Its reference to the data plane is weak, because the data plane has the runtime.
+/// The host of one node's runtime. Its reference to the data plane is weak, because the data plane
+/// has the runtime.
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(crate) node: String,
@@ -32,7 +35,9 @@ pub(crate) struct Host {
 
 impl Host {
     fn data_plane(&self) -> Result<Arc<DataPlane>, OpenError> {
-        self.data_plane.upgrade().ok_or_else(|| OpenError("the node is stopping".into()))
+        self.data_plane
+            .upgrade()
+            .ok_or_else(|| OpenError("the node is stopping".into()))
     }
 }
 
@@ -61,18 +66,26 @@ impl RuntimeHost for Host {
             // The agent takes one report for the whole node.
             RuntimeEvent::Stats(usage) => {
                 usage.extend(
-                    self.functions.get().and_then(Weak::upgrade).into_iter().flat_map(|runtime| runtime.usage()),
+                    self.functions
+                        .get()
+                        .and_then(Weak::upgrade)
+                        .into_iter()
+                        .flat_map(|runtime| runtime.usage()),
                 );
             }
             _ => {}
         }
         // The loop is gone only when the process is.
-        let _ = self.news.send(News::agent(self.node.as_str(), coracle_node::Input::Runtime(event)));
+        let _ = self.news.send(News::agent(
+            self.node.as_str(),
+            coracle_node::Input::Runtime(event),
+        ));
     }
 
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]) {
         if let Ok(plane) = self.data_plane() {
-            self.logs.append(container, stream, bytes, plane.api.now().wall);
+            self.logs
+                .append(container, stream, bytes, plane.api.now().wall);
         }
     }
 
@@ -117,8 +130,14 @@ impl RuntimeHost for Host {
         let node = self.node.clone();
         Box::pin(async move {
             let warn = |message| {
-                let event = RuntimeEvent::KeyValueFailed { pod: from.clone(), message };
-                let _ = news.send(News::agent(node.as_str(), coracle_node::Input::Runtime(event)));
+                let event = RuntimeEvent::KeyValueFailed {
+                    pod: from.clone(),
+                    message,
+                };
+                let _ = news.send(News::agent(
+                    node.as_str(),
+                    coracle_node::Input::Runtime(event),
+                ));
             };
             let plane = plane.map_err(|error| KeyValueError::Other(error.0))?;
             store.answer(&plane, (&from, &bucket), &call, warn).await
@@ -126,7 +145,12 @@ impl RuntimeHost for Host {
     }
 
     fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
-        let view = self.data_plane().map_err(|error| error.0)?.views.borrow().clone();
+        let view = self
+            .data_plane()
+            .map_err(|error| error.0)?
+            .views
+            .borrow()
+            .clone();
         let mut open = interfaces.to_vec();
         open.retain(|interface| !coracle_engine::worker::is_granted(&view, pod, interface));
         coracle_apiserver::rbac::check_imports(&self.options, &view, pod, &open)

@@ -1,8 +1,10 @@
-//! Combines the runtimes of a node. Each command goes to its pod's runtime, and the reports of both are merged.
+//! Combines the runtimes of a node. Each command goes to its pod's runtime, and the reports of both
+//! are merged.
 //!
-//! The agent (`coracle-node`) chooses the runtime of each sandbox and container. This module remembers the choice, and `guests.rs` puts
-//! WebAssembly into Docker's sandboxes. This module also looks up an image's runtime in the stores. If both stores have the name, the
-//! WebAssembly store wins.
+//! The agent (`coracle-node`) chooses the runtime of each sandbox and container. This module
+//! remembers the choice, and `guests.rs` puts WebAssembly into Docker's sandboxes. This module also
+//! looks up an image's runtime in the stores. If both stores have the name, the WebAssembly store
+//! wins.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,9 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_runtime::{
-    ByteStream, Connecting, ConnectingHttp, ContainerId, Destination, FindingLogins, ImageError, KeyValueAnswering,
-    KeyValueCall, LogStream, OpenPort, Opening, PullId, PullPolicy, Resolving, Responder, Runtime, RuntimeCommand,
-    RuntimeEvent, RuntimeHost, RuntimeKind, Serving, SessionSpec, StreamSpec, Usage,
+    ByteStream, Connecting, ConnectingHttp, ContainerId, Destination, FindingLogins, ImageError,
+    KeyValueAnswering, KeyValueCall, LogStream, OpenPort, Opening, PullId, PullPolicy, Resolving,
+    Responder, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, Serving,
+    SessionSpec, StreamSpec, Usage,
 };
 use coracle_runtime_docker::DockerRuntime;
 use coracle_runtime_wasm::WasmRuntime;
@@ -28,7 +31,8 @@ pub(crate) struct Known {
     pods: Mutex<BTreeMap<Uid, RuntimeKind>>,
     /// The last measurement of each.
     usage: Mutex<BTreeMap<RuntimeKind, BTreeMap<String, Usage>>>,
-    /// Pulls of images that may be for either, which the WebAssembly runtime was asked for first; Docker is asked with these next.
+    /// Pulls of images that may be for either, which the WebAssembly runtime was asked for first;
+    /// Docker is asked with these next.
     either: Mutex<BTreeMap<PullId, RuntimeCommand>>,
     /// The WebAssembly runtime's errors for the pulls that Docker now tries.
     refused: Mutex<BTreeMap<PullId, String>>,
@@ -56,10 +60,13 @@ impl Known {
         }
     }
 
-    /// Asks Docker for an image that the WebAssembly runtime could not have; whether there is one to ask.
+    /// Asks Docker for an image that the WebAssembly runtime could not have; whether there is one
+    /// to ask.
     fn ask_docker(&self, pull: PullId, why: &ImageError) -> bool {
         let command = lock(&self.either).remove(&pull);
-        let (Some(command), Some((_, docker))) = (command, self.guests.runtimes()) else { return false };
+        let (Some(command), Some((_, docker))) = (command, self.guests.runtimes()) else {
+            return false;
+        };
         let why = match why {
             ImageError::Pull(why) => why.clone(),
             ImageError::OtherKind(RuntimeKind::Container, _) => String::new(),
@@ -93,20 +100,36 @@ impl RuntimeHost for Part {
         let Some(mut event) = told else { return };
         match &mut event {
             RuntimeEvent::Existing(existing) => {
-                self.known.pods().extend(existing.iter().map(|found| (found.id.pod.clone(), found.runtime)));
+                self.known.pods().extend(
+                    existing
+                        .iter()
+                        .map(|found| (found.id.pod.clone(), found.runtime)),
+                );
             }
             RuntimeEvent::SandboxRemoved { pod } => _ = self.known.pods().remove(pod),
             RuntimeEvent::Stats(usage) => {
-                let mut all = self.known.usage.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut all = self
+                    .known
+                    .usage
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner);
                 all.insert(self.runtime, std::mem::take(usage));
-                usage.extend(all.values().flatten().map(|(id, usage)| (id.clone(), usage.clone())));
+                usage.extend(
+                    all.values()
+                        .flatten()
+                        .map(|(id, usage)| (id.clone(), usage.clone())),
+                );
             }
-            RuntimeEvent::ImageReady { pull, result, .. } if self.runtime == RuntimeKind::Wasm => match result {
-                Err(why) if self.known.ask_docker(*pull, why) => return,
-                _ => _ = lock(&self.known.either).remove(pull),
-            },
+            RuntimeEvent::ImageReady { pull, result, .. } if self.runtime == RuntimeKind::Wasm => {
+                match result {
+                    Err(why) if self.known.ask_docker(*pull, why) => return,
+                    _ => _ = lock(&self.known.either).remove(pull),
+                }
+            }
             RuntimeEvent::ImageReady { pull, result, .. } => {
-                let before = lock(&self.known.refused).remove(pull).filter(|why| !why.is_empty());
+                let before = lock(&self.known.refused)
+                    .remove(pull)
+                    .filter(|why| !why.is_empty());
                 if let (Some(before), Err(ImageError::Pull(why))) = (before, result) {
                     *why = format!("{why}; as WebAssembly: {before}");
                 }
@@ -174,9 +197,17 @@ pub(crate) struct Runtimes {
 }
 
 impl Runtimes {
-    pub(crate) fn new(wasm: Arc<WasmRuntime>, docker: Arc<DockerRuntime>, known: Arc<Known>) -> Self {
+    pub(crate) fn new(
+        wasm: Arc<WasmRuntime>,
+        docker: Arc<DockerRuntime>,
+        known: Arc<Known>,
+    ) -> Self {
         known.guests.begin(&wasm, &docker);
-        Self { wasm, docker, known }
+        Self {
+            wasm,
+            docker,
+            known,
+        }
     }
 
     fn runtime(&self, kind: RuntimeKind) -> &dyn Runtime {
@@ -191,16 +222,21 @@ impl Runtimes {
         self.runtime(self.known.of(pod))
     }
 
-    /// Gets an image whose runtime is unknown: checks both stores, then asks each runtime to pull it.
+    /// Gets an image whose runtime is unknown: checks both stores, then asks each runtime to pull
+    /// it.
     fn pull(&self, pull: PullId, image: String, policy: PullPolicy, command: RuntimeCommand) {
         let wasm = Arc::clone(&self.wasm);
         let docker = Arc::clone(&self.docker);
         let known = Arc::clone(&self.known);
-        let Ok(handle) = Handle::try_current() else { return wasm.command(command) };
+        let Ok(handle) = Handle::try_current() else {
+            return wasm.command(command);
+        };
         handle.spawn(async move {
             let name = image.clone();
             let looking = Arc::clone(&wasm);
-            let is_wasm = tokio::task::spawn_blocking(move || looking.has(&name)).await.unwrap_or(false);
+            let is_wasm = tokio::task::spawn_blocking(move || looking.has(&name))
+                .await
+                .unwrap_or(false);
             if is_wasm {
                 return wasm.command(command);
             }
@@ -215,24 +251,38 @@ impl Runtimes {
 
 impl Runtime for Runtimes {
     fn command(&self, command: RuntimeCommand) {
-        let Some(command) = self.known.guests.take(command) else { return };
+        let Some(command) = self.known.guests.take(command) else {
+            return;
+        };
         let runtime = match &command {
             RuntimeCommand::Stats => {
                 self.wasm.command(command.clone());
                 return self.docker.command(command);
             }
-            RuntimeCommand::PullImage { pull, image, policy, runtime: None, .. } => {
+            RuntimeCommand::PullImage {
+                pull,
+                image,
+                policy,
+                runtime: None,
+                ..
+            } => {
                 return self.pull(*pull, image.clone(), *policy, command.clone());
             }
             // Image collection covers only the node's own store, because Docker's has other users.
-            RuntimeCommand::ListImages | RuntimeCommand::RemoveImage(_) | RuntimeCommand::MeasureClaims { .. } => {
-                &*self.wasm
-            }
-            RuntimeCommand::PullImage { runtime: Some(runtime), .. } => self.runtime(*runtime),
-            // A Wasm container ends with the process that ran it: only the Engine has some from before.
+            RuntimeCommand::ListImages
+            | RuntimeCommand::RemoveImage(_)
+            | RuntimeCommand::MeasureClaims { .. } => &*self.wasm,
+            RuntimeCommand::PullImage {
+                runtime: Some(runtime),
+                ..
+            } => self.runtime(*runtime),
+            // A Wasm container ends with the process that ran it: only the Engine has some from
+            // before.
             RuntimeCommand::ListExisting => &*self.docker,
             RuntimeCommand::CreateSandbox(sandbox) => {
-                self.known.pods().insert(sandbox.pod.clone(), sandbox.runtime);
+                self.known
+                    .pods()
+                    .insert(sandbox.pod.clone(), sandbox.runtime);
                 if sandbox.runtime == RuntimeKind::Container {
                     self.known.guests.sandbox(sandbox);
                 }
@@ -269,12 +319,20 @@ impl Runtime for Runtimes {
 
     fn serve(&self, spec: &StreamSpec, client: ByteStream) -> Result<Serving, ByteStream> {
         let (StreamSpec::Port { pod, .. } | StreamSpec::Datagrams { pod, .. }) = spec;
-        if self.known.guests.are_in(pod) { self.wasm.serve(spec, client) } else { self.of_pod(pod).serve(spec, client) }
+        if self.known.guests.are_in(pod) {
+            self.wasm.serve(spec, client)
+        } else {
+            self.of_pod(pod).serve(spec, client)
+        }
     }
 
     fn responder(&self, spec: &StreamSpec) -> Option<Responder> {
         let (StreamSpec::Port { pod, .. } | StreamSpec::Datagrams { pod, .. }) = spec;
-        if self.known.guests.are_in(pod) { self.wasm.responder(spec) } else { self.of_pod(pod).responder(spec) }
+        if self.known.guests.are_in(pod) {
+            self.wasm.responder(spec)
+        } else {
+            self.of_pod(pod).responder(spec)
+        }
     }
 
     fn session(&self, spec: SessionSpec) -> Opening {

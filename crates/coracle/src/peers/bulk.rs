@@ -1,8 +1,9 @@
-//! Separate connections for traffic that would delay the control connection: snapshots, requests for remote pods, connections to
-//! pods, calls of their exports, and status queries.
+//! Separate connections for traffic that would delay the control connection: snapshots, requests
+//! for remote pods, connections to pods, calls of their exports, and status queries.
 //!
-//! The protocol is HTTP/1.1, so that requests pass unchanged. The receiver trusts the user that a full member names.
-//! A worker gets only connections to pods and to the API server, and the routes of [`workers`].
+//! The protocol is HTTP/1.1, so that requests pass unchanged. The receiver trusts the user that a
+//! full member names. A worker gets only connections to pods and to the API server, and the routes
+//! of [`workers`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -111,8 +112,9 @@ impl Network {
     /// A connection for one request after another.
     pub(super) async fn bulk(&self, to: MemberId) -> io::Result<SendRequest<Body>> {
         let stream = Revocable::new(self.connect(to, BULK).await?, to, &self.roster);
-        let (sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
         self.runtime.spawn(connection.with_upgrades());
         Ok(sender)
     }
@@ -124,27 +126,44 @@ impl Network {
         }
         let asked = async {
             let mut sender = self.bulk(to).await.ok()?;
-            let response = sender.send_request(request(Method::GET, "/status", Body::empty())).await.ok()?;
+            let response = sender
+                .send_request(request(Method::GET, "/status", Body::empty()))
+                .await
+                .ok()?;
             let bytes = whole(response.into_body()).await.ok()?;
             serde_json::from_slice::<MemberReport>(&bytes).ok()
         };
         let mut report = timeout(super::STATUS_WAIT, asked).await.ok()??;
         // Commands print the version, and decide by the status.
-        report.version = report.version.chars().filter(char::is_ascii_graphic).take(VERSION_CHARS_MAX).collect();
+        report.version = report
+            .version
+            .chars()
+            .filter(char::is_ascii_graphic)
+            .take(VERSION_CHARS_MAX)
+            .collect();
         report.status = report.status.filter(|_| self.roster.is_full(to));
         Some(report)
     }
 
     /// Asks a reachable member for the addresses of other members. Empty if it does not answer.
-    pub(super) async fn whereabouts(&self, at: MemberId, of: &[MemberId]) -> Vec<(MemberId, Vec<String>)> {
+    pub(super) async fn whereabouts(
+        &self,
+        at: MemberId,
+        of: &[MemberId],
+    ) -> Vec<(MemberId, Vec<String>)> {
         let asked = async {
             let body = Body::from(serde_json::to_vec(of).unwrap_or_default());
             let mut sender = self.bulk(at).await?;
             answered(&mut sender, request(Method::POST, "/whereabouts", body)).await
         };
-        let told: Vec<(MemberId, Vec<String>)> =
-            timeout(super::STATUS_WAIT, asked).await.ok().and_then(io::Result::ok).unwrap_or_default();
-        told.into_iter().filter(|(member, _)| of.contains(member)).collect()
+        let told: Vec<(MemberId, Vec<String>)> = timeout(super::STATUS_WAIT, asked)
+            .await
+            .ok()
+            .and_then(io::Result::ok)
+            .unwrap_or_default();
+        told.into_iter()
+            .filter(|(member, _)| of.contains(member))
+            .collect()
     }
 
     /// The usage of a member's nodes. Empty if it does not answer.
@@ -158,21 +177,35 @@ impl Network {
     }
 
     /// A member's measurements at a path; `None` when it does not answer.
-    pub(super) async fn measured<T: serde::de::DeserializeOwned>(&self, of: MemberId, path: &'static str) -> Option<T> {
+    pub(super) async fn measured<T: serde::de::DeserializeOwned>(
+        &self,
+        of: MemberId,
+        path: &'static str,
+    ) -> Option<T> {
         let asked = async {
             let mut sender = self.bulk(of).await.ok()?;
-            let response = sender.send_request(request(Method::GET, path, Body::empty())).await.ok()?;
-            let bytes = Limited::new(response.into_body(), USAGE_BYTES_MAX).collect().await.ok()?.to_bytes();
+            let response = sender
+                .send_request(request(Method::GET, path, Body::empty()))
+                .await
+                .ok()?;
+            let bytes = Limited::new(response.into_body(), USAGE_BYTES_MAX)
+                .collect()
+                .await
+                .ok()?
+                .to_bytes();
             serde_json::from_slice(&bytes).ok()
         };
         timeout(super::STATUS_WAIT, asked).await.ok().flatten()
     }
 
-    /// Sends a whole state, and begins again where a connection broke; false when it did not get there.
+    /// Sends a whole state, and begins again where a connection broke; false when it did not get
+    /// there.
     pub(super) async fn send_state(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
         let mark = snapshot.mark;
         let bytes = snapshot.state.clone();
-        let Ok(state) = tokio::task::spawn_blocking(move || StateId::of(mark, &bytes)).await else { return false };
+        let Ok(state) = tokio::task::spawn_blocking(move || StateId::of(mark, &bytes)).await else {
+            return false;
+        };
         for attempt in 1..=TRIES {
             match self.try_state(to, &state, &snapshot).await {
                 Ok(()) => return true,
@@ -182,22 +215,43 @@ impl Network {
                 }
             }
         }
-        tracing::warn!(?to, index = state.mark.index, "cannot send a snapshot to another member");
+        tracing::warn!(
+            ?to,
+            index = state.mark.index,
+            "cannot send a snapshot to another member"
+        );
         false
     }
 
-    async fn try_state(&self, to: MemberId, state: &StateId, snapshot: &SentSnapshot) -> io::Result<()> {
+    async fn try_state(
+        &self,
+        to: MemberId,
+        state: &StateId,
+        snapshot: &SentSnapshot,
+    ) -> io::Result<()> {
         let mut sender = self.bulk(to).await?;
         let mut have = None;
         loop {
             let offset = have.unwrap_or(0);
-            let rest = usize::try_from(offset).unwrap_or(usize::MAX).min(snapshot.state.len());
+            let rest = usize::try_from(offset)
+                .unwrap_or(usize::MAX)
+                .min(snapshot.state.len());
             let end = snapshot.state.len().min(rest + PIECE_BYTES);
             // The first question brings nothing: some of it may be there.
-            let bytes = if have.is_some() { snapshot.state.slice(rest..end) } else { Bytes::new() };
-            let piece = serde_json::to_string(&Piece { state: state.clone(), offset })?;
+            let bytes = if have.is_some() {
+                snapshot.state.slice(rest..end)
+            } else {
+                Bytes::new()
+            };
+            let piece = serde_json::to_string(&Piece {
+                state: state.clone(),
+                offset,
+            })?;
             let mut put = request(Method::PUT, "/state", Body::from(bytes));
-            put.headers_mut().insert("coracle-piece", HeaderValue::from_str(&piece).map_err(io::Error::other)?);
+            put.headers_mut().insert(
+                "coracle-piece",
+                HeaderValue::from_str(&piece).map_err(io::Error::other)?,
+            );
             let now: u64 = answered(&mut sender, put).await?;
             if now >= state.total {
                 break;
@@ -207,21 +261,50 @@ impl Network {
             }
             have = Some(now);
         }
-        let complete = Complete { state: state.clone(), message: STANDARD.encode(snapshot.message.encode()) };
-        let end = request(Method::POST, "/state", Body::from(serde_json::to_vec(&complete)?));
+        let complete = Complete {
+            state: state.clone(),
+            message: STANDARD.encode(snapshot.message.encode()),
+        };
+        let end = request(
+            Method::POST,
+            "/state",
+            Body::from(serde_json::to_vec(&complete)?),
+        );
         answered(&mut sender, end).await
     }
 
     /// A connection to a port of a pod that a node of another member runs.
-    pub(crate) async fn dial(&self, to: MemberId, target: &PodPort) -> Result<ByteStream, OpenError> {
-        let PodPort { node, pod, port, protocol, while_ending, from } = target.clone();
-        let dial = Dial { node, pod: pod.to_string(), port, protocol, while_ending, from };
-        self.open(to, "/dial", serde_json::to_vec(&dial).unwrap_or_default()).await
+    pub(crate) async fn dial(
+        &self,
+        to: MemberId,
+        target: &PodPort,
+    ) -> Result<ByteStream, OpenError> {
+        let PodPort {
+            node,
+            pod,
+            port,
+            protocol,
+            while_ending,
+            from,
+        } = target.clone();
+        let dial = Dial {
+            node,
+            pod: pod.to_string(),
+            port,
+            protocol,
+            while_ending,
+            from,
+        };
+        self.open(to, "/dial", serde_json::to_vec(&dial).unwrap_or_default())
+            .await
     }
 
     /// A connection of a worker's pod to the API server of a full member. The pod's TLS ends there.
     pub(crate) async fn dial_api_server(&self) -> Result<ByteStream, OpenError> {
-        let member = self.upstream().await.map_err(|why| OpenError(format!("connection refused: {why}")))?;
+        let member = self
+            .upstream()
+            .await
+            .map_err(|why| OpenError(format!("connection refused: {why}")))?;
         self.open(member, workers::API, Vec::new()).await
     }
 
@@ -232,38 +315,70 @@ impl Network {
         asked: Vec<u8>,
     ) -> io::Result<impl tokio::io::AsyncRead + Unpin + use<>> {
         let mut sender = self.bulk(from).await?;
-        let response = sender.send_request(request(Method::POST, workers::FEED, asked.into())).await;
+        let response = sender
+            .send_request(request(Method::POST, workers::FEED, asked.into()))
+            .await;
         let (head, body) = response.map_err(io::Error::other)?.into_parts();
         if !head.status.is_success() {
-            let refusal = coracle_api::Response::text(head.status.as_u16(), whole(body).await?).failure();
-            return Err(io::Error::other(refusal.map(|status| status.message).unwrap_or_default()));
+            let refusal =
+                coracle_api::Response::text(head.status.as_u16(), whole(body).await?).failure();
+            return Err(io::Error::other(
+                refusal.map(|status| status.message).unwrap_or_default(),
+            ));
         }
-        Ok(StreamReader::new(Connected { _sender: sender, body }.map_err(io::Error::other).into_data_stream()))
+        Ok(StreamReader::new(
+            Connected {
+                _sender: sender,
+                body,
+            }
+            .map_err(io::Error::other)
+            .into_data_stream(),
+        ))
     }
 
     /// Asks for a connection that turns into a [`passage`].
     async fn open(&self, to: MemberId, path: &str, body: Vec<u8>) -> Result<ByteStream, OpenError> {
         let failed = |error: &dyn std::fmt::Display| {
-            OpenError(format!("node {:?} is not reachable: {error}", self.roster.name(to)))
+            OpenError(format!(
+                "node {:?} is not reachable: {error}",
+                self.roster.name(to)
+            ))
         };
         let dialing = async {
             let mut sender = self.bulk(to).await.map_err(|error| failed(&error))?;
             let mut request = request(Method::POST, path, Body::from(body));
-            request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-            request.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
-            let mut response = sender.send_request(request).await.map_err(|error| failed(&error))?;
+            request
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+            request
+                .headers_mut()
+                .insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
+            let mut response = sender
+                .send_request(request)
+                .await
+                .map_err(|error| failed(&error))?;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 let why = whole(response.into_body()).await.unwrap_or_default();
                 return Err(OpenError(String::from_utf8_lossy(&why).into_owned()));
             }
-            let upgraded = hyper::upgrade::on(&mut response).await.map_err(|error| failed(&error))?;
+            let upgraded = hyper::upgrade::on(&mut response)
+                .await
+                .map_err(|error| failed(&error))?;
             Ok::<ByteStream, _>(Box::pin(Passage::new(TokioIo::new(upgraded))))
         };
-        timeout(ANSWER_WAIT, dialing).await.map_err(|_| failed(&late()))?
+        timeout(ANSWER_WAIT, dialing)
+            .await
+            .map_err(|_| failed(&late()))?
     }
 
-    /// Sends an encoded call, once. The pod's member bounds the call's time, so this waits for as long as that member is heard.
-    pub(crate) async fn call(&self, to: MemberId, path: &str, call: Bytes) -> Result<Bytes, Unanswered> {
+    /// Sends an encoded call, once. The pod's member bounds the call's time, so this waits for as
+    /// long as that member is heard.
+    pub(crate) async fn call(
+        &self,
+        to: MemberId,
+        path: &str,
+        call: Bytes,
+    ) -> Result<Bytes, Unanswered> {
         let not_sent = |error: &dyn std::fmt::Display| Unanswered::NotSent(error.to_string());
         let lost = |error: &dyn std::fmt::Display| Unanswered::Lost(error.to_string());
         if self.is_silent(to) {
@@ -280,14 +395,18 @@ impl Network {
             None => self.bulk(to).await.map_err(|error| not_sent(&error))?,
         };
         let exchange = async {
-            let sent = sender.try_send_request(request(Method::POST, path, Body::from(call))).await;
+            let sent = sender
+                .try_send_request(request(Method::POST, path, Body::from(call)))
+                .await;
             let response = sent.map_err(|mut error| match error.take_message() {
                 Some(_) => not_sent(&error.into_error()),
                 None => lost(&error.into_error()),
             })?;
             let code = response.status();
-            let reply =
-                Limited::new(response.into_body(), REPLY_BYTES_MAX).collect().await.map_err(|error| lost(&error))?;
+            let reply = Limited::new(response.into_body(), REPLY_BYTES_MAX)
+                .collect()
+                .await
+                .map_err(|error| lost(&error))?;
             // A member answers with another code only before it looks at the call.
             if code.is_success() {
                 Ok(reply.to_bytes())
@@ -309,7 +428,8 @@ impl Network {
         Ok(reply)
     }
 
-    /// Has a member answer a request of a user as if it had come there. `place` is held as long as a connection that switches protocols.
+    /// Has a member answer a request of a user as if it had come there. `place` is held as long as
+    /// a connection that switches protocols.
     pub(crate) async fn pass_on(
         &self,
         to: MemberId,
@@ -319,7 +439,10 @@ impl Network {
         permit: Option<Arc<StreamPermit>>,
     ) -> Result<Response<Body>, Status> {
         let unreachable = |error: &dyn std::fmt::Display| {
-            let message = format!("cannot reach the pod's node on {}: {error}", self.roster.name(to));
+            let message = format!(
+                "cannot reach the pod's node on {}: {error}",
+                self.roster.name(to)
+            );
             Status::failure(502, Some(coracle_api::Reason::InternalError), message)
         };
         if self.is_silent(to) {
@@ -330,22 +453,46 @@ impl Network {
         let mut request = Request::new(body);
         *request.method_mut() = parts.method.clone();
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-        *request.uri_mut() = path.parse().map_err(|_| Status::bad_request("the path is not valid"))?;
+        *request.uri_mut() = path
+            .parse()
+            .map_err(|_| Status::bad_request("the path is not valid"))?;
         let is_trusted = self.roster.is_full(to);
-        *request.headers_mut() = if is_trusted { parts.headers.clone() } else { of_stream(&parts.headers) };
+        *request.headers_mut() = if is_trusted {
+            parts.headers.clone()
+        } else {
+            of_stream(&parts.headers)
+        };
         // This member has checked the credentials, and the body gets new framing.
-        for name in [header::AUTHORIZATION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING] {
+        for name in [
+            header::AUTHORIZATION,
+            header::CONTENT_LENGTH,
+            header::TRANSFER_ENCODING,
+        ] {
             request.headers_mut().remove(name);
         }
-        request.headers_mut().insert(header::HOST, HeaderValue::from_static("kubernetes"));
+        request
+            .headers_mut()
+            .insert(header::HOST, HeaderValue::from_static("kubernetes"));
         // A worker sees no roles, and this member has authorized the request.
         let authorized = UserInfo::admin("system:coracle:members");
-        request.headers_mut().insert(USER, passed_user(if is_trusted { user } else { &authorized })?);
-        let mut response = sender.send_request(request).await.map_err(|error| unreachable(&error))?;
+        request.headers_mut().insert(
+            USER,
+            passed_user(if is_trusted { user } else { &authorized })?,
+        );
+        let mut response = sender
+            .send_request(request)
+            .await
+            .map_err(|error| unreachable(&error))?;
         if !is_trusted {
-            let kind = if response.status().is_success() { "text/plain" } else { "application/json" };
+            let kind = if response.status().is_success() {
+                "text/plain"
+            } else {
+                "application/json"
+            };
             *response.headers_mut() = of_stream(response.headers());
-            response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+            response
+                .headers_mut()
+                .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
         }
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let there = hyper::upgrade::on(&mut response);
@@ -369,12 +516,16 @@ impl Network {
             head.headers.remove(name);
         }
         head.version = http::Version::default();
-        let connected = Connected { _sender: sender, body };
+        let connected = Connected {
+            _sender: sender,
+            body,
+        };
         Ok(Response::from_parts(head, Body::new(connected)))
     }
 }
 
-/// The headers that logs and sessions need. A worker reads no others of a client, and cannot redirect it or set its cookies.
+/// The headers that logs and sessions need. A worker reads no others of a client, and cannot
+/// redirect it or set its cookies.
 fn of_stream(headers: &http::HeaderMap) -> http::HeaderMap {
     let is_needed = |name: &str| {
         matches!(name, "connection" | "upgrade")
@@ -418,7 +569,9 @@ pub(super) fn request(method: Method, path: &str, body: Body) -> Request<Body> {
     let mut request = Request::new(body);
     *request.method_mut() = method;
     *request.uri_mut() = path.parse().unwrap_or_default();
-    request.headers_mut().insert(header::HOST, HeaderValue::from_static("member"));
+    request
+        .headers_mut()
+        .insert(header::HOST, HeaderValue::from_static("member"));
     request
 }
 
@@ -429,11 +582,17 @@ async fn answered<T: serde::de::DeserializeOwned>(
 ) -> io::Result<T> {
     let asked = async {
         sender.ready().await.map_err(io::Error::other)?;
-        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(io::Error::other)?;
         let code = response.status();
         let bytes = whole(response.into_body()).await?;
         if !code.is_success() {
-            return Err(io::Error::other(format!("{code}: {}", String::from_utf8_lossy(&bytes))));
+            return Err(io::Error::other(format!(
+                "{code}: {}",
+                String::from_utf8_lossy(&bytes)
+            )));
         }
         serde_json::from_slice(&bytes).map_err(io::Error::from)
     };
@@ -442,23 +601,53 @@ async fn answered<T: serde::de::DeserializeOwned>(
 
 /// A short body.
 async fn whole(body: IncomingBody) -> io::Result<Bytes> {
-    Ok(Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(io::Error::other)?.to_bytes())
+    Ok(Limited::new(body, BODY_BYTES_MAX)
+        .collect()
+        .await
+        .map_err(io::Error::other)?
+        .to_bytes())
 }
 
 fn passed_user(user: &UserInfo) -> Result<HeaderValue, Status> {
-    let UserInfo { name, uid, groups, extra } = user.clone();
-    let text = serde_json::to_vec(&PassedUser { name, uid, groups, extra }).unwrap_or_default();
-    HeaderValue::from_str(&STANDARD.encode(text)).map_err(|error| Status::internal(error.to_string()))
+    let UserInfo {
+        name,
+        uid,
+        groups,
+        extra,
+    } = user.clone();
+    let text = serde_json::to_vec(&PassedUser {
+        name,
+        uid,
+        groups,
+        extra,
+    })
+    .unwrap_or_default();
+    HeaderValue::from_str(&STANDARD.encode(text))
+        .map_err(|error| Status::internal(error.to_string()))
 }
 
 fn user_of(value: &HeaderValue) -> Option<UserInfo> {
     let text = STANDARD.decode(value.as_bytes()).ok()?;
-    let PassedUser { name, uid, groups, extra } = serde_json::from_slice(&text).ok()?;
-    Some(UserInfo { name, uid, groups, extra })
+    let PassedUser {
+        name,
+        uid,
+        groups,
+        extra,
+    } = serde_json::from_slice(&text).ok()?;
+    Some(UserInfo {
+        name,
+        uid,
+        groups,
+        extra,
+    })
 }
 
 /// Answers a member with this key, until its connection ends or it is removed.
-pub(super) async fn serve(network: &Arc<Network>, (from, identity): (MemberId, String), stream: Accepted) {
+pub(super) async fn serve(
+    network: &Arc<Network>,
+    (from, identity): (MemberId, String),
+    stream: Accepted,
+) {
     let stream = Revocable::new(stream, from, &network.roster);
     let service = hyper::service::service_fn(|request: Request<IncomingBody>| {
         let network = Arc::clone(network);
@@ -466,7 +655,10 @@ pub(super) async fn serve(network: &Arc<Network>, (from, identity): (MemberId, S
         async move {
             let answered = match verdict {
                 Verdict::Known => answer(&network, from, request.map(Body::new)).await,
-                _ => Err((StatusCode::FORBIDDEN, "the caller was removed from the cluster".to_owned())),
+                _ => Err((
+                    StatusCode::FORBIDDEN,
+                    "the caller was removed from the cluster".to_owned(),
+                )),
             };
             let answered = answered.unwrap_or_else(|(code, why)| text(code, why));
             Ok::<_, std::convert::Infallible>(answered.map(Ending::new))
@@ -494,7 +686,9 @@ pub(super) async fn serve(network: &Arc<Network>, (from, identity): (MemberId, S
 type Answered = Result<Response<Body>, (StatusCode, String)>;
 
 async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Body>) -> Answered {
-    let server = network.server().ok_or((StatusCode::SERVICE_UNAVAILABLE, "it is starting".to_owned()))?;
+    let server = network
+        .server()
+        .ok_or((StatusCode::SERVICE_UNAVAILABLE, "it is starting".to_owned()))?;
     if !network.roster.is_full(from) {
         return Box::pin(answer_worker(network, &server, from, request)).await;
     }
@@ -503,7 +697,10 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
         request.extensions_mut().insert(Trusted(user));
         request.extensions_mut().insert(PassedOn);
         let router = crate::http::router(server);
-        return Ok(router.oneshot(request).await.unwrap_or_else(|never| match never {}));
+        return Ok(router
+            .oneshot(request)
+            .await
+            .unwrap_or_else(|never| match never {}));
     }
     match (request.method().clone(), request.uri().path()) {
         (Method::GET, "/status") => {
@@ -512,13 +709,21 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
                 return Err((StatusCode::SERVICE_UNAVAILABLE, "it is stopping".to_owned()));
             }
             let wall = Some(server.replica.now().wall);
-            Ok(json(&MemberReport { status, version: env!("CARGO_PKG_VERSION").into(), wall }))
+            Ok(json(&MemberReport {
+                status,
+                version: env!("CARGO_PKG_VERSION").into(),
+                wall,
+            }))
         }
         (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),
         (Method::GET, "/traffic") => Ok(json(&server.api.data_plane.traffic.report())),
         (Method::POST, "/whereabouts") => whereabouts(network, request).await,
         (Method::PUT, "/state") => {
-            let head = request.headers().get("coracle-piece").and_then(|value| value.to_str().ok()).unwrap_or_default();
+            let head = request
+                .headers()
+                .get("coracle-piece")
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default();
             let Piece { state, offset } = serde_json::from_str(head).map_err(bad)?;
             sound(&state)?;
             let piece = read_body(&server, request.into_body(), PIECE_BYTES).await?;
@@ -536,11 +741,28 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             }
             let incoming = Arc::clone(network);
             let mark = id.mark;
-            let state = tokio::task::spawn_blocking(move || incoming.incoming.finish(from, &id)).await;
+            let state =
+                tokio::task::spawn_blocking(move || incoming.incoming.finish(from, &id)).await;
             let state = state.map_err(failed)?.map_err(failed)?;
-            let snapshot = SentSnapshot { from, message, mark, state };
-            if !snapshot.deliver(server.replica.brain.queue(coracle_engine::Priority::Ordinary)).await {
-                return Err((StatusCode::INTERNAL_SERVER_ERROR, "cannot store the snapshot".to_owned()));
+            let snapshot = SentSnapshot {
+                from,
+                message,
+                mark,
+                state,
+            };
+            if !snapshot
+                .deliver(
+                    server
+                        .replica
+                        .brain
+                        .queue(coracle_engine::Priority::Ordinary),
+                )
+                .await
+            {
+                return Err((
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "cannot store the snapshot".to_owned(),
+                ));
             }
             Ok(json(&()))
         }
@@ -548,10 +770,15 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
         (Method::POST, "/call") => {
             use crate::component::remote;
             let body = read_body(&server, request.into_body(), remote::CALL_BYTES_MAX).await?;
-            Ok(Response::new(Body::from(remote::answer(&server.reach(), &body).await)))
+            Ok(Response::new(Body::from(
+                remote::answer(&server.reach(), &body).await,
+            )))
         }
         (Method::POST, "/dial") => dial(network, &server, from, request).await,
-        _ => Err((StatusCode::NOT_FOUND, "unknown request between members".to_owned())),
+        _ => Err((
+            StatusCode::NOT_FOUND,
+            "unknown request between members".to_owned(),
+        )),
     }
 }
 
@@ -568,17 +795,29 @@ async fn answer_worker(
         "/whereabouts" => whereabouts(network, request).await,
         workers::API => {
             let upgrade = upgrade_of(&mut request)?;
-            let socket = tokio::net::TcpStream::connect(&server.api.options.advertise).await.map_err(failed)?;
+            let socket = tokio::net::TcpStream::connect(&server.api.options.advertise)
+                .await
+                .map_err(failed)?;
             socket.set_nodelay(true).map_err(failed)?;
             Ok(switch(upgrade, Box::pin(socket.compat())))
         }
         _ => {
             let replace_feed = || {
                 let end = CancellationToken::new();
-                network.feeds.lock().expect(UNBROKEN).insert(from, end.clone().drop_guard());
+                network
+                    .feeds
+                    .lock()
+                    .expect(UNBROKEN)
+                    .insert(from, end.clone().drop_guard());
                 end
             };
-            let answer = workers::answer(server, (from, &network.roster.name(from)), request, replace_feed).await;
+            let answer = workers::answer(
+                server,
+                (from, &network.roster.name(from)),
+                request,
+                replace_feed,
+            )
+            .await;
             Ok(answer.map_or_else(|status| http_body_of::plain(status.into()), Response::new))
         }
     }
@@ -588,31 +827,69 @@ async fn whereabouts(network: &Network, request: Request<Body>) -> Answered {
     let asked: std::collections::BTreeSet<MemberId> = question(request).await?;
     // The address of an unreachable member would mislead the asking peer.
     let reached = asked.into_iter().filter(|member| network.reaches(*member));
-    Ok(json(&reached.map(|member| (member, network.roster.addresses(member))).collect::<Vec<_>>()))
+    Ok(json(
+        &reached
+            .map(|member| (member, network.roster.addresses(member)))
+            .collect::<Vec<_>>(),
+    ))
 }
 
-async fn dial(network: &Network, server: &HttpServer, member: MemberId, mut request: Request<Body>) -> Answered {
+async fn dial(
+    network: &Network,
+    server: &HttpServer,
+    member: MemberId,
+    mut request: Request<Body>,
+) -> Answered {
     let upgrade = upgrade_of(&mut request)?;
-    let Dial { node, pod, port, protocol, while_ending, from } = question(request).await?;
-    let target = PodPort { node, pod: Uid::from(pod.as_str()), port, protocol, while_ending, from };
-    if !network.roster.is_full(member) && !may_dial(&server.replica.local_view(), (&target.pod, port), from) {
+    let Dial {
+        node,
+        pod,
+        port,
+        protocol,
+        while_ending,
+        from,
+    } = question(request).await?;
+    let target = PodPort {
+        node,
+        pod: Uid::from(pod.as_str()),
+        port,
+        protocol,
+        while_ending,
+        from,
+    };
+    if !network.roster.is_full(member)
+        && !may_dial(&server.replica.local_view(), (&target.pod, port), from)
+    {
         return Err((
             StatusCode::FORBIDDEN,
             "connection refused: the pod is gone, or the port is closed to workers".into(),
         ));
     }
     let opened = dialer::dial_pod_here(&server.api.data_plane, &target).await;
-    Ok(switch(upgrade, opened.map_err(|error| (StatusCode::BAD_GATEWAY, error.0))?))
+    Ok(switch(
+        upgrade,
+        opened.map_err(|error| (StatusCode::BAD_GATEWAY, error.0))?,
+    ))
 }
 
-/// A small body that a worker may send too. It takes nothing of the full members' budget for bodies.
-async fn question<T: serde::de::DeserializeOwned>(request: Request<Body>) -> Result<T, (StatusCode, String)> {
-    let body = timeout(HEAD_WAIT, axum::body::to_bytes(request.into_body(), QUESTION_BYTES_MAX)).await;
+/// A small body that a worker may send too. It takes nothing of the full members' budget for
+/// bodies.
+async fn question<T: serde::de::DeserializeOwned>(
+    request: Request<Body>,
+) -> Result<T, (StatusCode, String)> {
+    let body = timeout(
+        HEAD_WAIT,
+        axum::body::to_bytes(request.into_body(), QUESTION_BYTES_MAX),
+    )
+    .await;
     serde_json::from_slice(&body.map_err(bad)?.map_err(bad)?).map_err(bad)
 }
 
 fn upgrade_of(request: &mut Request<Body>) -> Result<OnUpgrade, (StatusCode, String)> {
-    let is_passage = request.headers().get(header::UPGRADE).is_some_and(|protocol| protocol == PASSAGE);
+    let is_passage = request
+        .headers()
+        .get(header::UPGRADE)
+        .is_some_and(|protocol| protocol == PASSAGE);
     let upgrade = request.extensions_mut().remove().filter(|_| is_passage);
     upgrade.ok_or_else(|| bad(format!("the request must upgrade to {PASSAGE}")))
 }
@@ -628,23 +905,41 @@ fn switch(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
     });
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
+    response
+        .headers_mut()
+        .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    response
+        .headers_mut()
+        .insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
     response
 }
 
-async fn read_body(server: &HttpServer, body: Body, limit: usize) -> Result<Bytes, (StatusCode, String)> {
+async fn read_body(
+    server: &HttpServer,
+    body: Body,
+    limit: usize,
+) -> Result<Bytes, (StatusCode, String)> {
     let refused = |status: coracle_api::Status| bad(status.message);
-    let mut body = RequestBody::admit(Some(&server.access.requests.members()), body).map_err(refused)?;
+    let mut body =
+        RequestBody::admit(Some(&server.access.requests.members()), body).map_err(refused)?;
     body.read(server, limit).await.map_err(refused)
 }
 
 fn sound(state: &StateId) -> Result<(), (StatusCode, String)> {
-    if state.is_sound() { Ok(()) } else { Err(bad("the snapshot's description is invalid")) }
+    if state.is_sound() {
+        Ok(())
+    } else {
+        Err(bad("the snapshot's description is invalid"))
+    }
 }
 
-async fn blocking<T: Serialize + Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Answered {
-    let done = tokio::task::spawn_blocking(work).await.map_err(failed)?.map_err(failed)?;
+async fn blocking<T: Serialize + Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Answered {
+    let done = tokio::task::spawn_blocking(work)
+        .await
+        .map_err(failed)?
+        .map_err(failed)?;
     Ok(json(&done))
 }
 

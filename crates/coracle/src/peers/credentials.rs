@@ -1,4 +1,5 @@
-//! The credentials between members: certificates of the peers' authority, which is separate from the users'.
+//! The credentials between members: certificates of the peers' authority, which is separate from
+//! the users'.
 //!
 //! A certificate says an id; whether that id is a member, and has that key, the roster says.
 
@@ -20,13 +21,15 @@ use crate::tls::{
 };
 use crate::{Error, ErrorKind};
 
-/// The protocols between members: for Raft's messages, for requests, and for a connection that carries one of the others.
+/// The protocols between members: for Raft's messages, for requests, and for a connection that
+/// carries one of the others.
 pub(crate) const CONTROL: &[u8] = b"coracle-control/1";
 pub(crate) const BULK: &[u8] = b"coracle-bulk/1";
 pub(crate) const PATH: &[u8] = b"coracle-path/1";
 /// Where members have their names.
 const DOMAIN: &str = "members.coracle.internal";
-/// The days of a member's certificate. The roster revokes it, so an earlier end would only lock out a member whose clock is wrong.
+/// The days of a member's certificate. The roster revokes it, so an earlier end would only lock out
+/// a member whose clock is wrong.
 const DAYS: i64 = 200 * 365;
 
 /// A member's own credentials.
@@ -44,7 +47,9 @@ pub(crate) struct Credentials {
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("Credentials")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
     }
 }
 
@@ -66,11 +71,25 @@ impl Credentials {
     }
 
     /// The credentials of a worker, which cannot sign its own certificate.
-    pub(crate) fn of_worker(id: MemberId, certificates: &WorkerCertificates, key: KeyPair) -> Result<Self, Error> {
-        Self::showing(&certificates.own, id, &Authority::without_key(certificates.peer_authority.clone()), key)
+    pub(crate) fn of_worker(
+        id: MemberId,
+        certificates: &WorkerCertificates,
+        key: KeyPair,
+    ) -> Result<Self, Error> {
+        Self::showing(
+            &certificates.own,
+            id,
+            &Authority::without_key(certificates.peer_authority.clone()),
+            key,
+        )
     }
 
-    fn showing(certificate: &str, id: MemberId, authority: &Authority, key: KeyPair) -> Result<Self, Error> {
+    fn showing(
+        certificate: &str,
+        id: MemberId,
+        authority: &Authority,
+        key: KeyPair,
+    ) -> Result<Self, Error> {
         let shown = Arc::new(SingleCertAndKey::from(tls::certified(certificate, &key)?));
         let roots = authority.roots()?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
@@ -94,7 +113,15 @@ impl Credentials {
         let control = client(CONTROL)?;
         let bulk = client(BULK)?;
         let path = client(PATH)?;
-        Ok(Self { id, key, is_worker: authority.key.is_empty(), server: Arc::new(server), control, bulk, path })
+        Ok(Self {
+            id,
+            key,
+            is_worker: authority.key.is_empty(),
+            server: Arc::new(server),
+            control,
+            bulk,
+            path,
+        })
     }
 
     /// This member's fingerprint in the member list.
@@ -112,17 +139,22 @@ impl Credentials {
     }
 }
 
-/// The crypto provider with AES-128-GCM first, which every peer has (RFC 8446, section 9.1). With hardware AES, bulk transfers take a
-/// fifth less time than with AES-256. The server takes the first cipher.
+/// The crypto provider with AES-128-GCM first, which every peer has (RFC 8446, section 9.1). With
+/// hardware AES, bulk transfers take a fifth less time than with AES-256. The server takes the
+/// first cipher.
 fn fastest_first() -> Arc<CryptoProvider> {
     let mut provider = CryptoProvider::clone(&provider());
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }
 
 /// Whether the client asks for a peer protocol.
 pub(crate) fn is_peer(hello: &ClientHello<'_>) -> bool {
-    hello.alpn().is_some_and(|mut protocols| protocols.any(|protocol| protocol.starts_with(b"coracle-")))
+    hello
+        .alpn()
+        .is_some_and(|mut protocols| protocols.any(|protocol| protocol.starts_with(b"coracle-")))
 }
 
 /// The name that a member's certificate has.
@@ -136,7 +168,12 @@ pub(crate) fn peer_of(certificates: Option<&[CertificateDer<'_>]>) -> Option<(Me
     let identity = tls::fingerprint_of(certificate)?;
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
-    let id = name.strip_suffix(DOMAIN)?.strip_suffix('.')?.strip_prefix("member-")?.parse().ok()?;
+    let id = name
+        .strip_suffix(DOMAIN)?
+        .strip_suffix('.')?
+        .strip_prefix("member-")?
+        .parse()
+        .ok()?;
     Some((MemberId(id), identity))
 }
 
@@ -145,11 +182,18 @@ fn dns_name(id: MemberId) -> String {
 }
 
 /// The certificate of a member with this key, PEM.
-pub(crate) fn sign(id: MemberId, authority: &Authority, key: &impl PublicKeyData) -> Result<String, Error> {
+pub(crate) fn sign(
+    id: MemberId,
+    authority: &Authority,
+    key: &impl PublicKeyData,
+) -> Result<String, Error> {
     let name = dns_name(id);
     let mut params = CertificateParams::default();
     params.distinguished_name = tls::name(&name, None);
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
     let alternative = name.as_str().try_into().map_err(Error::certificate)?;
     params.subject_alt_names.push(SanType::DnsName(alternative));
     if id.0 == 0 {
@@ -166,8 +210,16 @@ mod tests {
     async fn members_exchange_keys_by_x25519_in_one_round_trip() {
         let authority = Authority::generate("coracle-peer-ca").unwrap();
         let member = Credentials::new(MemberId(7), &authority, tls::new_key().unwrap()).unwrap();
-        let agreed = tls::tests::handshake(member.client(BULK), server_name(member.id).unwrap(), member.server).await;
-        assert_eq!(agreed, (rustls::NamedGroup::X25519, rustls::HandshakeKind::Full));
+        let agreed = tls::tests::handshake(
+            member.client(BULK),
+            server_name(member.id).unwrap(),
+            member.server,
+        )
+        .await;
+        assert_eq!(
+            agreed,
+            (rustls::NamedGroup::X25519, rustls::HandshakeKind::Full)
+        );
     }
 
     #[test]
@@ -177,13 +229,19 @@ mod tests {
         let authority = Authority::generate("coracle-peer-ca").unwrap();
         let key = tls::new_key().unwrap();
         let signed = tls::certified(&sign(MemberId(7), &authority, &key).unwrap(), &key).unwrap();
-        assert_eq!(peer_of(Some(&signed.cert)), Some((MemberId(7), identity(&key))));
-        let verifier = WebPkiClientVerifier::builder_with_provider(authority.roots().unwrap(), provider());
+        assert_eq!(
+            peer_of(Some(&signed.cert)),
+            Some((MemberId(7), identity(&key)))
+        );
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(authority.roots().unwrap(), provider());
         let verifier = verifier.build().unwrap();
         let now = UnixTime::now().as_secs();
         for seconds in [60, now - 7_200, now + 400 * 86_400] {
             let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
-            verifier.verify_client_cert(&signed.cert[0], &[], time).unwrap();
+            verifier
+                .verify_client_cert(&signed.cert[0], &[], time)
+                .unwrap();
         }
     }
 }

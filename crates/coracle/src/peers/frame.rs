@@ -13,7 +13,8 @@ const GREETING_BYTES_MAX: usize = 16 << 10;
 
 /// Writes a frame; nothing is flushed.
 pub(crate) async fn write(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
-    let length = u32::try_from(bytes.len()).map_err(|_| invalid("the message is too long to be sent"))?;
+    let length =
+        u32::try_from(bytes.len()).map_err(|_| invalid("the message is too long to be sent"))?;
     stream.write_all(&length.to_be_bytes()).await?;
     stream.write_all(bytes).await
 }
@@ -24,24 +25,34 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<By
 }
 
 /// Writes a greeting.
-pub(crate) async fn greet(stream: &mut (impl AsyncWrite + Unpin), greeting: &impl Serialize) -> io::Result<()> {
+pub(crate) async fn greet(
+    stream: &mut (impl AsyncWrite + Unpin),
+    greeting: &impl Serialize,
+) -> io::Result<()> {
     write(stream, &serde_json::to_vec(greeting)?).await?;
     stream.flush().await
 }
 
 /// Reads a greeting.
-pub(crate) async fn greeting<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+pub(crate) async fn greeting<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
     let bytes = read_bounded(stream, GREETING_BYTES_MAX).await?;
     serde_json::from_slice(&bytes).map_err(io::Error::from)
 }
 
 /// Reads a frame of at most this many bytes.
-pub(super) async fn read_bounded(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Bytes> {
+pub(super) async fn read_bounded(
+    stream: &mut (impl AsyncRead + Unpin),
+    most: usize,
+) -> io::Result<Bytes> {
     let mut length = [0; 4];
     stream.read_exact(&mut length).await?;
     let length = u32::from_be_bytes(length) as usize;
     if length > most {
-        return Err(invalid(format!("a frame of {length} bytes is longer than {most}")));
+        return Err(invalid(format!(
+            "a frame of {length} bytes is longer than {most}"
+        )));
     }
     // The announced bytes may never arrive, so the buffer grows with the data.
     let mut bytes = Vec::with_capacity(length.min(64 << 10));
@@ -73,6 +84,12 @@ mod tests {
         read(&mut input).await.unwrap_err();
         read(&mut &out[..5]).await.unwrap_err();
         let huge = u32::MAX.to_be_bytes();
-        assert!(read(&mut huge.as_slice()).await.unwrap_err().to_string().contains("longer"));
+        assert!(
+            read(&mut huge.as_slice())
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("longer")
+        );
     }
 }

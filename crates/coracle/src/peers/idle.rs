@@ -1,4 +1,5 @@
-//! Connections to other members between two calls. A new one costs a TLS handshake, which takes far longer than a call.
+//! Connections to other members between two calls. A new one costs a TLS handshake, which takes far
+//! longer than a call.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,7 +12,8 @@ use tokio::time::Instant;
 
 /// The most idle connections to one member.
 const IDLE_MAX: usize = 32;
-/// How long a connection may have been idle. The other member closes it after ten seconds, which could hit a call in transit.
+/// How long a connection may have been idle. The other member closes it after ten seconds, which
+/// could hit a call in transit.
 const AGE_MAX: Duration = Duration::from_secs(5);
 
 type Connections = BTreeMap<MemberId, Vec<(SendRequest<Body>, Instant)>>;

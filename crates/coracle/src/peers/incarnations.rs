@@ -1,6 +1,7 @@
 //! The incarnations of this member and of its peers.
 //!
-//! `coracle recover` gives one member a new incarnation, with the old keys and ids. So only the incarnation tells the two clusters apart.
+//! `coracle recover` gives one member a new incarnation, with the old keys and ids. So only the
+//! incarnation tells the two clusters apart.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -24,7 +25,8 @@ pub(crate) struct Incarnations {
 impl Incarnations {
     /// Takes the incarnation of this member's state.
     pub(crate) fn set_own(&self, view: &View) {
-        *self.own.lock().expect(UNBROKEN) = has_state(view).then(|| ClusterRecord::of(view).incarnation);
+        *self.own.lock().expect(UNBROKEN) =
+            has_state(view).then(|| ClusterRecord::of(view).incarnation);
     }
 
     /// `None` until this member has a state.
@@ -43,10 +45,16 @@ impl Incarnations {
 
     /// The incarnation that a peer has named, if it is not this member's.
     ///
-    /// A member without a state counts as one of the first incarnation, because it may not have applied its log yet.
-    /// Every later incarnation begins with a snapshot, which a member loads before it connects.
+    /// A member without a state counts as one of the first incarnation, because it may not have
+    /// applied its log yet. Every later incarnation begins with a snapshot, which a member loads
+    /// before it connects.
     pub(crate) fn other_of(&self, peer: MemberId) -> Option<String> {
         let own = self.own().unwrap_or_default();
-        self.peers.lock().expect(UNBROKEN).get(&peer).filter(|named| **named != own).cloned()
+        self.peers
+            .lock()
+            .expect(UNBROKEN)
+            .get(&peer)
+            .filter(|named| **named != own)
+            .cloned()
     }
 }

@@ -1,7 +1,9 @@
-//! The members on other machines: a control connection to each, over which messages go out, and those that others open to this one.
+//! The members on other machines: a control connection to each, over which messages go out, and
+//! those that others open to this one.
 //!
-//! A connection carries messages one way, so that two members that reach each other have two. The network drops messages that it
-//! cannot send at once, which Raft tolerates. This module decides nothing.
+//! A connection carries messages one way, so that two members that reach each other have two. The
+//! network drops messages that it cannot send at once, which Raft tolerates. This module decides
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,15 +46,16 @@ const READ_AHEAD: usize = 32 << 10;
 /// How long one address may take to answer, and TLS and the greeting after that.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 pub(super) const GREETING_WAIT: Duration = Duration::from_secs(3);
-/// How long a refusal is waited for where a connection was just lost: far less than an election timeout.
+/// How long a refusal is waited for where a connection was just lost: far less than an election
+/// timeout.
 const GONE_WAIT: Duration = Duration::from_millis(50);
 const GONE_TRIES: usize = 10;
 const GONE_RETRY: Duration = Duration::from_millis(10);
 /// How often each side says that it is alive, and how long it may be silent.
 const ALIVE_EVERY: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// The longest silence of a machine on a connection without its own keepalive. It is shorter than the node grace period, so a waiting client
-/// gets an error early.
+/// The longest silence of a machine on a connection without its own keepalive. It is shorter than
+/// the node grace period, so a waiting client gets an error early.
 const GONE_AFTER: Duration = Duration::from_secs(10);
 const ASK_AFTER: Duration = Duration::from_secs(4);
 const ASK_EVERY: Duration = Duration::from_secs(2);
@@ -62,14 +65,16 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_s
 const SEPARATE_RETRY: Duration = Duration::from_mins(1);
 /// How often a member tries the direct path while it uses another.
 const DIRECT_EVERY: Duration = Duration::from_secs(5);
-/// The bytes that the receiver of a control connection sends back: a keepalive, and a request for a callback.
+/// The bytes that the receiver of a control connection sends back: a keepalive, and a request for a
+/// callback.
 const ALIVE: u8 = 0;
 const CALL_BACK: u8 = 1;
 /// How many addresses of a member are taken of one answer.
 const HEARD_MAX: usize = 8;
 /// To how many members connections are made ahead.
 const AHEAD_MAX: usize = 16;
-/// How many connections one other member has to this one at a time: old ones take a while to be found dead.
+/// How many connections one other member has to this one at a time: old ones take a while to be
+/// found dead.
 const INBOUND_MAX: usize = 1024;
 /// Why locks are not poisoned.
 pub(super) const UNBROKEN: &str = "nothing panics while it holds the lock";
@@ -92,7 +97,8 @@ struct Welcome {
     /// The reason for a refusal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<Refused>,
-    /// The incarnation of the answering member. `None`: it has no state yet, or runs an earlier version.
+    /// The incarnation of the answering member. `None`: it has no state yet, or runs an earlier
+    /// version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     incarnation: Option<String>,
 }
@@ -118,11 +124,13 @@ pub(crate) struct Network {
     /// The port that this member listens at.
     port: u16,
     pub(super) runtime: Handle,
-    /// Where control connections are served: on the brain's own thread, so that a heartbeat wakes no other.
+    /// Where control connections are served: on the brain's own thread, so that a heartbeat wakes
+    /// no other.
     control: OnceLock<Handle>,
     links: Mutex<BTreeMap<MemberId, Link>>,
     pub(super) paths: Paths,
-    /// The room for each member's connections, so that no worker can lock a voter out. Unknown peers share one entry.
+    /// The room for each member's connections, so that no worker can lock a voter out. Unknown
+    /// peers share one entry.
     inbound: Mutex<BTreeMap<Option<MemberId>, Arc<Semaphore>>>,
     /// Ends the stream of objects to each worker.
     pub(super) feeds: Mutex<BTreeMap<MemberId, tokio_util::sync::DropGuard>>,
@@ -205,15 +213,22 @@ impl Network {
     pub(crate) async fn upstream(&self) -> Result<MemberId, &'static str> {
         let mut upstream = self.upstream.subscribe();
         let found = timeout(GONE_AFTER, upstream.wait_for(Option::is_some)).await;
-        found.ok().and_then(|found| *found.ok()?).ok_or("this worker reaches no member with a majority")
+        found
+            .ok()
+            .and_then(|found| *found.ok()?)
+            .ok_or("this worker reaches no member with a majority")
     }
 
     /// Room for one more connection of a member.
     pub(super) fn admit(&self, member: Option<MemberId>) -> Option<OwnedSemaphorePermit> {
         let mut inbound = self.inbound.lock().expect(UNBROKEN);
-        Arc::clone(inbound.entry(member).or_insert_with(|| Arc::new(Semaphore::new(INBOUND_MAX))))
-            .try_acquire_owned()
-            .ok()
+        Arc::clone(
+            inbound
+                .entry(member)
+                .or_insert_with(|| Arc::new(Semaphore::new(INBOUND_MAX))),
+        )
+        .try_acquire_owned()
+        .ok()
     }
 
     /// Starts delivering peer messages to the member's brain.
@@ -234,18 +249,34 @@ impl Network {
         self.server.get().and_then(Weak::upgrade)
     }
 
-    /// Sends a message without waiting; false when it is lost for certain. Starts a connection if there is none.
+    /// Sends a message without waiting; false when it is lost for certain. Starts a connection if
+    /// there is none.
     pub(super) fn send(&self, to: MemberId, message: PeerMessage) -> bool {
-        let Some(link) = self.link(to) else { return false };
+        let Some(link) = self.link(to) else {
+            return false;
+        };
         link.state.up.load(Ordering::Acquire) && link.queue.try_send(message).is_ok()
     }
 
     /// Connects to possible voters in advance, so that an election does not wait for a connection.
     /// No message of Raft goes to a worker, so only such a connection shows whether it answers.
     pub(super) fn connect_ahead(&self) {
-        let workers = self.roster.others(self.me).into_iter().filter(|member| !self.roster.is_full(*member));
-        let workers = workers.take(if self.is_worker() { AHEAD_MAX } else { usize::MAX });
-        for member in self.roster.electorate(self.me, AHEAD_MAX).into_iter().chain(workers) {
+        let workers = self
+            .roster
+            .others(self.me)
+            .into_iter()
+            .filter(|member| !self.roster.is_full(*member));
+        let workers = workers.take(if self.is_worker() {
+            AHEAD_MAX
+        } else {
+            usize::MAX
+        });
+        for member in self
+            .roster
+            .electorate(self.me, AHEAD_MAX)
+            .into_iter()
+            .chain(workers)
+        {
             self.link(member);
         }
     }
@@ -253,17 +284,35 @@ impl Network {
     /// Whether a member fails to answer. Only members that this one has tried to reach count.
     pub(super) fn is_silent(&self, member: MemberId) -> bool {
         let links = self.links.lock().expect(UNBROKEN);
-        links.get(&member).is_some_and(|link| !link.state.up.load(Ordering::Acquire))
+        links
+            .get(&member)
+            .is_some_and(|link| !link.state.up.load(Ordering::Acquire))
     }
 
     /// When the last connection to a member ended.
     pub(super) fn lost_at(&self, member: MemberId) -> Option<tokio::time::Instant> {
-        *self.links.lock().expect(UNBROKEN).get(&member)?.state.lost.lock().expect(UNBROKEN)
+        *self
+            .links
+            .lock()
+            .expect(UNBROKEN)
+            .get(&member)?
+            .state
+            .lost
+            .lock()
+            .expect(UNBROKEN)
     }
 
     /// Why the last attempt to reach a member failed, while no connection is there.
     pub(super) fn failure(&self, member: MemberId) -> Option<String> {
-        self.links.lock().expect(UNBROKEN).get(&member)?.state.failure.lock().expect(UNBROKEN).clone()
+        self.links
+            .lock()
+            .expect(UNBROKEN)
+            .get(&member)?
+            .state
+            .failure
+            .lock()
+            .expect(UNBROKEN)
+            .clone()
     }
 
     /// Whether this member keeps a control connection to another, or tries to.
@@ -273,10 +322,15 @@ impl Network {
 
     /// Whether a connection to a member is there.
     pub(crate) fn reaches(&self, member: MemberId) -> bool {
-        self.links.lock().expect(UNBROKEN).get(&member).is_some_and(|link| link.state.up.load(Ordering::Acquire))
+        self.links
+            .lock()
+            .expect(UNBROKEN)
+            .get(&member)
+            .is_some_and(|link| link.state.up.load(Ordering::Acquire))
     }
 
-    /// Whether a full member was of another incarnation at its last greeting. A worker's claim does not count.
+    /// Whether a full member was of another incarnation at its last greeting. A worker's claim does
+    /// not count.
     pub(crate) fn is_separate(&self, member: MemberId) -> bool {
         self.roster.is_full(member) && self.incarnations.other_of(member).is_some()
     }
@@ -302,13 +356,17 @@ impl Network {
 
     /// A member may be at these addresses, `HOST:PORT`: they are tried at once.
     ///
-    /// Any host on the local network can announce addresses, so they count only for a missing member.
+    /// Any host on the local network can announce addresses, so they count only for a missing
+    /// member.
     pub(super) fn heard(&self, member: MemberId, addresses: impl Iterator<Item = String>) {
         if !self.missing().contains(&member) {
             return;
         }
         let known = self.roster.addresses(member);
-        let new: Vec<String> = addresses.take(HEARD_MAX).filter(|address| !known.contains(address)).collect();
+        let new: Vec<String> = addresses
+            .take(HEARD_MAX)
+            .filter(|address| !known.contains(address))
+            .collect();
         if new.is_empty() {
             return;
         }
@@ -321,7 +379,8 @@ impl Network {
         }
     }
 
-    /// Looks which member of the cluster answers at an address that a user names, and connects to it.
+    /// Looks which member of the cluster answers at an address that a user names, and connects to
+    /// it.
     pub(crate) async fn meet(&self, address: &str) -> Result<MemberId, String> {
         let mut why = "the cluster has no other members".to_owned();
         for member in self.roster.others(self.me) {
@@ -352,14 +411,21 @@ impl Network {
             return None;
         }
         let (queue, messages) = mpsc::channel(QUEUE_MAX);
-        let link = Link { queue, state: Arc::default() };
+        let link = Link {
+            queue,
+            state: Arc::default(),
+        };
         let network = self.this.upgrade()?;
         let work = Arc::clone(&network).keep_connected(to, messages, Arc::clone(&link.state));
-        self.control().spawn(watched("the connection to another member", work, move |why| {
-            if let Some(server) = network.server() {
-                server.supervisor.fail(why);
-            }
-        }));
+        self.control().spawn(watched(
+            "the connection to another member",
+            work,
+            move |why| {
+                if let Some(server) = network.server() {
+                    server.supervisor.fail(why);
+                }
+            },
+        ));
         links.insert(to, link.clone());
         Some(link)
     }
@@ -398,7 +464,8 @@ impl Network {
                         self.tell(Input::Gone(to)).await;
                     }
                 }
-                // A recovered member counts all others as removed, although they may be a healthy majority.
+                // A recovered member counts all others as removed, although they may be a healthy
+                // majority.
                 Err(Failure::Refused(_)) if self.is_separate(to) => {
                     if !std::mem::replace(&mut was_separate, true) {
                         let name = self.roster.name(to);
@@ -415,7 +482,12 @@ impl Network {
                 }
                 Err(Failure::Refused(refused)) => {
                     tracing::debug!(?to, ?refused, "another member refuses this one");
-                    let address = self.roster.addresses(to).into_iter().next().unwrap_or_default();
+                    let address = self
+                        .roster
+                        .addresses(to)
+                        .into_iter()
+                        .next()
+                        .unwrap_or_default();
                     let why = "it refuses this member; if that lasts after a recovery, remove it and let it join again";
                     *state.failure.lock().expect(UNBROKEN) = Some(format!("{address} ({why})"));
                 }
@@ -441,7 +513,8 @@ impl Network {
         self.incarnations.set_peer(to, None);
     }
 
-    /// A direct control connection to replace one on another path. It never returns while the path is direct.
+    /// A direct control connection to replace one on another path. It never returns while the path
+    /// is direct.
     async fn until_direct(&self, to: MemberId) -> Stream {
         if self.paths.to(to) == Path::Direct {
             return std::future::pending().await;
@@ -463,9 +536,12 @@ impl Network {
         }
     }
 
-    /// Whether a member's last working address now refuses connections. A timeout or another error proves nothing about the member.
+    /// Whether a member's last working address now refuses connections. A timeout or another error
+    /// proves nothing about the member.
     async fn is_gone(&self, member: MemberId) -> bool {
-        let Some(address) = self.roster.addresses(member).into_iter().next() else { return false };
+        let Some(address) = self.roster.addresses(member).into_iter().next() else {
+            return false;
+        };
         for _ in 0..GONE_TRIES {
             match timeout(GONE_WAIT, TcpStream::connect(&address)).await {
                 Ok(Err(error)) => return error.kind() == io::ErrorKind::ConnectionRefused,
@@ -484,10 +560,19 @@ impl Network {
 
     async fn greet_over(&self, to: MemberId, mut stream: Stream) -> Result<Stream, Failure> {
         let greeting = async {
-            frame::greet(&mut stream, &Hello { protocol: PROTOCOL, port: self.port }).await?;
+            frame::greet(
+                &mut stream,
+                &Hello {
+                    protocol: PROTOCOL,
+                    port: self.port,
+                },
+            )
+            .await?;
             frame::greeting::<Welcome>(&mut stream).await
         };
-        let welcome = timeout(GREETING_WAIT, greeting).await.map_err(|_| late())??;
+        let welcome = timeout(GREETING_WAIT, greeting)
+            .await
+            .map_err(|_| late())??;
         self.incarnations.set_peer(to, welcome.incarnation);
         match welcome.refused {
             None => Ok(stream),
@@ -495,20 +580,34 @@ impl Network {
         }
     }
 
-    pub(super) async fn connect_at(&self, to: MemberId, address: &str, protocol: &[u8]) -> io::Result<Stream> {
-        let stream = timeout(CONNECT_WAIT, TcpStream::connect(address)).await.map_err(|_| late())??;
+    pub(super) async fn connect_at(
+        &self,
+        to: MemberId,
+        address: &str,
+        protocol: &[u8],
+    ) -> io::Result<Stream> {
+        let stream = timeout(CONNECT_WAIT, TcpStream::connect(address))
+            .await
+            .map_err(|_| late())??;
         stream.set_nodelay(true)?;
         end_when_gone(&stream);
         self.secure(to, Either::Left(stream), protocol).await
     }
 
     /// Speaks TLS over a stream, and checks that the member is at its other end.
-    pub(super) async fn secure(&self, to: MemberId, stream: Transport, protocol: &[u8]) -> io::Result<Stream> {
+    pub(super) async fn secure(
+        &self,
+        to: MemberId,
+        stream: Transport,
+        protocol: &[u8],
+    ) -> io::Result<Stream> {
         // TLS asks for four KiB at a time.
         let stream = BufReader::with_capacity(READ_AHEAD, stream);
         let name = credentials::server_name(to).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.credentials.client(protocol));
-        let stream = timeout(GREETING_WAIT, connector.connect(name, stream)).await.map_err(|_| late())??;
+        let stream = timeout(GREETING_WAIT, connector.connect(name, stream))
+            .await
+            .map_err(|_| late())??;
         // The member list must confirm the peer, even with a valid certificate.
         let verdict = match credentials::peer_of(stream.get_ref().1.peer_certificates()) {
             Some((id, identity)) if id == to => self.roster.verdict(to, &identity),
@@ -517,21 +616,34 @@ impl Network {
         match verdict {
             Verdict::Known => Ok(stream),
             Verdict::Leaving if protocol != BULK => Ok(stream),
-            _ => Err(io::Error::new(io::ErrorKind::PermissionDenied, "its certificate is not that of the member")),
+            _ => Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "its certificate is not that of the member",
+            )),
         }
     }
 
     /// A connection that another member opened, its certificate verified by the peers' authority.
     pub(crate) async fn accept(self: Arc<Self>, mut stream: Accepted, from: SocketAddr) {
         let connection = stream.get_ref().1;
-        let Some((id, identity)) = credentials::peer_of(connection.peer_certificates()) else { return };
-        let verdict = if id == self.me { Verdict::Unknown } else { self.roster.verdict(id, &identity) };
-        let Some(_permit) = self.admit((verdict != Verdict::Unknown).then_some(id)) else { return };
+        let Some((id, identity)) = credentials::peer_of(connection.peer_certificates()) else {
+            return;
+        };
+        let verdict = if id == self.me {
+            Verdict::Unknown
+        } else {
+            self.roster.verdict(id, &identity)
+        };
+        let Some(_permit) = self.admit((verdict != Verdict::Unknown).then_some(id)) else {
+            return;
+        };
         if connection.alpn_protocol() != Some(CONTROL) {
             if let Either::Left(socket) = stream.get_ref().0 {
                 end_when_gone(socket);
             }
-            if connection.alpn_protocol() == Some(PATH) && matches!(verdict, Verdict::Known | Verdict::Leaving) {
+            if connection.alpn_protocol() == Some(PATH)
+                && matches!(verdict, Verdict::Known | Verdict::Leaving)
+            {
                 if let Err(error) = self.serve_path(id, stream).await {
                     tracing::debug!(member = id.0, %error, "a callback or a relayed connection ended");
                 }
@@ -542,14 +654,24 @@ impl Network {
             }
             return;
         }
-        let Ok(Ok(hello)) = timeout(GREETING_WAIT, frame::greeting::<Hello>(&mut stream)).await else { return };
+        let Ok(Ok(hello)) = timeout(GREETING_WAIT, frame::greeting::<Hello>(&mut stream)).await
+        else {
+            return;
+        };
         let refused = match verdict {
             Verdict::Known | Verdict::Leaving => None,
             Verdict::Removed => Some(Refused::Removed),
             Verdict::Unknown => Some(Refused::Unknown),
         };
-        let welcome = Welcome { protocol: PROTOCOL.min(hello.protocol), refused, incarnation: self.incarnations.own() };
-        if timeout(GREETING_WAIT, frame::greet(&mut stream, &welcome)).await.is_err() {
+        let welcome = Welcome {
+            protocol: PROTOCOL.min(hello.protocol),
+            refused,
+            incarnation: self.incarnations.own(),
+        };
+        if timeout(GREETING_WAIT, frame::greet(&mut stream, &welcome))
+            .await
+            .is_err()
+        {
             return;
         }
         if let Some(refused) = refused {
@@ -604,11 +726,17 @@ impl Network {
         let messages = async {
             let received = self.traffic.received(from);
             // A worker sends only keepalives.
-            let is_in_group = self.roster.is_full(from) || self.roster.verdict(from, identity) == Verdict::Leaving;
-            let bytes_max = if is_in_group { PEER_MESSAGE_BYTES_MAX } else { 0 };
+            let is_in_group = self.roster.is_full(from)
+                || self.roster.verdict(from, identity) == Verdict::Leaving;
+            let bytes_max = if is_in_group {
+                PEER_MESSAGE_BYTES_MAX
+            } else {
+                0
+            };
             loop {
-                let bytes =
-                    timeout(SILENCE_MAX, frame::read_bounded(&mut reader, bytes_max)).await.map_err(|_| late())??;
+                let bytes = timeout(SILENCE_MAX, frame::read_bounded(&mut reader, bytes_max))
+                    .await
+                    .map_err(|_| late())??;
                 if bytes.is_empty() {
                     continue;
                 }
@@ -618,12 +746,19 @@ impl Network {
                     io::Error::new(io::ErrorKind::InvalidData, damage.to_string())
                 })?;
                 let verdict = self.roster.verdict(from, identity);
-                if verdict == Verdict::Known || (verdict == Verdict::Leaving && is_part_of_leaving(&message)) {
+                if verdict == Verdict::Known
+                    || (verdict == Verdict::Leaving && is_part_of_leaving(&message))
+                {
                     self.tell(Input::Peer(from, message)).await;
                 }
             }
         };
-        let out = |roster: &Roster| !matches!(roster.verdict(from, identity), Verdict::Known | Verdict::Leaving);
+        let out = |roster: &Roster| {
+            !matches!(
+                roster.verdict(from, identity),
+                Verdict::Known | Verdict::Leaving
+            )
+        };
         tokio::select! {
             ended = alive => ended,
             ended = messages => ended,
@@ -632,13 +767,20 @@ impl Network {
     }
 }
 
-/// Whether a removed member may still send this message. Raft needs its vote and its responses until the group has dropped it.
+/// Whether a removed member may still send this message. Raft needs its vote and its responses
+/// until the group has dropped it.
 fn is_part_of_leaving(message: &PeerMessage) -> bool {
-    matches!(message, PeerMessage::Raft(_) | PeerMessage::Forwarded { .. } | PeerMessage::Declined { .. })
+    matches!(
+        message,
+        PeerMessage::Raft(_) | PeerMessage::Forwarded { .. } | PeerMessage::Declined { .. }
+    )
 }
 
 fn no_member() -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, "it was removed from the cluster")
+    io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        "it was removed from the cluster",
+    )
 }
 
 /// The same connection, for the runtime that this is called on.
@@ -649,13 +791,18 @@ fn on_this_runtime(stream: &TcpStream) -> io::Result<TcpStream> {
 /// Makes a connection fail when the remote machine vanishes silently.
 fn end_when_gone(stream: &TcpStream) {
     let socket = SockRef::from(stream);
-    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(ASK_AFTER).with_interval(ASK_EVERY));
+    let _ = socket.set_tcp_keepalive(
+        &TcpKeepalive::new()
+            .with_time(ASK_AFTER)
+            .with_interval(ASK_EVERY),
+    );
     // Covers unacknowledged data, and on Linux also unanswered keepalive probes.
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_user_timeout(Some(GONE_AFTER));
 }
 
-/// Sends queued messages until the connection fails or the peer falls silent, and returns the reason.
+/// Sends queued messages until the connection fails or the peer falls silent, and returns the
+/// reason.
 async fn carry(
     stream: Stream,
     messages: &mut mpsc::Receiver<PeerMessage>,
@@ -667,18 +814,25 @@ async fn carry(
         ended = listen(&mut reader, call_back) => ended,
         ended = send_all(writer, messages, sent) => ended,
     };
-    ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    ended
+        .err()
+        .unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
 /// Reads the peer's keepalives and its requests for callbacks.
 async fn listen(reader: &mut ReadHalf<Stream>, call_back: impl Fn()) -> io::Result<()> {
     let mut signs = [0; 64];
     loop {
-        let read = timeout(SILENCE_MAX, reader.read(&mut signs)).await.map_err(|_| late())??;
+        let read = timeout(SILENCE_MAX, reader.read(&mut signs))
+            .await
+            .map_err(|_| late())??;
         if read == 0 {
             return Ok(());
         }
-        signs[..read].iter().filter(|sign| **sign == CALL_BACK).for_each(|_| call_back());
+        signs[..read]
+            .iter()
+            .filter(|sign| **sign == CALL_BACK)
+            .for_each(|_| call_back());
     }
 }
 

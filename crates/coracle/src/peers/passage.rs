@@ -1,5 +1,6 @@
-//! A connection to a pod of another member. Bytes to the pod are raw, and bytes from it are length-prefixed pieces. The framing
-//! distinguishes three endings: the pod closed, its service ended before it began the request, or the machine is gone.
+//! A connection to a pod of another member. Bytes to the pod are raw, and bytes from it are
+//! length-prefixed pieces. The framing distinguishes three endings: the pod closed, its service
+//! ended before it began the request, or the machine is gone.
 
 use std::io;
 use std::pin::Pin;
@@ -32,7 +33,9 @@ pub(super) async fn carry(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) ->
         if one_way(&mut from_peer, &mut to_pod).await.is_ok() {
             return Ok(());
         }
-        tokio::io::copy(&mut from_peer, &mut tokio::io::sink()).await.map(drop)
+        tokio::io::copy(&mut from_peer, &mut tokio::io::sink())
+            .await
+            .map(drop)
     });
     let mut outward = std::pin::pin!(async {
         let mut piece = vec![0; FIRST];
@@ -86,12 +89,20 @@ enum Step {
 
 impl<S> Passage<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self { stream, head: [0; HEAD], step: Step::Head(0) }
+        Self {
+            stream,
+            head: [0; HEAD],
+            step: Step::Head(0),
+        }
     }
 }
 
 impl<S: AsyncRead + Unpin> futures_io::AsyncRead for Passage<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         loop {
             let mut buffer = match this.step {
@@ -114,7 +125,11 @@ impl<S: AsyncRead + Unpin> futures_io::AsyncRead for Passage<S> {
             }
             this.step = match this.step {
                 Step::Piece(rest) => {
-                    this.step = if count == rest { Step::Head(0) } else { Step::Piece(rest - count) };
+                    this.step = if count == rest {
+                        Step::Head(0)
+                    } else {
+                        Step::Piece(rest - count)
+                    };
                     return Poll::Ready(Ok(count));
                 }
                 Step::Head(have) if have + count < HEAD => Step::Head(have + count),
@@ -132,7 +147,11 @@ impl<S: AsyncRead + Unpin> futures_io::AsyncRead for Passage<S> {
 }
 
 impl<S: AsyncWrite + Unpin> futures_io::AsyncWrite for Passage<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if matches!(self.step, Step::Drained) {
             return Poll::Ready(Err(Drained.into()));
         }
@@ -162,7 +181,11 @@ mod tests {
     struct Pod(ByteStream, Arc<AtomicBool>);
 
     impl futures_io::AsyncRead for Pod {
-        fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            bytes: &mut [u8],
+        ) -> Poll<io::Result<usize>> {
             match ready!(self.0.as_mut().poll_read(cx, bytes)) {
                 Ok(0) if self.1.load(Ordering::Relaxed) => Poll::Ready(Err(Drained.into())),
                 read => Poll::Ready(read),
@@ -171,7 +194,11 @@ mod tests {
     }
 
     impl futures_io::AsyncWrite for Pod {
-        fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
             self.0.as_mut().poll_write(cx, bytes)
         }
 
@@ -195,13 +222,26 @@ mod tests {
         let (near, far) = tokio::io::duplex(64);
         let (pod, theirs) = tokio::io::duplex(64);
         let drains = Arc::<AtomicBool>::default();
-        let carrying = tokio::spawn(carry(far, Box::pin(Pod(Box::pin(theirs.compat()), Arc::clone(&drains)))));
-        Ends { client: Passage::new(near).compat(), pod, drains, carrying }
+        let carrying = tokio::spawn(carry(
+            far,
+            Box::pin(Pod(Box::pin(theirs.compat()), Arc::clone(&drains))),
+        ));
+        Ends {
+            client: Passage::new(near).compat(),
+            pod,
+            drains,
+            carrying,
+        }
     }
 
     #[tokio::test]
     async fn bytes_go_both_ways_and_each_way_ends_by_itself() {
-        let Ends { mut client, mut pod, carrying, .. } = connected();
+        let Ends {
+            mut client,
+            mut pod,
+            carrying,
+            ..
+        } = connected();
         client.write_all(b"a question").await.unwrap();
         client.shutdown().await.unwrap();
         let mut asked = String::new();
@@ -225,7 +265,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_service_that_ends_before_it_begins_is_told_from_one_that_closes() {
-        let Ends { mut client, mut pod, drains, carrying } = connected();
+        let Ends {
+            mut client,
+            mut pod,
+            drains,
+            carrying,
+        } = connected();
         pod.write_all(b"first").await.unwrap();
         let mut first = [0; 5];
         client.read_exact(&mut first).await.unwrap();
@@ -235,18 +280,28 @@ mod tests {
         client.write_all(&[0; 1000]).await.unwrap();
         let error = client.read(&mut first).await.unwrap_err();
         assert!(Drained::is_cause_of(&error), "{error}");
-        assert!(Drained::is_cause_of(&client.write(b"more").await.unwrap_err()));
+        assert!(Drained::is_cause_of(
+            &client.write(b"more").await.unwrap_err()
+        ));
         drop(client);
         carrying.await.unwrap().unwrap();
     }
 
     #[tokio::test]
     async fn a_machine_that_is_gone_is_no_end_of_what_its_pod_said() {
-        let Ends { mut client, mut pod, carrying, .. } = connected();
+        let Ends {
+            mut client,
+            mut pod,
+            carrying,
+            ..
+        } = connected();
         pod.write_all(b"half of").await.unwrap();
         let mut half = [0; 7];
         client.read_exact(&mut half).await.unwrap();
         carrying.abort();
-        assert_eq!(client.read(&mut half).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(
+            client.read(&mut half).await.unwrap_err().kind(),
+            io::ErrorKind::UnexpectedEof
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! A bulk connection that fails once its member is removed. That includes upgraded connections, such as a session with a container or a
-//! stream to a pod.
+//! A bulk connection that fails once its member is removed. That includes upgraded connections,
+//! such as a session with a container or a stream to a pod.
 
 use std::io;
 use std::pin::Pin;
@@ -29,10 +29,19 @@ impl<S> Revocable<S> {
             let roster = Arc::clone(roster);
             Box::pin(async move { roster.until(|roster| !roster.belongs(member)).await })
         };
-        Self { stream, while_reading: removal(), while_writing: removal(), removed: false }
+        Self {
+            stream,
+            while_reading: removal(),
+            while_writing: removal(),
+            removed: false,
+        }
     }
 
-    fn check(&mut self, removal: fn(&mut Self) -> &mut Removal, cx: &mut Context<'_>) -> io::Result<()> {
+    fn check(
+        &mut self,
+        removal: fn(&mut Self) -> &mut Removal,
+        cx: &mut Context<'_>,
+    ) -> io::Result<()> {
         if !self.removed && removal(self).as_mut().poll(cx).is_ready() {
             self.removed = true;
         }
@@ -45,7 +54,11 @@ impl<S> Revocable<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Revocable<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check(|this| &mut this.while_reading, cx)?;
         Pin::new(&mut this.stream).poll_read(cx, bytes)
@@ -53,7 +66,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Revocable<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Revocable<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check(|this| &mut this.while_writing, cx)?;
         Pin::new(&mut this.stream).poll_write(cx, bytes)

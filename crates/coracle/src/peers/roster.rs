@@ -22,7 +22,8 @@ const UNBROKEN: &str = "nothing panics while it holds the lock";
 pub(crate) enum Verdict {
     /// It belongs to the cluster.
     Known,
-    /// The member is removed but still in the Raft group. Peers accept only the messages that complete its removal.
+    /// The member is removed but still in the Raft group. Peers accept only the messages that
+    /// complete its removal.
     Leaving,
     /// It belonged to it.
     Removed,
@@ -42,12 +43,16 @@ pub(crate) struct Roster {
 }
 
 impl Roster {
-    /// Merges in the stored list. Other records stay, because a lagging state knows less than the member that admitted this one.
+    /// Merges in the stored list. Other records stay, because a lagging state knows less than the
+    /// member that admitted this one.
     pub(crate) fn update(&self, list: Vec<MemberRecord>) {
         let mut records = self.records.write().expect(UNBROKEN);
         for record in list {
             // A removed member never returns.
-            if records.get(&record.id).is_none_or(|known| known.wants != Wants::Removed) {
+            if records
+                .get(&record.id)
+                .is_none_or(|known| known.wants != Wants::Removed)
+            {
                 records.insert(record.id, record);
             }
         }
@@ -57,18 +62,24 @@ impl Roster {
 
     /// Takes note of the records that the cluster has pruned from its stored list.
     ///
-    /// Ids only rise, so a list that has a higher id is no older than a record that it lacks. This member may have slept through that
-    /// removal. So the record first counts as removed, which closes its connections, and goes with the next list.
+    /// Ids only rise, so a list that has a higher id is no older than a record that it lacks. This
+    /// member may have slept through that removal. So the record first counts as removed, which
+    /// closes its connections, and goes with the next list.
     pub(crate) fn forget_pruned(&self, list: &[MemberRecord]) {
         let listed: BTreeSet<MemberId> = list.iter().map(|record| record.id).collect();
-        let is_pruned = |id: &MemberId| listed.last().is_some_and(|highest| id < highest) && !listed.contains(id);
+        let is_pruned = |id: &MemberId| {
+            listed.last().is_some_and(|highest| id < highest) && !listed.contains(id)
+        };
         let mut records = self.records.write().expect(UNBROKEN);
         records.retain(|id, record| !(is_pruned(id) && record.wants == Wants::Removed));
         for record in records.values_mut().filter(|record| is_pruned(&record.id)) {
             record.wants = Wants::Removed;
         }
         drop(records);
-        self.hints.write().expect(UNBROKEN).retain(|id, _| !is_pruned(id));
+        self.hints
+            .write()
+            .expect(UNBROKEN)
+            .retain(|id, _| !is_pruned(id));
         self.changed.send_replace(());
     }
 
@@ -88,11 +99,13 @@ impl Roster {
     /// Whether a member with this key is let in.
     pub(crate) fn verdict(&self, id: MemberId, identity: &str) -> Verdict {
         match self.records.read().expect(UNBROKEN).get(&id) {
-            Some(record) if record.wants == Wants::Removed => match &*self.group.read().expect(UNBROKEN) {
-                Some(group) if !group.contains(&id) => Verdict::Removed,
-                Some(_) if record.identity == identity => Verdict::Leaving,
-                _ => Verdict::Unknown,
-            },
+            Some(record) if record.wants == Wants::Removed => {
+                match &*self.group.read().expect(UNBROKEN) {
+                    Some(group) if !group.contains(&id) => Verdict::Removed,
+                    Some(_) if record.identity == identity => Verdict::Leaving,
+                    _ => Verdict::Unknown,
+                }
+            }
             Some(record) if record.identity == identity => Verdict::Known,
             _ => Verdict::Unknown,
         }
@@ -100,19 +113,36 @@ impl Roster {
 
     /// Whether the list has a member that was not removed.
     pub(crate) fn belongs(&self, id: MemberId) -> bool {
-        self.records.read().expect(UNBROKEN).get(&id).is_some_and(|record| record.wants != Wants::Removed)
+        self.records
+            .read()
+            .expect(UNBROKEN)
+            .get(&id)
+            .is_some_and(|record| record.wants != Wants::Removed)
     }
 
     /// Whether a member is trusted: it is listed, not removed, and no worker.
     pub(crate) fn is_full(&self, id: MemberId) -> bool {
-        self.records.read().expect(UNBROKEN).get(&id).is_some_and(|record| record.wants.is_full())
+        self.records
+            .read()
+            .expect(UNBROKEN)
+            .get(&id)
+            .is_some_and(|record| record.wants.is_full())
     }
 
     /// Whether a member is gone for good: it was removed, and consensus does not need it any more.
     pub(crate) fn is_removed(&self, id: MemberId) -> bool {
         let removed = |record: &MemberRecord| record.wants == Wants::Removed;
-        self.records.read().expect(UNBROKEN).get(&id).is_some_and(removed)
-            && self.group.read().expect(UNBROKEN).as_ref().is_some_and(|group| !group.contains(&id))
+        self.records
+            .read()
+            .expect(UNBROKEN)
+            .get(&id)
+            .is_some_and(removed)
+            && self
+                .group
+                .read()
+                .expect(UNBROKEN)
+                .as_ref()
+                .is_some_and(|group| !group.contains(&id))
     }
 
     /// A member was seen at an address.
@@ -134,9 +164,19 @@ impl Roster {
 
     /// Where a member may be reached, the likeliest first.
     pub(crate) fn addresses(&self, id: MemberId) -> Vec<String> {
-        let mut addresses = self.hints.read().expect(UNBROKEN).get(&id).cloned().unwrap_or_default();
+        let mut addresses = self
+            .hints
+            .read()
+            .expect(UNBROKEN)
+            .get(&id)
+            .cloned()
+            .unwrap_or_default();
         let records = self.records.read().expect(UNBROKEN);
-        for address in records.get(&id).into_iter().flat_map(|record| &record.addresses) {
+        for address in records
+            .get(&id)
+            .into_iter()
+            .flat_map(|record| &record.addresses)
+        {
             if !addresses.contains(address) {
                 addresses.push(address.clone());
             }
@@ -146,40 +186,62 @@ impl Roster {
 
     /// The list, as far as this member knows it.
     pub(crate) fn records(&self) -> Vec<MemberRecord> {
-        self.records.read().expect(UNBROKEN).values().cloned().collect()
+        self.records
+            .read()
+            .expect(UNBROKEN)
+            .values()
+            .cloned()
+            .collect()
     }
 
     /// A member's name, for messages to users.
     pub(crate) fn name(&self, id: MemberId) -> String {
         let records = self.records.read().expect(UNBROKEN);
-        records.get(&id).map_or_else(|| format!("member {}", id.0), |record| record.name.clone())
+        records
+            .get(&id)
+            .map_or_else(|| format!("member {}", id.0), |record| record.name.clone())
     }
 
     /// The name of a member's machine, and the port that the member was last known to listen at.
     pub(crate) fn named(&self, id: MemberId) -> Option<(MemberId, String, u16)> {
-        let port = self.addresses(id).iter().find_map(|address| address.rsplit_once(':')?.1.parse().ok())?;
+        let port = self
+            .addresses(id)
+            .iter()
+            .find_map(|address| address.rsplit_once(':')?.1.parse().ok())?;
         let records = self.records.read().expect(UNBROKEN);
-        records.get(&id).map(|record| (id, record.name.clone(), port))
+        records
+            .get(&id)
+            .map(|record| (id, record.name.clone(), port))
     }
 
     /// At most `most` other possible voters, to connect to in advance.
     pub(crate) fn electorate(&self, me: MemberId, most: usize) -> Vec<MemberId> {
         let records = self.records.read().expect(UNBROKEN);
         let votes = |record: &&MemberRecord| record.id != me && record.wants.is_full();
-        records.values().filter(votes).map(|record| record.id).take(most).collect()
+        records
+            .values()
+            .filter(votes)
+            .map(|record| record.id)
+            .take(most)
+            .collect()
     }
 
     /// All others that are in the cluster.
     pub(crate) fn others(&self, me: MemberId) -> Vec<MemberId> {
         let records = self.records.read().expect(UNBROKEN);
         let other = |record: &&MemberRecord| record.id != me && record.wants != Wants::Removed;
-        records.values().filter(other).map(|record| record.id).collect()
+        records
+            .values()
+            .filter(other)
+            .map(|record| record.id)
+            .collect()
     }
 
     /// The member whose node has this name.
     pub(crate) fn of_node(&self, node: &str) -> Option<MemberId> {
         let records = self.records.read().expect(UNBROKEN);
-        let of_node = |record: &&MemberRecord| record.wants != Wants::Removed && record.name == node;
+        let of_node =
+            |record: &&MemberRecord| record.wants != Wants::Removed && record.name == node;
         records.values().find(of_node).map(|record| record.id)
     }
 }
@@ -208,7 +270,11 @@ mod tests {
         assert_eq!(roster.verdict(MemberId(1), "key 2"), Verdict::Unknown);
         roster.update(vec![record(2, Wants::Auto)]);
         roster.regroup(vec![MemberId(1)]);
-        assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Removed, "an older list changes nothing");
+        assert_eq!(
+            roster.verdict(MemberId(2), "key 2"),
+            Verdict::Removed,
+            "an older list changes nothing"
+        );
         assert_eq!(roster.electorate(MemberId(3), 9), [MemberId(1)]);
         assert_eq!(roster.of_node("laptop-1"), Some(MemberId(1)));
         assert_eq!(roster.of_node("laptop-2"), None, "it is gone");
@@ -218,7 +284,11 @@ mod tests {
     fn who_is_removed_is_heard_until_consensus_goes_on_without_it() {
         let roster = Roster::default();
         roster.update(vec![record(1, Wants::Auto), record(2, Wants::Removed)]);
-        assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Unknown, "the log has not said who is in the group");
+        assert_eq!(
+            roster.verdict(MemberId(2), "key 2"),
+            Verdict::Unknown,
+            "the log has not said who is in the group"
+        );
         roster.regroup(vec![MemberId(1), MemberId(2)]);
         assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Leaving);
         assert_eq!(roster.verdict(MemberId(2), "key 1"), Verdict::Unknown);
@@ -231,14 +301,25 @@ mod tests {
     #[test]
     fn a_member_whose_record_was_pruned_is_refused_even_if_its_removal_was_missed() {
         let roster = Roster::default();
-        roster.update(vec![record(1, Wants::Auto), record(2, Wants::Worker), record(4, Wants::Worker)]);
+        roster.update(vec![
+            record(1, Wants::Auto),
+            record(2, Wants::Worker),
+            record(4, Wants::Worker),
+        ]);
         roster.regroup(vec![MemberId(1)]);
         let list = [record(1, Wants::Auto), record(3, Wants::Removed)];
         roster.forget_pruned(&list);
         assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Removed);
-        assert_eq!(roster.verdict(MemberId(4), "key 4"), Verdict::Known, "it joined after that list");
+        assert_eq!(
+            roster.verdict(MemberId(4), "key 4"),
+            Verdict::Known,
+            "it joined after that list"
+        );
         roster.forget_pruned(&list);
-        assert_eq!(roster.records(), [record(1, Wants::Auto), record(4, Wants::Worker)]);
+        assert_eq!(
+            roster.records(),
+            [record(1, Wants::Auto), record(4, Wants::Worker)]
+        );
     }
 
     #[test]
@@ -250,7 +331,10 @@ mod tests {
         }
         roster.saw(MemberId(1), SocketAddr::from(([198, 51, 100, 1], 5)));
         let addresses = roster.addresses(MemberId(1));
-        assert_eq!(addresses.first().map(String::as_str), Some("198.51.100.1:5"));
+        assert_eq!(
+            addresses.first().map(String::as_str),
+            Some("198.51.100.1:5")
+        );
         assert_eq!(addresses.last().map(String::as_str), Some("192.0.2.1:6443"));
         assert_eq!(addresses.len(), HINTS_MAX + 1);
     }

@@ -1,7 +1,8 @@
 //! The search for unreachable members. Laptops move, and a move may change every address.
 //!
-//! While a connection to a member is missing, this member asks in three ways. It uses multicast DNS on the local network (RFC 6762, RFC 6763),
-//! the machine's resolver, and the members that it reaches. Every address that comes back is a hint: a connection counts only when the other side
+//! While a connection to a member is missing, this member asks in three ways. It uses multicast DNS
+//! on the local network (RFC 6762, RFC 6763), the machine's resolver, and the members that it
+//! reaches. Every address that comes back is a hint: a connection counts only when the other side
 //! shows the certificate of the missing member.
 
 use std::net::SocketAddr;
@@ -23,12 +24,23 @@ const ASK_EVERY: Duration = Duration::from_secs(5);
 /// How many members are asked at a time.
 const ASKED_MAX: usize = 3;
 
-/// Searches for missing members until this member stops. `listening` is the address that this member listens at: a member that listens on
-/// loopback is not announced. `named` is the address of any member, `HOST:PORT`, where a user names one.
-pub(crate) async fn search(network: Arc<Network>, cluster: String, listening: SocketAddr, named: Option<String>) {
+/// Searches for missing members until this member stops. `listening` is the address that this
+/// member listens at: a member that listens on loopback is not announced. `named` is the address of
+/// any member, `HOST:PORT`, where a user names one.
+pub(crate) async fn search(
+    network: Arc<Network>,
+    cluster: String,
+    listening: SocketAddr,
+    named: Option<String>,
+) {
     let by_multicast = multicast::search(&network, &cluster, listening);
     let searching = async {
-        tokio::join!(by_multicast, by_name(&network), by_asking(&network), at_address(&network, named),);
+        tokio::join!(
+            by_multicast,
+            by_name(&network),
+            by_asking(&network),
+            at_address(&network, named),
+        );
     };
     tokio::select! {
         () = searching => {}
@@ -41,7 +53,11 @@ async fn until_missing(network: &Network) {
     let mut looks = 0;
     while looks < LOOKS {
         sleep(LOOK_EVERY).await;
-        looks = if network.missing().is_empty() { 0 } else { looks + 1 };
+        looks = if network.missing().is_empty() {
+            0
+        } else {
+            looks + 1
+        };
     }
 }
 
@@ -49,7 +65,11 @@ async fn until_missing(network: &Network) {
 async fn by_name(network: &Network) {
     loop {
         until_missing(network).await;
-        for (member, name, port) in network.missing().into_iter().filter_map(|member| network.roster.named(member)) {
+        for (member, name, port) in network
+            .missing()
+            .into_iter()
+            .filter_map(|member| network.roster.named(member))
+        {
             // The resolver has its own limit on time. One lookup at a time keeps its threads few.
             if let Ok(found) = tokio::net::lookup_host((name.as_str(), port)).await {
                 network.heard(member, found.map(|address| address.to_string()));
@@ -63,7 +83,12 @@ async fn by_asking(network: &Network) {
     loop {
         until_missing(network).await;
         let missing = network.missing();
-        for helper in network.reached().into_iter().filter(|member| network.roster.is_full(*member)).take(ASKED_MAX) {
+        for helper in network
+            .reached()
+            .into_iter()
+            .filter(|member| network.roster.is_full(*member))
+            .take(ASKED_MAX)
+        {
             for (member, addresses) in network.whereabouts(helper, &missing).await {
                 network.heard(member, addresses.into_iter());
             }
@@ -73,9 +98,15 @@ async fn by_asking(network: &Network) {
 }
 
 async fn at_address(network: &Network, named: Option<String>) {
-    let Some(address) = named.filter(|address| !address.is_empty()) else { return };
+    let Some(address) = named.filter(|address| !address.is_empty()) else {
+        return;
+    };
     while let Err(why) = network.meet(&address).await {
-        tracing::info!(address, why, "no other member is found at the address that the user named");
+        tracing::info!(
+            address,
+            why,
+            "no other member is found at the address that the user named"
+        );
         sleep(ASK_EVERY).await;
         if network.missing().is_empty() && !network.reached().is_empty() {
             return;

@@ -1,4 +1,5 @@
-//! Snapshots in transfer. The receiver stores checksummed pieces as they arrive, so a broken connection costs one piece.
+//! Snapshots in transfer. The receiver stores checksummed pieces as they arrive, so a broken
+//! connection costs one piece.
 //!
 //! The member uses a snapshot only when it is complete and matches its sender's description.
 
@@ -31,17 +32,29 @@ pub(crate) struct StateId {
 
 impl StateId {
     pub(super) fn of(mark: SnapshotMark, state: &[u8]) -> Self {
-        Self { mark, total: state.len() as u64, digest: fingerprint(state) }
+        Self {
+            mark,
+            total: state.len() as u64,
+            digest: fingerprint(state),
+        }
     }
 
     /// Whether the id is plausible.
     pub(super) fn is_sound(&self) -> bool {
         let hexadecimal = |byte: u8| byte.is_ascii_hexdigit();
-        self.total <= STATE_BYTES_MAX && self.digest.len() == 64 && self.digest.bytes().all(hexadecimal)
+        self.total <= STATE_BYTES_MAX
+            && self.digest.len() == 64
+            && self.digest.bytes().all(hexadecimal)
     }
 
     fn folder(&self, from: MemberId) -> String {
-        format!("{FOLDER}/{}-{}-{}-{}", from.0, self.mark.term, self.mark.index, &self.digest[..16])
+        format!(
+            "{FOLDER}/{}-{}-{}-{}",
+            from.0,
+            self.mark.term,
+            self.mark.index,
+            &self.digest[..16]
+        )
     }
 }
 
@@ -56,18 +69,35 @@ pub(crate) struct Incoming {
 impl Incoming {
     /// Keeps incoming snapshots in a member's directory.
     pub(crate) fn new(directory: DataDirectory) -> Self {
-        Self { directory, writing: Mutex::default() }
+        Self {
+            directory,
+            writing: Mutex::default(),
+        }
     }
 
     /// How many bytes of a state are here.
     pub(super) fn have(&self, from: MemberId, state: &StateId) -> io::Result<u64> {
-        Ok(self.pieces(from, state)?.iter().map(|(_, length)| length).sum())
+        Ok(self
+            .pieces(from, state)?
+            .iter()
+            .map(|(_, length)| length)
+            .sum())
     }
 
-    /// Stores the next piece and returns the bytes received so far. Discards the pieces of other snapshots.
-    pub(super) fn add(&self, from: MemberId, state: &StateId, offset: u64, piece: &[u8]) -> io::Result<u64> {
+    /// Stores the next piece and returns the bytes received so far. Discards the pieces of other
+    /// snapshots.
+    pub(super) fn add(
+        &self,
+        from: MemberId,
+        state: &StateId,
+        offset: u64,
+        piece: &[u8],
+    ) -> io::Result<u64> {
         let Ok(_writing) = self.writing.try_lock() else {
-            return Err(io::Error::new(io::ErrorKind::WouldBlock, "the disk is still busy with another piece"));
+            return Err(io::Error::new(
+                io::ErrorKind::WouldBlock,
+                "the disk is still busy with another piece",
+            ));
         };
         let have = self.have(from, state)?;
         if offset != have || piece.is_empty() || have + piece.len() as u64 > state.total {
@@ -77,25 +107,37 @@ impl Incoming {
             self.clear()?;
         }
         let after = have + piece.len() as u64;
-        self.directory.write(&format!("{}/{have:020}-{after:020}", state.folder(from)), piece)?;
+        self.directory.write(
+            &format!("{}/{have:020}-{after:020}", state.folder(from)),
+            piece,
+        )?;
         Ok(after)
     }
 
-    /// The whole snapshot, or an error if a piece is unreadable or the result differs from its description. Always deletes the
-    /// pieces, so a retry starts with the first.
+    /// The whole snapshot, or an error if a piece is unreadable or the result differs from its
+    /// description. Always deletes the pieces, so a retry starts with the first.
     pub(super) fn finish(&self, from: MemberId, state: &StateId) -> io::Result<Bytes> {
         let pieces = self.pieces(from, state)?;
         let read = pieces.iter().map(|(piece, _)| {
             let file = format!("{}/{piece}", state.folder(from));
-            Ok(self.directory.read(&file).map_err(io::Error::other)?.unwrap_or_default())
+            Ok(self
+                .directory
+                .read(&file)
+                .map_err(io::Error::other)?
+                .unwrap_or_default())
         });
-        let whole = read.collect::<io::Result<Vec<_>>>().map(|pieces| pieces.concat());
+        let whole = read
+            .collect::<io::Result<Vec<_>>>()
+            .map(|pieces| pieces.concat());
         self.clear()?;
         let whole = whole?;
         if whole.len() as u64 == state.total && fingerprint(&whole) == state.digest {
             Ok(whole.into())
         } else {
-            Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot differs from its description"))
+            Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the snapshot differs from its description",
+            ))
         }
     }
 
@@ -106,13 +148,19 @@ impl Incoming {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
-        let mut names: Vec<String> = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+        let mut names: Vec<String> = entries
+            .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+            .collect();
         names.sort();
         let mut end = 0;
         let mut pieces = Vec::new();
         for name in names {
-            let range = name.split_once('-').and_then(|(a, b)| Some((a.parse::<u64>().ok()?, b.parse::<u64>().ok()?)));
-            if let Some((start, after)) = range.filter(|(start, after)| *start == end && after > start) {
+            let range = name
+                .split_once('-')
+                .and_then(|(a, b)| Some((a.parse::<u64>().ok()?, b.parse::<u64>().ok()?)));
+            if let Some((start, after)) =
+                range.filter(|(start, after)| *start == end && after > start)
+            {
                 pieces.push((name, after - start));
                 end = after;
             }
@@ -145,12 +193,23 @@ mod tests {
         assert_eq!(incoming.add(FROM, &state, 0, &bytes[..60]).unwrap(), 60);
         let incoming = Incoming::new(directory.clone());
         assert_eq!(incoming.have(FROM, &state).unwrap(), 60);
-        assert_eq!(incoming.add(FROM, &state, 30, &bytes[30..]).unwrap(), 60, "a piece from elsewhere is not kept");
-        assert_eq!(incoming.add(FROM, &state, 60, &[0; 41]).unwrap(), 60, "more than was said is not kept");
+        assert_eq!(
+            incoming.add(FROM, &state, 30, &bytes[30..]).unwrap(),
+            60,
+            "a piece from elsewhere is not kept"
+        );
+        assert_eq!(
+            incoming.add(FROM, &state, 60, &[0; 41]).unwrap(),
+            60,
+            "more than was said is not kept"
+        );
         assert_eq!(incoming.add(FROM, &state, 60, &bytes[60..]).unwrap(), 100);
         assert_eq!(incoming.finish(FROM, &state).unwrap(), bytes);
         assert_eq!(incoming.have(FROM, &state).unwrap(), 0);
-        assert!(incoming.finish(FROM, &state).is_err(), "it is not here any more");
+        assert!(
+            incoming.finish(FROM, &state).is_err(),
+            "it is not here any more"
+        );
     }
 
     #[test]
@@ -160,7 +219,11 @@ mod tests {
         let state = StateId::of(SnapshotMark { index: 9, term: 2 }, b"right");
         incoming.add(FROM, &state, 0, b"right").unwrap();
         let (piece, _) = incoming.pieces(FROM, &state).unwrap().remove(0);
-        fs::write(folder.path().join(state.folder(FROM)).join(piece), b"damaged").unwrap();
+        fs::write(
+            folder.path().join(state.folder(FROM)).join(piece),
+            b"damaged",
+        )
+        .unwrap();
         incoming.finish(FROM, &state).unwrap_err();
         assert_eq!(incoming.have(FROM, &state).unwrap(), 0);
     }
@@ -177,7 +240,10 @@ mod tests {
         let other = StateId::of(mark, b"other");
         incoming.add(FROM, &other, 0, b"ot").unwrap();
         assert_eq!(incoming.have(FROM, &state).unwrap(), 0);
-        let evil = StateId { digest: "../../../../../etc".into(), ..other };
+        let evil = StateId {
+            digest: "../../../../../etc".into(),
+            ..other
+        };
         assert!(!evil.is_sound());
     }
 }

@@ -1,6 +1,8 @@
-//! A member's addresses and the certificates for them. The member checks them regularly, because laptops move.
+//! A member's addresses and the certificates for them. The member checks them regularly, because
+//! laptops move.
 //!
-//! An address that changes gets a new certificate of the API server, and is written into the list of members.
+//! An address that changes gets a new certificate of the API server, and is written into the list
+//! of members.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -38,7 +40,8 @@ pub(crate) struct Presence {
 }
 
 impl Presence {
-    /// A member that listens at an address. Its certificate has `further_names` besides its addresses.
+    /// A member that listens at an address. Its certificate has `further_names` besides its
+    /// addresses.
     pub(crate) fn new(
         authority: Authority,
         network: Option<Arc<Network>>,
@@ -50,12 +53,28 @@ impl Presence {
     ) -> Result<Self, Error> {
         let service = IpAddr::V4(Ipv4Addr::from(u32::from(service_network) + 1));
         let addresses = addresses(listening.ip());
-        let certificate = ServerCertificate::new(authority, further_names, &names(&addresses, listening, service))?;
-        Ok(Self { id, listening, service, addresses, certificate, network, member_file })
+        let certificate = ServerCertificate::new(
+            authority,
+            further_names,
+            &names(&addresses, listening, service),
+        )?;
+        Ok(Self {
+            id,
+            listening,
+            service,
+            addresses,
+            certificate,
+            network,
+            member_file,
+        })
     }
 
     /// Keeps certificates and the list of members as the machine is, until the member stops.
-    pub(crate) async fn keep(mut self, replica: Arc<Replica>, node_address: watch::Sender<Option<IpAddr>>) {
+    pub(crate) async fn keep(
+        mut self,
+        replica: Arc<Replica>,
+        node_address: watch::Sender<Option<IpAddr>>,
+    ) {
         loop {
             tokio::select! {
                 () = tokio::time::sleep(LOOK_EVERY) => {}
@@ -80,22 +99,33 @@ impl Presence {
     fn renew(&self) {
         let names = names(&self.addresses, self.listening, self.service);
         match self.certificate.renew(&names) {
-            Ok(()) => tracing::info!(addresses = ?self.addresses, "the certificate was signed anew"),
+            Ok(()) => {
+                tracing::info!(addresses = ?self.addresses, "the certificate was signed anew")
+            }
             Err(error) => tracing::error!(%error, "the certificate cannot be signed anew"),
         }
     }
 
     /// Stores the member list beside the log, so that a waiting start can name the missing members.
     fn remember(&mut self, view: &View) {
-        let Some((directory, member_file)) = &mut self.member_file else { return };
+        let Some((directory, member_file)) = &mut self.member_file else {
+            return;
+        };
         let members = MemberRecord::all(view);
         let mut forwarded = member_file.forwarded.clone();
-        let working = self.network.iter().flat_map(|network| network.working_addresses());
+        let working = self
+            .network
+            .iter()
+            .flat_map(|network| network.working_addresses());
         forwarded.extend(working.map(|(member, address)| (member.0, address)));
         forwarded.retain(|id, address| {
-            members.iter().any(|record| record.id.0 == *id && !record.addresses.contains(address))
+            members
+                .iter()
+                .any(|record| record.id.0 == *id && !record.addresses.contains(address))
         });
-        if members.is_empty() || (member_file.members == members && member_file.forwarded == forwarded) {
+        if members.is_empty()
+            || (member_file.members == members && member_file.forwarded == forwarded)
+        {
             return;
         }
         member_file.members = members;
@@ -108,7 +138,9 @@ impl Presence {
     /// Writes changed addresses into the member list.
     async fn tell(&self, replica: &Replica) {
         let view = replica.view();
-        let Some(mut record) = MemberRecord::find(&view, self.id) else { return };
+        let Some(mut record) = MemberRecord::find(&view, self.id) else {
+            return;
+        };
         let addresses = told(&self.addresses, self.listening);
         if addresses.is_empty() || record.addresses == addresses {
             return;
@@ -121,7 +153,10 @@ impl Presence {
             None => Ok(()),
         };
         if let Err(status) = written {
-            tracing::debug!(error = status.message, "the list of members is not changed yet");
+            tracing::debug!(
+                error = status.message,
+                "the list of members is not changed yet"
+            );
         }
     }
 }

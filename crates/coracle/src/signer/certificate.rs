@@ -1,6 +1,8 @@
-//! Writes the certificate for a request (RFC 5280, section 4.1), with the request's subject and key byte for byte.
+//! Writes the certificate for a request (RFC 5280, section 4.1), with the request's subject and key
+//! byte for byte.
 //!
-//! `rcgen` keeps one value for each attribute of a name, so it would drop all groups of a user but one.
+//! `rcgen` keeps one value for each attribute of a name, so it would drop all groups of a user but
+//! one.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -37,32 +39,47 @@ pub(super) fn issue(
     validity: Duration,
     revision: Revision,
 ) -> Result<String, Error> {
-    let issuer = CertificateDer::from_pem_slice(authority.certificate.as_bytes()).map_err(|e| Error::tls(&e))?;
+    let issuer = CertificateDer::from_pem_slice(authority.certificate.as_bytes())
+        .map_err(|e| Error::tls(&e))?;
     let (_, issuer) = x509_parser::parse_x509_certificate(&issuer).map_err(|e| Error::tls(&e))?;
     let serial = serial_at(revision)?;
     let now = OffsetDateTime::now_utc();
     let asked = &request.certification_request_info;
     let body = sequence(|w| {
-        w.next().write_tagged(Tag::context(0), |version| version.write_u8(2));
+        w.next()
+            .write_tagged(Tag::context(0), |version| version.write_u8(2));
         w.next().write_bigint_bytes(&serial, true);
         w.next().write_der(&identifier(ECDSA_WITH_SHA256));
         w.next().write_der(issuer.subject().as_raw());
         w.next().write_sequence(|w| {
             write_time(w.next(), now - BACKDATE);
-            write_time(w.next(), (now + validity).min(issuer.validity().not_after.to_datetime()));
+            write_time(
+                w.next(),
+                (now + validity).min(issuer.validity().not_after.to_datetime()),
+            );
         });
         w.next().write_der(asked.subject.as_raw());
         w.next().write_der(asked.subject_pki.raw);
-        w.next().write_tagged(Tag::context(3), |w| w.write_sequence(|w| write_extensions(w, &issuer, request, usages)));
+        w.next().write_tagged(Tag::context(3), |w| {
+            w.write_sequence(|w| write_extensions(w, &issuer, request, usages))
+        });
     });
-    let signature = KeyPair::from_pem(&authority.key).and_then(|key| key.sign(&body)).map_err(Error::certificate)?;
+    let signature = KeyPair::from_pem(&authority.key)
+        .and_then(|key| key.sign(&body))
+        .map_err(Error::certificate)?;
     let der = sequence(|w| {
         w.next().write_der(&body);
         w.next().write_der(&identifier(ECDSA_WITH_SHA256));
         w.next().write_bitvec_bytes(&signature, 8 * signature.len());
     });
-    let lines: Vec<String> = der.chunks(48).map(|line| BASE64_STANDARD.encode(line)).collect();
-    Ok(format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n")))
+    let lines: Vec<String> = der
+        .chunks(48)
+        .map(|line| BASE64_STANDARD.encode(line))
+        .collect();
+    Ok(format!(
+        "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
+        lines.join("\n")
+    ))
 }
 
 fn write_extensions(
@@ -73,19 +90,32 @@ fn write_extensions(
 ) {
     let mut add = |number, is_critical, value: Vec<u8>| {
         w.next().write_sequence(|w| {
-            w.next().write_oid(&ObjectIdentifier::from_slice(&[2, 5, 29, number]));
+            w.next()
+                .write_oid(&ObjectIdentifier::from_slice(&[2, 5, 29, number]));
             if is_critical {
                 w.next().write_bool(true);
             }
             w.next().write_bytes(&value);
         });
     };
-    let bits =
-        u8::from(usages.contains(&"digital signature")) << 7 | u8::from(usages.contains(&"key encipherment")) << 5;
+    let bits = u8::from(usages.contains(&"digital signature")) << 7
+        | u8::from(usages.contains(&"key encipherment")) << 5;
     if bits != 0 {
-        add(KEY_USAGE, true, construct_der(|w| w.write_bitvec_bytes(&[bits], 8 - bits.trailing_zeros() as usize)));
+        add(
+            KEY_USAGE,
+            true,
+            construct_der(|w| w.write_bitvec_bytes(&[bits], 8 - bits.trailing_zeros() as usize)),
+        );
     }
-    add(EXTENDED_KEY_USAGE, false, identifier(if usages.contains(&"server auth") { SERVER_AUTH } else { CLIENT_AUTH }));
+    add(
+        EXTENDED_KEY_USAGE,
+        false,
+        identifier(if usages.contains(&"server auth") {
+            SERVER_AUTH
+        } else {
+            CLIENT_AUTH
+        }),
+    );
     add(BASIC_CONSTRAINTS, true, tagged(&[]));
     for extension in issuer.extensions() {
         if let ParsedExtension::SubjectKeyIdentifier(key) = extension.parsed_extension() {
@@ -111,7 +141,8 @@ fn identifier(numbers: &[u64]) -> Vec<u8> {
 fn tagged(items: &[(u64, &[u8])]) -> Vec<u8> {
     sequence(|w| {
         for (tag, bytes) in items {
-            w.next().write_tagged_implicit(Tag::context(*tag), |w| w.write_bytes(bytes));
+            w.next()
+                .write_tagged_implicit(Tag::context(*tag), |w| w.write_bytes(bytes));
         }
     })
 }

@@ -9,7 +9,9 @@ use coracle_api::resources::NODES;
 use coracle_network::host_network::{Helpers, SourceNat, Starting};
 use coracle_node::{NodeConfig, RuntimeInfo};
 use coracle_runtime::{ByteStream, Runtime, RuntimeKind};
-use coracle_runtime_docker::{Connector, DockerOptions, DockerRuntime, HelperOptions, start_helper};
+use coracle_runtime_docker::{
+    Connector, DockerOptions, DockerRuntime, HelperOptions, start_helper,
+};
 use futures_util::future::BoxFuture;
 
 use super::range;
@@ -25,7 +27,10 @@ const PROCESSES_MAX: u32 = 4_096;
 
 /// The Engine's socket, where containers are wanted; no Engine knows virtual time.
 pub(super) fn socket(options: &ClusterBuilder) -> Option<&Path> {
-    options.docker.as_deref().filter(|_| options.clock == ClusterClock::System)
+    options
+        .docker
+        .as_deref()
+        .filter(|_| options.clock == ClusterClock::System)
 }
 
 /// Starts helpers on the Engine that change the host's network.
@@ -42,7 +47,11 @@ impl Helpers for OnEngine {
 struct Translated(Arc<SourceNat>);
 
 impl Connector for Translated {
-    fn connect(&self, client: Ipv4Addr, to: SocketAddrV4) -> BoxFuture<'static, std::io::Result<ByteStream>> {
+    fn connect(
+        &self,
+        client: Ipv4Addr,
+        to: SocketAddrV4,
+    ) -> BoxFuture<'static, std::io::Result<ByteStream>> {
         Box::pin(Arc::clone(&self.0).connect(client, to))
     }
 }
@@ -51,14 +60,26 @@ impl Connector for Translated {
 pub(super) fn helpers(options: &ClusterBuilder, identity: &Identity) -> Option<Box<dyn Helpers>> {
     let arguments = options.host_network_helper.clone()?;
     let socket = socket(options)?.to_owned();
-    Some(Box::new(OnEngine(HelperOptions { socket, cluster: identity.short_name(), arguments })))
+    Some(Box::new(OnEngine(HelperOptions {
+        socket,
+        cluster: identity.short_name(),
+        arguments,
+    })))
 }
 
-/// A range for the pods of a new node that the Engine has free; `None` for a node that the cluster has already.
-pub(super) async fn free_range(process: &Process, api: &ApiServer, config: &NodeConfig) -> Option<(Ipv4Addr, u8)> {
+/// A range for the pods of a new node that the Engine has free; `None` for a node that the cluster
+/// has already.
+pub(super) async fn free_range(
+    process: &Process,
+    api: &ApiServer,
+    config: &NodeConfig,
+) -> Option<(Ipv4Addr, u8)> {
     let socket = socket(&process.settings)?;
     let view = api.replica.local_view();
-    if view.object(&ObjectKey::new(NODES, "", &config.name)).is_some() {
+    if view
+        .object(&ObjectKey::new(NODES, "", &config.name))
+        .is_some()
+    {
         return None;
     }
     let mut docker = options(process, config, socket);
@@ -73,7 +94,13 @@ pub(super) fn beside_wasm(
     socket: &Path,
 ) -> Result<Arc<dyn Runtime>, Error> {
     let known = Arc::new(Known::new(Arc::clone(&making.host)));
-    let part = |runtime| Arc::new(Part { runtime, host: Arc::clone(&making.host), known: Arc::clone(&known) });
+    let part = |runtime| {
+        Arc::new(Part {
+            runtime,
+            host: Arc::clone(&making.host),
+            known: Arc::clone(&known),
+        })
+    };
     let wasm = making.wasm(config, part(RuntimeKind::Wasm))?;
     let mut docker = options(making.process, config, socket);
     docker.state_dir = making.folder.map(|folder| folder.join("docker"));
@@ -81,19 +108,33 @@ pub(super) fn beside_wasm(
         let nat = SourceNat::new(Arc::clone(&making.process.privileged), docker.subnet().1);
         docker.connector = Some(Arc::new(Translated(nat)));
     }
-    let docker = DockerRuntime::new(docker, part(RuntimeKind::Container))
-        .map_err(|source| Error::new(ErrorKind::Runtime, "the container runtime cannot be started").because(source))?;
-    making.process.images.set_docker(&config.name, Arc::clone(&docker));
+    let docker = DockerRuntime::new(docker, part(RuntimeKind::Container)).map_err(|source| {
+        Error::new(
+            ErrorKind::Runtime,
+            "the container runtime cannot be started",
+        )
+        .because(source)
+    })?;
+    making
+        .process
+        .images
+        .set_docker(&config.name, Arc::clone(&docker));
     if making.folder.is_none() {
         config.protected_paths.push(docker.state_dir().to_owned());
     }
-    config.runtimes.insert(RuntimeKind::Container, RuntimeInfo::docker());
+    config
+        .runtimes
+        .insert(RuntimeKind::Container, RuntimeInfo::docker());
     config.processes_max = Some(PROCESSES_MAX);
     Ok(Arc::new(Runtimes::new(wasm, docker, known)))
 }
 
 fn options(process: &Process, config: &NodeConfig, socket: &Path) -> DockerOptions {
-    let mut options = DockerOptions::new(process.keyring.identity().short_name(), &config.name, config.pod_range);
+    let mut options = DockerOptions::new(
+        process.keyring.identity().short_name(),
+        &config.name,
+        config.pod_range,
+    );
     socket.clone_into(&mut options.socket);
     options
 }

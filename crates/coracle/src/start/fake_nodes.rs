@@ -1,4 +1,5 @@
-//! Makes the fake Nodes of a start. The leader's node loop finds them by their annotation, as it finds those of a user.
+//! Makes the fake Nodes of a start. The leader's node loop finds them by their annotation, as it
+//! finds those of a user.
 
 use std::net::Ipv4Addr;
 
@@ -10,7 +11,8 @@ use super::registration::{PREFIX, prefix_for, register};
 use crate::api_server::ApiServer;
 use crate::{ClusterBuilder, Error};
 
-/// The Nodes that are made at a time. The first ones go one by one, so that their ranges follow their numbers.
+/// The Nodes that are made at a time. The first ones go one by one, so that their ranges follow
+/// their numbers.
 const WAVE: usize = 64;
 /// The prefix of the widest range of a fake node.
 const WIDEST: u8 = 16;
@@ -24,7 +26,9 @@ pub(super) fn check(options: &ClusterBuilder) -> Result<(), String> {
     let asked = options.fake_nodes;
     let most = 1_usize << (prefix(options) - 8);
     if asked > most {
-        return Err(format!("{asked} fake nodes do not fit: the addresses of their pods suffice for {most} nodes"));
+        return Err(format!(
+            "{asked} fake nodes do not fit: the addresses of their pods suffice for {most} nodes"
+        ));
     }
     Ok(())
 }
@@ -44,11 +48,14 @@ pub(super) async fn make(options: &ClusterBuilder, api: &ApiServer) -> Result<()
 async fn make_one(options: &ClusterBuilder, api: &ApiServer, index: usize) -> Result<(), Error> {
     let mut config = NodeConfig::new(format!("fake-{index}"));
     config.capacity = options.capacity.unwrap_or(FAKE_CAPACITY);
-    config.annotations.insert(coracle_runtime::FAKE_NODE_ANNOTATION.into(), "fake".into());
+    config
+        .annotations
+        .insert(coracle_runtime::FAKE_NODE_ANNOTATION.into(), "fake".into());
     register(api, &mut config, wide_range(prefix(options), index as u32)).await
 }
 
-/// The range of a node that needs more than the API server gives. Each width has its own reserved /8 behind 240.0.0.0/8.
+/// The range of a node that needs more than the API server gives. Each width has its own reserved
+/// /8 behind 240.0.0.0/8.
 fn wide_range(prefix: u8, index: u32) -> Option<(Ipv4Addr, u8)> {
     let first = u32::from_be_bytes([240 + (PREFIX - prefix), 0, 0, 0]);
     let network = Ipv4Addr::from(first + (index << (32 - prefix)));
@@ -63,6 +70,9 @@ mod tests {
     fn wide_ranges_overlap_neither_within_a_width_nor_between_widths() {
         assert_eq!(wide_range(24, 1), None);
         assert_eq!(wide_range(23, 1), Some((Ipv4Addr::new(241, 0, 2, 0), 23)));
-        assert_eq!(wide_range(16, 255), Some((Ipv4Addr::new(248, 255, 0, 0), 16)));
+        assert_eq!(
+            wide_range(16, 255),
+            Some((Ipv4Addr::new(248, 255, 0, 0), 16))
+        );
     }
 }

@@ -22,56 +22,95 @@ pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), 
         let joining = join(process, member, &sender).await?;
         let node = process.name_of(member.id);
         let news = sender.clone();
-        let directory = process.directory_of(member.id).map(|directory| directory.path().to_owned());
+        let directory = process
+            .directory_of(member.id)
+            .map(|directory| directory.path().to_owned());
         let own = node.clone();
-        let wake = move |name| drop(news.send(News::agent(own.as_str(), Input::ImageChanged(name))));
+        let wake =
+            move |name| drop(news.send(News::agent(own.as_str(), Input::ImageChanged(name))));
         let _ = sender.send(News::Join(Box::new(joining)));
-        process.nodes.images.add(&node, process.images.stores(&node), directory.as_deref(), Box::new(wake));
+        process.nodes.images.add(
+            &node,
+            process.images.stores(&node),
+            directory.as_deref(),
+            Box::new(wake),
+        );
     }
     Ok(())
 }
 
-/// Starts the controllers that need this member's key or its node's disk. They must not act on the empty view of a starting member.
+/// Starts the controllers that need this member's key or its node's disk. They must not act on the
+/// empty view of a starting member.
 pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
     let options = &process.settings;
     if !member.api.replica.is_worker {
-        member.spawn("the signer of certificates", crate::signer::run(member.reconciler(), Arc::clone(&member.api)));
+        member.spawn(
+            "the signer of certificates",
+            crate::signer::run(member.reconciler(), Arc::clone(&member.api)),
+        );
         if member.api.options.components.controllers {
             let filling = crate::signer::fill_secrets(member.reconciler(), Arc::clone(&member.api));
             member.spawn("the tokens of Secrets", filling);
         }
     }
     if options.has_node() && options.clock == ClusterClock::System {
-        let directory = process.directory_of(member.id).map(|directory| directory.path().to_owned());
+        let directory = process
+            .directory_of(member.id)
+            .map(|directory| directory.path().to_owned());
         #[cfg(feature = "docker")]
         let docker = options.docker.clone();
         #[cfg(not(feature = "docker"))]
         let docker = None;
         let folders = crate::volumes::Folders::new(directory, docker);
         let reconcilers = (member.reconciler(), member.reconciler());
-        member.spawn("the folders of volumes", member.api.volumes().run(folders, reconcilers));
-        member.spawn("the copies of images", member.api.copies().run(member.reconciler()));
-        let misplaced = MisplacedPods { node: process.name_of(member.id) };
-        let search = member.reconciler().run(misplaced, stream::empty(), std::future::ready);
+        member.spawn(
+            "the folders of volumes",
+            member.api.volumes().run(folders, reconcilers),
+        );
+        member.spawn(
+            "the copies of images",
+            member.api.copies().run(member.reconciler()),
+        );
+        let misplaced = MisplacedPods {
+            node: process.name_of(member.id),
+        };
+        let search = member
+            .reconciler()
+            .run(misplaced, stream::empty(), std::future::ready);
         member.spawn("the search for misplaced pods", search);
     }
 }
 
-/// Starts the controller that deletes the Nodes of removed members. The list of members must have this member's name by now.
+/// Starts the controller that deletes the Nodes of removed members. The list of members must have
+/// this member's name by now.
 pub(crate) fn start_removals(process: &Process, member: &mut Member) {
     if !member.api.replica.is_worker {
         let controller = RemovedNodes::new(member.id, process.name_of(member.id));
-        let deleting = crate::removal::delete_nodes(controller, member.reconciler(), Arc::clone(&member.api.replica));
+        let deleting = crate::removal::delete_nodes(
+            controller,
+            member.reconciler(),
+            Arc::clone(&member.api.replica),
+        );
         member.spawn("the deletion of removed members' nodes", deleting);
     }
 }
 
 /// Starts a loop without nodes, and returns its queue.
 pub(crate) fn start_loop(process: &Process, member: &mut Member) -> mpsc::UnboundedSender<News> {
-    let records = (Arc::clone(&process.logs), Arc::clone(&process.images), Arc::clone(&member.server.metrics));
+    let records = (
+        Arc::clone(&process.logs),
+        Arc::clone(&process.images),
+        Arc::clone(&member.server.metrics),
+    );
     let api = Arc::clone(&member.api);
     let address = member.node_address.subscribe();
-    let (nodes, sender) = NodeLoop::new(member.id, api, records, address, process.settings.scripts.clone());
+    let (nodes, sender) = NodeLoop::new(
+        member.id,
+        api,
+        records,
+        address,
+        process.settings.scripts.clone(),
+    );
     member.spawn_nodes(nodes);
     member.nodes = Some(sender.clone());
     sender

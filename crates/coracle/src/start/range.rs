@@ -1,7 +1,8 @@
-//! Chooses a pod range for a new node with containers. The range must be free on the machine's Engine.
+//! Chooses a pod range for a new node with containers. The range must be free on the machine's
+//! Engine.
 //!
-//! The cluster assigns ranges, but two clusters on one Engine would both start with the first. So a node asks for a range that is
-//! free on the Engine and among its cluster's nodes.
+//! The cluster assigns ranges, but two clusters on one Engine would both start with the first. So a
+//! node asks for a range that is free on the Engine and among its cluster's nodes.
 
 use std::net::Ipv4Addr;
 
@@ -24,9 +25,13 @@ pub(super) async fn reserve(
     coracle_runtime_docker::reserve(docker, ranges).await
 }
 
-/// All ranges of the cluster, from a position that the seed chooses. A stopped cluster holds nothing on the Engine, and should find its
-/// range free when it returns.
-fn ranges(server: &ServerOptions, seed: &str, pods: u32) -> impl Iterator<Item = (Ipv4Addr, u8)> + use<> {
+/// All ranges of the cluster, from a position that the seed chooses. A stopped cluster holds
+/// nothing on the Engine, and should find its range free when it returns.
+fn ranges(
+    server: &ServerOptions,
+    seed: &str,
+    pods: u32,
+) -> impl Iterator<Item = (Ipv4Addr, u8)> + use<> {
     // If the cluster's range is too small, the node takes all of it.
     let prefix = prefix_for(server.ranges.pod_prefix, pods).unwrap_or(server.ranges.pod_prefix);
     let count = 1_u32 << (prefix - server.ranges.pod_prefix);
@@ -34,7 +39,12 @@ fn ranges(server: &ServerOptions, seed: &str, pods: u32) -> impl Iterator<Item =
     let first = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]) % count;
     let network = u32::from(server.ranges.pod_network);
     let step = 1_u32 << (32 - prefix);
-    (0..count).map(move |index| (Ipv4Addr::from(network + ((first + index) % count) * step), prefix))
+    (0..count).map(move |index| {
+        (
+            Ipv4Addr::from(network + ((first + index) % count) * step),
+            prefix,
+        )
+    })
 }
 
 #[cfg(test)]
@@ -47,17 +57,33 @@ mod tests {
     fn every_range_is_tried_once_and_two_clusters_begin_with_different_ones() {
         let server = ServerOptions::default();
         let all: Vec<_> = ranges(&server, "c1 laptop", 110).collect();
-        assert_eq!((all.len(), all.iter().collect::<BTreeSet<_>>().len()), (256, 256));
-        assert!(all.iter().all(|(network, prefix)| network.octets()[..2] == [10, 42] && *prefix == 24));
-        assert_eq!(ranges(&server, "c1 laptop", 110).next(), all.first().copied());
-        assert_ne!(ranges(&server, "c2 laptop", 110).next(), all.first().copied());
+        assert_eq!(
+            (all.len(), all.iter().collect::<BTreeSet<_>>().len()),
+            (256, 256)
+        );
+        assert!(
+            all.iter()
+                .all(|(network, prefix)| network.octets()[..2] == [10, 42] && *prefix == 24)
+        );
+        assert_eq!(
+            ranges(&server, "c1 laptop", 110).next(),
+            all.first().copied()
+        );
+        assert_ne!(
+            ranges(&server, "c2 laptop", 110).next(),
+            all.first().copied()
+        );
     }
 
     #[test]
     fn a_node_of_many_pods_has_addresses_for_as_many_of_each_kind() {
         let server = ServerOptions::default();
-        let all: BTreeSet<_> =
-            ranges(&server, "c1 laptop", 10_000).map(|(at, prefix)| format!("{at}/{prefix}")).collect();
-        assert_eq!(all, BTreeSet::from(["10.42.0.0/17".to_owned(), "10.42.128.0/17".to_owned()]));
+        let all: BTreeSet<_> = ranges(&server, "c1 laptop", 10_000)
+            .map(|(at, prefix)| format!("{at}/{prefix}"))
+            .collect();
+        assert_eq!(
+            all,
+            BTreeSet::from(["10.42.0.0/17".to_owned(), "10.42.128.0/17".to_owned()])
+        );
     }
 }

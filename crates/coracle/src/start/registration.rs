@@ -17,7 +17,8 @@ pub(super) const PREFIX: u8 = 24;
 
 /// Makes the Node object unless it is there, and takes over the pod range that it was given.
 ///
-/// A new node asks for `range`, or for a wider range if the default is too small. If another node has taken it, any range will do.
+/// A new node asks for `range`, or for a wider range if the default is too small. If another node
+/// has taken it, any range will do.
 pub(super) async fn register(
     api: &ApiServer,
     config: &mut NodeConfig,
@@ -35,20 +36,35 @@ pub(super) async fn register(
             }},
         });
         let user = UserInfo::node(&config.name);
-        let create = |node| api.respond(Request::new(Method::Post, "/api/v1/nodes", user.clone()).json(node));
-        let range = range.or_else(|| wide_range(&api.replica.view(), &api.options, config.capacity.pods));
+        let create = |node| {
+            api.respond(Request::new(Method::Post, "/api/v1/nodes", user.clone()).json(node))
+        };
+        let range =
+            range.or_else(|| wide_range(&api.replica.view(), &api.options, config.capacity.pods));
         let mut refused = true;
         if let Some((network, prefix)) = range {
             let mut asking = node.clone();
             asking["spec"] = json!({"podCIDR": format!("{network}/{prefix}")});
             refused = create(asking).await.failure().is_some();
         }
-        if refused && let Some(status) = create(node.take()).await.failure().filter(|status| status.code != 409) {
+        if refused
+            && let Some(status) = create(node.take())
+                .await
+                .failure()
+                .filter(|status| status.code != 409)
+        {
             return Err(Error::api(&status));
         }
     }
-    let range = api.replica.local_view().object(&key).map(|node| node.value(None)["spec"]["podCIDR"].clone());
-    let range = range.as_ref().and_then(|range| range.as_str()).and_then(|text| text.split_once('/'));
+    let range = api
+        .replica
+        .local_view()
+        .object(&key)
+        .map(|node| node.value(None)["spec"]["podCIDR"].clone());
+    let range = range
+        .as_ref()
+        .and_then(|range| range.as_str())
+        .and_then(|text| text.split_once('/'));
     if let Some((network, prefix)) = range
         && let (Ok(network), Ok(prefix)) = (network.parse(), prefix.parse())
     {
@@ -57,18 +73,25 @@ pub(super) async fn register(
     Ok(())
 }
 
-/// A free range whose upper half holds this many WebAssembly pods. `None`: the default range suffices, or no range is free.
+/// A free range whose upper half holds this many WebAssembly pods. `None`: the default range
+/// suffices, or no range is free.
 fn wide_range(view: &View, server: &ServerOptions, pods: u32) -> Option<(Ipv4Addr, u8)> {
     // Most nodes need no look at the others.
     if prefix_for(server.ranges.pod_prefix, pods) == Some(PREFIX) {
         return None;
     }
-    free_range((server.ranges.pod_network.into(), server.ranges.pod_prefix), &taken(view), pods)
+    free_range(
+        (server.ranges.pod_network.into(), server.ranges.pod_prefix),
+        &taken(view),
+        pods,
+    )
 }
 
 /// The ranges of all nodes.
 fn taken(view: &View) -> Vec<(u32, u8)> {
-    view.list(&NODES, None).filter_map(|node| parse(node.value(None)["spec"]["podCIDR"].as_str()?)).collect()
+    view.list(&NODES, None)
+        .filter_map(|node| parse(node.value(None)["spec"]["podCIDR"].as_str()?))
+        .collect()
 }
 
 /// Says of a range whether no node has any of it.
@@ -80,26 +103,45 @@ pub(super) fn is_free(view: &View) -> impl Fn(&(Ipv4Addr, u8)) -> bool + use<> {
 
 fn parse(range: &str) -> Option<(u32, u8)> {
     let (network, prefix) = range.split_once('/')?;
-    Some((network.parse::<Ipv4Addr>().ok()?.into(), prefix.parse().ok().filter(|prefix| (1..=32).contains(prefix))?))
+    Some((
+        network.parse::<Ipv4Addr>().ok()?.into(),
+        prefix
+            .parse()
+            .ok()
+            .filter(|prefix| (1..=32).contains(prefix))?,
+    ))
 }
 
 /// The last free range that is large enough. The cluster assigns default ranges from the start.
-fn free_range((network, prefix): (u32, u8), taken: &[(u32, u8)], pods: u32) -> Option<(Ipv4Addr, u8)> {
+fn free_range(
+    (network, prefix): (u32, u8),
+    taken: &[(u32, u8)],
+    pods: u32,
+) -> Option<(Ipv4Addr, u8)> {
     let wanted = prefix_for(prefix, pods).filter(|wanted| *wanted != PREFIX)?;
-    let mut ranges = (0..1_u32 << (wanted - prefix)).rev().map(|index| network + (index << (32 - wanted)));
-    ranges.find(|first| !overlaps((*first, wanted), taken)).map(|first| (first.into(), wanted))
+    let mut ranges = (0..1_u32 << (wanted - prefix))
+        .rev()
+        .map(|index| network + (index << (32 - wanted)));
+    ranges
+        .find(|first| !overlaps((*first, wanted), taken))
+        .map(|first| (first.into(), wanted))
 }
 
-/// The prefix of a range with room for `pods` in each half. `None`: the cluster's range is too small.
+/// The prefix of a range with room for `pods` in each half. `None`: the cluster's range is too
+/// small.
 pub(super) fn prefix_for(cluster: u8, pods: u32) -> Option<u8> {
     // The last address of the upper half is for broadcasts.
-    (cluster..=PREFIX).rev().find(|prefix| (1_u32 << (31 - prefix)) > pods)
+    (cluster..=PREFIX)
+        .rev()
+        .find(|prefix| (1_u32 << (31 - prefix)) > pods)
 }
 
 /// Whether a range has an address of one of those.
 fn overlaps((first, prefix): (u32, u8), taken: &[(u32, u8)]) -> bool {
     let mask = |other: u8| u32::MAX << (32 - prefix.min(other));
-    taken.iter().any(|(network, other)| first & mask(*other) == network & mask(*other))
+    taken
+        .iter()
+        .any(|(network, other)| first & mask(*other) == network & mask(*other))
 }
 
 #[cfg(test)]
@@ -124,9 +166,18 @@ mod tests {
 
     #[test]
     fn what_another_node_has_is_never_asked_for() {
-        assert_eq!(free(&["10.42.200.0/24"], 10_000).as_deref(), Some("10.42.0.0/17"));
+        assert_eq!(
+            free(&["10.42.200.0/24"], 10_000).as_deref(),
+            Some("10.42.0.0/17")
+        );
         assert_eq!(free(&["10.42.200.0/24", "10.42.0.0/24"], 10_000), None);
-        assert_eq!(free(&["10.42.128.0/17"], 128).as_deref(), Some("10.42.126.0/23"));
-        assert_eq!(free(&["192.0.2.0/24"], 10_000).as_deref(), Some("10.42.128.0/17"));
+        assert_eq!(
+            free(&["10.42.128.0/17"], 128).as_deref(),
+            Some("10.42.126.0/23")
+        );
+        assert_eq!(
+            free(&["192.0.2.0/24"], 10_000).as_deref(),
+            Some("10.42.128.0/17")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Shares the machine between the member and its pods, and measures it for the node agent, which decides about pressure.
+//! Shares the machine between the member and its pods, and measures it for the node agent, which
+//! decides about pressure.
 //!
 //! Only a node on the system's clock comes here. Fake nodes and virtual time never see the machine.
 
@@ -16,15 +17,18 @@ use crate::images::Images;
 use crate::node::News;
 use crate::{ClusterBuilder, Error, ErrorKind};
 
-/// By default a member reserves a quarter of the memory for itself and the system, and at most this much.
+/// By default a member reserves a quarter of the memory for itself and the system, and at most this
+/// much.
 const RESERVED_BYTES_MAX: u64 = 2 << 30;
 /// The shortest and the longest time between measurements.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 const INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// The bytes a millisecond that other processes are assumed to take at most. The next measurement comes before they can take the rest.
+/// The bytes a millisecond that other processes are assumed to take at most. The next measurement
+/// comes before they can take the rest.
 const FILL_RATE: u64 = 4 << 20;
 
-/// Sets the node's thresholds and the resources that are not allocatable. Returns the most memory of all guests in bytes.
+/// Sets the node's thresholds and the resources that are not allocatable. Returns the most memory
+/// of all guests in bytes.
 ///
 /// # Errors
 ///
@@ -34,7 +38,12 @@ pub(super) fn reserve(options: &ClusterBuilder, config: &mut NodeConfig) -> Resu
     let capacity = config.capacity.memory;
     let threshold = config.eviction.of(Signal::Memory, capacity);
     // An embedder that states a capacity gives all of it to the pods.
-    let by_default = || options.capacity.is_none().then_some(RESERVED_BYTES_MAX.min(capacity / 4));
+    let by_default = || {
+        options
+            .capacity
+            .is_none()
+            .then_some(RESERVED_BYTES_MAX.min(capacity / 4))
+    };
     if let Some(own) = options.reserved_memory.or_else(by_default) {
         let reserved = own.saturating_add(threshold);
         if reserved >= capacity {
@@ -48,7 +57,10 @@ pub(super) fn reserve(options: &ClusterBuilder, config: &mut NodeConfig) -> Resu
         config.reserved.insert("memory", reserved);
     }
     if let Some(disk) = config.extended.get("ephemeral-storage") {
-        config.reserved.insert("ephemeral-storage", config.eviction.of(Signal::NodeDisk, *disk));
+        config.reserved.insert(
+            "ephemeral-storage",
+            config.eviction.of(Signal::NodeDisk, *disk),
+        );
     }
     // Between these two marks the agent evicts, before the runtime has to kill.
     Ok(config.allocatable("memory").saturating_add(threshold))
@@ -57,7 +69,10 @@ pub(super) fn reserve(options: &ClusterBuilder, config: &mut NodeConfig) -> Resu
 /// Measures the machine of one node.
 #[derive(Debug)]
 pub(super) struct Meter {
-    #[cfg_attr(not(feature = "docker"), expect(dead_code, reason = "it names the folder of Docker Engine"))]
+    #[cfg_attr(
+        not(feature = "docker"),
+        expect(dead_code, reason = "it names the folder of Docker Engine")
+    )]
     pub(super) images: Arc<Images>,
     pub(super) shutdown: tokio_util::sync::CancellationToken,
     pub(super) node: String,
@@ -76,10 +91,16 @@ impl Meter {
                 // A laptop gets other name servers and domains in each network.
                 let newest = super::machine::machine_resolver();
                 if resolver.replace(newest.clone()).as_ref() != Some(&newest) {
-                    let _ = news.send(News::agent(self.node.as_str(), coracle_node::Input::Resolver(newest)));
+                    let _ = news.send(News::agent(
+                        self.node.as_str(),
+                        coracle_node::Input::Resolver(newest),
+                    ));
                 }
                 let (supplies, interval) = self.measure();
-                let _ = news.send(News::agent(self.node.as_str(), coracle_node::Input::Measured(supplies)));
+                let _ = news.send(News::agent(
+                    self.node.as_str(),
+                    coracle_node::Input::Measured(supplies),
+                ));
                 tokio::time::sleep(interval).await;
             }
         };
@@ -90,7 +111,14 @@ impl Meter {
     fn measure(&self) -> (Supplies, Duration) {
         let mut supplies = Supplies::new();
         let mut interval = INTERVAL_MAX;
-        if let Some((Amount { capacity, available }, resident)) = machine::memory().zip(machine::resident()) {
+        if let Some((
+            Amount {
+                capacity,
+                available,
+            },
+            resident,
+        )) = machine::memory().zip(machine::resident())
+        {
             #[cfg(feature = "wasm")]
             let for_pods = {
                 self.guests.follow_machine(capacity, available, resident);
@@ -98,12 +126,23 @@ impl Meter {
             };
             #[cfg(not(feature = "wasm"))]
             let (for_pods, _) = (available, resident);
-            supplies.insert(Signal::Memory, Supply { capacity, available: for_pods });
-            interval = Duration::from_millis(available / FILL_RATE).clamp(INTERVAL_MIN, INTERVAL_MAX);
+            supplies.insert(
+                Signal::Memory,
+                Supply {
+                    capacity,
+                    available: for_pods,
+                },
+            );
+            interval =
+                Duration::from_millis(available / FILL_RATE).clamp(INTERVAL_MIN, INTERVAL_MAX);
         }
         let (bytes, inodes) = file_system(&self.folder).unzip();
         #[cfg(feature = "docker")]
-        let of_engine = self.images.docker_root().and_then(|root| file_system(&root)).map(|(bytes, _)| bytes);
+        let of_engine = self
+            .images
+            .docker_root()
+            .and_then(|root| file_system(&root))
+            .map(|(bytes, _)| bytes);
         #[cfg(not(feature = "docker"))]
         let of_engine = None;
         let others = [
@@ -113,8 +152,26 @@ impl Meter {
             (Signal::Pids, machine::process_ids()),
         ];
         // A file system without a fixed number of inodes reports none.
-        let known = others.into_iter().filter_map(|(signal, supply)| Some((signal, supply?)));
-        let known = known.map(|(signal, Amount { capacity, available })| (signal, Supply { capacity, available }));
+        let known = others
+            .into_iter()
+            .filter_map(|(signal, supply)| Some((signal, supply?)));
+        let known = known.map(
+            |(
+                signal,
+                Amount {
+                    capacity,
+                    available,
+                },
+            )| {
+                (
+                    signal,
+                    Supply {
+                        capacity,
+                        available,
+                    },
+                )
+            },
+        );
         supplies.extend(known.filter(|(_, supply)| supply.capacity > 0));
         (supplies, interval)
     }
@@ -122,7 +179,9 @@ impl Meter {
 
 /// The bytes and the inodes of a folder's file system.
 fn file_system(folder: &Path) -> Option<(Amount, Amount)> {
-    disk::space(folder).ok().map(|space| (space.bytes, space.inodes))
+    disk::space(folder)
+        .ok()
+        .map(|space| (space.bytes, space.inodes))
 }
 
 #[cfg(test)]
@@ -140,9 +199,22 @@ mod tests {
     #[test]
     fn the_member_keeps_a_quarter_of_a_small_machine_unless_it_is_told_otherwise() {
         let usual = ClusterBuilder::default;
-        assert_eq!([shares(&usual(), 1_024), shares(&usual(), 65_536)], [Ok((668, 768)), Ok((63_388, 63_488))]);
-        assert_eq!(shares(&usual().reserved_memory(512 << 20), 1_024), Ok((412, 512)));
-        assert_eq!(shares(&usual().node_capacity(1_000, 1 << 30, 10), 1_024), Ok((1_024, 1_124)));
-        assert!(shares(&usual().reserved_memory(1 << 30), 1_024).unwrap_err().contains("leave pods nothing"));
+        assert_eq!(
+            [shares(&usual(), 1_024), shares(&usual(), 65_536)],
+            [Ok((668, 768)), Ok((63_388, 63_488))]
+        );
+        assert_eq!(
+            shares(&usual().reserved_memory(512 << 20), 1_024),
+            Ok((412, 512))
+        );
+        assert_eq!(
+            shares(&usual().node_capacity(1_000, 1 << 30, 10), 1_024),
+            Ok((1_024, 1_124))
+        );
+        assert!(
+            shares(&usual().reserved_memory(1 << 30), 1_024)
+                .unwrap_err()
+                .contains("leave pods nothing")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! An object as a flat list of fields, without what differs between any two runs: uids, times, generated names and addresses.
+//! An object as a flat list of fields, without what differs between any two runs: uids, times,
+//! generated names and addresses.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,8 @@ use coracle_api::{Fields, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::Value;
 
-/// Fields that count writes or restarts, or that the cluster assigns by chance or in order of arrival.
+/// Fields that count writes or restarts, or that the cluster assigns by chance or in order of
+/// arrival.
 const ASSIGNED: [&str; 19] = [
     "clusterIP",
     "clusterIPs",
@@ -38,7 +40,9 @@ pub(super) type Flat = BTreeMap<String, String>;
 /// `Secret keys`, with the namespace unless that is `default`.
 pub(super) fn describe(view: &View, key: &ObjectKey) -> String {
     let registry = view.registry();
-    let kind = registry.by_group_resource(&key.resource).map_or(&key.resource.resource, |resource| &resource.gvk.kind);
+    let kind = registry
+        .by_group_resource(&key.resource)
+        .map_or(&key.resource.resource, |resource| &resource.gvk.kind);
     match &*key.namespace {
         "" | "default" => format!("{kind} {}", key.name),
         namespace => format!("{kind} {namespace}/{}", key.name),
@@ -47,7 +51,8 @@ pub(super) fn describe(view: &View, key: &ObjectKey) -> String {
 
 /// The name of an object with `*` for its generated part; `None` if no part is generated.
 pub(super) fn pattern(object: &Object) -> Option<String> {
-    const PREFIX: Fields = Fields::Only(&[("metadata", Fields::Only(&[("generateName", Fields::All)]))]);
+    const PREFIX: Fields =
+        Fields::Only(&[("metadata", Fields::Only(&[("generateName", Fields::All)]))]);
     let fields = object.fields(PREFIX);
     let prefix = fields["metadata"]["generateName"].as_str()?;
     // A StatefulSet's pods have a `generateName` too, but their names end in ordinals.
@@ -69,8 +74,14 @@ impl Placeholders {
             texts.extend(pattern(object).map(|pattern| (object.key().name.to_string(), pattern)));
             if [PODS, SERVICES].contains(&object.key().resource) {
                 let fields = object.fields(ADDRESSES);
-                let address = fields["spec"]["clusterIP"].as_str().or(fields["status"]["podIP"].as_str());
-                texts.extend(address.filter(|text| text.contains('.')).map(|text| (text.into(), "<address>".into())));
+                let address = fields["spec"]["clusterIP"]
+                    .as_str()
+                    .or(fields["status"]["podIP"].as_str());
+                texts.extend(
+                    address
+                        .filter(|text| text.contains('.'))
+                        .map(|text| (text.into(), "<address>".into())),
+                );
             }
         }
         Self(texts)
@@ -82,7 +93,9 @@ impl Placeholders {
         let mut rest = text;
         let mut is_in_word = false;
         while let Some(first) = rest.chars().next() {
-            if let Some((length, placeholder)) = (!is_in_word).then(|| self.at_start(rest)).flatten() {
+            if let Some((length, placeholder)) =
+                (!is_in_word).then(|| self.at_start(rest)).flatten()
+            {
                 replaced.push_str(placeholder);
                 rest = &rest[length..];
             } else {
@@ -104,30 +117,47 @@ impl Placeholders {
                 _ => wanted == found,
             };
             let found = text.as_bytes().get(at..at + form.len())?;
-            form.bytes().zip(found.iter().copied()).all(fits).then_some(at + form.len())
+            form.bytes()
+                .zip(found.iter().copied())
+                .all(fits)
+                .then_some(at + form.len())
         };
         if let Some(length) = has_form(0, "%%%%%%%%-%%%%-%%%%-%%%%-%%%%%%%%%%%%") {
             return Some((length, "<uid>"));
         }
-        if let Some(mut length) = has_form(0, "####-##-##T##:##:##").or_else(|| has_form(0, "####-##-## ##:##:##")) {
+        if let Some(mut length) =
+            has_form(0, "####-##-##T##:##:##").or_else(|| has_form(0, "####-##-## ##:##:##"))
+        {
             if has_form(length, ".#").is_some() {
-                length += 1 + text[length + 1..].bytes().take_while(u8::is_ascii_digit).count();
+                length += 1 + text[length + 1..]
+                    .bytes()
+                    .take_while(u8::is_ascii_digit)
+                    .count();
             }
-            let zone = ["Z", "+##:##", "-##:##"].iter().find_map(|zone| has_form(length, zone));
+            let zone = ["Z", "+##:##", "-##:##"]
+                .iter()
+                .find_map(|zone| has_form(length, zone));
             return Some((zone.unwrap_or(length), "<time>"));
         }
         if let Some(length) = has_form(0, "kube-api-access-?????") {
             return Some((length, "kube-api-access-*"));
         }
         let begins = |word: &str| {
-            text.strip_prefix(word).is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_alphanumeric()))
+            text.strip_prefix(word)
+                .is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_alphanumeric()))
         };
-        self.0.iter().find(|(word, _)| begins(word)).map(|(word, placeholder)| (word.len(), placeholder.as_str()))
+        self.0
+            .iter()
+            .find(|(word, _)| begins(word))
+            .map(|(word, placeholder)| (word.len(), placeholder.as_str()))
     }
 
     /// The fields of an object.
     pub(super) fn flatten(&self, object: &Object) -> Flat {
-        const WANTED: Fields = Fields::Except(&[("metadata", Fields::Except(&[("managedFields", Fields::Nothing)]))]);
+        const WANTED: Fields = Fields::Except(&[(
+            "metadata",
+            Fields::Except(&[("managedFields", Fields::Nothing)]),
+        )]);
         let mut flat = Flat::new();
         self.add(&object.fields(WANTED), "", &mut flat);
         flat
@@ -137,30 +167,47 @@ impl Placeholders {
         match value {
             Value::Null => {}
             Value::Object(fields) => {
-                for (name, value) in
-                    fields.iter().filter(|(name, _)| path == "data" || !ASSIGNED.contains(&name.as_str()))
+                for (name, value) in fields
+                    .iter()
+                    .filter(|(name, _)| path == "data" || !ASSIGNED.contains(&name.as_str()))
                 {
                     let dot = if path.is_empty() { "" } else { "." };
                     self.add(value, &format!("{path}{dot}{}", self.replace(name)), flat);
                 }
             }
-            // Finalizers and conditions are in the order of their arrival, and so may be any list of named items.
+            // Finalizers and conditions are in the order of their arrival, and so may be any list
+            // of named items.
             Value::Array(items) if path == "metadata.finalizers" => {
                 let mut names: Vec<_> = items.iter().filter_map(Value::as_str).collect();
                 names.sort_unstable();
                 flat.extend((!names.is_empty()).then(|| (path.to_owned(), format!("{names:?}"))));
             }
             Value::Array(items) => {
-                let key = if path.ends_with("conditions") { "type" } else { "name" };
+                let key = if path.ends_with("conditions") {
+                    "type"
+                } else {
+                    "name"
+                };
                 let mut seen = BTreeMap::<String, usize>::new();
                 for (index, item) in items.iter().enumerate() {
-                    let name = item[key].as_str().map_or_else(|| index.to_string(), |name| self.replace(name));
-                    let count = seen.entry(name.clone()).and_modify(|count| *count += 1).or_insert(1);
-                    let number = if *count > 1 { format!(" #{count}") } else { String::new() };
+                    let name = item[key]
+                        .as_str()
+                        .map_or_else(|| index.to_string(), |name| self.replace(name));
+                    let count = seen
+                        .entry(name.clone())
+                        .and_modify(|count| *count += 1)
+                        .or_insert(1);
+                    let number = if *count > 1 {
+                        format!(" #{count}")
+                    } else {
+                        String::new()
+                    };
                     self.add(item, &format!("{path}[{name}{number}]"), flat);
                 }
             }
-            Value::String(text) => drop(flat.insert(path.to_owned(), format!("{:?}", self.replace(text)))),
+            Value::String(text) => {
+                drop(flat.insert(path.to_owned(), format!("{:?}", self.replace(text))))
+            }
             other => drop(flat.insert(path.to_owned(), other.to_string())),
         }
     }
@@ -172,8 +219,8 @@ mod tests {
 
     #[test]
     fn uids_times_names_and_addresses_are_replaced_inside_texts_but_not_inside_words() {
-        let known =
-            [("web-x7k2p", "web-*"), ("10.0.0.1", "<address>")].map(|(text, stands)| (text.into(), stands.into()));
+        let known = [("web-x7k2p", "web-*"), ("10.0.0.1", "<address>")]
+            .map(|(text, stands)| (text.into(), stands.into()));
         let text = "pvc-0b0e1a6c-1c2d-4e5f-8a9b-0c1d2e3f4a5b é 2026-01-01T00:00:10.25+01:00, web-x7k2p.web at 10.0.0.1:80, not 10.0.0.12";
         assert_eq!(
             Placeholders(known.into()).replace(text),

@@ -9,7 +9,8 @@ use coracle_base::Rng;
 use crate::fault::injector::{Exchange, Record, Recorded};
 use crate::{Effect, Fault};
 
-/// The longest time for which a fault holds a watch in each step. It ends a step that waits for the controller.
+/// The longest time for which a fault holds a watch in each step. It ends a step that waits for the
+/// controller.
 const HOLD_MAX: Duration = Duration::from_mins(1);
 
 /// The requests and events of a journal, each with its step.
@@ -23,10 +24,13 @@ pub(super) fn exchanges(journal: &[Record]) -> impl Iterator<Item = (usize, &Exc
     })
 }
 
-/// The single faults, those within one step first. `other` is the journal of a run with another seed, which shows the random names.
+/// The single faults, those within one step first. `other` is the journal of a run with another
+/// seed, which shows the random names.
 pub(super) fn singles(journal: &[Record], other: &[Record], last_step: usize) -> Vec<Fault> {
     let all: Vec<_> = exchanges(journal).collect();
-    let names: BTreeSet<_> = exchanges(other).map(|(_, exchange)| &exchange.subject.name).collect();
+    let names: BTreeSet<_> = exchanges(other)
+        .map(|(_, exchange)| &exchange.subject.name)
+        .collect();
     let mut faults = Vec::new();
     for (index, &(step, exchange)) in all.iter().enumerate() {
         let subject = &exchange.subject;
@@ -46,12 +50,16 @@ pub(super) fn singles(journal: &[Record], other: &[Record], last_step: usize) ->
             let ends_next = |&(at, later): &(usize, &Exchange)| {
                 at == step + 1
                     && later.is_terminating
-                    && (&later.subject.resource, &later.subject.name) == (&subject.resource, &subject.name)
+                    && (&later.subject.resource, &later.subject.name)
+                        == (&subject.resource, &subject.name)
             };
             if step < last_step && !(subject.verb == "added" && all.iter().any(ends_next)) {
                 kinds.extend([hold(Effect::Lag, 1), hold(Effect::Relist, 1)]);
             }
-            if all.iter().any(|(_, list)| list.accepts_stale && list.subject.resource == subject.resource) {
+            if all
+                .iter()
+                .any(|(_, list)| list.accepts_stale && list.subject.resource == subject.resource)
+            {
                 kinds.push(hold(Effect::OlderView, u32::from(step < last_step)));
             }
         }
@@ -60,7 +68,10 @@ pub(super) fn singles(journal: &[Record], other: &[Record], last_step: usize) ->
             if !subject.name.is_empty() && names.contains(&subject.name) {
                 fault = fault.name(&subject.name);
             }
-            let nth = all[..=index].iter().filter(|(_, earlier)| fault.selects(&earlier.subject)).count() as u64;
+            let nth = all[..=index]
+                .iter()
+                .filter(|(_, earlier)| fault.selects(&earlier.subject))
+                .count() as u64;
             faults.push(if nth > 1 { fault.nth(nth) } else { fault });
         }
     }
@@ -69,12 +80,18 @@ pub(super) fn singles(journal: &[Record], other: &[Record], last_step: usize) ->
 }
 
 /// Random pairs of different faults. There are none of fewer than two faults.
-pub(super) fn pairs(singles: &[Fault], count: usize, seed: u64) -> impl Iterator<Item = Vec<Fault>> {
+pub(super) fn pairs(
+    singles: &[Fault],
+    count: usize,
+    seed: u64,
+) -> impl Iterator<Item = Vec<Fault>> {
     let mut rng = Rng::seeded(seed);
     let length = singles.len() as u64;
     (0..if length < 2 { 0 } else { count }).map(move |_| {
         let first = rng.below(length);
         let second = (first + 1 + rng.below(length - 1)) % length;
-        [first, second].map(|index| singles[index as usize].clone()).into()
+        [first, second]
+            .map(|index| singles[index as usize].clone())
+            .into()
     })
 }

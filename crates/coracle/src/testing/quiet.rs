@@ -12,11 +12,13 @@ use crate::cluster::client::Connector;
 use crate::fault::Subject;
 use crate::fault::injector::{Injector, Record, Recorded};
 
-/// How often the wait looks. Looking at each change would compare many states that a later one replaces.
+/// How often the wait looks. Looking at each change would compare many states that a later one
+/// replaces.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How much longer than three periods the wait lasts.
 const QUIET_WAIT: Duration = Duration::from_mins(10);
-/// A client that does not pause for this long is in a loop after so many equal requests, or so many of any kind.
+/// A client that does not pause for this long is in a loop after so many equal requests, or so many
+/// of any kind.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const REPEATS_MAX: usize = 500;
 const BURST_MAX: usize = 20_000;
@@ -34,7 +36,12 @@ struct Burst {
 impl Burst {
     /// Counts a record. Fails when the client is in a loop.
     fn add(&mut self, record: &Record) -> Result<(), String> {
-        let Some(request) = record.exchange().filter(|exchange| !exchange.subject.is_event()) else { return Ok(()) };
+        let Some(request) = record
+            .exchange()
+            .filter(|exchange| !exchange.subject.is_event())
+        else {
+            return Ok(());
+        };
         if self.last.is_some_and(|last| record.at - last >= PAUSE_MIN) {
             *self = Self::default();
         }
@@ -43,10 +50,14 @@ impl Burst {
         let count = self.counts.entry(request.subject.clone()).or_default();
         *count += 1;
         match (*count, self.total) {
-            (REPEATS_MAX.., _) => Err(format!("it sends `{}` {REPEATS_MAX} times without a pause", request.subject)),
-            (_, BURST_MAX..) => {
-                Err(format!("it sends {BURST_MAX} requests without a pause, such as `{}`", request.subject))
-            }
+            (REPEATS_MAX.., _) => Err(format!(
+                "it sends `{}` {REPEATS_MAX} times without a pause",
+                request.subject
+            )),
+            (_, BURST_MAX..) => Err(format!(
+                "it sends {BURST_MAX} requests without a pause, such as `{}`",
+                request.subject
+            )),
             _ => Ok(()),
         }
     }
@@ -68,12 +79,21 @@ pub(super) async fn wait(
     let mut latest = Vec::new();
     let mut ending = None;
     loop {
-        tokio::time::sleep(period.saturating_sub(active.elapsed()).min(LOOK_EVERY).max(Duration::from_millis(1))).await;
+        tokio::time::sleep(
+            period
+                .saturating_sub(active.elapsed())
+                .min(LOOK_EVERY)
+                .max(Duration::from_millis(1)),
+        )
+        .await;
         let (view, records);
         view = connector.view();
         (records, place) = injector.journal(place);
         let new = changes.next(&view);
-        if new.iter().any(|change| comparison.is_activity(&view, change)) {
+        if new
+            .iter()
+            .any(|change| comparison.is_activity(&view, change))
+        {
             active = Instant::now();
             latest = new;
             ending = None;
@@ -87,7 +107,9 @@ pub(super) async fn wait(
                 ));
             }
             match &record.what {
-                Recorded::Note(note) if !note.ends_with("starts again") => ending = Some(note.clone()),
+                Recorded::Note(note) if !note.ends_with("starts again") => {
+                    ending = Some(note.clone())
+                }
                 _ => {}
             }
         }
@@ -95,27 +117,39 @@ pub(super) async fn wait(
             return Ok(());
         }
         if began.elapsed() >= timeout {
-            let last = ending.map_or_else(|| changing(&view, &latest, comparison), |note| format!("; last, {note}"));
-            return Err(format!("the cluster never becomes quiet: it has no pause of {period:?} in {timeout:?}{last}"));
+            let last = ending.map_or_else(
+                || changing(&view, &latest, comparison),
+                |note| format!("; last, {note}"),
+            );
+            return Err(format!(
+                "the cluster never becomes quiet: it has no pause of {period:?} in {timeout:?}{last}"
+            ));
         }
     }
 }
 
 /// The objects and fields of the last changes.
 fn changing(view: &coracle_store::View, changes: &[Change], comparison: &Comparison) -> String {
-    let words = changes.iter().filter(|change| comparison.is_activity(view, change)).filter_map(|change| {
-        Some(match (&change.old, &change.new) {
-            (Some(old), Some(new)) => {
-                let fields = comparison.changed_fields(view, old, new);
-                format!(
-                    "{} changes in {}",
-                    describe(view, new.key()),
-                    fields[..fields.len().min(NAMES_SHOWN)].join(", ")
-                )
-            }
-            (None, new) => format!("{} is created", describe(view, new.as_ref()?.key())),
-            (old, None) => format!("{} is deleted", describe(view, old.as_ref()?.key())),
-        })
-    });
-    words.collect::<BTreeSet<_>>().iter().take(NAMES_SHOWN).fold(String::new(), |text, words| text + "; " + words)
+    let words = changes
+        .iter()
+        .filter(|change| comparison.is_activity(view, change))
+        .filter_map(|change| {
+            Some(match (&change.old, &change.new) {
+                (Some(old), Some(new)) => {
+                    let fields = comparison.changed_fields(view, old, new);
+                    format!(
+                        "{} changes in {}",
+                        describe(view, new.key()),
+                        fields[..fields.len().min(NAMES_SHOWN)].join(", ")
+                    )
+                }
+                (None, new) => format!("{} is created", describe(view, new.as_ref()?.key())),
+                (old, None) => format!("{} is deleted", describe(view, old.as_ref()?.key())),
+            })
+        });
+    words
+        .collect::<BTreeSet<_>>()
+        .iter()
+        .take(NAMES_SHOWN)
+        .fold(String::new(), |text, words| text + "; " + words)
 }

@@ -1,4 +1,5 @@
-//! One run of a scenario: a new cluster on a new runtime, a plan of faults, and the checks after each step.
+//! One run of a scenario: a new cluster on a new runtime, a plan of faults, and the checks after
+//! each step.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -65,7 +66,8 @@ pub(super) struct Run {
 
 pub(super) enum Verdict {
     Passed,
-    /// A step failed while a watch was held. It may have needed the controller's work, so the run proves nothing.
+    /// A step failed while a watch was held. It may have needed the controller's work, so the run
+    /// proves nothing.
     Void,
     Failed(Vec<Problem>),
 }
@@ -85,15 +87,25 @@ struct Running<'a> {
 }
 
 impl Scenario {
-    /// Runs all steps, and compares the state after each with `expected`. Without that the run waits the whole quiet period each time.
+    /// Runs all steps, and compares the state after each with `expected`. Without that the run
+    /// waits the whole quiet period each time.
     ///
     /// The runtime ends with the run, and with it every task of the controller.
-    pub(super) fn run(&self, seed: u64, plan: &[Fault], expected: Option<&[State]>) -> Result<Run, Error> {
+    pub(super) fn run(
+        &self,
+        seed: u64,
+        plan: &[Fault],
+        expected: Option<&[State]>,
+    ) -> Result<Run, Error> {
         // kube-rs draws the jitter of its back-off from this thread's generator.
         fastrand::seed(seed);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
-        let runtime =
-            runtime.map_err(|source| Error::new(ErrorKind::Runtime, "cannot make a runtime").because(source))?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .start_paused(true)
+            .build();
+        let runtime = runtime.map_err(|source| {
+            Error::new(ErrorKind::Runtime, "cannot make a runtime").because(source)
+        })?;
         runtime.block_on(Box::pin(async {
             let cluster = self.cluster.clone().clock(ClusterClock::Virtual).seed(seed).start().await?;
             let controller = cluster.test_client("controller").running(self.controller.clone());
@@ -150,43 +162,70 @@ impl Running<'_> {
     }
 
     fn broken(&self, view: &View, is_continuous: bool) -> impl Iterator<Item = String> {
-        let invariants = self.scenario.invariants.iter().filter(move |one| one.is_continuous == is_continuous);
+        let invariants = self
+            .scenario
+            .invariants
+            .iter()
+            .filter(move |one| one.is_continuous == is_continuous);
         // A member that starts again shows an empty view, which was never the cluster's state.
-        invariants.filter(move |_| view.revision().0 > 0).filter_map(move |Invariant { name, holds, .. }| {
-            match catch_unwind(AssertUnwindSafe(|| holds(&Objects(view)))) {
-                Ok(true) => None,
-                Ok(false) => Some(format!("the invariant {name:?} does not hold")),
-                Err(panic) => Some(format!("the invariant {name:?} panics: {}", panic_text(&*panic))),
-            }
-        })
+        invariants
+            .filter(move |_| view.revision().0 > 0)
+            .filter_map(move |Invariant { name, holds, .. }| {
+                match catch_unwind(AssertUnwindSafe(|| holds(&Objects(view)))) {
+                    Ok(true) => None,
+                    Ok(false) => Some(format!("the invariant {name:?} does not hold")),
+                    Err(panic) => Some(format!(
+                        "the invariant {name:?} panics: {}",
+                        panic_text(&*panic)
+                    )),
+                }
+            })
     }
 
     async fn quiet(&self, period: Duration) -> Result<State, String> {
-        self.controller.until_quiet_by(period, &self.scenario.comparison).await?;
+        self.controller
+            .until_quiet_by(period, &self.scenario.comparison)
+            .await?;
         let mut state = self.state.borrow_mut();
         state.follow(self.cluster.connector().view());
         Ok(state.clone())
     }
 
-    async fn steps(&self, expected: Option<&[State]>, states: &mut Vec<State>) -> Result<(), Verdict> {
-        let Scenario { steps, quiet_period, .. } = self.scenario;
+    async fn steps(
+        &self,
+        expected: Option<&[State]>,
+        states: &mut Vec<State>,
+    ) -> Result<(), Verdict> {
+        let Scenario {
+            steps,
+            quiet_period,
+            ..
+        } = self.scenario;
         let injector = self.controller.injector();
         let mut checked = injector.disturbed();
         for (index, step) in steps.iter().enumerate() {
             injector.record(Recorded::Step(index));
-            match AssertUnwindSafe((step.action)(self.cluster)).catch_unwind().await {
+            match AssertUnwindSafe((step.action)(self.cluster))
+                .catch_unwind()
+                .await
+            {
                 Ok(Ok(())) => {}
                 _ if injector.is_holding() => return Err(Verdict::Void),
                 Ok(Err(error)) => return Err(format!("the step fails: {error}").into()),
-                Err(panic) => return Err(format!("the step panics: {}", panic_text(&*panic)).into()),
+                Err(panic) => {
+                    return Err(format!("the step panics: {}", panic_text(&*panic)).into());
+                }
             }
             let is_last = index + 1 == steps.len();
             let expected = expected.map(|states| &states[index]);
             if expected.is_some() {
                 let short = SHORT_QUIET.min(*quiet_period);
                 let mut state = self.quiet(short).await?;
-                // A user waits for a deletion before the next step, which may create the object again.
-                if injector.end_step(is_last || state.objects().any(coracle_api::Object::is_terminating)) {
+                // A user waits for a deletion before the next step, which may create the object
+                // again.
+                if injector
+                    .end_step(is_last || state.objects().any(coracle_api::Object::is_terminating))
+                {
                     state = self.quiet(short).await?;
                 }
                 if injector.is_holding() && !is_last {
@@ -212,8 +251,12 @@ impl Running<'_> {
     }
 
     fn problems(&self, state: &State, expected: Option<&State>) -> Vec<Problem> {
-        let differences = expected.map(|expected| self.scenario.comparison.differences(expected, state));
-        self.broken(&state.view, false).map(Problem::from).chain(differences.into_iter().flatten()).collect()
+        let differences =
+            expected.map(|expected| self.scenario.comparison.differences(expected, state));
+        self.broken(&state.view, false)
+            .map(Problem::from)
+            .chain(differences.into_iter().flatten())
+            .collect()
     }
 
     /// The objects that should be gone at the end of a run, judged without a second run.
@@ -231,22 +274,44 @@ impl Running<'_> {
             }
         }
         let is_created = |key: &ObjectKey| {
-            created.contains(&[&key.resource.to_string(), &*key.namespace, &key.name].map(str::to_owned))
+            created.contains(
+                &[&key.resource.to_string(), &*key.namespace, &key.name].map(str::to_owned),
+            )
         };
         // The controller's input: objects without an owner that it watches and has not made.
-        let is_input = |key: &ObjectKey| watched.contains(&key.resource.to_string()) && !is_created(key);
-        let emptied: BTreeSet<_> = state.deleted.iter().filter(|key| is_input(key)).map(|key| &key.resource).collect();
+        let is_input =
+            |key: &ObjectKey| watched.contains(&key.resource.to_string()) && !is_created(key);
+        let emptied: BTreeSet<_> = state
+            .deleted
+            .iter()
+            .filter(|key| is_input(key))
+            .map(|key| &key.resource)
+            .collect();
         let has_input = emptied.is_empty()
-            || state.objects().any(|object| emptied.contains(&object.key().resource) && !is_created(object.key()));
-        // A reference alone proves nothing: the garbage collector ignores one that it cannot resolve.
-        let exists = |uid| state.objects().any(|object| object.metadata().uid.as_ref() == Some(&uid));
+            || state.objects().any(|object| {
+                emptied.contains(&object.key().resource) && !is_created(object.key())
+            });
+        // A reference alone proves nothing: the garbage collector ignores one that it cannot
+        // resolve.
+        let exists = |uid| {
+            state
+                .objects()
+                .any(|object| object.metadata().uid.as_ref() == Some(&uid))
+        };
         let may_stay = |object: &coracle_api::Object| {
-            object.metadata().owner_references.iter().any(|owner| exists(owner.uid.clone()))
+            object
+                .metadata()
+                .owner_references
+                .iter()
+                .any(|owner| exists(owner.uid.clone()))
                 || is_derived(object)
                 || object.key().resource == PERSISTENT_VOLUME_CLAIMS
         };
         let mut problems = Vec::new();
-        for object in state.objects().filter(|object| !self.scenario.comparison.ignores(&state.view, object.key())) {
+        for object in state
+            .objects()
+            .filter(|object| !self.scenario.comparison.ignores(&state.view, object.key()))
+        {
             let key = object.key();
             let finalizers = &object.metadata().finalizers;
             let words = if object.is_terminating() && !finalizers.is_empty() {

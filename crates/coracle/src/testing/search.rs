@@ -24,8 +24,9 @@ const THREADS_MAX: usize = 64;
 /// The stack of a main thread on Linux, because the first runs may have had that.
 const STACK_BYTES: usize = 8 << 20;
 
-/// Runs a controller through a scenario without faults, and then once for each [`Fault`] at each of its writes and watch events.
-/// After each step, every run must reach the state of the run without faults. `docs/guides/testing.md` is the guide.
+/// Runs a controller through a scenario without faults, and then once for each [`Fault`] at each of
+/// its writes and watch events. After each step, every run must reach the state of the run without
+/// faults. `docs/guides/testing.md` is the guide.
 ///
 /// ```
 /// use futures_util::StreamExt as _;
@@ -64,7 +65,9 @@ pub struct Search {
 impl fmt::Debug for Search {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let steps: Vec<_> = self.scenario.steps.iter().map(|step| &step.name).collect();
-        f.debug_struct("Search").field("steps", &steps).finish_non_exhaustive()
+        f.debug_struct("Search")
+            .field("steps", &steps)
+            .finish_non_exhaustive()
     }
 }
 
@@ -78,14 +81,23 @@ pub struct SearchSummary {
     pub events: usize,
     /// The runs with faults.
     pub runs: usize,
-    /// Those of them that prove nothing: no fault happened, or a step failed while a watch was held.
+    /// Those of them that prove nothing: no fault happened, or a step failed while a watch was
+    /// held.
     pub void: usize,
 }
 
 impl fmt::Display for SearchSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { writes, events, runs, void } = self;
-        write!(f, "no bug in {runs} runs with faults at {writes} writes and {events} events; {void} runs were void")
+        let Self {
+            writes,
+            events,
+            runs,
+            void,
+        } = self;
+        write!(
+            f,
+            "no bug in {runs} runs with faults at {writes} writes and {events} events; {void} runs were void"
+        )
     }
 }
 
@@ -108,7 +120,11 @@ impl SearchFailure {
     }
 
     fn invalid(why: impl fmt::Display) -> Self {
-        Self { plan: Vec::new(), problems: Vec::new(), report: format!("the search cannot run: {why}") }
+        Self {
+            plan: Vec::new(),
+            problems: Vec::new(),
+            report: format!("the search cannot run: {why}"),
+        }
     }
 }
 
@@ -127,9 +143,12 @@ impl fmt::Debug for SearchFailure {
 impl std::error::Error for SearchFailure {}
 
 impl Search {
-    /// A search without steps. Each run has a new cluster from this builder under virtual time, with the builder's seed or 1.
-    /// It runs the controller as [`Cluster::controller`] does.
-    pub fn new<F>(cluster: ClusterBuilder, controller: impl Fn(kube::Client) -> F + Send + Sync + 'static) -> Self
+    /// A search without steps. Each run has a new cluster from this builder under virtual time,
+    /// with the builder's seed or 1. It runs the controller as [`Cluster::controller`] does.
+    pub fn new<F>(
+        cluster: ClusterBuilder,
+        controller: impl Fn(kube::Client) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output: fmt::Debug> + Send + 'static,
     {
@@ -141,13 +160,22 @@ impl Search {
             quiet_period: QUIET_PERIOD,
             comparison: Comparison::default(),
         };
-        let search = Self { scenario, pairs: 0, threads: 1, filter: Box::new(|_| true), replay: None, invalid: None };
+        let search = Self {
+            scenario,
+            pairs: 0,
+            threads: 1,
+            filter: Box::new(|_| true),
+            replay: None,
+            invalid: None,
+        };
         search.step("the controller's start", async |_| Ok(()))
     }
 
-    /// Adds a step that does anything with the cluster. After each step the search waits until the cluster is quiet.
+    /// Adds a step that does anything with the cluster. After each step the search waits until the
+    /// cluster is quiet.
     ///
-    /// A step should not wait for the controller or check its work, because a fault may hold the controller up. Use an invariant instead.
+    /// A step should not wait for the controller or check its work, because a fault may hold the
+    /// controller up. Use an invariant instead.
     pub fn step(
         mut self,
         name: impl Into<String>,
@@ -175,21 +203,35 @@ impl Search {
     }
 
     fn manifest_step(mut self, deletes: bool, manifest: Result<Manifest, Error>) -> Self {
-        let manifest = manifest.map_err(|error| self.invalid.get_or_insert(error)).unwrap_or_default();
-        let mut objects: Vec<_> =
-            manifest.entries.iter().map(|entry| format!("{} {}", entry.kind, entry.name)).collect();
+        let manifest = manifest
+            .map_err(|error| self.invalid.get_or_insert(error))
+            .unwrap_or_default();
+        let mut objects: Vec<_> = manifest
+            .entries
+            .iter()
+            .map(|entry| format!("{} {}", entry.kind, entry.name))
+            .collect();
         if objects.len() > 3 {
             let more = format!("and {} more", objects.len() - 2);
             objects.splice(2.., [more]);
         }
-        let name = format!("{} {}", if deletes { "delete" } else { "apply" }, objects.join(", "));
+        let name = format!(
+            "{} {}",
+            if deletes { "delete" } else { "apply" },
+            objects.join(", ")
+        );
         self.step(name, async move |cluster| {
-            let done = if deletes { cluster.delete(&manifest).await } else { cluster.apply(&manifest).await };
+            let done = if deletes {
+                cluster.delete(&manifest).await
+            } else {
+                cluster.apply(&manifest).await
+            };
             Ok(done.map(drop)?)
         })
     }
 
-    /// Adds a condition that must hold before the first step and after each, once the cluster is quiet and the faults are over.
+    /// Adds a condition that must hold before the first step and after each, once the cluster is
+    /// quiet and the faults are over.
     ///
     /// ```
     /// # use k8s_openapi::api::core::v1::Secret;
@@ -201,12 +243,24 @@ impl Search {
         name: impl Into<String>,
         holds: impl Fn(&Objects<'_>) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.check(Invariant { name: name.into(), is_continuous: false, holds: Box::new(holds) })
+        self.check(Invariant {
+            name: name.into(),
+            is_continuous: false,
+            holds: Box::new(holds),
+        })
     }
 
     /// Adds a condition that must hold at every moment, also during a fault.
-    pub fn always(self, name: impl Into<String>, holds: impl Fn(&Objects<'_>) -> bool + Send + Sync + 'static) -> Self {
-        self.check(Invariant { name: name.into(), is_continuous: true, holds: Box::new(holds) })
+    pub fn always(
+        self,
+        name: impl Into<String>,
+        holds: impl Fn(&Objects<'_>) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.check(Invariant {
+            name: name.into(),
+            is_continuous: true,
+            holds: Box::new(holds),
+        })
     }
 
     fn check(mut self, invariant: Invariant) -> Self {
@@ -214,8 +268,8 @@ impl Search {
         self
     }
 
-    /// Leaves a kind (`jobs`), an object (`configmap/hosts`) or a field (`website:status.attempts`) out of the comparison.
-    /// Its changes also do not keep the cluster from being quiet.
+    /// Leaves a kind (`jobs`), an object (`configmap/hosts`) or a field (`website:status.attempts`)
+    /// out of the comparison. Its changes also do not keep the cluster from being quiet.
     pub fn ignore(mut self, what: &str) -> Self {
         self.scenario.comparison.ignored.push(Ignored::parse(what));
         self
@@ -234,11 +288,17 @@ impl Search {
         self
     }
 
-    /// Makes this many runs at a time, at most 64; 0 means one for each processor. The report is the same for any number.
+    /// Makes this many runs at a time, at most 64; 0 means one for each processor. The report is
+    /// the same for any number.
     ///
-    /// The default is 1, because runs disturb each other if they share state, such as a static or the fake of another system.
+    /// The default is 1, because runs disturb each other if they share state, such as a static or
+    /// the fake of another system.
     pub fn threads(mut self, count: usize) -> Self {
-        self.threads = if count > 0 { count } else { std::thread::available_parallelism().map_or(1, usize::from) };
+        self.threads = if count > 0 {
+            count
+        } else {
+            std::thread::available_parallelism().map_or(1, usize::from)
+        };
         self
     }
 
@@ -248,43 +308,68 @@ impl Search {
         self
     }
 
-    /// Tries only this plan, which is the JSON of a report. The environment variable `CORACLE_REPLAY` does the same.
+    /// Tries only this plan, which is the JSON of a report. The environment variable
+    /// `CORACLE_REPLAY` does the same.
     pub fn replay(mut self, plan: impl Into<String>) -> Self {
         self.replay = Some(plan.into());
         self
     }
 
-    /// Runs the search until its first failure. Call it from a plain `#[test]`, because each run has a tokio runtime of its own.
+    /// Runs the search until its first failure. Call it from a plain `#[test]`, because each run
+    /// has a tokio runtime of its own.
     ///
     /// # Errors
     ///
-    /// The report of a bug. Also when the cluster or a manifest is invalid, the controller makes no write, or a replayed fault never happens.
+    /// The report of a bug. Also when the cluster or a manifest is invalid, the controller makes no
+    /// write, or a replayed fault never happens.
     pub fn run(mut self) -> Result<SearchSummary, SearchFailure> {
         if let Some(error) = self.invalid.take() {
             return Err(SearchFailure::invalid(error));
         }
         if tokio::runtime::Handle::try_current().is_ok() {
-            return Err(SearchFailure::invalid("it makes its own runtimes, so use #[test] instead of #[tokio::test]"));
+            return Err(SearchFailure::invalid(
+                "it makes its own runtimes, so use #[test] instead of #[tokio::test]",
+            ));
         }
-        let replay = self.replay.take().or_else(|| std::env::var(REPLAY).ok().filter(|plan| !plan.is_empty()));
-        let replay = replay.map(|plan| serde_json::from_str::<Vec<Fault>>(&plan)).transpose();
+        let replay = self
+            .replay
+            .take()
+            .or_else(|| std::env::var(REPLAY).ok().filter(|plan| !plan.is_empty()));
         let replay = replay
-            .map_err(|error| SearchFailure::invalid(format!("the plan to replay is no list of faults: {error}")))?;
+            .map(|plan| serde_json::from_str::<Vec<Fault>>(&plan))
+            .transpose();
+        let replay = replay.map_err(|error| {
+            SearchFailure::invalid(format!("the plan to replay is no list of faults: {error}"))
+        })?;
 
         let seed = self.scenario.cluster.seed.unwrap_or(1);
         let expected = self.attempt(seed, &[], None)?;
         let registry = expected.states[expected.step].view.registry();
-        if let Some(unknown) = self.scenario.comparison.ignored.iter().find(|one| registry.by_name(&one.kind).is_none())
+        if let Some(unknown) = self
+            .scenario
+            .comparison
+            .ignored
+            .iter()
+            .find(|one| registry.by_name(&one.kind).is_none())
         {
-            return Err(SearchFailure::invalid(format!("the server doesn't have a resource type {:?}", unknown.kind)));
+            return Err(SearchFailure::invalid(format!(
+                "the server doesn't have a resource type {:?}",
+                unknown.kind
+            )));
         }
         let other = self.attempt(seed.wrapping_add(1), &[], None)?;
-        self.scenario.comparison.learn(&expected.states, &other.states);
-        // This run has the short waits of those with faults, so the same request is the nth in both.
+        self.scenario
+            .comparison
+            .learn(&expected.states, &other.states);
+        // This run has the short waits of those with faults, so the same request is the nth in
+        // both.
         let usual = self.attempt(seed, &[], Some((&expected, None)))?;
 
-        let count =
-            |is: fn(&Subject) -> bool| plans::exchanges(&usual.journal).filter(|(_, one)| is(&one.subject)).count();
+        let count = |is: fn(&Subject) -> bool| {
+            plans::exchanges(&usual.journal)
+                .filter(|(_, one)| is(&one.subject))
+                .count()
+        };
         let summary = SearchSummary {
             writes: count(Subject::is_write),
             events: count(Subject::is_event),
@@ -296,7 +381,10 @@ impl Search {
             ));
         }
         if let Some(plan) = replay {
-            let plan: Result<Vec<_>, _> = plan.into_iter().map(|fault| fault.checked(&registry)).collect();
+            let plan: Result<Vec<_>, _> = plan
+                .into_iter()
+                .map(|fault| fault.checked(&registry))
+                .collect();
             let plan = plan.map_err(SearchFailure::invalid)?;
             let run = self.attempt(seed, &plan, Some((&expected, Some(&usual))))?;
             if run.happened.len() < plan.len() {
@@ -305,7 +393,11 @@ impl Search {
                     plan_text(&plan)
                 )));
             }
-            return Ok(SearchSummary { runs: 1, void: matches!(run.verdict, Verdict::Void).into(), ..summary });
+            return Ok(SearchSummary {
+                runs: 1,
+                void: matches!(run.verdict, Verdict::Void).into(),
+                ..summary
+            });
         }
         let mut singles = plans::singles(&usual.journal, &other.journal, usual.step);
         singles.retain(&self.filter);
@@ -313,10 +405,15 @@ impl Search {
         let pairs = plans::pairs(&singles, self.pairs, seed);
         let plans = singles.iter().map(|fault| vec![fault.clone()]).chain(pairs);
         let [runs, void] = self.attempt_all(seed, plans, (&expected, Some(&usual)))?;
-        Ok(SearchSummary { runs, void, ..summary })
+        Ok(SearchSummary {
+            runs,
+            void,
+            ..summary
+        })
     }
 
-    /// Counts the runs and the void ones. Threads take plans in order and finish each, so a failure is always the earliest one.
+    /// Counts the runs and the void ones. Threads take plans in order and finish each, so a failure
+    /// is always the earliest one.
     fn attempt_all(
         &self,
         seed: u64,
@@ -326,7 +423,11 @@ impl Search {
         let plans = Mutex::new(Some(plans.enumerate()));
         let runs = AtomicUsize::new(0);
         let void = AtomicUsize::new(0);
-        let plans = || plans.lock().expect("nothing panics while it holds the lock");
+        let plans = || {
+            plans
+                .lock()
+                .expect("nothing panics while it holds the lock")
+        };
         let work = || loop {
             let (index, plan) = plans().as_mut()?.next()?;
             match self.attempt(seed, &plan, Some(earlier)) {
@@ -342,28 +443,58 @@ impl Search {
             }
         };
         let first = std::thread::scope(|scope| {
-            // A report takes its test's name from the thread. If the system refuses a thread, the others do its work.
+            // A report takes its test's name from the thread. If the system refuses a thread, the
+            // others do its work.
             let name = std::thread::current().name().unwrap_or("main").to_owned();
             let spawn = |_| {
-                std::thread::Builder::new().name(name.clone()).stack_size(STACK_BYTES).spawn_scoped(scope, work).ok()
+                std::thread::Builder::new()
+                    .name(name.clone())
+                    .stack_size(STACK_BYTES)
+                    .spawn_scoped(scope, work)
+                    .ok()
             };
-            let others: Vec<_> = (1..self.threads.min(THREADS_MAX)).filter_map(spawn).collect();
+            let others: Vec<_> = (1..self.threads.min(THREADS_MAX))
+                .filter_map(spawn)
+                .collect();
             let own = work();
-            let others =
-                others.into_iter().filter_map(|other| other.join().unwrap_or_else(|panic| resume_unwind(panic)));
+            let others = others
+                .into_iter()
+                .filter_map(|other| other.join().unwrap_or_else(|panic| resume_unwind(panic)));
             others.chain(own).min_by_key(|(index, _)| *index)
         });
-        first.map_or(Ok([runs, void].map(AtomicUsize::into_inner)), |(_, failure)| Err(failure))
+        first.map_or(
+            Ok([runs, void].map(AtomicUsize::into_inner)),
+            |(_, failure)| Err(failure),
+        )
     }
 
-    /// One run. `earlier` has the run with the expected states, and the one whose writes a report compares.
-    fn attempt(&self, seed: u64, plan: &[Fault], earlier: Option<(&Run, Option<&Run>)>) -> Result<Run, SearchFailure> {
+    /// One run. `earlier` has the run with the expected states, and the one whose writes a report
+    /// compares.
+    fn attempt(
+        &self,
+        seed: u64,
+        plan: &[Fault],
+        earlier: Option<(&Run, Option<&Run>)>,
+    ) -> Result<Run, SearchFailure> {
         let expected = earlier.map(|(expected, _)| &expected.states[..]);
-        let run = self.scenario.run(seed, plan, expected).map_err(SearchFailure::invalid)?;
-        let Verdict::Failed(problems) = &run.verdict else { return Ok(run) };
+        let run = self
+            .scenario
+            .run(seed, plan, expected)
+            .map_err(SearchFailure::invalid)?;
+        let Verdict::Failed(problems) = &run.verdict else {
+            return Ok(run);
+        };
         Err(SearchFailure {
-            report: report(&self.scenario.steps, &run, problems, earlier.and_then(|(_, usual)| usual)),
-            problems: problems.iter().map(|problem| problem.words.clone()).collect(),
+            report: report(
+                &self.scenario.steps,
+                &run,
+                problems,
+                earlier.and_then(|(_, usual)| usual),
+            ),
+            problems: problems
+                .iter()
+                .map(|problem| problem.words.clone())
+                .collect(),
             plan: run.happened,
         })
     }

@@ -1,6 +1,8 @@
-//! The files of a volume as one stream: a tar archive with the folder `files`, and then the file `summary`.
+//! The files of a volume as one stream: a tar archive with the folder `files`, and then the file
+//! `summary`.
 //!
-//! A pod may change the folder while it is read, and may be hostile. So all paths resolve inside the folder, and no link is followed.
+//! A pod may change the folder while it is read, and may be hostile. So all paths resolve inside
+//! the folder, and no link is followed.
 
 mod contents;
 mod entries;
@@ -30,7 +32,8 @@ const SUMMARY: &str = "summary";
 pub(crate) const BYTES_MAX: u64 = 1 << 40;
 /// The most files, folders and links of a volume.
 const ENTRIES_MAX: usize = 4_000_000;
-/// The longest path in a volume. With the path of a data directory it must stay below the system's bound.
+/// The longest path in a volume. With the path of a data directory it must stay below the system's
+/// bound.
 const PATH_BYTES_MAX: usize = 3_000;
 /// The largest summary.
 const SUMMARY_BYTES_MAX: u64 = 64 << 10;
@@ -41,20 +44,25 @@ const SUMMARY_BYTES_MAX: u64 = 64 << 10;
 pub(crate) struct Summary {
     /// The SHA-256 digest of all paths, contents and links.
     checksum: String,
-    /// Whether the folder changed while it was read. The archive may then mix the states of several moments.
+    /// Whether the folder changed while it was read. The archive may then mix the states of several
+    /// moments.
     pub(crate) has_changed: bool,
     /// Two of the files' owners at most, besides the member's own user.
     owners: BTreeSet<u32>,
-    /// Why the archive is incomplete. A stream between members could not carry the reason otherwise.
+    /// Why the archive is incomplete. A stream between members could not carry the reason
+    /// otherwise.
     error: Option<String>,
 }
 
 /// An error with its cause, which the tar library leaves out.
 pub(crate) fn sentence(error: &io::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
+    error
+        .source()
+        .map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
-/// Writes the archive of a folder. It keeps modes, owners, times of files, links, and holes. It leaves out sockets, pipes and devices.
+/// Writes the archive of a folder. It keeps modes, owners, times of files, links, and holes. It
+/// leaves out sockets, pipes and devices.
 ///
 /// # Errors
 ///
@@ -68,7 +76,11 @@ fn pack_with(folder: &Path, out: &mut dyn Write, checksum: Checksum) -> io::Resu
     let mut summary = Summary::default();
     if let Err(error) = add_files(folder, &mut tar, checksum, &mut summary) {
         let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
-        let advice = if is_refused { "; only root reads the files of a container's other users" } else { "" };
+        let advice = if is_refused {
+            "; only root reads the files of a container's other users"
+        } else {
+            ""
+        };
         summary.error = Some(format!("{error}{advice}"));
     }
     let text = serde_json::to_vec(&summary)?;
@@ -99,9 +111,16 @@ fn add_files(
         header.set_uid(owner.0.into());
         header.set_gid(owner.1.into());
         header.set_mtime(
-            found.modified()?.into_std().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs(),
+            found
+                .modified()?
+                .into_std()
+                .duration_since(std::time::UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs(),
         );
-        let first = inode.filter(|_| found.is_file()).map(|inode| first_names.entry(inode));
+        let first = inode
+            .filter(|_| found.is_file())
+            .map(|inode| first_names.entry(inode));
         let (kind, target) = match &first {
             Some(Entry::Occupied(first)) => (EntryType::Link, Some(first.get().clone())),
             _ if found.is_symlink() => (EntryType::Symlink, Some(top.read_link_contents(path)?)),
@@ -109,7 +128,9 @@ fn add_files(
             _ if found.is_file() => (EntryType::Regular, None),
             _ => return Ok(()),
         };
-        let file = (kind == EntryType::Regular).then(|| open(&top, path)).transpose()?;
+        let file = (kind == EntryType::Regular)
+            .then(|| open(&top, path))
+            .transpose()?;
         let length = if file.is_some() { found.len() } else { 0 };
         if owner.0 != own_user() && summary.owners.len() < 2 {
             summary.owners.insert(owner.0);
@@ -120,11 +141,17 @@ fn add_files(
         for path in [Some(path), target.as_deref()].into_iter().flatten() {
             sum.add(&path_bytes(path));
         }
-        let contents = file.map(|file| Contents::new(file.into_std(), length, &mut header, &mut sum)).transpose()?;
+        let contents = file
+            .map(|file| Contents::new(file.into_std(), length, &mut header, &mut sum))
+            .transpose()?;
         // The headers of an entry take less than this, apart from the ranges of a sparse file.
-        bytes = bytes.saturating_add(header.entry_size()?).saturating_add(16 << 10);
+        bytes = bytes
+            .saturating_add(header.entry_size()?)
+            .saturating_add(16 << 10);
         if bytes > BYTES_MAX {
-            return Err(io::Error::other(format!("the volume has more than {BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!(
+                "the volume has more than {BYTES_MAX} bytes"
+            )));
         }
         if let Some(Entry::Vacant(first)) = first {
             first.insert(name.clone());
@@ -140,8 +167,12 @@ fn add_files(
     Ok(())
 }
 
-/// Visits a folder and all below it, in the order of their names. Returns a digest of their names, sizes and times.
-fn walk(top: &Dir, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) -> io::Result<Vec<u8>> {
+/// Visits a folder and all below it, in the order of their names. Returns a digest of their names,
+/// sizes and times.
+fn walk(
+    top: &Dir,
+    mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>,
+) -> io::Result<Vec<u8>> {
     let mut waiting = vec![PathBuf::from(".")];
     let mut count = 0;
     let mut stamps = Context::new(&SHA256);
@@ -152,12 +183,19 @@ fn walk(top: &Dir, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) ->
             stamps.update(format!("{} {:?}", found.len(), found.modified()?).as_bytes());
             visit(&path, &found)?;
             let first = waiting.len();
-            for entry in found.is_dir().then(|| top.read_dir(&path)).transpose()?.into_iter().flatten() {
+            for entry in found
+                .is_dir()
+                .then(|| top.read_dir(&path))
+                .transpose()?
+                .into_iter()
+                .flatten()
+            {
                 let inner = path.join(entry?.file_name());
                 count += 1;
                 if count > ENTRIES_MAX || inner.as_os_str().len() > PATH_BYTES_MAX {
-                    let bounds =
-                        format!("a volume may have {ENTRIES_MAX} entries, with paths of {PATH_BYTES_MAX} bytes");
+                    let bounds = format!(
+                        "a volume may have {ENTRIES_MAX} entries, with paths of {PATH_BYTES_MAX} bytes"
+                    );
                     return Err(io::Error::other(bounds));
                 }
                 waiting.push(inner);
@@ -166,16 +204,23 @@ fn walk(top: &Dir, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) ->
             Ok(())
         };
         match step() {
-            // A pod has removed it. That changed the time of its folder, so the second walk notices.
+            // A pod has removed it. That changed the time of its folder, so the second walk
+            // notices.
             Err(error) if error.kind() == io::ErrorKind::NotFound && path != Path::new(".") => {}
-            Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+            Err(error) => {
+                return Err(io::Error::new(
+                    error.kind(),
+                    format!("{}: {error}", path.display()),
+                ));
+            }
             Ok(()) => {}
         }
     }
     Ok(stamps.finish().as_ref().to_vec())
 }
 
-/// A path for a digest. It goes by components, because an archive does not keep a `.` or a double `/`.
+/// A path for a digest. It goes by components, because an archive does not keep a `.` or a double
+/// `/`.
 fn path_bytes(path: &Path) -> Vec<u8> {
     let mut bytes = Vec::new();
     for part in path.components().filter(|part| *part != Component::CurDir) {
@@ -186,29 +231,44 @@ fn path_bytes(path: &Path) -> Vec<u8> {
     bytes
 }
 
-/// Unpacks an archive into the new folder `staging`, reads the files again, and compares them with the summary.
-/// They are then in [`FILES`] below `staging`. Nothing is left after a failure.
+/// Unpacks an archive into the new folder `staging`, reads the files again, and compares them with
+/// the summary. They are then in [`FILES`] below `staging`. Nothing is left after a failure.
 pub(crate) fn unpack(archive: impl Read, staging: &Path) -> io::Result<Summary> {
     remove_dir(staging)?;
     create_private_dir(staging)?;
-    let verified = Reader::new(archive).unpack(staging).and_then(|has_sparse_files| {
-        // A worker may be the sender, and a link would make another folder of this machine the volume.
-        let found = |name| staging.join(name).symlink_metadata().ok();
-        found(SUMMARY).filter(std::fs::Metadata::is_file).ok_or_else(incomplete)?;
-        let summary = read_summary(std::fs::File::open(staging.join(SUMMARY))?)?;
-        found(FILES).filter(std::fs::Metadata::is_dir).ok_or_else(incomplete)?;
-        if let Some(owner) = summary.owners.iter().find(|owner| ![0, **owner].contains(&own_user())) {
-            return Err(io::Error::other(format!(
-                "some files belong to user {owner}, and only root can give them that owner"
-            )));
-        }
-        let found = pack_with(&staging.join(FILES), &mut io::sink(), Checksum::for_copy(has_sparse_files))?;
-        match found.error {
-            Some(why) => Err(io::Error::other(why)),
-            None if found.checksum == summary.checksum => Ok(summary),
-            None => Err(io::Error::other("the copy differs from the original")),
-        }
-    });
+    let verified = Reader::new(archive)
+        .unpack(staging)
+        .and_then(|has_sparse_files| {
+            // A worker may be the sender, and a link would make another folder of this machine the
+            // volume.
+            let found = |name| staging.join(name).symlink_metadata().ok();
+            found(SUMMARY)
+                .filter(std::fs::Metadata::is_file)
+                .ok_or_else(incomplete)?;
+            let summary = read_summary(std::fs::File::open(staging.join(SUMMARY))?)?;
+            found(FILES)
+                .filter(std::fs::Metadata::is_dir)
+                .ok_or_else(incomplete)?;
+            if let Some(owner) = summary
+                .owners
+                .iter()
+                .find(|owner| ![0, **owner].contains(&own_user()))
+            {
+                return Err(io::Error::other(format!(
+                    "some files belong to user {owner}, and only root can give them that owner"
+                )));
+            }
+            let found = pack_with(
+                &staging.join(FILES),
+                &mut io::sink(),
+                Checksum::for_copy(has_sparse_files),
+            )?;
+            match found.error {
+                Some(why) => Err(io::Error::other(why)),
+                None if found.checksum == summary.checksum => Ok(summary),
+                None => Err(io::Error::other("the copy differs from the original")),
+            }
+        });
     verified.inspect_err(|_| drop(remove_dir(staging)))
 }
 
@@ -226,7 +286,9 @@ pub(crate) fn summary(archive: impl Read) -> io::Result<Summary> {
 
 fn read_summary(text: impl Read) -> io::Result<Summary> {
     let mut summary: Summary = serde_json::from_reader(text.take(SUMMARY_BYTES_MAX))?;
-    summary.error.take().map_or(Ok(summary), |why| Err(io::Error::other(format!("the files cannot be read: {why}"))))
+    summary.error.take().map_or(Ok(summary), |why| {
+        Err(io::Error::other(format!("the files cannot be read: {why}")))
+    })
 }
 
 fn incomplete() -> io::Error {
@@ -246,12 +308,20 @@ struct Facts {
 fn facts(found: &Metadata) -> Facts {
     use cap_std::fs::MetadataExt as _;
     let inode = (found.nlink() > 1).then(|| (found.dev(), found.ino()));
-    Facts { mode: found.mode() & 0o7777, owner: (found.uid(), found.gid()), inode }
+    Facts {
+        mode: found.mode() & 0o7777,
+        owner: (found.uid(), found.gid()),
+        inode,
+    }
 }
 
 #[cfg(not(unix))]
 fn facts(found: &Metadata) -> Facts {
-    Facts { mode: if found.is_dir() { 0o777 } else { 0o666 }, owner: (0, 0), inode: None }
+    Facts {
+        mode: if found.is_dir() { 0o777 } else { 0o666 },
+        owner: (0, 0),
+        inode: None,
+    }
 }
 
 #[cfg(unix)]
@@ -264,13 +334,21 @@ fn own_user() -> u32 {
     0
 }
 
-/// Opens a regular file. A pod may have put a pipe in its place, and opening that would wait for a writer.
+/// Opens a regular file. A pod may have put a pipe in its place, and opening that would wait for a
+/// writer.
 fn open(top: &Dir, path: &Path) -> io::Result<cap_std::fs::File> {
     let mut options = OpenOptions::new();
     #[cfg(unix)]
-    cap_std::fs::OpenOptionsExt::custom_flags(&mut options, rustix::fs::OFlags::NONBLOCK.bits().cast_signed());
+    cap_std::fs::OpenOptionsExt::custom_flags(
+        &mut options,
+        rustix::fs::OFlags::NONBLOCK.bits().cast_signed(),
+    );
     let file = top.open_with(path, options.read(true))?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::ErrorKind::NotFound.into()) }
+    if file.metadata()?.is_file() {
+        Ok(file)
+    } else {
+        Err(io::ErrorKind::NotFound.into())
+    }
 }
 
 #[cfg(all(test, unix))]

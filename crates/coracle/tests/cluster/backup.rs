@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use coracle::api::{Method, Request, Response, UserInfo};
 use coracle::function::Context;
-use coracle::{BackupKey, Cluster, ClusterBuilder, ErrorKind, inspect_backup, recover, restore_backup};
+use coracle::{
+    BackupKey, Cluster, ClusterBuilder, ErrorKind, inspect_backup, recover, restore_backup,
+};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -65,7 +67,13 @@ async fn start_notes(cluster: &Cluster, node: &str) {
 async fn until_notes_are_served(cluster: &Cluster, born_on: &str) {
     let served = at_last("the notes are served", PATIENCE, async || {
         let mut text = String::new();
-        cluster.connect("notes-0.default.pod", 8080).await.ok()?.read_to_string(&mut text).await.ok()?;
+        cluster
+            .connect("notes-0.default.pod", 8080)
+            .await
+            .ok()?
+            .read_to_string(&mut text)
+            .await
+            .ok()?;
         Some(text)
     });
     assert_eq!(served.await, born_on);
@@ -82,12 +90,17 @@ async fn until_taken_over(cluster: &Cluster, node: &str, born_on: &str) {
 }
 
 async fn ask(cluster: &Cluster, path: &str) -> Response {
-    cluster.request(Request::new(Method::Get, path, UserInfo::default())).await
+    cluster
+        .request(Request::new(Method::Get, path, UserInfo::default()))
+        .await
 }
 
 async fn create(cluster: &Cluster, name: &str) {
     cluster
-        .apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}).to_string())
+        .apply(
+            &json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}})
+                .to_string(),
+        )
         .await
         .unwrap();
 }
@@ -97,7 +110,14 @@ async fn maps(cluster: &Cluster) -> (Vec<String>, u64) {
     let list = ask(cluster, MAPS).await.value();
     let name = |item: &serde_json::Value| item["metadata"]["name"].as_str().unwrap().to_owned();
     let names = list["items"].as_array().unwrap().iter().map(name).collect();
-    (names, list["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap())
+    (
+        names,
+        list["metadata"]["resourceVersion"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap(),
+    )
 }
 
 /// A client that saw the cluster at a revision is told to list again.
@@ -112,7 +132,12 @@ async fn check_expired(cluster: &Cluster, revision: u64) {
 }
 
 async fn three_of_which_the_last_misses_something(data: &Path, node_of_notes: &str) -> Cluster {
-    let cluster = machine("n").members(3).data_dir(data).start().await.unwrap();
+    let cluster = machine("n")
+        .members(3)
+        .data_dir(data)
+        .start()
+        .await
+        .unwrap();
     start_notes(&cluster, node_of_notes).await;
     create(&cluster, "everywhere").await;
     cluster.member(1).lead().await.unwrap();
@@ -131,7 +156,10 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     create(&cluster, "before").await;
     cluster.save_backup(&file, None).await.unwrap();
     let again = cluster.save_backup(&file, None).await.unwrap_err();
-    assert_eq!(again.to_string(), format!("{} already exists", file.display()));
+    assert_eq!(
+        again.to_string(),
+        format!("{} already exists", file.display())
+    );
     create(&cluster, "after").await;
     let (_, seen) = maps(&cluster).await;
     let token = cluster.token();
@@ -140,7 +168,13 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
 
     let new = folder.path().join("new");
     let keys = folder.path().join("keys");
-    let summary = restore_backup(&file, &BackupKey::File(data.join("data.key")), &new, Some(&keys)).unwrap();
+    let summary = restore_backup(
+        &file,
+        &BackupKey::File(data.join("data.key")),
+        &new,
+        Some(&keys),
+    )
+    .unwrap();
     assert_eq!(
         (summary.objects["configmaps"], summary.incarnation.as_str()),
         (6, ""),
@@ -148,7 +182,10 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     );
     let cluster = machine("new").data_dir(&new).start().await.unwrap();
     until_taken_over(&cluster, "new", "old").await;
-    assert_eq!((cluster.token(), cluster.ca_certificate()), (token, authority));
+    assert_eq!(
+        (cluster.token(), cluster.ca_certificate()),
+        (token, authority)
+    );
     assert_eq!(maps(&cluster).await.0, ["before", "kube-root-ca.crt"]);
     check_expired(&cluster, seen).await;
     create(&cluster, "later").await;
@@ -159,13 +196,29 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     let node = ask(&cluster, "/api/v1/nodes/new").await.value();
     let (_, seen) = maps(&cluster).await;
     cluster.shutdown().await;
-    let again = restore_backup(&second, &BackupKey::Found, &folder.path().join("newer"), None).unwrap();
+    let again = restore_backup(
+        &second,
+        &BackupKey::Found,
+        &folder.path().join("newer"),
+        None,
+    )
+    .unwrap();
     assert!(!again.incarnation.is_empty(), "another life than the first");
     // A machine of the same name keeps its Node and its pods.
-    let cluster = machine("new").data_dir(folder.path().join("newer")).start().await.unwrap();
+    let cluster = machine("new")
+        .data_dir(folder.path().join("newer"))
+        .start()
+        .await
+        .unwrap();
     until_taken_over(&cluster, "new", "old").await;
-    assert_eq!(ask(&cluster, "/api/v1/nodes/new").await.value()["metadata"]["uid"], node["metadata"]["uid"]);
-    assert_eq!(maps(&cluster).await.0, ["before", "kube-root-ca.crt", "later"]);
+    assert_eq!(
+        ask(&cluster, "/api/v1/nodes/new").await.value()["metadata"]["uid"],
+        node["metadata"]["uid"]
+    );
+    assert_eq!(
+        maps(&cluster).await.0,
+        ["before", "kube-root-ca.crt", "later"]
+    );
     check_expired(&cluster, seen).await;
     cluster.shutdown().await;
 }
@@ -178,14 +231,24 @@ async fn a_cluster_in_memory_is_saved_with_a_passphrase() {
     start_notes(&cluster, "n-3").await;
     create(&cluster, "a").await;
     let refused = cluster.save_backup(&file, None).await.unwrap_err();
-    assert!(refused.to_string().contains("give a passphrase"), "{refused}");
-    cluster.save_backup(&file, Some("correct horse")).await.unwrap();
+    assert!(
+        refused.to_string().contains("give a passphrase"),
+        "{refused}"
+    );
+    cluster
+        .save_backup(&file, Some("correct horse"))
+        .await
+        .unwrap();
     cluster.shutdown().await;
     let key = BackupKey::Passphrase("correct horse".into());
     let summary = inspect_backup(&file, &key).unwrap();
     assert_eq!(summary.objects["members.coracle.dev"], 3);
     restore_backup(&file, &key, &folder.path().join("data"), None).unwrap();
-    let cluster = machine("n-2").data_dir(folder.path().join("data")).start().await.unwrap();
+    let cluster = machine("n-2")
+        .data_dir(folder.path().join("data"))
+        .start()
+        .await
+        .unwrap();
     until_taken_over(&cluster, "n-2", "n-3").await;
     assert_eq!(maps(&cluster).await.0, ["a", "kube-root-ca.crt"]);
     cluster.shutdown().await;
@@ -197,17 +260,28 @@ async fn what_cannot_be_restored_leaves_nothing_and_touches_nothing() {
     let file = folder.path().join("a.backup");
     let key = BackupKey::Passphrase("correct horse".into());
     let cluster = without_nodes().start().await.unwrap();
-    cluster.save_backup(&file, Some("correct horse")).await.unwrap();
+    cluster
+        .save_backup(&file, Some("correct horse"))
+        .await
+        .unwrap();
     cluster.shutdown().await;
     let target = folder.path().join("target");
     let names = |folder: &Path| {
-        let mut names: Vec<_> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let mut names: Vec<_> = std::fs::read_dir(folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         names.sort();
         names
     };
     let before = names(folder.path());
     let wrong = BackupKey::Passphrase("wrong horse".into());
-    assert_eq!(restore_backup(&file, &wrong, &target, None).unwrap_err().kind(), ErrorKind::Corrupt);
+    assert_eq!(
+        restore_backup(&file, &wrong, &target, None)
+            .unwrap_err()
+            .kind(),
+        ErrorKind::Corrupt
+    );
     assert_eq!(names(folder.path()), before);
     std::fs::create_dir(&target).unwrap();
     std::fs::write(target.join("mine"), "x").unwrap();
@@ -225,21 +299,43 @@ async fn the_survivor_of_several_goes_on_alone_with_everything_it_has() {
     let cluster = three_of_which_the_last_misses_something(data, "n-2").await;
     let (_, seen) = maps(&cluster).await;
     let in_use = recover(data, None).unwrap_err();
-    assert!(in_use.to_string().ends_with("is in use by another process"), "{in_use}");
+    assert!(
+        in_use.to_string().ends_with("is in use by another process"),
+        "{in_use}"
+    );
     cluster.shutdown().await;
 
     let unknown = recover(data, Some(9)).unwrap_err();
-    assert!(unknown.to_string().ends_with("has no member to recover"), "{unknown}");
+    assert!(
+        unknown.to_string().ends_with("has no member to recover"),
+        "{unknown}"
+    );
     std::fs::remove_dir_all(data.join("member-1")).unwrap();
     let recovered = recover(data, None).unwrap();
     assert_eq!(recovered.member, 2, "3 has missed something");
-    assert!(recovered.commit <= recovered.index && recovered.revision > JUMP, "{recovered:?}");
+    assert!(
+        recovered.commit <= recovered.index && recovered.revision > JUMP,
+        "{recovered:?}"
+    );
     assert!(recovered.aside.unwrap().join("member-3/raft.log").exists());
-    let several = without_nodes().members(3).data_dir(data).start().await.unwrap_err();
-    assert!(several.to_string().ends_with("holds a cluster with a different number of members"), "{several}");
+    let several = without_nodes()
+        .members(3)
+        .data_dir(data)
+        .start()
+        .await
+        .unwrap_err();
+    assert!(
+        several
+            .to_string()
+            .ends_with("holds a cluster with a different number of members"),
+        "{several}"
+    );
     let cluster = machine("n").data_dir(data).start().await.unwrap();
     until_taken_over(&cluster, "n", "n-2").await;
-    assert_eq!(maps(&cluster).await.0, ["everywhere", "kube-root-ca.crt", "without-3"]);
+    assert_eq!(
+        maps(&cluster).await.0,
+        ["everywhere", "kube-root-ca.crt", "without-3"]
+    );
     check_expired(&cluster, seen).await;
     create(&cluster, "alone").await;
     assert!(cluster.member(1).is_leader());
@@ -280,23 +376,46 @@ async fn a_cluster_of_one_can_be_recovered_again_and_again() {
         recover(folder.path(), None).unwrap();
     }
     let nothing = recover(&folder.path().join("elsewhere"), None).unwrap_err();
-    assert!(nothing.to_string().ends_with("is not a cluster's data directory"), "{nothing}");
+    assert!(
+        nothing
+            .to_string()
+            .ends_with("is not a cluster's data directory"),
+        "{nothing}"
+    );
 }
 
 #[tokio::test]
 async fn the_pod_range_of_the_first_start_outlives_a_restart_and_a_restore() {
     let folder = tempfile::tempdir().unwrap();
     let [data, new, file] = ["data", "new", "a.backup"].map(|name| folder.path().join(name));
-    let cluster = without_nodes().data_dir(&data).pod_range([10, 64, 0, 0].into(), 12).start().await.unwrap();
+    let cluster = without_nodes()
+        .data_dir(&data)
+        .pod_range([10, 64, 0, 0].into(), 12)
+        .start()
+        .await
+        .unwrap();
     cluster.save_backup(&file, None).await.unwrap();
     cluster.shutdown().await;
     restore_backup(&file, &BackupKey::File(data.join("data.key")), &new, None).unwrap();
     for directory in [data, new] {
-        let cluster = without_nodes().data_dir(&directory).fake_nodes(1).start().await.unwrap();
-        assert_eq!(ask(&cluster, "/api/v1/nodes/fake-0").await.value()["spec"]["podCIDR"], "10.64.0.0/24");
+        let cluster = without_nodes()
+            .data_dir(&directory)
+            .fake_nodes(1)
+            .start()
+            .await
+            .unwrap();
+        assert_eq!(
+            ask(&cluster, "/api/v1/nodes/fake-0").await.value()["spec"]["podCIDR"],
+            "10.64.0.0/24"
+        );
         cluster.shutdown().await;
-        let other = without_nodes().data_dir(&directory).pod_range([10, 80, 0, 0].into(), 12);
+        let other = without_nodes()
+            .data_dir(&directory)
+            .pod_range([10, 80, 0, 0].into(), 12);
         let error = other.start().await.unwrap_err();
-        assert_eq!(error.to_string(), "the cluster keeps its pod range 10.64.0.0/12: start without another");
+        assert_eq!(
+            error.to_string(),
+            "the cluster keeps its pod range 10.64.0.0/12: start without another"
+        );
     }
 }

@@ -107,33 +107,55 @@ impl host::HostTally for Caller<'_, Counter> {
 }
 
 fn interface() -> (Interface, Arc<Seen>) {
-    let seen = Arc::new(Seen { alive: 0.into(), blocked: 0.into(), release: OnceLock::new() });
+    let seen = Arc::new(Seen {
+        alive: 0.into(),
+        blocked: 0.into(),
+        release: OnceLock::new(),
+    });
     let own = Arc::clone(&seen);
     let state = move |container: &coracle::component::ContainerHandle| {
-        assert!(!container.labels().contains_key("cursed"), "no state for this one");
+        assert!(
+            !container.labels().contains_key("cursed"),
+            "no state for this one"
+        );
         own.alive.fetch_add(1, Ordering::SeqCst);
         Counter(0.into(), Arc::clone(&own))
     };
-    (Interface::new([HOST], host::add_to_linker::<_, HasCaller<Counter>>, state), seen)
+    (
+        Interface::new([HOST], host::add_to_linker::<_, HasCaller<Counter>>, state),
+        seen,
+    )
 }
 
 fn with_image() -> ClusterBuilder {
-    Cluster::builder().nodes(1).seed(1).image("plugin", component("examples/plugin"))
+    Cluster::builder()
+        .nodes(1)
+        .seed(1)
+        .image("plugin", component("examples/plugin"))
 }
 
 /// A host that trusts its pods.
 fn trusting() -> ClusterBuilder {
-    with_image().interface(interface().0).unrestricted_interfaces()
+    with_image()
+        .interface(interface().0)
+        .unrestricted_interfaces()
 }
 
 async fn virtual_cluster(members: u64) -> Cluster {
-    trusting().members(members).clock(ClusterClock::Virtual).start().await.unwrap()
+    trusting()
+        .members(members)
+        .clock(ClusterClock::Virtual)
+        .start()
+        .await
+        .unwrap()
 }
 
 /// A pod of the plugin. `settings` are its annotations without `coracle.dev/call-`.
 fn pod(name: &str, settings: &[(&str, &str)]) -> Value {
-    let annotations: serde_json::Map<_, _> =
-        settings.iter().map(|(name, value)| (format!("coracle.dev/call-{name}"), json!(value))).collect();
+    let annotations: serde_json::Map<_, _> = settings
+        .iter()
+        .map(|(name, value)| (format!("coracle.dev/call-{name}"), json!(value)))
+        .collect();
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}, "annotations": annotations},
         "spec": {"containers": [{"name": "main", "image": "plugin"}]},
@@ -148,16 +170,29 @@ async fn ready(cluster: &Cluster, pod: Value) -> ComponentClient {
     cluster.component(&target).unwrap()
 }
 
-async fn act(client: &ComponentClient, what: &'static str, amount: u32) -> Result<String, CallError> {
+async fn act(
+    client: &ComponentClient,
+    what: &'static str,
+    amount: u32,
+) -> Result<String, CallError> {
     client
         .call(async move |mut store, instance| {
-            Plugin::new(&mut store, &instance)?.call_act(&mut store, what, amount).await
+            Plugin::new(&mut store, &instance)?
+                .call_act(&mut store, what, amount)
+                .await
         })
         .await
 }
 
 async fn read(cluster: &Cluster, path: &str) -> Value {
-    cluster.request(Request::new(Method::Get, format!("/api/v1/{path}"), UserInfo::default())).await.value()
+    cluster
+        .request(Request::new(
+            Method::Get,
+            format!("/api/v1/{path}"),
+            UserInfo::default(),
+        ))
+        .await
+        .value()
 }
 
 /// The status of a pod's container, once `is_so` holds for it.
@@ -170,7 +205,14 @@ async fn status_when(cluster: &Cluster, pod: &str, is_so: impl Fn(&Value) -> boo
 }
 
 #[track_caller]
-fn assert_fails<T: std::fmt::Debug>(result: Result<T, CallError>, kind: CallErrorKind, words: &str) {
+fn assert_fails<T: std::fmt::Debug>(
+    result: Result<T, CallError>,
+    kind: CallErrorKind,
+    words: &str,
+) {
     let error = result.unwrap_err();
-    assert!(error.kind() == kind && error.to_string().contains(words), "{error:?}");
+    assert!(
+        error.kind() == kind && error.to_string().contains(words),
+        "{error:?}"
+    );
 }

@@ -1,4 +1,5 @@
-//! A damaged, incomplete or mixed-up data directory gives one clear error line, never a cluster that has lost writes.
+//! A damaged, incomplete or mixed-up data directory gives one clear error line, never a cluster
+//! that has lost writes.
 
 use std::fs;
 use std::path::Path;
@@ -17,28 +18,57 @@ fn without_nodes() -> ClusterBuilder {
 /// A directory that a cluster has used.
 async fn used(members: u64) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = without_nodes().members(members).data_dir(folder.path()).start().await.unwrap();
-    cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: a}}").await.unwrap();
+    let cluster = without_nodes()
+        .members(members)
+        .data_dir(folder.path())
+        .start()
+        .await
+        .unwrap();
+    cluster
+        .apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: a}}")
+        .await
+        .unwrap();
     cluster.shutdown().await;
     folder
 }
 
 async fn refused(members: u64, directory: &Path) -> Error {
-    without_nodes().members(members).data_dir(directory).start().await.unwrap_err()
+    without_nodes()
+        .members(members)
+        .data_dir(directory)
+        .start()
+        .await
+        .unwrap_err()
 }
 
 #[tokio::test]
 async fn a_missing_file_is_named_and_put_back_all_is_there() {
     let folder = used(1).await;
     let aside = folder.path().join("aside");
-    for file in ["raft.log", "ca.key", "peer-ca.key", "sa.key", "ca.crt", "peer-ca.crt", "data.key", "key-file"] {
+    for file in [
+        "raft.log",
+        "ca.key",
+        "peer-ca.key",
+        "sa.key",
+        "ca.crt",
+        "peer-ca.crt",
+        "data.key",
+        "key-file",
+    ] {
         fs::rename(folder.path().join(file), &aside).unwrap();
         let error = refused(1, folder.path()).await;
         assert!(error.to_string().contains(file), "{file}: {error}");
         fs::rename(&aside, folder.path().join(file)).unwrap();
     }
-    let cluster = without_nodes().data_dir(folder.path()).start().await.unwrap();
-    cluster.wait_for("configmap/a", "missing=", std::time::Duration::ZERO).await.unwrap_err();
+    let cluster = without_nodes()
+        .data_dir(folder.path())
+        .start()
+        .await
+        .unwrap();
+    cluster
+        .wait_for("configmap/a", "missing=", std::time::Duration::ZERO)
+        .await
+        .unwrap_err();
     let maps = "/api/v1/namespaces/default/configmaps/a";
     let request = Request::new(Method::Get, maps, UserInfo::default());
     assert_eq!(cluster.request(request).await.status, 200);
@@ -48,7 +78,14 @@ async fn a_missing_file_is_named_and_put_back_all_is_there() {
 #[tokio::test]
 async fn a_flipped_bit_in_a_key_or_certificate_is_noticed() {
     let folder = used(1).await;
-    for file in ["ca.key", "peer-ca.key", "sa.key", "ca.crt", "peer-ca.crt", "data.key"] {
+    for file in [
+        "ca.key",
+        "peer-ca.key",
+        "sa.key",
+        "ca.crt",
+        "peer-ca.crt",
+        "data.key",
+    ] {
         let path = folder.path().join(file);
         let good = fs::read(&path).unwrap();
         // Behind the comment that a key file begins with.
@@ -58,32 +95,75 @@ async fn a_flipped_bit_in_a_key_or_certificate_is_noticed() {
             fs::write(&path, &bad).unwrap();
             let error = refused(1, folder.path()).await;
             assert_eq!(error.kind(), ErrorKind::Corrupt, "{file}: {error}");
-            assert!(error.to_string().contains(folder.path().to_str().unwrap()), "{file}: {error}");
+            assert!(
+                error.to_string().contains(folder.path().to_str().unwrap()),
+                "{file}: {error}"
+            );
         }
         fs::write(&path, &good).unwrap();
     }
-    without_nodes().data_dir(folder.path()).start().await.unwrap().shutdown().await;
+    without_nodes()
+        .data_dir(folder.path())
+        .start()
+        .await
+        .unwrap()
+        .shutdown()
+        .await;
 }
 
 #[tokio::test]
 async fn the_error_about_any_damaged_file_names_a_remedy() {
     let folder = used(1).await;
     coracle::recover(folder.path(), None).unwrap();
-    let snapshot = fs::read_dir(folder.path().join("snapshots")).unwrap().next().unwrap().unwrap().path();
-    let files = ["raft.log", "ca.key", "peer-ca.key", "sa.key", "ca.crt", "peer-ca.crt", "data.key", "admin.token"];
-    for path in files.map(|file| folder.path().join(file)).into_iter().chain([snapshot]) {
+    let snapshot = fs::read_dir(folder.path().join("snapshots"))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .path();
+    let files = [
+        "raft.log",
+        "ca.key",
+        "peer-ca.key",
+        "sa.key",
+        "ca.crt",
+        "peer-ca.crt",
+        "data.key",
+        "admin.token",
+    ];
+    for path in files
+        .map(|file| folder.path().join(file))
+        .into_iter()
+        .chain([snapshot])
+    {
         let good = fs::read(&path).unwrap();
         fs::write(&path, [0; 1024]).unwrap();
         let error = refused(1, folder.path()).await;
-        let line =
-            format!("{error}: {}", std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default());
-        assert!(["coracle snapshot restore", "delete it"].iter().any(|remedy| line.contains(remedy)), "{line}");
+        let line = format!(
+            "{error}: {}",
+            std::error::Error::source(&error)
+                .map(ToString::to_string)
+                .unwrap_or_default()
+        );
+        assert!(
+            ["coracle snapshot restore", "delete it"]
+                .iter()
+                .any(|remedy| line.contains(remedy)),
+            "{line}"
+        );
         fs::write(&path, good).unwrap();
     }
 }
 
-/// Removes a file and truncates it to each length in turn. Every start must fail, and name the file and the remedy.
-async fn check_losses_are_refused(members: u64, directory: &Path, file: &Path, lengths: &[usize], remedy: &str) {
+/// Removes a file and truncates it to each length in turn. Every start must fail, and name the file
+/// and the remedy.
+async fn check_losses_are_refused(
+    members: u64,
+    directory: &Path,
+    file: &Path,
+    lengths: &[usize],
+    remedy: &str,
+) {
     let good = fs::read(file).unwrap();
     for length in lengths.iter().copied().map(Some).chain([None]) {
         match length {
@@ -91,16 +171,26 @@ async fn check_losses_are_refused(members: u64, directory: &Path, file: &Path, l
             None => fs::remove_file(file).unwrap(),
         }
         let error = refused(members, directory).await;
-        let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-        assert!(error.to_string().contains(file.to_str().unwrap()), "{length:?} bytes: {error}");
+        let cause = std::error::Error::source(&error)
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        assert!(
+            error.to_string().contains(file.to_str().unwrap()),
+            "{length:?} bytes: {error}"
+        );
         assert!(cause.contains(remedy), "{length:?} bytes: {error}: {cause}");
     }
     fs::write(file, good).unwrap();
 }
 
-/// Lengths of a log: empty, without a head, with only its head, inside a record, and at the start of its last sector.
+/// Lengths of a log: empty, without a head, with only its head, inside a record, and at the start
+/// of its last sector.
 fn truncations(log: &Path) -> [usize; 5] {
-    let last = fs::read(log).unwrap().iter().rposition(|byte| *byte != 0).unwrap();
+    let last = fs::read(log)
+        .unwrap()
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .unwrap();
     [0, 512, 1024, last / 2, last - 511]
 }
 
@@ -112,9 +202,21 @@ async fn a_truncated_or_missing_log_or_snapshot_is_refused_with_the_way_out() {
     check_losses_are_refused(1, data.path(), &log, &truncations(&log), remedy).await;
 
     coracle::recover(data.path(), None).unwrap();
-    let snapshot = fs::read_dir(data.path().join("snapshots")).unwrap().next().unwrap().unwrap().path();
+    let snapshot = fs::read_dir(data.path().join("snapshots"))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .path();
     let length = fs::read(&snapshot).unwrap().len();
-    check_losses_are_refused(1, data.path(), &snapshot, &[0, 10, length / 2, length - 1], remedy).await;
+    check_losses_are_refused(
+        1,
+        data.path(),
+        &snapshot,
+        &[0, 10, length / 2, length - 1],
+        remedy,
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -122,21 +224,41 @@ async fn a_recovery_without_a_log_names_the_way_out() {
     let data = used(1).await;
     fs::remove_file(data.path().join("raft.log")).unwrap();
     let error = coracle::recover(data.path(), None).unwrap_err();
-    let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-    assert!(cause.contains("coracle snapshot restore"), "{error}: {cause}");
+    let cause = std::error::Error::source(&error)
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    assert!(
+        cause.contains("coracle snapshot restore"),
+        "{error}: {cause}"
+    );
 }
 
 #[tokio::test]
 async fn a_truncated_log_of_one_of_three_members_is_refused_and_the_advice_keeps_every_write() {
     let data = used(3).await;
     let log = data.path().join("member-3/raft.log");
-    check_losses_are_refused(3, data.path(), &log, &truncations(&log), "--force-new-cluster` on this data directory")
-        .await;
+    check_losses_are_refused(
+        3,
+        data.path(),
+        &log,
+        &truncations(&log),
+        "--force-new-cluster` on this data directory",
+    )
+    .await;
 
-    fs::File::options().write(true).open(&log).unwrap().set_len(1024).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(&log)
+        .unwrap()
+        .set_len(1024)
+        .unwrap();
     coracle::recover(data.path(), None).unwrap();
     let cluster = without_nodes().data_dir(data.path()).start().await.unwrap();
-    let request = Request::new(Method::Get, "/api/v1/namespaces/default/configmaps/a", UserInfo::default());
+    let request = Request::new(
+        Method::Get,
+        "/api/v1/namespaces/default/configmaps/a",
+        UserInfo::default(),
+    );
     assert_eq!(cluster.request(request).await.status, 200);
     cluster.shutdown().await;
 }
@@ -145,7 +267,13 @@ async fn a_truncated_log_of_one_of_three_members_is_refused_and_the_advice_keeps
 async fn unreadable_logs_of_containers_do_not_stop_a_start() {
     let folder = used(1).await;
     fs::write(folder.path().join("logs/.DS_Store"), "no folder of a pod").unwrap();
-    without_nodes().data_dir(folder.path()).start().await.unwrap().shutdown().await;
+    without_nodes()
+        .data_dir(folder.path())
+        .start()
+        .await
+        .unwrap()
+        .shutdown()
+        .await;
 }
 
 #[tokio::test]
@@ -158,15 +286,27 @@ async fn what_belongs_to_another_cluster_or_member_is_refused() {
     fs::copy(log(other.path(), 1), log(one.path(), 1)).unwrap();
     let foreign = refused(3, one.path()).await;
     let cause = std::error::Error::source(&foreign).unwrap().to_string();
-    assert!(cause.contains("sealed with a key that is not in the key file"), "{foreign}: {cause}");
+    assert!(
+        cause.contains("sealed with a key that is not in the key file"),
+        "{foreign}: {cause}"
+    );
     fs::copy(log(one.path(), 2), log(one.path(), 1)).unwrap();
     let mixed = refused(3, one.path()).await;
     assert!(
-        mixed.to_string().ends_with("is the log of member 2, not of member 1: directories were mixed up"),
+        mixed
+            .to_string()
+            .ends_with("is the log of member 2, not of member 1: directories were mixed up"),
         "{mixed}"
     );
     fs::rename(&kept, log(one.path(), 1)).unwrap();
-    without_nodes().members(3).data_dir(one.path()).start().await.unwrap().shutdown().await;
+    without_nodes()
+        .members(3)
+        .data_dir(one.path())
+        .start()
+        .await
+        .unwrap()
+        .shutdown()
+        .await;
 }
 
 #[tokio::test]
@@ -176,25 +316,57 @@ async fn a_directory_that_cannot_be_written_is_said_to_be_so() {
     assert_eq!(error.kind(), ErrorKind::DataDirectory);
 }
 
-/// Puts a ConfigMap into the log of a stopped cluster as no client can write it: its managed fields nest deeper than parsers read.
+/// Puts a ConfigMap into the log of a stopped cluster as no client can write it: its managed fields
+/// nest deeper than parsers read.
 fn write_unreadable(folder: &Path) {
     let directory = DataDirectory::open(folder, None).unwrap();
     let opened = coracle_disk::open(&directory, None).unwrap();
     let entries = opened.found.unwrap().raft.entries;
     let last = entries.last().unwrap();
-    let written = entries.iter().rfind(|entry| !entry.data.is_empty()).unwrap();
+    let written = entries
+        .iter()
+        .rfind(|entry| !entry.data.is_empty())
+        .unwrap();
     let fields = format!("{}1{}", r#"{"f:x":"#.repeat(2_000), "}".repeat(2_000));
     let body = format!(
         r#"{{"metadata":{{"managedFields":[{{"fieldsV1":{fields}}}],"name":"deep","namespace":"default","uid":"u"}},"data":{{"a":"b"}}}}"#
     );
     let key = ObjectKey::new(CONFIG_MAPS, "default", "deep");
-    let writes = vec![Write::Put { key, body: body.into(), attributes: Attributes::new() }];
-    let transactions = vec![Transaction { writes, ..Transaction::default() }];
-    let data = Entry { time: Entry::decode(&written.data).unwrap().time, transactions }.encode();
-    let entry = LogEntry { index: last.index + 1, term: last.term, data, ..LogEntry::default() };
+    let writes = vec![Write::Put {
+        key,
+        body: body.into(),
+        attributes: Attributes::new(),
+    }];
+    let transactions = vec![Transaction {
+        writes,
+        ..Transaction::default()
+    }];
+    let data = Entry {
+        time: Entry::decode(&written.data).unwrap().time,
+        transactions,
+    }
+    .encode();
+    let entry = LogEntry {
+        index: last.index + 1,
+        term: last.term,
+        data,
+        ..LogEntry::default()
+    };
     let (told, events) = std::sync::mpsc::channel();
-    let wal = Wal::start(directory, opened.log, move |event| drop(told.send(event)), drop).unwrap();
-    wal.write(PersistId(1), WalBatch { entries: vec![entry], ..WalBatch::default() });
+    let wal = Wal::start(
+        directory,
+        opened.log,
+        move |event| drop(told.send(event)),
+        drop,
+    )
+    .unwrap();
+    wal.write(
+        PersistId(1),
+        WalBatch {
+            entries: vec![entry],
+            ..WalBatch::default()
+        },
+    );
     wal.close();
     assert_eq!(events.recv(), Ok(Event::Persisted(PersistId(1))));
 }
@@ -203,11 +375,23 @@ fn write_unreadable(folder: &Path) {
 async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
     let folder = used(1).await;
     write_unreadable(folder.path());
-    let deep = Request::new(Method::Get, "/api/v1/namespaces/default/configmaps/deep", UserInfo::default());
+    let deep = Request::new(
+        Method::Get,
+        "/api/v1/namespaces/default/configmaps/deep",
+        UserInfo::default(),
+    );
     // A start applies the entry, and so does a recovery.
     for _ in 0..2 {
-        let cluster = without_nodes().data_dir(folder.path()).start().await.unwrap();
-        assert_eq!(cluster.request(deep.clone()).await.status, 404, "the store refuses the write");
+        let cluster = without_nodes()
+            .data_dir(folder.path())
+            .start()
+            .await
+            .unwrap();
+        assert_eq!(
+            cluster.request(deep.clone()).await.status,
+            404,
+            "the store refuses the write"
+        );
         cluster.shutdown().await;
         coracle::recover(folder.path(), None).unwrap();
     }
@@ -217,15 +401,20 @@ async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
 async fn a_node_with_a_damaged_checkpoint_learns_its_pods_from_the_api_server() {
     let folder = tempfile::tempdir().unwrap();
     let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
-    let builder = Cluster::builder().name("own").data_dir(folder.path()).function("idle", move |_| {
-        started.send(()).unwrap();
-        std::future::pending::<()>()
-    });
+    let builder = Cluster::builder()
+        .name("own")
+        .data_dir(folder.path())
+        .function("idle", move |_| {
+            started.send(()).unwrap();
+            std::future::pending::<()>()
+        });
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {containers: [{name: c, image: idle}]}}";
     for _ in 0..2 {
         let cluster = builder.clone().start().await.unwrap();
         cluster.apply(pod).await.unwrap();
-        tokio::time::timeout(std::time::Duration::from_mins(1), starts.recv()).await.unwrap();
+        tokio::time::timeout(std::time::Duration::from_mins(1), starts.recv())
+            .await
+            .unwrap();
         cluster.shutdown().await;
         fs::write(folder.path().join("nodes/own/checkpoint"), "damaged").unwrap();
     }
@@ -234,25 +423,56 @@ async fn a_node_with_a_damaged_checkpoint_learns_its_pods_from_the_api_server() 
 #[tokio::test]
 async fn a_malformed_token_does_not_tell_a_member_to_delete_its_data() {
     let folder = tempfile::tempdir().unwrap();
-    let machine = || without_nodes().data_dir(folder.path()).listen(([127, 0, 0, 1], 0).into());
+    let machine = || {
+        without_nodes()
+            .data_dir(folder.path())
+            .listen(([127, 0, 0, 1], 0).into())
+    };
     machine().start().await.unwrap().shutdown().await;
-    let error = machine().join("127.0.0.1:9", "cut").start().await.unwrap_err();
-    assert!(error.to_string().contains("the join token is malformed"), "{error}");
+    let error = machine()
+        .join("127.0.0.1:9", "cut")
+        .start()
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("the join token is malformed"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn a_directory_of_another_cluster_cannot_join_and_keeps_its_objects() {
     let own = used(1).await;
     let other = tempfile::tempdir().unwrap();
-    let machine = |folder: &Path| without_nodes().data_dir(folder).listen(([127, 0, 0, 1], 0).into());
+    let machine = |folder: &Path| {
+        without_nodes()
+            .data_dir(folder)
+            .listen(([127, 0, 0, 1], 0).into())
+    };
     let other = machine(other.path()).start().await.unwrap();
-    let token = other.join_token(std::time::Duration::from_mins(10)).await.unwrap();
+    let token = other
+        .join_token(std::time::Duration::from_mins(10))
+        .await
+        .unwrap();
     // Only the second round finds a member's file, because the directory has not listened before.
     for _ in 0..2 {
-        let error = machine(own.path()).join(other.address().unwrap().to_string(), &token).start().await.unwrap_err();
-        assert!(error.to_string().contains("holds a member of another cluster"), "{error}");
+        let error = machine(own.path())
+            .join(other.address().unwrap().to_string(), &token)
+            .start()
+            .await
+            .unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .contains("holds a member of another cluster"),
+            "{error}"
+        );
         let cluster = machine(own.path()).start().await.unwrap();
-        let request = Request::new(Method::Get, "/api/v1/namespaces/default/configmaps/a", UserInfo::default());
+        let request = Request::new(
+            Method::Get,
+            "/api/v1/namespaces/default/configmaps/a",
+            UserInfo::default(),
+        );
         assert_eq!(cluster.request(request).await.status, 200);
         cluster.shutdown().await;
     }

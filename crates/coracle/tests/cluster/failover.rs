@@ -12,24 +12,45 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 fn three() -> ClusterBuilder {
-    Cluster::builder().clock(ClusterClock::Virtual).members(3).seed(1)
+    Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .members(3)
+        .seed(1)
 }
 
 /// The names that a watcher without a back-off sees, and its errors.
 fn watch(client: kube::Client) -> mpsc::UnboundedReceiver<Result<String, String>> {
     let (sender, seen) = mpsc::unbounded_channel();
-    let maps = watcher(Api::<ConfigMap>::default_namespaced(client), watcher::Config::default()).applied_objects();
+    let maps = watcher(
+        Api::<ConfigMap>::default_namespaced(client),
+        watcher::Config::default(),
+    )
+    .applied_objects();
     let tell = move |map: watcher::Result<ConfigMap>| {
-        sender.send(map.map(|map| map.name_any()).map_err(|error| error.to_string()))
+        sender.send(
+            map.map(|map| map.name_any())
+                .map_err(|error| error.to_string()),
+        )
     };
     tokio::spawn(maps.map(tell).for_each(async |_| ()));
     seen
 }
 
-async fn create_and_see(cluster: &Cluster, seen: &mut mpsc::UnboundedReceiver<Result<String, String>>, name: &str) {
-    cluster.apply(&format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}}}")).await.unwrap();
+async fn create_and_see(
+    cluster: &Cluster,
+    seen: &mut mpsc::UnboundedReceiver<Result<String, String>>,
+    name: &str,
+) {
+    cluster
+        .apply(&format!(
+            "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}}}"
+        ))
+        .await
+        .unwrap();
     let sees = async { while seen.recv().await.unwrap().as_deref() != Ok(name) {} };
-    tokio::time::timeout(Duration::from_secs(5), sees).await.expect(name);
+    tokio::time::timeout(Duration::from_secs(5), sees)
+        .await
+        .expect(name);
 }
 
 #[tokio::test(start_paused = true)]
@@ -53,34 +74,54 @@ async fn a_dead_member_refuses_its_own_client_and_serves_it_again_after_a_restar
     create_and_see(&cluster, &mut seen, "before").await;
     cluster.member(1).kill();
     sleep(Duration::from_secs(10)).await;
-    let refusal = std::iter::from_fn(|| seen.try_recv().ok()).find_map(Result::err).unwrap();
-    assert!(refusal.contains("connection refused: member 1 is not running"), "{refusal}");
+    let refusal = std::iter::from_fn(|| seen.try_recv().ok())
+        .find_map(Result::err)
+        .unwrap();
+    assert!(
+        refusal.contains("connection refused: member 1 is not running"),
+        "{refusal}"
+    );
     cluster.member(1).start().await.unwrap();
     create_and_see(&cluster, &mut seen, "after").await;
 
     let client = cluster.client();
     cluster.shutdown().await;
     let refusal = client.apiserver_version().await.unwrap_err().to_string();
-    assert!(refusal.contains("connection refused: no member is running"), "{refusal}");
+    assert!(
+        refusal.contains("connection refused: no member is running"),
+        "{refusal}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_test_whose_spawned_client_never_waits_fails_and_names_the_request() {
     let test = async {
-        let cluster = three().spin_timeout(Duration::from_millis(50)).start().await.unwrap();
+        let cluster = three()
+            .spin_timeout(Duration::from_millis(50))
+            .start()
+            .await
+            .unwrap();
         let maps = Api::<ConfigMap>::default_namespaced(cluster.client());
         tokio::spawn(async move { while maps.get("absent").await.is_err() {} });
         sleep(Duration::from_hours(1)).await;
     };
     let failure = AssertUnwindSafe(test).catch_unwind().await.unwrap_err();
     let lines: Vec<&str> = failure.downcast_ref::<String>().unwrap().lines().collect();
-    assert!(lines[0].starts_with("the virtual clock cannot advance"), "{lines:?}");
-    assert!(lines[1].ends_with("  GET /api/v1/namespaces/default/configmaps/absent"), "{lines:?}");
+    assert!(
+        lines[0].starts_with("the virtual clock cannot advance"),
+        "{lines:?}"
+    );
+    assert!(
+        lines[1].ends_with("  GET /api/v1/namespaces/default/configmaps/absent"),
+        "{lines:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_waits_between_its_requests_may_send_any_number() {
-    let builder = Cluster::builder().clock(ClusterClock::Virtual).spin_timeout(Duration::ZERO);
+    let builder = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .spin_timeout(Duration::ZERO);
     let cluster = builder.start().await.unwrap();
     let client = cluster.client();
     for _ in 0..1_100 {
@@ -97,10 +138,19 @@ async fn a_wait_outlives_the_member_that_it_began_on() {
         sleep(Duration::from_secs(1)).await;
         cluster.member(1).kill();
         sleep(Duration::from_secs(10)).await;
-        cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: late}}").await.unwrap();
+        cluster
+            .apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: late}}")
+            .await
+            .unwrap();
     };
-    let (waited, ()) =
-        tokio::join!(cluster.wait_for("configmap/late", coracle::Condition::Exists, Duration::from_mins(1)), change);
+    let (waited, ()) = tokio::join!(
+        cluster.wait_for(
+            "configmap/late",
+            coracle::Condition::Exists,
+            Duration::from_mins(1)
+        ),
+        change
+    );
     waited.unwrap();
     cluster.shutdown().await;
 }

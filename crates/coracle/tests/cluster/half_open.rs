@@ -8,7 +8,12 @@ use coracle::Cluster;
 
 #[tokio::test]
 async fn who_connects_and_says_nothing_is_sent_away() {
-    let cluster = Cluster::builder().nodes(0).listen(([127, 0, 0, 1], 0).into()).start().await.unwrap();
+    let cluster = Cluster::builder()
+        .nodes(0)
+        .listen(([127, 0, 0, 1], 0).into())
+        .start()
+        .await
+        .unwrap();
     let mut silent = TcpStream::connect(cluster.address().unwrap()).unwrap();
     let ended = tokio::task::spawn_blocking(move || {
         silent.set_read_timeout(Some(Duration::from_mins(1)))?;

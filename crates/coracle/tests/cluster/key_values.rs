@@ -15,11 +15,20 @@ const IMAGE: &str = "example.com/keys:1";
 const PATIENCE: Duration = Duration::from_mins(2);
 
 async fn three() -> Cluster {
-    Cluster::builder().members(3).seed(1).image(IMAGE, component("keys")).start().await.unwrap()
+    Cluster::builder()
+        .members(3)
+        .seed(1)
+        .image(IMAGE, component("keys"))
+        .start()
+        .await
+        .unwrap()
 }
 
 async fn ask(cluster: &Cluster, method: Method, path: &str) -> Value {
-    cluster.request(Request::new(method, path, UserInfo::default())).await.value()
+    cluster
+        .request(Request::new(method, path, UserInfo::default()))
+        .await
+        .value()
 }
 
 /// The names of the nodes, once there are three.
@@ -27,8 +36,9 @@ async fn nodes(cluster: &Cluster) -> Vec<String> {
     at_last("there are three nodes", PATIENCE, async || {
         let list = ask(cluster, Method::Get, "/api/v1/nodes").await;
         let names = list["items"].as_array().into_iter().flatten();
-        let names: Vec<String> =
-            names.filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned)).collect();
+        let names: Vec<String> = names
+            .filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned))
+            .collect();
         (names.len() == 3).then_some(names)
     })
     .await
@@ -52,7 +62,10 @@ impl Caller<'_> {
             },
         });
         // The ServiceAccount of a new namespace is there a moment later.
-        at_last("the pod is taken", PATIENCE, async || self.cluster.apply(&pod.to_string()).await.ok()).await;
+        at_last("the pod is taken", PATIENCE, async || {
+            self.cluster.apply(&pod.to_string()).await.ok()
+        })
+        .await;
     }
 
     /// The pod's output after it has ended.
@@ -61,7 +74,9 @@ impl Caller<'_> {
         at_last("the pod ends", PATIENCE, async || {
             let pod = ask(self.cluster, Method::Get, &path).await;
             let ended = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
-            ended.is_object().then(|| ended["message"].as_str().unwrap_or_default().to_owned())
+            ended
+                .is_object()
+                .then(|| ended["message"].as_str().unwrap_or_default().to_owned())
         })
         .await
     }
@@ -77,27 +92,44 @@ impl Caller<'_> {
 async fn a_write_is_read_on_every_member_and_increments_at_once_are_all_counted() {
     let cluster = three().await;
     let nodes = nodes(&cluster).await;
-    let caller = Caller { cluster: &cluster, namespace: "default", account: "default" };
-    let said = caller.call("writer", &nodes[0], "stock set a 1 -- get a -- set-many b=2 c=3 -- delete c -- keys").await;
+    let caller = Caller {
+        cluster: &cluster,
+        namespace: "default",
+        account: "default",
+    };
+    let said = caller
+        .call(
+            "writer",
+            &nodes[0],
+            "stock set a 1 -- get a -- set-many b=2 c=3 -- delete c -- keys",
+        )
+        .await;
     assert_eq!(
         said,
         "set a 1 Ok(())\nget a Ok(Some(\"1\"))\nset-many b=2 c=3 Ok(())\ndelete c Ok(())\nkeys Ok([\"a\", \"b\"])\n"
     );
     for (name, node) in ["two", "three"].into_iter().zip(&nodes[1..]) {
-        let said = caller.call(name, node, "stock get-many b x a -- exists a -- exists c").await;
+        let said = caller
+            .call(name, node, "stock get-many b x a -- exists a -- exists c")
+            .await;
         assert_eq!(
             said,
             "get-many b x a Ok([Some((\"b\", \"2\")), None, Some((\"a\", \"1\"))])\nexists a Ok(true)\nexists c Ok(false)\n"
         );
     }
     for node in &nodes {
-        caller.start(&format!("counts-{node}"), node, "stock count n 50").await;
+        caller
+            .start(&format!("counts-{node}"), node, "stock count n 50")
+            .await;
     }
     for node in &nodes {
         let said = caller.said(&format!("counts-{node}")).await;
         assert!(said.starts_with("count n 50 Ok("), "{said}");
     }
-    assert_eq!(caller.call("sum", &nodes[0], "stock increment n 0").await, "increment n 0 Ok(150)\n");
+    assert_eq!(
+        caller.call("sum", &nodes[0], "stock increment n 0").await,
+        "increment n 0 Ok(150)\n"
+    );
     cluster.shutdown().await;
 }
 
@@ -106,19 +138,50 @@ async fn a_write_is_read_on_every_member_and_increments_at_once_are_all_counted(
 async fn accounts_have_buckets_of_their_own_and_a_namespace_takes_them_with_it() {
     let cluster = three().await;
     let nodes = nodes(&cluster).await;
-    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}).to_string();
+    let namespace =
+        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}).to_string();
     cluster.apply(&namespace).await.unwrap();
-    let account =
-        json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "till", "namespace": "shop"}});
+    let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "till", "namespace": "shop"}});
     cluster.apply(&account.to_string()).await.unwrap();
-    let till = Caller { cluster: &cluster, namespace: "shop", account: "till" };
-    let other = Caller { cluster: &cluster, namespace: "shop", account: "default" };
-    assert_eq!(till.call("sells", &nodes[0], "stock set apples 7").await, "set apples 7 Ok(())\n");
-    assert_eq!(other.call("looks", &nodes[1], "stock get apples -- keys").await, "get apples Ok(None)\nkeys Ok([])\n");
-    assert_eq!(till.call("names", &nodes[1], "a/b get x").await, "open Error::NoSuchStore\n");
-    let too_long = till.call("fills", &nodes[2], "stock set-bytes k 65536 -- set-bytes k 65537").await;
-    assert!(too_long.starts_with("set-bytes k 65536 Ok(())\nset-bytes k 65537 Err("), "{too_long}");
-    assert!(too_long.contains("a value has at most 65536 bytes, not 65537"), "{too_long}");
+    let till = Caller {
+        cluster: &cluster,
+        namespace: "shop",
+        account: "till",
+    };
+    let other = Caller {
+        cluster: &cluster,
+        namespace: "shop",
+        account: "default",
+    };
+    assert_eq!(
+        till.call("sells", &nodes[0], "stock set apples 7").await,
+        "set apples 7 Ok(())\n"
+    );
+    assert_eq!(
+        other
+            .call("looks", &nodes[1], "stock get apples -- keys")
+            .await,
+        "get apples Ok(None)\nkeys Ok([])\n"
+    );
+    assert_eq!(
+        till.call("names", &nodes[1], "a/b get x").await,
+        "open Error::NoSuchStore\n"
+    );
+    let too_long = till
+        .call(
+            "fills",
+            &nodes[2],
+            "stock set-bytes k 65536 -- set-bytes k 65537",
+        )
+        .await;
+    assert!(
+        too_long.starts_with("set-bytes k 65536 Ok(())\nset-bytes k 65537 Err("),
+        "{too_long}"
+    );
+    assert!(
+        too_long.contains("a value has at most 65536 bytes, not 65537"),
+        "{too_long}"
+    );
 
     ask(&cluster, Method::Delete, "/api/v1/namespaces/shop").await;
     at_last("the namespace is gone", PATIENCE, async || {
@@ -128,7 +191,10 @@ async fn accounts_have_buckets_of_their_own_and_a_namespace_takes_them_with_it()
     .await;
     cluster.apply(&namespace).await.unwrap();
     cluster.apply(&account.to_string()).await.unwrap();
-    assert_eq!(till.call("anew", &nodes[0], "stock keys").await, "keys Ok([])\n");
+    assert_eq!(
+        till.call("anew", &nodes[0], "stock keys").await,
+        "keys Ok([])\n"
+    );
     cluster.shutdown().await;
 }
 
@@ -137,29 +203,70 @@ async fn accounts_have_buckets_of_their_own_and_a_namespace_takes_them_with_it()
 async fn what_was_acknowledged_outlives_the_leader() {
     let cluster = three().await;
     let nodes = nodes(&cluster).await;
-    let caller = Caller { cluster: &cluster, namespace: "default", account: "default" };
+    let caller = Caller {
+        cluster: &cluster,
+        namespace: "default",
+        account: "default",
+    };
     let lost = cluster.leader().unwrap();
     let at = |id: u64| nodes[usize::try_from(id).unwrap() - 1].clone();
-    let others: Vec<u64> = cluster.members().into_iter().filter(|id| *id != lost).collect();
-    assert_eq!(caller.call("before", &at(lost), "stock count n 20").await, "count n 20 Ok(20)\n");
-    // The guest keeps writing while the leader is killed. A call with an unknown outcome reports that, and no other call is lost.
-    caller.start("meanwhile", &at(others[0]), "stock set a kept -- count n 20").await;
+    let others: Vec<u64> = cluster
+        .members()
+        .into_iter()
+        .filter(|id| *id != lost)
+        .collect();
+    assert_eq!(
+        caller.call("before", &at(lost), "stock count n 20").await,
+        "count n 20 Ok(20)\n"
+    );
+    // The guest keeps writing while the leader is killed. A call with an unknown outcome reports
+    // that, and no other call is lost.
+    caller
+        .start(
+            "meanwhile",
+            &at(others[0]),
+            "stock set a kept -- count n 20",
+        )
+        .await;
     let kept = caller.call("kept", &at(others[1]), "stock wait a").await;
     assert_eq!(kept, "wait a Ok(Some(\"kept\"))\n");
     cluster.member(lost).kill();
-    at_last("another one leads", PATIENCE, async || cluster.leader().filter(|leader| *leader != lost)).await;
+    at_last("another one leads", PATIENCE, async || {
+        cluster.leader().filter(|leader| *leader != lost)
+    })
+    .await;
     cluster.member(lost).start().await.unwrap();
-    assert_eq!(caller.call("after", &at(others[1]), "stock get a").await, "get a Ok(Some(\"kept\"))\n");
+    assert_eq!(
+        caller.call("after", &at(others[1]), "stock get a").await,
+        "get a Ok(Some(\"kept\"))\n"
+    );
     cluster.shutdown().await;
 }
 
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_guest_under_virtual_time_has_the_store_too() {
-    let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(1).seed(1).image(IMAGE, component("keys"));
+    let cluster = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .nodes(1)
+        .seed(1)
+        .image(IMAGE, component("keys"));
     let cluster = cluster.start().await.unwrap();
-    let caller = Caller { cluster: &cluster, namespace: "default", account: "default" };
-    let said = caller.call("one", "coracle", "stock increment n 2 -- increment n 3 -- get n").await;
-    assert_eq!(said, "increment n 2 Ok(2)\nincrement n 3 Ok(5)\nget n Ok(Some(\"5\"))\n");
+    let caller = Caller {
+        cluster: &cluster,
+        namespace: "default",
+        account: "default",
+    };
+    let said = caller
+        .call(
+            "one",
+            "coracle",
+            "stock increment n 2 -- increment n 3 -- get n",
+        )
+        .await;
+    assert_eq!(
+        said,
+        "increment n 2 Ok(2)\nincrement n 3 Ok(5)\nget n Ok(Some(\"5\"))\n"
+    );
     cluster.shutdown().await;
 }

@@ -1,6 +1,8 @@
-//! Clusters as a program embeds them, through the public library alone. All tests are one program: each program links wasmtime.
+//! Clusters as a program embeds them, through the public library alone. All tests are one program:
+//! each program links wasmtime.
 
-// `bindgen!` ignores `wasmtime_crate` for flags. A dependency on wasmtime would also build it for the tests without the feature.
+// `bindgen!` ignores `wasmtime_crate` for flags. A dependency on wasmtime would also build it for
+// the tests without the feature.
 #[cfg(feature = "wasm")]
 extern crate self as wasmtime;
 #[cfg(feature = "wasm")]

@@ -28,12 +28,17 @@ fn succeeded(response: &Response) {
     assert!(response.is_success(), "{:?}", response.failure());
 }
 
-/// Creates through a member, and retries while there is no leader. A create with an unknown outcome may already have succeeded.
+/// Creates through a member, and retries while there is no leader. A create with an unknown outcome
+/// may already have succeeded.
 async fn create_at_last(cluster: &Cluster, member: u64, name: &str) {
-    at_last("somebody leads again", Duration::from_secs(20), async || {
-        let response = cluster.member(member).request(create(name)).await.unwrap();
-        (response.is_success() || response.status == 409).then_some(())
-    })
+    at_last(
+        "somebody leads again",
+        Duration::from_secs(20),
+        async || {
+            let response = cluster.member(member).request(create(name)).await.unwrap();
+            (response.is_success() || response.status == 409).then_some(())
+        },
+    )
     .await;
 }
 
@@ -48,32 +53,64 @@ fn follower(cluster: &Cluster) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn every_member_refuses_writes_to_a_full_store_and_the_deletion_of_a_namespace_makes_room() {
-    let cluster = three().clock(ClusterClock::Virtual).fake_nodes(1).store_quota(4 << 20).start().await.unwrap();
-    let pod =
-        "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: n0}, spec: {containers: [{name: c, image: i}]}}";
+    let cluster = three()
+        .clock(ClusterClock::Virtual)
+        .fake_nodes(1)
+        .store_quota(4 << 20)
+        .start()
+        .await
+        .unwrap();
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: n0}, spec: {containers: [{name: c, image: i}]}}";
     for number in 0..5 {
-        cluster.apply(&format!("{{apiVersion: v1, kind: Namespace, metadata: {{name: n{number}}}}}")).await.unwrap();
+        cluster
+            .apply(&format!(
+                "{{apiVersion: v1, kind: Namespace, metadata: {{name: n{number}}}}}"
+            ))
+            .await
+            .unwrap();
     }
     cluster.apply(pod).await.unwrap();
-    let read_pod = || Request::new(Method::Get, "/api/v1/namespaces/n0/pods/p", UserInfo::default());
+    let read_pod = || {
+        Request::new(
+            Method::Get,
+            "/api/v1/namespaces/n0/pods/p",
+            UserInfo::default(),
+        )
+    };
     at_last("the pod runs", Duration::from_mins(1), async || {
         (cluster.request(read_pod()).await.value()["status"]["phase"] == "Running").then_some(())
     })
     .await;
     for (number, kilobytes) in [900, 900, 900, 900, 1_000].into_iter().enumerate() {
-        let map = json!({"metadata": {"name": "large"}, "data": {"k": "x".repeat(kilobytes * 1_000)}});
+        let map =
+            json!({"metadata": {"name": "large"}, "data": {"k": "x".repeat(kilobytes * 1_000)}});
         let path = format!("/api/v1/namespaces/n{number}/configmaps");
-        succeeded(&cluster.request(Request::new(Method::Post, path, UserInfo::default()).json(map)).await);
+        succeeded(
+            &cluster
+                .request(Request::new(Method::Post, path, UserInfo::default()).json(map))
+                .await,
+        );
     }
     for member in cluster.members() {
-        let refused = cluster.member(member).request(create("more")).await.unwrap().failure().expect("it is full");
-        assert!(refused.message.contains("is limited to 4194304"), "{refused}");
+        let refused = cluster
+            .member(member)
+            .request(create("more"))
+            .await
+            .unwrap()
+            .failure()
+            .expect("it is full");
+        assert!(
+            refused.message.contains("is limited to 4194304"),
+            "{refused}"
+        );
     }
     let namespace = |method| Request::new(method, "/api/v1/namespaces/n0", UserInfo::default());
     succeeded(&cluster.request(namespace(Method::Delete)).await);
-    at_last("the namespace is gone", Duration::from_mins(2), async || {
-        (cluster.request(namespace(Method::Get)).await.status == 404).then_some(())
-    })
+    at_last(
+        "the namespace is gone",
+        Duration::from_mins(2),
+        async || (cluster.request(namespace(Method::Get)).await.status == 404).then_some(()),
+    )
     .await;
     succeeded(&cluster.request(create("more")).await);
     cluster.shutdown().await;
@@ -97,7 +134,12 @@ async fn what_is_written_through_one_member_is_read_through_every_other_at_once(
 #[tokio::test(start_paused = true)]
 async fn a_member_takes_the_lead_right_after_the_leader_has_died() {
     for (seed, next) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
-        let cluster = three().clock(coracle::ClusterClock::Virtual).seed(seed).start().await.unwrap();
+        let cluster = three()
+            .clock(coracle::ClusterClock::Virtual)
+            .seed(seed)
+            .start()
+            .await
+            .unwrap();
         cluster.member(3).lead().await.unwrap();
         cluster.member(3).kill();
         cluster.member(next).lead().await.unwrap();
@@ -115,7 +157,13 @@ async fn a_cluster_survives_the_loss_of_any_member_and_takes_it_back() {
         let gone = cluster.member(lost).request(read("x")).await.unwrap_err();
         assert_eq!(gone.kind(), ErrorKind::Stopped);
         cluster.member(lost).start().await.unwrap();
-        succeeded(&cluster.member(lost).request(read(&format!("without-{lost}"))).await.unwrap());
+        succeeded(
+            &cluster
+                .member(lost)
+                .request(read(&format!("without-{lost}")))
+                .await
+                .unwrap(),
+        );
     }
     let again = cluster.member(1).start().await.unwrap_err();
     assert_eq!(again.to_string(), "member 1 is already running");
@@ -129,7 +177,10 @@ async fn without_a_majority_nothing_is_written_and_nothing_stale_is_read() {
     cluster.member(2).stop().await;
     cluster.member(3).stop().await;
     let asked = cluster.member(1).request(read("before")).await.unwrap();
-    assert_eq!(asked.status, 504, "whether there is something newer cannot be told");
+    assert_eq!(
+        asked.status, 504,
+        "whether there is something newer cannot be told"
+    );
     let content = read("before").query("resourceVersion", "0");
     succeeded(&cluster.member(1).request(content).await.unwrap());
     cluster.member(2).start().await.unwrap();
@@ -141,36 +192,68 @@ async fn without_a_majority_nothing_is_written_and_nothing_stale_is_read() {
 async fn members_that_were_all_killed_have_everything_that_was_acknowledged() {
     let folder = tempfile::tempdir().unwrap();
     let keys = tempfile::tempdir().unwrap();
-    let builder = || three().data_dir(folder.path().join("data")).key_dir(keys.path());
+    let builder = || {
+        three()
+            .data_dir(folder.path().join("data"))
+            .key_dir(keys.path())
+    };
     let cluster = builder().start().await.unwrap();
     for number in 0..50 {
         let member = 1 + number % 3;
-        succeeded(&cluster.member(member).request(create(&format!("map-{number}"))).await.unwrap());
+        succeeded(
+            &cluster
+                .member(member)
+                .request(create(&format!("map-{number}")))
+                .await
+                .unwrap(),
+        );
     }
-    cluster.members().into_iter().for_each(|id| cluster.member(id).kill());
+    cluster
+        .members()
+        .into_iter()
+        .for_each(|id| cluster.member(id).kill());
     cluster.shutdown().await;
     coracle::rotate_keys(&folder.path().join("data")).unwrap();
     let cluster = builder().start().await.unwrap();
     for number in 0..50 {
-        succeeded(&cluster.member(1 + (number + 1) % 3).request(read(&format!("map-{number}"))).await.unwrap());
+        succeeded(
+            &cluster
+                .member(1 + (number + 1) % 3)
+                .request(read(&format!("map-{number}")))
+                .await
+                .unwrap(),
+        );
     }
     cluster.shutdown().await;
     for other in [1, 5] {
         let refused = builder().members(other).start().await.unwrap_err();
-        assert!(refused.to_string().ends_with("holds a cluster with a different number of members"), "{refused}");
+        assert!(
+            refused
+                .to_string()
+                .ends_with("holds a cluster with a different number of members"),
+            "{refused}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn members_elect_and_replace_their_leader_under_virtual_time() {
-    let cluster = three().clock(ClusterClock::Virtual).fake_nodes(1).start().await.unwrap();
+    let cluster = three()
+        .clock(ClusterClock::Virtual)
+        .fake_nodes(1)
+        .start()
+        .await
+        .unwrap();
     let leader = cluster.leader().unwrap();
     cluster.member(leader).kill();
     let other = follower(&cluster);
     create_at_last(&cluster, other, "after").await;
     assert_ne!(cluster.leader().unwrap(), leader);
     cluster.member(leader).start().await.unwrap();
-    assert_eq!(cluster.member(leader).status().await.unwrap().role, "follower");
+    assert_eq!(
+        cluster.member(leader).status().await.unwrap().role,
+        "follower"
+    );
     cluster.shutdown().await;
 }
 
@@ -179,35 +262,71 @@ async fn an_idle_hour_has_no_heartbeats_and_failures_after_it_are_noticed_as_soo
     let cluster = three().clock(ClusterClock::Virtual).start().await.unwrap();
     let idle_hour = async || {
         // The paused clock advances once each time the runtime parks.
-        let parks = || tokio::runtime::Handle::current().metrics().worker_park_count(0);
+        let parks = || {
+            tokio::runtime::Handle::current()
+                .metrics()
+                .worker_park_count(0)
+        };
         let before = parks();
         tokio::time::sleep(Duration::from_hours(1)).await;
-        assert!(parks() - before < 1_000, "the clock advanced {} times", parks() - before);
+        assert!(
+            parks() - before < 1_000,
+            "the clock advanced {} times",
+            parks() - before
+        );
     };
     idle_hour().await;
     let first = cluster.leader().unwrap();
     cluster.member(first).kill();
-    at_last("another leads", Duration::from_millis(300), async || cluster.leader().filter(|id| *id != first)).await;
+    at_last("another leads", Duration::from_millis(300), async || {
+        cluster.leader().filter(|id| *id != first)
+    })
+    .await;
     create_at_last(&cluster, follower(&cluster), "without-one").await;
     idle_hour().await;
     let second = cluster.leader().unwrap();
     let last = follower(&cluster);
     cluster.member(last).kill();
     let has_stepped_down = async || (!cluster.member(second).is_leader()).then_some(());
-    at_last("the leader misses its majority", Duration::from_millis(1_300), has_stepped_down).await;
+    at_last(
+        "the leader misses its majority",
+        Duration::from_millis(1_300),
+        has_stepped_down,
+    )
+    .await;
     cluster.member(first).start().await.unwrap();
-    succeeded(&cluster.member(first).request(read("without-one")).await.unwrap());
+    succeeded(
+        &cluster
+            .member(first)
+            .request(read("without-one"))
+            .await
+            .unwrap(),
+    );
     cluster.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_is_stopped_hands_the_lead_over_and_nobody_waits() {
-    let cluster = three().clock(ClusterClock::Virtual).fake_nodes(1).start().await.unwrap();
+    let cluster = three()
+        .clock(ClusterClock::Virtual)
+        .fake_nodes(1)
+        .start()
+        .await
+        .unwrap();
     let leader = cluster.leader().unwrap();
     cluster.member(leader).stop().await;
     // The shortest silence after which members stand for election is three times as long.
-    at_last("another leads", Duration::from_millis(200), async || cluster.leader()).await;
-    succeeded(&cluster.member(follower(&cluster)).request(create("after")).await.unwrap());
+    at_last("another leads", Duration::from_millis(200), async || {
+        cluster.leader()
+    })
+    .await;
+    succeeded(
+        &cluster
+            .member(follower(&cluster))
+            .request(create("after"))
+            .await
+            .unwrap(),
+    );
     cluster.shutdown().await;
 }
 

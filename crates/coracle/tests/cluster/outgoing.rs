@@ -24,32 +24,87 @@ async fn call(cluster: &Cluster, name: &str, annotations: Value, urls: &[&str]) 
         "spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "example.com/caller:1", "args": urls,
             "env": [{"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}]}]},
     });
-    at_last("the pod is taken", PATIENCE, async || cluster.apply(&pod.to_string()).await.ok()).await;
-    cluster.wait_for(&format!("pod/{name}"), "phase=Succeeded", PATIENCE).await.unwrap();
-    Api::<Pod>::default_namespaced(cluster.client()).logs(name, &LogParams::default()).await.unwrap()
+    at_last("the pod is taken", PATIENCE, async || {
+        cluster.apply(&pod.to_string()).await.ok()
+    })
+    .await;
+    cluster
+        .wait_for(&format!("pod/{name}"), "phase=Succeeded", PATIENCE)
+        .await
+        .unwrap();
+    Api::<Pod>::default_namespaced(cluster.client())
+        .logs(name, &LogParams::default())
+        .await
+        .unwrap()
 }
 
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_guest_lists_pods_with_its_token_and_its_log_explains_each_refusal() {
     let builder = Cluster::builder().listen(([127, 0, 0, 1], 0).into());
-    let cluster = builder.image("example.com/caller:1", component("caller")).start().await.unwrap();
+    let cluster = builder
+        .image("example.com/caller:1", component("caller"))
+        .start()
+        .await
+        .unwrap();
     cluster.apply(READER).await.unwrap();
     let list = format!("https://kubernetes.default.svc{PODS}");
-    let log = call(&cluster, "operator", json!({}), &[&list, "https://kubernetes.default.svc/api/v1/nodes"]).await;
-    let [pods, nodes] = log.lines().collect::<Vec<_>>()[..] else { panic!("{log}") };
-    assert!(pods.starts_with("200 ") && pods.contains(r#""name":"operator""#), "{pods}");
-    assert!(nodes.starts_with("403 ") && nodes.contains("system:serviceaccount:default:default"), "{nodes}");
+    let log = call(
+        &cluster,
+        "operator",
+        json!({}),
+        &[&list, "https://kubernetes.default.svc/api/v1/nodes"],
+    )
+    .await;
+    let [pods, nodes] = log.lines().collect::<Vec<_>>()[..] else {
+        panic!("{log}")
+    };
+    assert!(
+        pods.starts_with("200 ") && pods.contains(r#""name":"operator""#),
+        "{pods}"
+    );
+    assert!(
+        nodes.starts_with("403 ") && nodes.contains("system:serviceaccount:default:default"),
+        "{nodes}"
+    );
 
     let allowed = json!({"coracle.dev/allowed-hosts": "https://kubernetes.default.svc"});
-    let log = call(&cluster, "restricted", allowed, &[&list, "https://kubernetes.default/"]).await;
-    let refusal = "coracle.dev/allowed-hosts does not allow a request to https://kubernetes.default:443";
-    assert!(log.starts_with("200 ") && log.contains(refusal) && log.contains("HttpRequestDenied"), "{log}");
+    let log = call(
+        &cluster,
+        "restricted",
+        allowed,
+        &[&list, "https://kubernetes.default/"],
+    )
+    .await;
+    let refusal =
+        "coracle.dev/allowed-hosts does not allow a request to https://kubernetes.default:443";
+    assert!(
+        log.starts_with("200 ") && log.contains(refusal) && log.contains("HttpRequestDenied"),
+        "{log}"
+    );
 
-    let log = call(&cluster, "closed", json!({"coracle.dev/allowed-hosts": ""}), &["http://$(POD_IP):81/"]).await;
-    assert!(log.contains("ConnectionRefused"), "a pod may call itself: {log}");
+    let log = call(
+        &cluster,
+        "closed",
+        json!({"coracle.dev/allowed-hosts": ""}),
+        &["http://$(POD_IP):81/"],
+    )
+    .await;
+    assert!(
+        log.contains("ConnectionRefused"),
+        "a pod may call itself: {log}"
+    );
 
-    let log = call(&cluster, "mistaken", json!({"coracle.dev/tls-client-certificate": "absent"}), &[&list]).await;
-    assert!(log.contains(r#"secrets "absent": not found"#) && log.contains("ConfigurationError"), "{log}");
+    let log = call(
+        &cluster,
+        "mistaken",
+        json!({"coracle.dev/tls-client-certificate": "absent"}),
+        &[&list],
+    )
+    .await;
+    assert!(
+        log.contains(r#"secrets "absent": not found"#) && log.contains("ConfigurationError"),
+        "{log}"
+    );
     cluster.shutdown().await;
 }

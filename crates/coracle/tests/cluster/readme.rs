@@ -8,10 +8,21 @@ mod test;
 
 #[test]
 fn the_readme_has_these_samples_word_for_word() {
-    let (_, section) = include_str!("../../../../README.md").split_once("\n## In your program\n").unwrap();
-    let samples: Vec<&str> = section.split("```").filter_map(|block| block.strip_prefix("rust\n")).collect();
+    let (_, section) = include_str!("../../../../README.md")
+        .split_once("\n## In your program\n")
+        .unwrap();
+    let samples: Vec<&str> = section
+        .split("```")
+        .filter_map(|block| block.strip_prefix("rust\n"))
+        .collect();
     // A file has its header before the sample, and the program has a test of it behind.
-    let files = [include_str!("readme/program.rs").split("\n#[test]").next().unwrap(), include_str!("readme/test.rs")];
+    let files = [
+        include_str!("readme/program.rs")
+            .split("\n#[test]")
+            .next()
+            .unwrap(),
+        include_str!("readme/test.rs"),
+    ];
     let compiled = files.map(|file| file.split_once("\n\n").unwrap().1);
     assert_eq!(samples, compiled);
 }

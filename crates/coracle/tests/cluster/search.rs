@@ -1,4 +1,5 @@
-//! The search's checks, its false alarms and its refusals, each with a small controller. `examples/search_test.rs` has a whole operator.
+//! The search's checks, its false alarms and its refusals, each with a small controller.
+//! `examples/search_test.rs` has a whole operator.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,10 +14,13 @@ use kube::runtime::watcher::Config;
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
 
-const INPUT: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a, labels: {input: 'yes'}}}";
+const INPUT: &str =
+    "{apiVersion: v1, kind: ConfigMap, metadata: {name: a, labels: {input: 'yes'}}}";
 
 /// A search of one step, for a controller of labelled ConfigMaps that repeats a failed reconcile.
-fn search<F>(reconcile: impl Fn(Arc<ConfigMap>, Client) -> F + Clone + Send + Sync + 'static) -> Search
+fn search<F>(
+    reconcile: impl Fn(Arc<ConfigMap>, Client) -> F + Clone + Send + Sync + 'static,
+) -> Search
 where
     F: Future<Output = kube::Result<()>> + Send + 'static,
 {
@@ -27,15 +31,27 @@ where
             async { done.await.map(|()| Action::await_change()) }
         };
         Controller::new(Api::all(client.clone()), Config::default().labels("input"))
-            .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(20)), Arc::new(client))
+            .run(
+                reconcile,
+                |_, _, _| Action::requeue(Duration::from_secs(20)),
+                Arc::new(client),
+            )
             .for_each(async |_| ())
     };
-    Search::new(Cluster::builder(), controller).quiet_period(Duration::from_secs(30)).apply(INPUT)
+    Search::new(Cluster::builder(), controller)
+        .quiet_period(Duration::from_secs(30))
+        .apply(INPUT)
 }
 
 async fn create(client: &Client, secret: Value) -> kube::Result<()> {
     let secrets = Api::<Secret>::default_namespaced(client.clone());
-    match secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await {
+    match secrets
+        .create(
+            &PostParams::default(),
+            &serde_json::from_value(secret).unwrap(),
+        )
+        .await
+    {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
         created => created.map(drop),
     }
@@ -43,7 +59,11 @@ async fn create(client: &Client, secret: Value) -> kube::Result<()> {
 
 async fn patch(client: Client, map: &ConfigMap, patch: Value) -> kube::Result<()> {
     Api::<ConfigMap>::default_namespaced(client)
-        .patch(&map.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+        .patch(
+            &map.name_any(),
+            &PatchParams::default(),
+            &Patch::Merge(patch),
+        )
         .await
         .map(drop)
 }
@@ -55,8 +75,10 @@ async fn ownerless_key(_: Arc<ConfigMap>, client: Client) -> kube::Result<()> {
 #[test]
 fn a_retry_that_creates_a_second_object_is_reported_and_one_line_replays_it() {
     let duplicates = || {
-        search(async |_, client| create(&client, json!({"metadata": {"generateName": "key-"}})).await)
-            .filter(|fault| fault.effect() != Effect::Crash)
+        search(async |_, client| {
+            create(&client, json!({"metadata": {"generateName": "key-"}})).await
+        })
+        .filter(|fault| fault.effect() != Effect::Crash)
     };
     let report = duplicates().run().unwrap_err().to_string();
     for part in [
@@ -67,10 +89,22 @@ fn a_retry_that_creates_a_second_object_is_reported_and_one_line_replays_it() {
     ] {
         assert!(report.contains(part), "{report}");
     }
-    let plan = report.split("CORACLE_REPLAY='").nth(1).unwrap().split('\'').next().unwrap();
-    assert_eq!(duplicates().replay(plan).run().unwrap_err().to_string(), report);
+    let plan = report
+        .split("CORACLE_REPLAY='")
+        .nth(1)
+        .unwrap()
+        .split('\'')
+        .next()
+        .unwrap();
+    assert_eq!(
+        duplicates().replay(plan).run().unwrap_err().to_string(),
+        report
+    );
     assert_eq!(search(ownerless_key).replay(plan).run().unwrap().runs, 1);
-    let never = duplicates().replay(r#"[{"effect": "crash", "nth": 9}]"#).run().unwrap_err();
+    let never = duplicates()
+        .replay(r#"[{"effect": "crash", "nth": 9}]"#)
+        .run()
+        .unwrap_err();
     assert!(never.to_string().contains("never happens"), "{never}");
 }
 
@@ -78,13 +112,25 @@ fn a_retry_that_creates_a_second_object_is_reported_and_one_line_replays_it() {
 fn random_names_and_values_times_and_late_retries_are_no_alarm() {
     static DRAWN: AtomicU64 = AtomicU64::new(0);
     let summary = search(async |map, client| {
-        let secrets = Api::<Secret>::default_namespaced(client.clone()).list(&ListParams::default()).await?;
+        let secrets = Api::<Secret>::default_namespaced(client.clone())
+            .list(&ListParams::default())
+            .await?;
         if secrets.items.is_empty() {
             let drawn = DRAWN.fetch_add(1, Ordering::Relaxed);
-            let metadata = json!({"name": format!("key{drawn}"), "ownerReferences": [map.owner_ref(&())]});
-            create(&client, json!({"metadata": metadata, "stringData": {"password": drawn.to_string()}})).await?;
+            let metadata =
+                json!({"name": format!("key{drawn}"), "ownerReferences": [map.owner_ref(&())]});
+            create(
+                &client,
+                json!({"metadata": metadata, "stringData": {"password": drawn.to_string()}}),
+            )
+            .await?;
         }
-        patch(client, &map, json!({"data": {"since": map.creation_timestamp(), "owner": map.uid()}})).await
+        patch(
+            client,
+            &map,
+            json!({"data": {"since": map.creation_timestamp(), "owner": map.uid()}}),
+        )
+        .await
     });
     let summary = summary.delete(INPUT).run().unwrap();
     assert!(summary.runs > 10 && summary.void == 0, "{summary}");
@@ -93,17 +139,38 @@ fn random_names_and_values_times_and_late_retries_are_no_alarm() {
 #[test]
 fn an_object_without_an_owner_and_a_finalizer_that_stays_need_no_fault() {
     let left = search(ownerless_key).delete(INPUT).run().unwrap_err();
-    assert!(left.plan().is_empty() && left.problems()[0].starts_with("Secret key is left behind"), "{left}");
-    search(ownerless_key).delete(INPUT).ignore("secret/key").filter(|_| false).run().unwrap();
+    assert!(
+        left.plan().is_empty() && left.problems()[0].starts_with("Secret key is left behind"),
+        "{left}"
+    );
+    search(ownerless_key)
+        .delete(INPUT)
+        .ignore("secret/key")
+        .filter(|_| false)
+        .run()
+        .unwrap();
     let misnames_its_owner = search(async |map, client| {
-        let owner = json!({"apiVersion": "example.com/v1", "kind": "Typo", "name": "a", "uid": map.uid()});
-        create(&client, json!({"metadata": {"name": "key", "ownerReferences": [owner]}})).await
+        let owner =
+            json!({"apiVersion": "example.com/v1", "kind": "Typo", "name": "a", "uid": map.uid()});
+        create(
+            &client,
+            json!({"metadata": {"name": "key", "ownerReferences": [owner]}}),
+        )
+        .await
     });
     let left = misnames_its_owner.delete(INPUT).run().unwrap_err();
-    assert!(left.problems()[0].starts_with("Secret key is left behind"), "{left}");
+    assert!(
+        left.problems()[0].starts_with("Secret key is left behind"),
+        "{left}"
+    );
 
     let holds = search(async |map, client| {
-        patch(client, &map, json!({"metadata": {"finalizers": ["example.com/hold"]}})).await
+        patch(
+            client,
+            &map,
+            json!({"metadata": {"finalizers": ["example.com/hold"]}}),
+        )
+        .await
     });
     let held = holds.delete(INPUT).run().unwrap_err();
     assert_eq!(
@@ -122,18 +189,36 @@ fn an_object_whose_owner_exists_is_not_left_behind_when_another_of_its_kind_is_d
     let controller = move |client: Client| {
         Controller::new(Api::all(client.clone()), Config::default().labels("input"))
             .owns(Api::<Secret>::all(client.clone()), Config::default())
-            .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(20)), Arc::new(client))
+            .run(
+                reconcile,
+                |_, _, _| Action::requeue(Duration::from_secs(20)),
+                Arc::new(client),
+            )
             .for_each(async |_| ())
     };
-    Search::new(Cluster::builder(), controller).apply(INPUT).apply(OTHER).delete(OTHER).run().unwrap();
+    Search::new(Cluster::builder(), controller)
+        .apply(INPUT)
+        .apply(OTHER)
+        .delete(OTHER)
+        .run()
+        .unwrap();
 }
 
 #[test]
 fn a_controller_that_triggers_itself_never_becomes_quiet() {
-    let echoes =
-        search(async |map, client| patch(client, &map, json!({"data": {"seen": map.resource_version()}})).await);
+    let echoes = search(async |map, client| {
+        patch(
+            client,
+            &map,
+            json!({"data": {"seen": map.resource_version()}}),
+        )
+        .await
+    });
     let failure = echoes.run().unwrap_err();
-    assert!(failure.problems()[0].ends_with("without a pause; ConfigMap a changes in data.seen"), "{failure}");
+    assert!(
+        failure.problems()[0].ends_with("without a pause; ConfigMap a changes in data.seen"),
+        "{failure}"
+    );
     assert!(failure.to_string().lines().count() < 40, "{failure}");
 }
 
@@ -146,13 +231,32 @@ fn only_a_continuous_invariant_sees_a_passing_state() {
         })
     };
     let holds = |objects: &coracle::Objects<'_>| {
-        objects.get::<ConfigMap>("a").is_none_or(|map| map.data.is_none()) || objects.get::<Secret>("key").is_some()
+        objects
+            .get::<ConfigMap>("a")
+            .is_none_or(|map| map.data.is_none())
+            || objects.get::<Secret>("key").is_some()
     };
-    marks_first().invariant("done has a key", holds).filter(|fault| fault.effect() == Effect::Crash).run().unwrap();
-    let failure = marks_first().always("done has a key", holds).run().unwrap_err();
-    assert_eq!(failure.problems(), [r#"the invariant "done has a key" does not hold"#]);
-    let failure = marks_first().invariant("no key", |objects| objects.list::<Secret>().is_empty()).run().unwrap_err();
-    assert_eq!(failure.problems(), [r#"the invariant "no key" does not hold"#]);
+    marks_first()
+        .invariant("done has a key", holds)
+        .filter(|fault| fault.effect() == Effect::Crash)
+        .run()
+        .unwrap();
+    let failure = marks_first()
+        .always("done has a key", holds)
+        .run()
+        .unwrap_err();
+    assert_eq!(
+        failure.problems(),
+        [r#"the invariant "done has a key" does not hold"#]
+    );
+    let failure = marks_first()
+        .invariant("no key", |objects| objects.list::<Secret>().is_empty())
+        .run()
+        .unwrap_err();
+    assert_eq!(
+        failure.problems(),
+        [r#"the invariant "no key" does not hold"#]
+    );
 }
 
 #[test]
@@ -160,7 +264,8 @@ fn a_bug_in_the_path_of_a_retry_needs_a_pair() {
     let tries_twice = || {
         let reconcile = async |map: Arc<ConfigMap>, client: Client| {
             for name in ["one", "two"] {
-                let secret = || json!({"metadata": {"name": name, "ownerReferences": [map.owner_ref(&())]}});
+                let secret =
+                    || json!({"metadata": {"name": name, "ownerReferences": [map.owner_ref(&())]}});
                 if create(&client, secret()).await.is_err() {
                     // This path drops the error of the second write.
                     if create(&client, secret()).await.is_ok() && name == "one" {
@@ -179,18 +284,35 @@ fn a_bug_in_the_path_of_a_retry_needs_a_pair() {
     };
     assert_eq!(tries_twice().run().unwrap().runs, 2);
     let failure = tries_twice().pairs(1).run().unwrap_err();
-    assert!(failure.plan().len() == 2 && failure.problems() == ["Secret two is missing"], "{failure}");
+    assert!(
+        failure.plan().len() == 2 && failure.problems() == ["Secret two is missing"],
+        "{failure}"
+    );
 }
 
 #[test]
 fn a_step_that_needs_the_work_of_a_held_controller_is_no_alarm() {
     let reads = search(ownerless_key).step("read the key", async |cluster| {
-        Api::<Secret>::default_namespaced(cluster.client()).get("key").await?;
+        Api::<Secret>::default_namespaced(cluster.client())
+            .get("key")
+            .await?;
         Ok(())
     });
-    assert_eq!(reads.filter(|fault| fault.effect() == Effect::Lag).run().unwrap().void, 1);
-    let fails = search(ownerless_key).step("evict", async |cluster| Ok(cluster.evict_pod("web").await?));
-    assert_eq!(fails.run().unwrap_err().problems(), [r#"the step fails: pods "web" not found"#]);
+    assert_eq!(
+        reads
+            .filter(|fault| fault.effect() == Effect::Lag)
+            .run()
+            .unwrap()
+            .void,
+        1
+    );
+    let fails = search(ownerless_key).step("evict", async |cluster| {
+        Ok(cluster.evict_pod("web").await?)
+    });
+    assert_eq!(
+        fails.run().unwrap_err().problems(),
+        [r#"the step fails: pods "web" not found"#]
+    );
 }
 
 #[test]
@@ -199,13 +321,33 @@ fn an_ignored_name_may_contain_a_colon() {
         let leaves_a_role = search(async |_, client| {
             let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "shop:reader"}});
             let roles = Api::<k8s_openapi::api::rbac::v1::Role>::default_namespaced(client);
-            roles.patch("shop:reader", &PatchParams::apply("test"), &Patch::Apply(role)).await?;
+            roles
+                .patch(
+                    "shop:reader",
+                    &PatchParams::apply("test"),
+                    &Patch::Apply(role),
+                )
+                .await?;
             Ok(())
         });
-        leaves_a_role.delete(INPUT).ignore(ignored).filter(|_| false).run().is_ok()
+        leaves_a_role
+            .delete(INPUT)
+            .ignore(ignored)
+            .filter(|_| false)
+            .run()
+            .is_ok()
     };
     assert_eq!(["role/shop:reader", "roles"].map(passes), [true; 2]);
-    assert_eq!(["role/shop", "role/shop:readers", "role/shop:reader:rules", "role:rules"].map(passes), [false; 4]);
+    assert_eq!(
+        [
+            "role/shop",
+            "role/shop:readers",
+            "role/shop:reader:rules",
+            "role:rules"
+        ]
+        .map(passes),
+        [false; 4]
+    );
 }
 
 #[test]
@@ -216,13 +358,26 @@ fn an_ignored_field_may_differ_after_a_fault() {
                 return Ok(());
             }
             create(&client, json!({"metadata": {"generateName": "key-"}})).await?;
-            let keys = Api::<Secret>::default_namespaced(client.clone()).list(&ListParams::default()).await?;
-            patch(client, &map, json!({"data": {"keys": keys.items.len().to_string()}})).await
+            let keys = Api::<Secret>::default_namespaced(client.clone())
+                .list(&ListParams::default())
+                .await?;
+            patch(
+                client,
+                &map,
+                json!({"data": {"keys": keys.items.len().to_string()}}),
+            )
+            .await
         });
         counts_keys.ignore("secrets").ignore(ignored).run().is_ok()
     };
-    assert_eq!(["configmap/a:data.keys", "configmaps:data"].map(passes), [true; 2]);
-    assert_eq!(["configmap/b:data.keys", "configmap/a:data.key"].map(passes), [false; 2]);
+    assert_eq!(
+        ["configmap/a:data.keys", "configmaps:data"].map(passes),
+        [true; 2]
+    );
+    assert_eq!(
+        ["configmap/b:data.keys", "configmap/a:data.key"].map(passes),
+        [false; 2]
+    );
 }
 
 #[test]
@@ -232,14 +387,26 @@ fn a_search_that_could_prove_nothing_is_refused() {
     assert!(refusal(search(ownerless_key).apply("kind: [")).contains("line 1"));
     assert!(refusal(search(ownerless_key).ignore("secrest")).contains("\"secrest\""));
     assert!(refusal(search(ownerless_key).replay("crash")).contains("no list of faults"));
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    assert!(runtime.block_on(async { refusal(search(ownerless_key)) }).contains("#[test]"));
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
+    assert!(
+        runtime
+            .block_on(async { refusal(search(ownerless_key)) })
+            .contains("#[test]")
+    );
 }
 
 #[test]
 fn a_panic_in_a_step_or_an_invariant_is_a_report() {
-    let failure = search(ownerless_key).step("look", async |_| panic!("no")).run().unwrap_err();
+    let failure = search(ownerless_key)
+        .step("look", async |_| panic!("no"))
+        .run()
+        .unwrap_err();
     assert_eq!(failure.problems(), ["the step panics: no"]);
-    let failure = search(ownerless_key).invariant("look", |_| panic!("no")).run().unwrap_err();
+    let failure = search(ownerless_key)
+        .invariant("look", |_| panic!("no"))
+        .run()
+        .unwrap_err();
     assert_eq!(failure.problems(), [r#"the invariant "look" panics: no"#]);
 }

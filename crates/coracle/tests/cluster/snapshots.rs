@@ -18,7 +18,9 @@ const PATIENCE: Duration = Duration::from_mins(2);
 async fn fill(cluster: &Cluster) {
     for number in 0..COUNT {
         let map = json!({"metadata": {"name": number.to_string()}, "data": {"value": "x".repeat(VALUE_BYTES)}});
-        let answer = cluster.request(Request::new(Method::Post, MAPS, UserInfo::default()).json(map)).await;
+        let answer = cluster
+            .request(Request::new(Method::Post, MAPS, UserInfo::default()).json(map))
+            .await;
         assert_eq!(answer.failure(), None);
     }
 }
@@ -27,7 +29,8 @@ async fn until_it_has_all(cluster: &Cluster, member: u64) {
     for number in 0..COUNT {
         let answer = at_last("the member answers", PATIENCE, async || {
             let read = Request::new(Method::Get, format!("{MAPS}/{number}"), UserInfo::default());
-            Some(cluster.member(member).request(read).await.unwrap()).filter(|answer| answer.status < 500)
+            Some(cluster.member(member).request(read).await.unwrap())
+                .filter(|answer| answer.status < 500)
         });
         assert!(answer.await.body.concat().len() > VALUE_BYTES, "{number}");
     }
@@ -35,7 +38,13 @@ async fn until_it_has_all(cluster: &Cluster, member: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn a_member_in_memory_catches_up_from_a_snapshot() {
-    let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(0).members(3).start().await.unwrap();
+    let cluster = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .nodes(0)
+        .members(3)
+        .start()
+        .await
+        .unwrap();
     let follower = (1..=3).find(|id| !cluster.member(*id).is_leader()).unwrap();
     cluster.member(follower).stop().await;
     fill(&cluster).await;
@@ -45,22 +54,40 @@ async fn a_member_in_memory_catches_up_from_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_machine_gets_a_snapshot_although_the_leaders_file_is_damaged_and_keeps_it_over_a_restart() {
+async fn a_new_machine_gets_a_snapshot_although_the_leaders_file_is_damaged_and_keeps_it_over_a_restart()
+ {
     let folder = tempfile::tempdir().unwrap();
     let machine = |name: &str| {
-        let builder = Cluster::builder().nodes(0).name(name).data_dir(folder.path().join(name));
-        builder.listen(([127, 0, 0, 1], 0).into()).start_timeout(PATIENCE)
+        let builder = Cluster::builder()
+            .nodes(0)
+            .name(name)
+            .data_dir(folder.path().join(name));
+        builder
+            .listen(([127, 0, 0, 1], 0).into())
+            .start_timeout(PATIENCE)
     };
     let first = machine("first").start().await.unwrap();
     fill(&first).await;
-    let is_short =
-        || fs::metadata(folder.path().join("first/raft.log")).unwrap().len() < (COUNT * VALUE_BYTES / 2) as u64;
-    at_last("the leader has dropped its first entries", PATIENCE, async || is_short().then_some(())).await;
+    let is_short = || {
+        fs::metadata(folder.path().join("first/raft.log"))
+            .unwrap()
+            .len()
+            < (COUNT * VALUE_BYTES / 2) as u64
+    };
+    at_last(
+        "the leader has dropped its first entries",
+        PATIENCE,
+        async || is_short().then_some(()),
+    )
+    .await;
     for snapshot in fs::read_dir(folder.path().join("first/snapshots")).unwrap() {
         fs::write(snapshot.unwrap().path(), "damaged").unwrap();
     }
     let token = first.join_token(PATIENCE).await.unwrap();
-    for builder in [machine("second").join(first.address().unwrap().to_string(), token), machine("second")] {
+    for builder in [
+        machine("second").join(first.address().unwrap().to_string(), token),
+        machine("second"),
+    ] {
         let second = builder.start().await.unwrap();
         until_it_has_all(&second, 2).await;
         second.shutdown().await;

@@ -8,11 +8,27 @@ fn source() -> (tempfile::TempDir, BackupSource) {
     let folder = tempfile::tempdir().unwrap();
     let sealer = Sealer::open_file(&Machine, &folder.path().join("data.key"), true).unwrap();
     let identity = vec![("ca.key".to_owned(), "hush".to_owned())];
-    (folder, BackupSource { identity, sealer: Some(sealer) })
+    (
+        folder,
+        BackupSource {
+            identity,
+            sealer: Some(sealer),
+        },
+    )
 }
 
 fn saved(source: &BackupSource, passphrase: Option<&str>) -> Vec<u8> {
-    source.save(STATE, (7, 3), "uid".into(), Timestamp::from_secs(1), passphrase).unwrap().finish().concat()
+    source
+        .save(
+            STATE,
+            (7, 3),
+            "uid".into(),
+            Timestamp::from_secs(1),
+            passphrase,
+        )
+        .unwrap()
+        .finish()
+        .concat()
 }
 
 fn opened(file: &[u8], key: &BackupKey) -> Result<BackupContents, String> {
@@ -29,7 +45,12 @@ fn what_was_saved_is_read_with_the_key_and_not_without() {
     let (folder, source) = source();
     let file = saved(&source, None);
     let contents = opened(&file, &BackupKey::Found).unwrap();
-    let expected = BackupContents { index: 7, term: 3, identity: source.identity.clone(), state: STATE };
+    let expected = BackupContents {
+        index: 7,
+        term: 3,
+        identity: source.identity.clone(),
+        state: STATE,
+    };
     assert_eq!(contents, expected);
     assert!(!file.windows(4).any(|window| window == b"hush"));
     let other = folder.path().join("other.key");
@@ -37,7 +58,10 @@ fn what_was_saved_is_read_with_the_key_and_not_without() {
     let error = opened(&file, &BackupKey::File(other)).unwrap_err();
     assert_eq!(error, "piece 0 cannot be opened");
     let error = opened(&file, &BackupKey::Passphrase("long enough".into())).unwrap_err();
-    assert!(error.starts_with("the backup is sealed with the cluster's keys, not a passphrase"), "{error}");
+    assert!(
+        error.starts_with("the backup is sealed with the cluster's keys, not a passphrase"),
+        "{error}"
+    );
     std::fs::remove_file(folder.path().join("data.key")).unwrap();
     let error = opened(&file, &BackupKey::Found).unwrap_err();
     assert!(error.ends_with("name a copy of that file"), "{error}");
@@ -48,8 +72,15 @@ fn a_backup_that_was_saved_survives_a_power_cut() {
     let (_folder, source) = source();
     for seed in 0..20 {
         let disk = crate::faults::Forgetful::new(seed);
-        let pieces = source.save(STATE, (7, 3), "uid".into(), Timestamp::EPOCH, None).unwrap();
-        write_backup_on(&*disk.files(), Path::new("/a.backup"), pieces.finish().into_iter().map(Ok)).unwrap();
+        let pieces = source
+            .save(STATE, (7, 3), "uid".into(), Timestamp::EPOCH, None)
+            .unwrap();
+        write_backup_on(
+            &*disk.files(),
+            Path::new("/a.backup"),
+            pieces.finish().into_iter().map(Ok),
+        )
+        .unwrap();
         disk.cut_power();
         opened(&disk.bytes(Path::new("/a.backup")), &BackupKey::Found).unwrap();
     }
@@ -63,9 +94,14 @@ fn a_passphrase_opens_what_it_sealed() {
     opened(&file, &BackupKey::Passphrase("correct house".into())).unwrap_err();
     let error = opened(&file, &BackupKey::Found).unwrap_err();
     assert_eq!(error, "the backup is sealed with a passphrase: give it");
-    let in_memory = BackupSource { sealer: None, ..source };
+    let in_memory = BackupSource {
+        sealer: None,
+        ..source
+    };
     for (passphrase, why) in [(None, "has no key"), (Some("short"), "at least 8 bytes")] {
-        let error = in_memory.save(STATE, (1, 1), "uid".into(), Timestamp::EPOCH, passphrase).unwrap_err();
+        let error = in_memory
+            .save(STATE, (1, 1), "uid".into(), Timestamp::EPOCH, passphrase)
+            .unwrap_err();
         assert!(error.to_string().contains(why), "{error}");
     }
 }
@@ -90,16 +126,39 @@ fn a_flipped_bit_anywhere_a_missing_end_and_something_behind_it_are_noticed() {
 fn pieces_cannot_be_left_out_exchanged_or_taken_from_another_backup() {
     let (folder, source) = source();
     let key = BackupKey::File(folder.path().join("data.key"));
-    let large = BackupSource { identity: vec![("a".into(), "x".repeat(3 * PIECE_BYTES))], ..source };
-    let pieces = || -> Vec<Bytes> { large.save(STATE, (1, 1), "uid".into(), Timestamp::EPOCH, None).unwrap().finish() };
+    let large = BackupSource {
+        identity: vec![("a".into(), "x".repeat(3 * PIECE_BYTES))],
+        ..source
+    };
+    let pieces = || -> Vec<Bytes> {
+        large
+            .save(STATE, (1, 1), "uid".into(), Timestamp::EPOCH, None)
+            .unwrap()
+            .finish()
+    };
     let good = pieces();
     let other = pieces();
     assert_eq!(good.len(), 6, "a head, four pieces and the end");
-    let reads = |pieces: &[&Bytes]| opened(&pieces.iter().flat_map(|piece| piece.to_vec()).collect::<Vec<_>>(), &key);
-    let [head, a, b, c, d, end] = &good[..] else { unreachable!() };
+    let reads = |pieces: &[&Bytes]| {
+        opened(
+            &pieces
+                .iter()
+                .flat_map(|piece| piece.to_vec())
+                .collect::<Vec<_>>(),
+            &key,
+        )
+    };
+    let [head, a, b, c, d, end] = &good[..] else {
+        unreachable!()
+    };
     reads(&[head, a, b, c, d, end]).unwrap();
     reads(&[head, a, b, c, d]).unwrap_err();
-    for wrong in [vec![head, a, c, d], vec![head, b, a, c, d], vec![head, a, b, c], vec![head, a, &other[2], c, d]] {
+    for wrong in [
+        vec![head, a, c, d],
+        vec![head, b, a, c, d],
+        vec![head, a, b, c],
+        vec![head, a, &other[2], c, d],
+    ] {
         reads(&[wrong, vec![end]].concat()).unwrap_err();
     }
     reads(&[&other[0], a, b, c, d, end]).unwrap_err();
@@ -116,8 +175,16 @@ fn the_format_stays_as_it_is() {
         protection,
         id: [b'i'; 16],
     };
-    assert_eq!(wire::encode(&head), b"\x02\x01v\x01c\x00\x01kiiiiiiiiiiiiiiii");
-    let contents = BackupContents { index: 1, term: 2, identity: vec![("n".into(), "t".into())], state: "s".into() };
+    assert_eq!(
+        wire::encode(&head),
+        b"\x02\x01v\x01c\x00\x01kiiiiiiiiiiiiiiii"
+    );
+    let contents = BackupContents {
+        index: 1,
+        term: 2,
+        identity: vec![("n".into(), "t".into())],
+        state: "s".into(),
+    };
     assert_eq!(wire::encode(&contents), b"\x01\x02\x01\x01n\x01t\x01s");
 }
 
@@ -127,10 +194,22 @@ fn a_file_of_another_kind_or_of_a_newer_version_is_said_to_be_so() {
     let mut file = saved(&source, None);
     file[MAGIC.len()] = BackupHead::FORMAT + 1;
     let error = opened(&file, &BackupKey::Found).unwrap_err();
-    assert_eq!(error, "it was saved by a newer version of Coracle (format 4)");
+    assert_eq!(
+        error,
+        "it was saved by a newer version of Coracle (format 4)"
+    );
     file[MAGIC.len()] = 1;
     let error = opened(&file, &BackupKey::Found).unwrap_err();
-    assert_eq!(error, "it was saved by an unreleased version of Coracle (format 1)");
-    assert_eq!(opened(b"PK\x03\x04", &BackupKey::Found).unwrap_err(), "it is not a backup of a cluster");
-    assert_eq!(opened(b"", &BackupKey::Found).unwrap_err(), "it is not a backup of a cluster");
+    assert_eq!(
+        error,
+        "it was saved by an unreleased version of Coracle (format 1)"
+    );
+    assert_eq!(
+        opened(b"PK\x03\x04", &BackupKey::Found).unwrap_err(),
+        "it is not a backup of a cluster"
+    );
+    assert_eq!(
+        opened(b"", &BackupKey::Found).unwrap_err(),
+        "it is not a backup of a cluster"
+    );
 }

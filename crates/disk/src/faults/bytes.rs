@@ -52,10 +52,15 @@ impl Bytes {
         for index in from / SECTOR..to.div_ceil(SECTOR).max(from / SECTOR) {
             // Most writes put zeros over zeros.
             let whole = self.now.get(index * SECTOR..(index + 1) * SECTOR);
-            if !self.on_the_way.contains_key(&index) && whole == Some(self.disk.get(&index).unwrap_or(&ZEROS)) {
+            if !self.on_the_way.contains_key(&index)
+                && whole == Some(self.disk.get(&index).unwrap_or(&ZEROS))
+            {
                 continue;
             }
-            self.on_the_way.entry(index).or_default().push(sector_of(&self.now, index));
+            self.on_the_way
+                .entry(index)
+                .or_default()
+                .push(sector_of(&self.now, index));
         }
     }
 
@@ -64,7 +69,9 @@ impl Bytes {
         for (index, _) in std::mem::take(&mut self.on_the_way) {
             self.disk.insert(index, sector_of(&self.now, index));
         }
-        self.disk_length = std::mem::take(&mut self.lengths).pop().unwrap_or(self.disk_length);
+        self.disk_length = std::mem::take(&mut self.lengths)
+            .pop()
+            .unwrap_or(self.disk_length);
     }
 
     /// A sync that fails: some of it got there, and the kernel takes the rest for written, too.
@@ -75,7 +82,9 @@ impl Bytes {
             }
         }
         let length = std::mem::take(&mut self.lengths).pop();
-        self.disk_length = length.filter(|_| rng.below(2) == 0).unwrap_or(self.disk_length);
+        self.disk_length = length
+            .filter(|_| rng.below(2) == 0)
+            .unwrap_or(self.disk_length);
     }
 
     /// Evicts pages that the kernel considers clean, so reads see the disk's version.
@@ -89,8 +98,8 @@ impl Bytes {
         }
     }
 
-    /// Cuts the power. Each unsynced sector keeps any of its versions, or tears between two consecutive ones. `kept` of 10 keep their
-    /// newest state.
+    /// Cuts the power. Each unsynced sector keeps any of its versions, or tears between two
+    /// consecutive ones. `kept` of 10 keep their newest state.
     pub(super) fn lose(&mut self, rng: &mut Rng, kept: u64) {
         for (index, mut states) in std::mem::take(&mut self.on_the_way) {
             states.insert(0, self.disk.get(&index).copied().unwrap_or([0; SECTOR]));
@@ -107,7 +116,11 @@ impl Bytes {
         }
         let mut lengths = std::mem::take(&mut self.lengths);
         lengths.insert(0, self.disk_length);
-        let length = if rng.below(10) < kept { lengths.len() - 1 } else { rng.below(lengths.len() as u64) as usize };
+        let length = if rng.below(10) < kept {
+            lengths.len() - 1
+        } else {
+            rng.below(lengths.len() as u64) as usize
+        };
         self.disk_length = lengths[length];
         self.now = vec![0; self.disk_length.next_multiple_of(SECTOR)];
         for (index, sector) in self.disk.range(..self.disk_length.div_ceil(SECTOR)) {

@@ -1,4 +1,5 @@
-//! A data directory whose first start, restoring, new keys, survivor or end the power cuts short at any operation.
+//! A data directory whose first start, restoring, new keys, survivor or end the power cuts short at
+//! any operation.
 
 use std::path::{Path, PathBuf};
 
@@ -16,8 +17,15 @@ fn a_file_that_finds_no_room_leaves_nothing_in_the_way_of_others() {
     let directory = directory(&disk).unwrap();
     directory.write("snapshots/1", b"there").unwrap();
     disk.fail_at(2, Fault::NoRoom);
-    directory.write("snapshots/2", &vec![7; 100_000]).unwrap_err();
-    assert_eq!(disk.files().list(&directory.path().join("snapshots")).unwrap(), ["1"]);
+    directory
+        .write("snapshots/2", &vec![7; 100_000])
+        .unwrap_err();
+    assert_eq!(
+        disk.files()
+            .list(&directory.path().join("snapshots"))
+            .unwrap(),
+        ["1"]
+    );
 }
 
 #[test]
@@ -25,13 +33,18 @@ fn a_replaced_file_is_the_old_one_or_the_new_one_and_the_new_one_once_the_call_h
     let path = Path::new("/home/.kube/config");
     let old = vec![1; 3_000];
     let new = vec![2; 2_000];
-    for (seed, operation) in seeds(20).flat_map(|seed| (1..=8).map(move |operation| (seed, operation))) {
+    for (seed, operation) in
+        seeds(20).flat_map(|seed| (1..=8).map(move |operation| (seed, operation)))
+    {
         for before in [None, Some(&old)] {
             let disk = Forgetful::new(seed << 16 | operation);
             if let Some(before) = before {
                 durable::replace(&disk, path, before).unwrap();
             }
-            disk.fail_at(operation + seed % 3, [Fault::End, Fault::Sync, Fault::Full, Fault::End][(seed % 4) as usize]);
+            disk.fail_at(
+                operation + seed % 3,
+                [Fault::End, Fault::Sync, Fault::Full, Fault::End][(seed % 4) as usize],
+            );
             let returned = durable::replace(&disk, path, &new).is_ok();
             disk.cut_power();
             let found = files::read(&disk, path).unwrap();
@@ -76,7 +89,8 @@ fn at_every_operation(
     }
 }
 
-/// A start as the driver makes it: a new directory gets a log, certificates and keys, and `MARK` as the last.
+/// A start as the driver makes it: a new directory gets a log, certificates and keys, and `MARK` as
+/// the last.
 fn start(disk: &Forgetful) -> Result<Vec<String>, Error> {
     let directory = directory(disk)?;
     prepare(&directory, ID, directory.life())?;
@@ -87,13 +101,26 @@ fn start(disk: &Forgetful) -> Result<Vec<String>, Error> {
             directory.write_plain(certificate, text.as_bytes())?;
             Ok::<_, Error>(text)
         })?;
-        assert_eq!(disk.bytes(&directory.path().join(certificate)), text.as_bytes(), "the certificate of the key");
+        assert_eq!(
+            disk.bytes(&directory.path().join(certificate)),
+            text.as_bytes(),
+            "the certificate of the key"
+        );
         texts.push(text);
     }
     let mut log = open(&directory, Some(ID))?.log;
-    let hard_state = Some(HardState { term: 1, ..HardState::default() });
-    log.commit(directory.sealer(), &[WalBatch { hard_state, ..WalBatch::default() }])
-        .map_err(|error| Error::file("write", &directory.log_path(), std::io::Error::other(error)))?;
+    let hard_state = Some(HardState {
+        term: 1,
+        ..HardState::default()
+    });
+    log.commit(
+        directory.sealer(),
+        &[WalBatch {
+            hard_state,
+            ..WalBatch::default()
+        }],
+    )
+    .map_err(|error| Error::file("write", &directory.log_path(), std::io::Error::other(error)))?;
     Ok(texts)
 }
 
@@ -103,7 +130,8 @@ fn a_first_start_that_was_interrupted_can_be_made_again() {
         |_| {},
         |disk| start(disk).map(|_| ()),
         |disk, operation| {
-            let texts = start(disk).unwrap_or_else(|error| panic!("operation {operation}: {}", line(error)));
+            let texts = start(disk)
+                .unwrap_or_else(|error| panic!("operation {operation}: {}", line(error)));
             disk.cut_power();
             assert_eq!(start(disk).unwrap(), texts, "operation {operation}");
         },
@@ -111,7 +139,10 @@ fn a_first_start_that_was_interrupted_can_be_made_again() {
 }
 
 fn texts(directory: &DataDirectory) -> Vec<Option<Vec<u8>>> {
-    PAIRS.iter().map(|(_, key)| directory.read(key).unwrap()).collect()
+    PAIRS
+        .iter()
+        .map(|(_, key)| directory.read(key).unwrap())
+        .collect()
 }
 
 #[test]
@@ -136,34 +167,70 @@ fn new_keys_that_were_interrupted_leave_everything_readable() {
 #[test]
 fn a_directory_that_is_restored_appears_whole_or_not_at_all() {
     let restore = |disk: &Forgetful| {
-        create_whole_on(&disk.files(), Path::new(HOME), Some(Path::new(KEYS)), |new| {
-            begin(new, &mut lock(new)?, ID)?;
-            new.write(MARK, b"key").map_err(|error| Error::file("write", new.path(), error))
-        })
+        create_whole_on(
+            &disk.files(),
+            Path::new(HOME),
+            Some(Path::new(KEYS)),
+            |new| {
+                begin(new, &mut lock(new)?, ID)?;
+                new.write(MARK, b"key")
+                    .map_err(|error| Error::file("write", new.path(), error))
+            },
+        )
     };
     at_every_operation(
         |_| {},
         restore,
         |disk, operation| {
             if let Err(error) = restore(disk) {
-                assert_eq!(error.kind(), ErrorKind::Invalid, "operation {operation}: {}", line(error));
-                // The directory exists, although the call never reported success. A member that starts with it relies on it.
+                assert_eq!(
+                    error.kind(),
+                    ErrorKind::Invalid,
+                    "operation {operation}: {}",
+                    line(error)
+                );
+                // The directory exists, although the call never reported success. A member that
+                // starts with it relies on it.
                 directory(disk).unwrap();
             }
             disk.cut_power();
             let directory = directory(disk).unwrap();
             assert_eq!(directory.read(MARK).unwrap().unwrap(), b"key");
-            assert_eq!(open(&directory, Some(ID)).unwrap().found.unwrap().state.unwrap(), b"state".as_slice());
+            assert_eq!(
+                open(&directory, Some(ID))
+                    .unwrap()
+                    .found
+                    .unwrap()
+                    .state
+                    .unwrap(),
+                b"state".as_slice()
+            );
             let keys = disk.files().list(Path::new(KEYS)).unwrap();
-            assert_eq!(keys.len(), 1, "operation {operation}: no key is left behind");
+            assert_eq!(
+                keys.len(),
+                1,
+                "operation {operation}: no key is left behind"
+            );
         },
     );
 }
 
 /// Lets a log begin behind a state.
-fn begin(directory: &DataDirectory, log: &mut crate::LogFile, member: MemberId) -> Result<(), Error> {
+fn begin(
+    directory: &DataDirectory,
+    log: &mut crate::LogFile,
+    member: MemberId,
+) -> Result<(), Error> {
     let mark = SnapshotMark { index: 9, term: 3 };
-    begin_anew(directory, log, SnapshotPointer { mark, membership: Membership::of_voters(&[member]) }, b"state")
+    begin_anew(
+        directory,
+        log,
+        SnapshotPointer {
+            mark,
+            membership: Membership::of_voters(&[member]),
+        },
+        b"state",
+    )
 }
 
 #[test]
@@ -176,7 +243,11 @@ fn a_directory_that_is_deleted_can_be_deleted_again_until_it_is_gone() {
                 let left = disk.files().list(Path::new(HOME)).unwrap_or_default();
                 assert_eq!(left, [""; 0], "operation {operation}: {}", line(error));
             }
-            assert_eq!(disk.files().list(Path::new(KEYS)).unwrap(), [""; 0], "operation {operation}");
+            assert_eq!(
+                disk.files().list(Path::new(KEYS)).unwrap(),
+                [""; 0],
+                "operation {operation}"
+            );
         },
     );
 }
@@ -206,8 +277,19 @@ fn a_survivor_can_be_brought_up_again_until_it_is() {
         disk.cut_power();
         let directory = directory(disk).unwrap();
         assert_eq!(directory.member_folders().unwrap(), [""]);
-        assert_eq!(open(&directory, Some(ID)).unwrap().found.unwrap().state.unwrap(), b"state".as_slice());
-        assert_eq!(directory.read("nodes/a/checkpoint").unwrap().unwrap(), b"pods");
+        assert_eq!(
+            open(&directory, Some(ID))
+                .unwrap()
+                .found
+                .unwrap()
+                .state
+                .unwrap(),
+            b"state".as_slice()
+        );
+        assert_eq!(
+            directory.read("nodes/a/checkpoint").unwrap().unwrap(),
+            b"pods"
+        );
         let aside: PathBuf = directory.path().join("aside");
         assert_eq!(disk.files().list(&aside).unwrap(), ["member-1", "member-3"]);
     });

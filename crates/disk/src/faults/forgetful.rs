@@ -1,4 +1,5 @@
-//! A file system with the losses of a real one: unsynced bytes and names, and the remains of a failed sync.
+//! A file system with the losses of a real one: unsynced bytes and names, and the remains of a
+//! failed sync.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,7 +22,8 @@ pub(crate) enum Fault {
     End,
     /// The next sync fails, and no other.
     Sync,
-    /// The disk is full from here on: any write may find no room, because not every file system writes in place.
+    /// The disk is full from here on: any write may find no room, because not every file system
+    /// writes in place.
     Full,
     /// The disk is full from here on, and existing bytes can be written over.
     NoRoom,
@@ -118,7 +120,11 @@ impl Forgetful {
     pub(crate) fn bytes(&self, path: &Path) -> Vec<u8> {
         let state = self.lock_state();
         let node = state.find(path).expect("the file is there");
-        state.nodes[node].as_ref().expect("it is a file").now.clone()
+        state.nodes[node]
+            .as_ref()
+            .expect("it is a file")
+            .now
+            .clone()
     }
 
     /// Has a file hold this, durable.
@@ -129,7 +135,9 @@ impl Forgetful {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("nothing panics while it holds the lock")
+        self.0
+            .lock()
+            .expect("nothing panics while it holds the lock")
     }
 }
 
@@ -140,12 +148,18 @@ impl State {
         self.fault = None;
         self.condition = None;
         let named = self.names.nodes();
-        for (_, file) in self.nodes.iter_mut().enumerate().filter(|(node, _)| !named.contains(node)) {
+        for (_, file) in self
+            .nodes
+            .iter_mut()
+            .enumerate()
+            .filter(|(node, _)| !named.contains(node))
+        {
             *file = file.take().map(|_| Bytes::default());
         }
     }
 
-    /// Whether an operation that changes the disk can go on; `Ok(true)` when the process ends in the middle of it.
+    /// Whether an operation that changes the disk can go on; `Ok(true)` when the process ends in
+    /// the middle of it.
     fn enter(&mut self) -> io::Result<bool> {
         if self.condition == Some(Fault::End) {
             return Err(io::Error::other("the process has ended"));
@@ -158,29 +172,47 @@ impl State {
                 return Ok(true);
             }
         }
-        if self.condition == Some(Fault::ReadOnly) { Err(ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(false) }
+        if self.condition == Some(Fault::ReadOnly) {
+            Err(ErrorKind::ReadOnlyFilesystem.into())
+        } else {
+            Ok(false)
+        }
     }
 
     /// As [`Self::enter`], for an atomic operation: the process may end before or after it.
     fn enter_whole(&mut self) -> io::Result<()> {
-        if self.enter()? && self.rng.below(2) == 0 { Err(io::Error::other("the process has ended")) } else { Ok(()) }
+        if self.enter()? && self.rng.below(2) == 0 {
+            Err(io::Error::other("the process has ended"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether there is no room for something new.
     fn is_full(&mut self) -> bool {
-        self.condition == Some(Fault::NoRoom) || self.condition == Some(Fault::Full) && self.rng.below(4) > 0
+        self.condition == Some(Fault::NoRoom)
+            || self.condition == Some(Fault::Full) && self.rng.below(4) > 0
     }
 
     fn find(&self, path: &Path) -> Option<usize> {
         path.components()
             .filter(|part| !matches!(part, Component::RootDir | Component::CurDir))
-            .try_fold(0, |folder, part| self.names.find(folder, &part.as_os_str().to_string_lossy()))
+            .try_fold(0, |folder, part| {
+                self.names.find(folder, &part.as_os_str().to_string_lossy())
+            })
     }
 
     /// The folder that a path is in, and its name there.
     fn place(&self, path: &Path) -> io::Result<(usize, String)> {
-        let name = path.file_name().ok_or(ErrorKind::InvalidInput)?.to_string_lossy().into_owned();
-        let folder = path.parent().and_then(|folder| self.find(folder)).ok_or(ErrorKind::NotFound)?;
+        let name = path
+            .file_name()
+            .ok_or(ErrorKind::InvalidInput)?
+            .to_string_lossy()
+            .into_owned();
+        let folder = path
+            .parent()
+            .and_then(|folder| self.find(folder))
+            .ok_or(ErrorKind::NotFound)?;
         Ok((folder, name))
     }
 
@@ -213,14 +245,22 @@ impl Files for Forgetful {
         let node = match (state.find(path), access) {
             (Some(node), Access::New) => {
                 state.enter_whole()?;
-                state.nodes[node].as_mut().ok_or(ErrorKind::IsADirectory)?.set_length(0);
+                state.nodes[node]
+                    .as_mut()
+                    .ok_or(ErrorKind::IsADirectory)?
+                    .set_length(0);
                 node
             }
             (Some(node), _) => node,
             (None, Access::New) => state.make(path, Some(Bytes::default()))?,
             (None, _) => return Err(ErrorKind::NotFound.into()),
         };
-        Ok(Box::new(Open { disk: self.clone(), process: state.process, node, position: 0 }))
+        Ok(Box::new(Open {
+            disk: self.clone(),
+            process: state.process,
+            node,
+            position: 0,
+        }))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
@@ -230,7 +270,13 @@ impl Files for Forgetful {
         }
         let process = state.process;
         let taken = state.locks.insert(path.to_owned());
-        Ok(taken.then(|| Box::new(Taken { disk: self.clone(), process, path: path.to_owned() }) as Lock))
+        Ok(taken.then(|| {
+            Box::new(Taken {
+                disk: self.clone(),
+                process,
+                path: path.to_owned(),
+            }) as Lock
+        }))
     }
 
     fn is_there(&self, path: &Path) -> bool {
@@ -239,7 +285,9 @@ impl Files for Forgetful {
 
     fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
         let state = self.lock_state();
-        Ok(state.names.list(state.find(folder).ok_or(ErrorKind::NotFound)?))
+        Ok(state
+            .names
+            .list(state.find(folder).ok_or(ErrorKind::NotFound)?))
     }
 
     fn make_folder(&self, path: &Path) -> io::Result<()> {
@@ -253,7 +301,10 @@ impl Files for Forgetful {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.lock_state();
         let node = state.find(from).ok_or(ErrorKind::NotFound)?;
-        if state.find(to).is_some_and(|old| !state.names.list(old).is_empty()) {
+        if state
+            .find(to)
+            .is_some_and(|old| !state.names.list(old).is_empty())
+        {
             return Err(ErrorKind::DirectoryNotEmpty.into());
         }
         let change = vec![(state.place(from)?, None), (state.place(to)?, Some(node))];
@@ -342,7 +393,9 @@ impl Write for Open {
 
 impl Seek for Open {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let SeekFrom::Start(to) = to else { return Err(ErrorKind::Unsupported.into()) };
+        let SeekFrom::Start(to) = to else {
+            return Err(ErrorKind::Unsupported.into());
+        };
         self.position = to as usize;
         Ok(to)
     }
@@ -370,9 +423,17 @@ impl File for Open {
                 return Ok(());
             }
             let full = state.is_full();
-            let reached = if full { wanted.min(now + std::mem::take(&mut state.room) as usize) } else { wanted };
+            let reached = if full {
+                wanted.min(now + std::mem::take(&mut state.room) as usize)
+            } else {
+                wanted
+            };
             file(state, node).set_length(reached);
-            if reached < wanted { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+            if reached < wanted {
+                Err(ErrorKind::StorageFull.into())
+            } else {
+                Ok(())
+            }
         })
     }
 

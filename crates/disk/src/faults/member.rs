@@ -1,4 +1,5 @@
-//! A member that makes every kind of write that Raft may ask for, and remembers the acknowledged ones.
+//! A member that makes every kind of write that Raft may ask for, and remembers the acknowledged
+//! ones.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,7 +8,8 @@ use std::sync::mpsc::{Sender, channel};
 
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_raft::{
-    Config, HardState, LogEntry, MemberId, Membership, PersistId, Restored, SnapshotMark, SnapshotPointer, WalBatch,
+    Config, HardState, LogEntry, MemberId, Membership, PersistId, Restored, SnapshotMark,
+    SnapshotPointer, WalBatch,
 };
 
 use super::Forgetful;
@@ -38,7 +40,8 @@ pub(super) struct Member {
 impl Member {
     /// A member whose directory is there.
     pub(super) fn new(disk: &Forgetful, seed: u64) -> Self {
-        let directory = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
+        let directory =
+            DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
         let members = [1, 3][(seed % 2) as usize];
         prepare(&directory.of_member(ID, members), ID, Life::New).unwrap();
         directory.write(MARK, b"key").unwrap();
@@ -53,16 +56,24 @@ impl Member {
         }
     }
 
-    /// Starts, and ends after `rounds` acknowledgements. An error is the message for the machine's owner.
+    /// Starts, and ends after `rounds` acknowledgements. An error is the message for the machine's
+    /// owner.
     pub(super) fn live(&mut self, disk: &Forgetful, rounds: u64) -> Result<(), String> {
-        let whole = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).map_err(line)?;
+        let whole = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS)))
+            .map_err(line)?;
         let directory = whole.of_member(ID, self.members);
         prepare(&directory, ID, Life::Known).map_err(line)?;
         let mut opened = open(&directory, Some(ID)).map_err(line)?;
         self.begin(opened.found.take());
         if disk.condition().is_none() {
-            let left = disk.files().list(&directory.path().join(SNAPSHOTS)).unwrap_or_default();
-            assert!(left.len() <= 1 && !left.iter().any(|name| name.ends_with(UNFINISHED)), "{left:?} are left");
+            let left = disk
+                .files()
+                .list(&directory.path().join(SNAPSHOTS))
+                .unwrap_or_default();
+            assert!(
+                left.len() <= 1 && !left.iter().any(|name| name.ends_with(UNFINISHED)),
+                "{left:?} are left"
+            );
         }
         let (sender, queue) = channel();
         if rounds > 0 {
@@ -92,19 +103,33 @@ impl Member {
         failed.into_inner().map_or(Ok(()), Err)
     }
 
-    /// Starts from the disk, which must have every acknowledged write, and each unacknowledged one whole or not at all.
+    /// Starts from the disk, which must have every acknowledged write, and each unacknowledged one
+    /// whole or not at all.
     fn begin(&mut self, found: Option<Found>) {
-        let (state, raft) = found.map_or((None, Restored::default()), |found| (found.state, found.raft));
+        let (state, raft) = found.map_or((None, Restored::default()), |found| {
+            (found.state, found.raft)
+        });
         let found = comparable(&raft);
         if found != comparable(&self.durable) {
-            assert_eq!(found, comparable(&self.asked), "what was on its way is there as a whole, if it is there");
+            assert_eq!(
+                found,
+                comparable(&self.asked),
+                "what was on its way is there as a whole, if it is there"
+            );
         }
         let named = raft.snapshot.mark.index;
-        assert_eq!(state.as_deref(), (named > 0).then(|| self.states[&named].as_slice()), "the state at {named}");
+        assert_eq!(
+            state.as_deref(),
+            (named > 0).then(|| self.states[&named].as_slice()),
+            "the state at {named}"
+        );
         self.durable = raft.clone();
         self.asked = raft.clone();
         self.saved = None;
-        let now = Now { mono: Instant::ZERO, wall: Timestamp::EPOCH };
+        let now = Now {
+            mono: Instant::ZERO,
+            wall: Timestamp::EPOCH,
+        };
         // It panics on a log that it cannot begin with.
         let _ = coracle_raft::Member::new(now, Config::single(ID), Some(raft), self.rng.fork());
     }
@@ -124,10 +149,17 @@ impl Member {
 
     fn draw(&mut self, directory: &DataDirectory) -> WalBatch {
         let named = self.asked.snapshot.mark.index;
-        let saved = self.saved.take_if(|_| self.rng.below(3) == 0).filter(|saved| saved.index > named);
+        let saved = self
+            .saved
+            .take_if(|_| self.rng.below(3) == 0)
+            .filter(|saved| saved.index > named);
         if let Some(mark) = saved {
             let compact_to = Some(mark.index.saturating_sub(self.rng.below(4)));
-            return WalBatch { snapshot: Some(pointer(mark)), compact_to, ..WalBatch::default() };
+            return WalBatch {
+                snapshot: Some(pointer(mark)),
+                compact_to,
+                ..WalBatch::default()
+            };
         }
         if self.rng.below(12) == 0
             && let Some(batch) = self.install(directory)
@@ -142,40 +174,91 @@ impl Member {
             first -= self.rng.below(first - state.commit);
         }
         state.term = state.term.max(1);
-        let entries: Vec<LogEntry> =
-            (first..first + self.rng.below(4)).map(|index| self.entry(index, state.term)).collect();
-        let last = entries.last().map_or(if entries.is_empty() { self.last() } else { first }, |entry| entry.index);
+        let entries: Vec<LogEntry> = (first..first + self.rng.below(4))
+            .map(|index| self.entry(index, state.term))
+            .collect();
+        let last = entries.last().map_or(
+            if entries.is_empty() {
+                self.last()
+            } else {
+                first
+            },
+            |entry| entry.index,
+        );
         state.commit += self.rng.below(last + 1 - state.commit);
-        WalBatch { entries, hard_state: Some(state), ..WalBatch::default() }
+        WalBatch {
+            entries,
+            hard_state: Some(state),
+            ..WalBatch::default()
+        }
     }
 
     fn entry(&mut self, index: u64, term: u64) -> LogEntry {
-        let length = if self.rng.below(6) == 0 { self.rng.below(4_000) } else { self.rng.below(300) };
-        LogEntry { index, term, data: vec![index as u8; length as usize].into(), ..LogEntry::default() }
+        let length = if self.rng.below(6) == 0 {
+            self.rng.below(4_000)
+        } else {
+            self.rng.below(300)
+        };
+        LogEntry {
+            index,
+            term,
+            data: vec![index as u8; length as usize].into(),
+            ..LogEntry::default()
+        }
     }
 
     /// The state of another member comes, far ahead.
     fn install(&mut self, directory: &DataDirectory) -> Option<WalBatch> {
         let term = self.asked.hard_state.term.max(1);
-        let mark = SnapshotMark { index: self.last() + 1 + self.rng.below(5), term };
+        let mark = SnapshotMark {
+            index: self.last() + 1 + self.rng.below(5),
+            term,
+        };
         let state = self.state(mark.index);
-        Snapshots { directory: directory.clone() }.write(mark.index, &state).ok()?;
-        let hard_state = Some(HardState { term, vote: 0, commit: mark.index });
-        Some(WalBatch { restart: true, snapshot: Some(pointer(mark)), hard_state, ..WalBatch::default() })
+        Snapshots {
+            directory: directory.clone(),
+        }
+        .write(mark.index, &state)
+        .ok()?;
+        let hard_state = Some(HardState {
+            term,
+            vote: 0,
+            commit: mark.index,
+        });
+        Some(WalBatch {
+            restart: true,
+            snapshot: Some(pointer(mark)),
+            hard_state,
+            ..WalBatch::default()
+        })
     }
 
     fn save(&mut self, directory: &DataDirectory) {
         let named = self.asked.snapshot.mark.index;
         let commit = self.asked.hard_state.commit;
-        let can_be = self.asked.entries.iter().filter(|entry| entry.index > named && entry.index <= commit);
-        let Some((index, term)) = can_be.map(|entry| (entry.index, entry.term)).last() else { return };
+        let can_be = self
+            .asked
+            .entries
+            .iter()
+            .filter(|entry| entry.index > named && entry.index <= commit);
+        let Some((index, term)) = can_be.map(|entry| (entry.index, entry.term)).last() else {
+            return;
+        };
         let state = self.state(index);
         let (sender, queue) = channel();
-        sender.send(Saving { index, term, state: Box::new(move || state) }).unwrap();
+        sender
+            .send(Saving {
+                index,
+                term,
+                state: Box::new(move || state),
+            })
+            .unwrap();
         drop(sender);
         let saved = RefCell::new(None);
         save(directory, &queue, &drop, &|event| match event {
-            Event::SnapshotSaved { index, term } => *saved.borrow_mut() = Some(SnapshotMark { index, term }),
+            Event::SnapshotSaved { index, term } => {
+                *saved.borrow_mut() = Some(SnapshotMark { index, term })
+            }
             Event::SnapshotFailed => {}
             other => panic!("saving tells {other:?}"),
         });
@@ -184,11 +267,17 @@ impl Member {
 
     fn state(&mut self, index: u64) -> Vec<u8> {
         let length = 100 + self.rng.below(3_000) as usize;
-        self.states.entry(index).or_insert_with(|| vec![index as u8; length]).clone()
+        self.states
+            .entry(index)
+            .or_insert_with(|| vec![index as u8; length])
+            .clone()
     }
 
     fn last(&self) -> u64 {
-        self.asked.entries.last().map_or(self.asked.base.index, |entry| entry.index)
+        self.asked
+            .entries
+            .last()
+            .map_or(self.asked.base.index, |entry| entry.index)
     }
 }
 
@@ -200,7 +289,10 @@ fn comparable(raft: &Restored) -> Restored {
 }
 
 fn pointer(mark: SnapshotMark) -> SnapshotPointer {
-    SnapshotPointer { mark, membership: Membership::of_voters(&[ID]) }
+    SnapshotPointer {
+        mark,
+        membership: Membership::of_voters(&[ID]),
+    }
 }
 
 /// An error as the terminal shows it.

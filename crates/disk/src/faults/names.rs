@@ -1,4 +1,5 @@
-//! The names on a disk that fails: those that programs see, and those that are there when the power comes back.
+//! The names on a disk that fails: those that programs see, and those that are there when the power
+//! comes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,8 @@ type Name = (usize, String);
 pub(super) struct Names {
     now: BTreeMap<Name, usize>,
     disk: BTreeMap<Name, usize>,
-    /// Changes that are not durable yet, oldest first. Each is whole or not at all, as a journal has it.
+    /// Changes that are not durable yet, oldest first. Each is whole or not at all, as a journal
+    /// has it.
     changes: Vec<Vec<(Name, Option<usize>)>>,
 }
 
@@ -31,7 +33,12 @@ impl Names {
     /// The files that have a name, or may regain one.
     pub(super) fn nodes(&self) -> BTreeSet<usize> {
         let changed = self.changes.iter().flatten().filter_map(|(_, node)| *node);
-        self.now.values().chain(self.disk.values()).copied().chain(changed).collect()
+        self.now
+            .values()
+            .chain(self.disk.values())
+            .copied()
+            .chain(changed)
+            .collect()
     }
 
     pub(super) fn change(&mut self, change: Vec<(Name, Option<usize>)>) {
@@ -61,7 +68,8 @@ impl Names {
         }
     }
 
-    /// The power goes: any change may be lost, and with it those that rely on it. `kept` of 10 are not.
+    /// The power goes: any change may be lost, and with it those that rely on it. `kept` of 10 are
+    /// not.
     pub(super) fn lose(&mut self, rng: &mut Rng, kept: u64) {
         let mut lost = BTreeSet::new();
         for change in std::mem::take(&mut self.changes) {

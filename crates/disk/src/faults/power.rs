@@ -1,4 +1,5 @@
-//! A member whose process is killed, whose power goes, and whose disk is full, read-only or cannot sync, at any moment.
+//! A member whose process is killed, whose power goes, and whose disk is full, read-only or cannot
+//! sync, at any moment.
 
 use coracle_base::Rng;
 
@@ -15,7 +16,13 @@ fn whatever_goes_wrong_a_member_starts_again_with_all_that_was_acknowledged() {
         let disk = Forgetful::new(seed);
         let mut member = Member::new(&disk, seed);
         for life in 0..LIVES {
-            let fault = [Fault::End, Fault::End, Fault::Sync, Fault::Full, Fault::ReadOnly][rng.below(5) as usize];
+            let fault = [
+                Fault::End,
+                Fault::End,
+                Fault::Sync,
+                Fault::Full,
+                Fault::ReadOnly,
+            ][rng.below(5) as usize];
             // A start takes about ten operations, and a commit three or more.
             let within = if rng.below(3) == 0 { 15 } else { 120 };
             disk.fail_at(1 + rng.below(within), fault);
@@ -58,12 +65,17 @@ fn an_owner_whose_disk_is_full_read_only_or_failing_reads_what_to_do() {
     let read_only = "make that disk writable, then start again";
     let failing = "that disk may be failing: look into the system's log (dmesg), then start again";
     // A file system whose journal cannot be written is read-only from then on.
-    for (fault, advice) in
-        [(Fault::Full, [full, full]), (Fault::ReadOnly, [read_only; 2]), (Fault::Sync, [failing, read_only])]
-    {
+    for (fault, advice) in [
+        (Fault::Full, [full, full]),
+        (Fault::ReadOnly, [read_only; 2]),
+        (Fault::Sync, [failing, read_only]),
+    ] {
         for line in lines(fault) {
             let says = advice.iter().any(|advice| line.ends_with(advice));
-            assert!(says && line.contains("/home/") && !line.contains('\n'), "{fault:?}: {line}");
+            assert!(
+                says && line.contains("/home/") && !line.contains('\n'),
+                "{fault:?}: {line}"
+            );
         }
     }
 }

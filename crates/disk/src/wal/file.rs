@@ -1,11 +1,13 @@
-//! The log's file: records one after the other, each durable before the next is begun. Compaction copies the needed records into
-//! a new file.
+//! The log's file: records one after the other, each durable before the next is begun. Compaction
+//! copies the needed records into a new file.
 //!
-//! Each record is sealed for its number, so that none can be changed, moved or stand in for another. Behind the last one there are
-//! zeros, written ahead: a write that does not make the file longer is durable sooner. A crash can leave the last record unfinished,
-//! which was never called durable and is passed over. This module does not interpret the entries.
+//! Each record is sealed for its number, so that none can be changed, moved or stand in for
+//! another. Behind the last one there are zeros, written ahead: a write that does not make the file
+//! longer is durable sooner. A crash can leave the last record unfinished, which was never called
+//! durable and is passed over. This module does not interpret the entries.
 //!
-//! The file also holds a reserve: allocated space after the last record, which no other writer of the disk can take.
+//! The file also holds a reserve: allocated space after the last record, which no other writer of
+//! the disk can take.
 
 use std::collections::VecDeque;
 use std::io::{
@@ -24,13 +26,15 @@ use crate::seal::Sealer;
 
 /// The first bytes of the file, before its format number.
 const MAGIC: [u8; 7] = *b"coracle";
-/// The layout of the file, with its records: a [`Head`], then lists of [`WalBatch`]. Any other is refused. None of the earlier ones was released.
+/// The layout of the file, with its records: a [`Head`], then lists of [`WalBatch`]. Any other is
+/// refused. None of the earlier ones was released.
 pub(super) const FORMAT: u8 = 7;
-/// How far ahead zeros are written, in bytes. Every write meanwhile waits for them, and all members of a group get there with the same
-/// entry. A quarter of a MiB takes about a millisecond, and more at once is not cheaper.
+/// How far ahead zeros are written, in bytes. Every write meanwhile waits for them, and all members
+/// of a group get there with the same entry. A quarter of a MiB takes about a millisecond, and more
+/// at once is not cheaper.
 const AHEAD: u64 = 256 << 10;
-/// The allocated bytes that the log keeps after its last record. They hold the two entries that may be in flight when the disk fills,
-/// and about a thousand deletions of pods.
+/// The allocated bytes that the log keeps after its last record. They hold the two entries that may
+/// be in flight when the disk fills, and about a thousand deletions of pods.
 #[cfg(not(test))]
 const RESERVE: u64 = 8 << 20;
 /// The tests' disk is in memory, and copies whole files.
@@ -53,7 +57,8 @@ pub(super) struct Head {
 /// Why batches were not written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CommitError {
-    /// The disk is full, and the reserve is too small for them. The log is unchanged, so the caller may try again.
+    /// The disk is full, and the reserve is too small for them. The log is unchanged, so the caller
+    /// may try again.
     #[error("the disk is full")]
     Full,
     /// The disk has failed. Nothing more may be written.
@@ -102,7 +107,8 @@ struct Position {
     last: u64,
 }
 
-/// The lock of a member's log. No other start, recovery or deletion can use the member's folder until the last clone is dropped.
+/// The lock of a member's log. No other start, recovery or deletion can use the member's folder
+/// until the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct LogLock {
     _file: Arc<Lock>,
@@ -111,7 +117,9 @@ pub struct LogLock {
 impl LogLock {
     /// Locks the log at `path`, in a folder that exists. `None` when the log is in use.
     pub(super) fn take(files: &dyn Files, path: &Path) -> io::Result<Option<Self>> {
-        Ok(files.lock(&path.with_extension("lock"))?.map(|file| Self { _file: Arc::new(file) }))
+        Ok(files.lock(&path.with_extension("lock"))?.map(|file| Self {
+            _file: Arc::new(file),
+        }))
     }
 }
 
@@ -125,7 +133,8 @@ pub struct LogFile {
     out: Option<Box<dyn File>>,
     head: Head,
     positions: VecDeque<Position>,
-    /// The last record that was read, as it stands in the file, and where: nothing says yet that it is durable.
+    /// The last record that was read, as it stands in the file, and where: nothing says yet that it
+    /// is durable.
     unsynced: Option<(u64, Vec<u8>)>,
     /// The number of the next record, where it goes, and how far zeros reach.
     next: u64,
@@ -183,9 +192,12 @@ impl LogFile {
         let (mut scan, first) = Scan::begin(file)?;
         let number = preamble(&first)?;
         let is_sealed = |bytes: &[u8]| sealer.has_sealed(bytes);
-        let Some((_, sealed)) = scan.next(is_sealed)? else { return Err(damaged("it has no head")) };
+        let Some((_, sealed)) = scan.next(is_sealed)? else {
+            return Err(damaged("it has no head"));
+        };
         let head = open(sealer, &head_purpose(number), &sealed, "its head")?;
-        let head: Head = wire::decode(&head).map_err(|why| damaged(format!("its head cannot be read: {why}")))?;
+        let head: Head = wire::decode(&head)
+            .map_err(|why| damaged(format!("its head cannot be read: {why}")))?;
         let mut log = Restored {
             hard_state: head.hard_state.unwrap_or_default(),
             snapshot: head.snapshot.clone(),
@@ -201,14 +213,15 @@ impl LogFile {
         while let Some((offset, sealed)) = scan.next(is_sealed)? {
             let what = format!("record {}", self.next);
             let plain = open(sealer, &purpose(self.next), &sealed, &what)?;
-            let batches: Vec<WalBatch> =
-                wire::decode(&plain).map_err(|why| damaged(format!("{what} cannot be read: {why}")))?;
+            let batches: Vec<WalBatch> = wire::decode(&plain)
+                .map_err(|why| damaged(format!("{what} cannot be read: {why}")))?;
             self.note(offset, &batches);
             for mut batch in batches {
                 has_state |= batch.hard_state.is_some();
                 let begins = batch.entries.first().map(|entry| entry.index);
                 if !batch.restart && begins.is_some_and(|first| first <= log.base.index) {
-                    // The record was kept for its later entries. The entries that it replaced must go, even if it adds only compacted ones.
+                    // The record was kept for its later entries. The entries that it replaced must
+                    // go, even if it adds only compacted ones.
                     log.entries.clear();
                     batch.entries.retain(|entry| entry.index > log.base.index);
                 }
@@ -219,7 +232,9 @@ impl LogFile {
         self.end = scan.at;
         self.length = scan.length;
         self.torn = scan.written - scan.at;
-        self.unsynced = last.map(|(offset, sealed)| frame(&sealed).map(|frame| (offset, frame))).transpose()?;
+        self.unsynced = last
+            .map(|(offset, sealed)| frame(&sealed).map(|frame| (offset, frame)))
+            .transpose()?;
         let head = Head {
             member: head.member,
             hard_state: has_state.then_some(log.hard_state),
@@ -232,8 +247,9 @@ impl LogFile {
 
     /// Makes the read contents durable, because the member will tell its peers that it has them.
     ///
-    /// The process before may have been killed between a write and its sync, or a sync of it may have failed. Then the kernel has the last
-    /// record in its memory, and believes that it is on the disk. A sync writes it only after a rewrite.
+    /// The process before may have been killed between a write and its sync, or a sync of it may
+    /// have failed. Then the kernel has the last record in its memory, and believes that it is on
+    /// the disk. A sync writes it only after a rewrite.
     pub(super) fn make_durable(&mut self) -> io::Result<()> {
         let mut file = self.files.open(&self.path, Access::Change)?;
         // A failed sync may have lost the length, too. A shorter file would give the reserve away.
@@ -265,7 +281,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Restores the reserve as far as the disk allows, and returns how much of it is there, from 1 to 100 percent.
+    /// Restores the reserve as far as the disk allows, and returns how much of it is there, from 1
+    /// to 100 percent.
     pub(super) fn replenish(&mut self) -> io::Result<u8> {
         if self.end == 0 {
             // The first commit creates the file with its reserve.
@@ -278,7 +295,8 @@ impl LogFile {
         Ok(((self.length - self.end).min(RESERVE) * 100 / RESERVE).max(1) as u8)
     }
 
-    /// Allocates the file up to an offset, or until the disk is full. It takes small steps, to use the last free space too.
+    /// Allocates the file up to an offset, or until the disk is full. It takes small steps, to use
+    /// the last free space too.
     fn grow(&mut self, until: u64) -> io::Result<()> {
         while self.length < until {
             let from = self.length;
@@ -295,7 +313,11 @@ impl LogFile {
     }
 
     /// Writes batches, in order and at once. They are durable when it returns.
-    pub(crate) fn commit(&mut self, sealer: &Sealer, batches: &[WalBatch]) -> Result<(), CommitError> {
+    pub(crate) fn commit(
+        &mut self,
+        sealer: &Sealer,
+        batches: &[WalBatch],
+    ) -> Result<(), CommitError> {
         if self.end == 0 {
             self.begin(sealer, self.head.clone())?;
         } else if self.out.is_none() {
@@ -317,7 +339,10 @@ impl LogFile {
         out.sync()?;
         self.end = end;
         self.note(offset, batches);
-        if batches.iter().any(|batch| batch.restart || batch.compact_to.is_some()) {
+        if batches
+            .iter()
+            .any(|batch| batch.restart || batch.compact_to.is_some())
+        {
             self.leave_behind(sealer)?;
         }
         Ok(())
@@ -342,7 +367,10 @@ impl LogFile {
         let Contents { head, log } = contents;
         self.positions.clear();
         self.head = head;
-        let batch = WalBatch { entries: log.entries, ..WalBatch::default() };
+        let batch = WalBatch {
+            entries: log.entries,
+            ..WalBatch::default()
+        };
         let new = self.replace(sealer, Kept::Batch(&batch))?;
         self.next = new.number + 1;
         self.note(new.begin, &[batch]);
@@ -364,18 +392,30 @@ impl LogFile {
                 }
             }
             if let Some(first) = batch.entries.first() {
-                while self.terms.len() > 1 && self.terms.back().is_some_and(|(from, _)| *from >= first.index) {
+                while self.terms.len() > 1
+                    && self
+                        .terms
+                        .back()
+                        .is_some_and(|(from, _)| *from >= first.index)
+                {
                     self.terms.pop_back();
                 }
             }
             for entry in &batch.entries {
-                if self.terms.back().is_none_or(|(_, term)| *term != entry.term) {
+                if self
+                    .terms
+                    .back()
+                    .is_none_or(|(_, term)| *term != entry.term)
+                {
                     self.terms.push_back((entry.index, entry.term));
                 }
                 last = last.max(entry.index);
             }
             self.head.hard_state = batch.hard_state.or(self.head.hard_state);
-            if let Some(index) = batch.compact_to.filter(|index| *index > self.head.base.index) {
+            if let Some(index) = batch
+                .compact_to
+                .filter(|index| *index > self.head.base.index)
+            {
                 while self.terms.get(1).is_some_and(|(from, _)| *from <= index) {
                     self.terms.pop_front();
                 }
@@ -383,7 +423,11 @@ impl LogFile {
                 self.head.base = SnapshotMark { index, term };
             }
         }
-        self.positions.push_back(Position { number: self.next, offset, last });
+        self.positions.push_back(Position {
+            number: self.next,
+            offset,
+            last,
+        });
         self.next += 1;
     }
 
@@ -392,7 +436,11 @@ impl LogFile {
     /// If a full disk prevents the rewrite, the existing log continues. Its contents are durable.
     fn leave_behind(&mut self, sealer: &Sealer) -> io::Result<()> {
         let base = self.head.base.index;
-        while self.positions.front().is_some_and(|position| position.last <= base) {
+        while self
+            .positions
+            .front()
+            .is_some_and(|position| position.last <= base)
+        {
             self.positions.pop_front();
         }
         let new = match self.replace(sealer, Kept::Records) {
@@ -402,14 +450,18 @@ impl LogFile {
                 return Ok(());
             }
         };
-        let first = self.positions.front().map_or(self.end, |position| position.offset);
+        let first = self
+            .positions
+            .front()
+            .map_or(self.end, |position| position.offset);
         for position in &mut self.positions {
             position.offset = position.offset - first + new.begin;
         }
         self.go_on(new)
     }
 
-    /// Puts a new file with the head and the kept contents in the place of the log. On an error the log is as it was.
+    /// Puts a new file with the head and the kept contents in the place of the log. On an error the
+    /// log is as it was.
     fn replace(&mut self, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
         let path = self.path.with_extension(UNFINISHED);
         let written = self.write_new(&path, sealer, kept);
@@ -427,11 +479,16 @@ impl LogFile {
     }
 
     fn write_new(&self, path: &Path, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
-        let number = self.positions.front().map_or(self.next, |position| position.number - 1);
+        let number = self
+            .positions
+            .front()
+            .map_or(self.next, |position| position.number - 1);
         let mut file = self.files.open(path, Access::New)?;
         let mut first = [&MAGIC[..], &[FORMAT], &number.to_le_bytes()].concat();
         first.resize(SECTOR, 0);
-        first.extend(frame(&sealer.seal(&head_purpose(number), &wire::encode(&self.head)))?);
+        first.extend(frame(
+            &sealer.seal(&head_purpose(number), &wire::encode(&self.head)),
+        )?);
         file.write_all(&first)?;
         let begin = first.len() as u64;
         let mut end = begin;
@@ -448,7 +505,10 @@ impl LogFile {
                 }
             }
             Kept::Batch(batch) => {
-                let frame = frame(&sealer.seal(&purpose(number + 1), &wire::encode(&std::slice::from_ref(batch))))?;
+                let frame = frame(&sealer.seal(
+                    &purpose(number + 1),
+                    &wire::encode(&std::slice::from_ref(batch)),
+                ))?;
                 file.write_all(&frame)?;
                 end += frame.len() as u64;
             }
@@ -457,13 +517,22 @@ impl LogFile {
         file.write_all(&vec![0; AHEAD as usize])?;
         file.allocate(end + AHEAD, RESERVE)?;
         file.sync()?;
-        Ok(New { file, number, begin, end })
+        Ok(New {
+            file,
+            number,
+            begin,
+            end,
+        })
     }
 
     /// Goes on with a new file, once its name is durable.
     fn go_on(&mut self, new: New) -> io::Result<()> {
         self.files.sync_folder(folder_of(&self.path))?;
-        self.next = self.positions.back().map_or(new.number, |position| position.number) + 1;
+        self.next = self
+            .positions
+            .back()
+            .map_or(new.number, |position| position.number)
+            + 1;
         self.ahead = new.end + AHEAD;
         self.end = new.end;
         self.out = Some(new.file);
@@ -479,7 +548,9 @@ impl LogFile {
             return Ok(());
         }
         let from = self.ahead;
-        let length = (until - from).next_multiple_of(AHEAD).min(self.length - from);
+        let length = (until - from)
+            .next_multiple_of(AHEAD)
+            .min(self.length - from);
         let zeros = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
         let out = self.out()?;
         out.seek(SeekFrom::Start(from))?;
@@ -490,7 +561,9 @@ impl LogFile {
     }
 
     fn out(&mut self) -> io::Result<&mut Box<dyn File>> {
-        self.out.as_mut().ok_or_else(|| io::Error::other("the log is not open"))
+        self.out
+            .as_mut()
+            .ok_or_else(|| io::Error::other("the log is not open"))
     }
 }
 
@@ -501,7 +574,9 @@ fn preamble(first: &[u8; SECTOR]) -> Result<u64, ReadError> {
         return Err(damaged("it does not begin like a log"));
     }
     match rest.split_first() {
-        Some((&FORMAT, rest)) => Ok(rest.first_chunk().map_or(0, |number| u64::from_le_bytes(*number))),
+        Some((&FORMAT, rest)) => Ok(rest
+            .first_chunk()
+            .map_or(0, |number| u64::from_le_bytes(*number))),
         Some((&other, _)) => Err(ReadError::Format(other)),
         None => Err(damaged("it is too short to be a log")),
     }
@@ -517,7 +592,9 @@ fn head_purpose(number: u64) -> String {
 }
 
 fn open(sealer: &Sealer, purpose: &str, sealed: &[u8], what: &str) -> Result<Vec<u8>, ReadError> {
-    sealer.open(purpose, sealed).map_err(|why| damaged(format!("{what} cannot be opened: {why}")))
+    sealer
+        .open(purpose, sealed)
+        .map_err(|why| damaged(format!("{what} cannot be opened: {why}")))
 }
 
 fn damaged(what: impl Into<String>) -> ReadError {

@@ -1,8 +1,8 @@
 //! Creates Kubernetes' default roles and bindings, and restores the parts that an update removed.
 //!
-//! They lack only the roles of single controllers, and the bindings of components. A role whose annotation
-//! `rbac.authorization.kubernetes.io/autoupdate` is `false` is left as it is. Source: Kubernetes' bootstrap policy and its
-//! reconciliation.
+//! They lack only the roles of single controllers, and the bindings of components. A role whose
+//! annotation `rbac.authorization.kubernetes.io/autoupdate` is `false` is left as it is. Source:
+//! Kubernetes' bootstrap policy and its reconciliation.
 
 mod table;
 
@@ -23,11 +23,19 @@ const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 pub(super) fn wanted(view: &View) -> Vec<Action> {
     let mut actions = Vec::new();
     for role in roles() {
-        let key = ObjectKey::new(CLUSTER_ROLES, "", role["metadata"]["name"].as_str().unwrap_or_default());
+        let key = ObjectKey::new(
+            CLUSTER_ROLES,
+            "",
+            role["metadata"]["name"].as_str().unwrap_or_default(),
+        );
         actions.extend(reconcile(view, key, role, complete_role));
     }
     for binding in bindings() {
-        let key = ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", binding["metadata"]["name"].as_str().unwrap_or_default());
+        let key = ObjectKey::new(
+            CLUSTER_ROLE_BINDINGS,
+            "",
+            binding["metadata"]["name"].as_str().unwrap_or_default(),
+        );
         if let Some(old) = view.object(&key).map(|old| old.value(None)).filter(is_kept)
             && old["roleRef"]["name"] != binding["roleRef"]["name"]
         {
@@ -54,8 +62,18 @@ fn is_kept(object: &Value) -> bool {
 }
 
 /// Creates an object, or updates it with the parts that `complete` adds.
-fn reconcile(view: &View, key: ObjectKey, wanted: Value, complete: fn(&mut Value, &Value)) -> Option<Action> {
-    let Some(old) = view.object(&key) else { return Some(Action::Create { key, object: wanted }) };
+fn reconcile(
+    view: &View,
+    key: ObjectKey,
+    wanted: Value,
+    complete: fn(&mut Value, &Value),
+) -> Option<Action> {
+    let Some(old) = view.object(&key) else {
+        return Some(Action::Create {
+            key,
+            object: wanted,
+        });
+    };
     let mut object = old.value(None);
     if !is_kept(&object) {
         return None;
@@ -73,16 +91,32 @@ fn reconcile(view: &View, key: ObjectKey, wanted: Value, complete: fn(&mut Value
     for field in ["kind", "apiVersion"] {
         object[field] = wanted[field].clone();
     }
-    Some(Action::Update { key, subresource: None, object })
+    Some(Action::Update {
+        key,
+        subresource: None,
+        object,
+    })
 }
 
 /// Adds the rules and aggregation selectors that a role lacks.
 fn complete_role(role: &mut Value, wanted: &Value) {
     let missing = uncovered(&PolicyRule::all_of(role), &PolicyRule::all_of(wanted));
-    add(role, "rules", missing.iter().map(PolicyRule::to_value).collect());
-    let lacking = lacking(&role["aggregationRule"], &wanted["aggregationRule"], "clusterRoleSelectors");
+    add(
+        role,
+        "rules",
+        missing.iter().map(PolicyRule::to_value).collect(),
+    );
+    let lacking = lacking(
+        &role["aggregationRule"],
+        &wanted["aggregationRule"],
+        "clusterRoleSelectors",
+    );
     if !lacking.is_empty() {
-        add(&mut role["aggregationRule"], "clusterRoleSelectors", lacking);
+        add(
+            &mut role["aggregationRule"],
+            "clusterRoleSelectors",
+            lacking,
+        );
     }
 }
 
@@ -95,7 +129,10 @@ fn complete_binding(binding: &mut Value, wanted: &Value) {
 fn lacking(object: &Value, wanted: &Value, field: &str) -> Vec<Value> {
     let items = |value: &Value| value[field].as_array().cloned().unwrap_or_default();
     let known = items(object);
-    items(wanted).into_iter().filter(|item| !known.contains(item)).collect()
+    items(wanted)
+        .into_iter()
+        .filter(|item| !known.contains(item))
+        .collect()
 }
 
 /// Appends to a list, which is made when there is something to append.
@@ -161,8 +198,10 @@ fn rule(rule: &Rule) -> Value {
 
 fn bindings() -> impl Iterator<Item = Value> {
     BINDINGS.iter().map(|(name, groups)| {
-        let subjects: Vec<Value> =
-            groups.iter().map(|group| json!({"apiGroup": GROUP, "kind": "Group", "name": group})).collect();
+        let subjects: Vec<Value> = groups
+            .iter()
+            .map(|group| json!({"apiGroup": GROUP, "kind": "Group", "name": group}))
+            .collect();
         let mut binding = json!({
             "kind": "ClusterRoleBinding", "apiVersion": VERSION, "metadata": metadata(name, &[]),
             "roleRef": {"apiGroup": GROUP, "kind": "ClusterRole", "name": name},

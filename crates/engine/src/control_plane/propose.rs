@@ -1,4 +1,5 @@
-//! The path of transactions into the log: this member packs them into entries, or forwards them to the leader.
+//! The path of transactions into the log: this member packs them into entries, or forwards them to
+//! the leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,12 +15,12 @@ use crate::peer::FORWARDED_MAX;
 use crate::reserve::Reserve;
 use crate::{Output, PeerMessage, ProposalId, ProposalOutcome};
 
-/// The most bytes of transactions in one entry, and the most uncommitted entries of this member. Later transactions
-/// wait and form the next entry.
+/// The most bytes of transactions in one entry, and the most uncommitted entries of this member.
+/// Later transactions wait and form the next entry.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCHES_IN_FLIGHT_MAX: usize = 2;
-/// The most waiting proposals, and the most bytes of waiting and forwarded ones: a second's work for a good disk. Further proposals get
-/// `Busy`.
+/// The most waiting proposals, and the most bytes of waiting and forwarded ones: a second's work
+/// for a good disk. Further proposals get `Busy`.
 const PENDING_MAX: usize = 16_384;
 const PENDING_BYTES_MAX: usize = 64 << 20;
 /// How long a transaction waits for a leader: an election takes no longer.
@@ -66,7 +67,8 @@ impl Queue {
 
     /// Whether the queue is full, counting the bytes of forwarded transactions.
     fn is_full(&self, on_their_way: usize) -> bool {
-        self.waiting.len() >= PENDING_MAX || self.bytes.saturating_add(on_their_way) >= PENDING_BYTES_MAX
+        self.waiting.len() >= PENDING_MAX
+            || self.bytes.saturating_add(on_their_way) >= PENDING_BYTES_MAX
     }
 
     fn push(&mut self, pending: Pending) {
@@ -76,9 +78,16 @@ impl Queue {
 
     /// Takes the oldest out, as long as they are like this.
     fn take_while(&mut self, mut wanted: impl FnMut(&Pending) -> bool) -> Vec<Pending> {
-        let number = self.waiting.iter().take_while(|pending| wanted(pending)).count();
+        let number = self
+            .waiting
+            .iter()
+            .take_while(|pending| wanted(pending))
+            .count();
         let taken: Vec<Pending> = self.waiting.drain(..number).collect();
-        self.bytes -= taken.iter().map(|pending| pending.transaction.size()).sum::<usize>();
+        self.bytes -= taken
+            .iter()
+            .map(|pending| pending.transaction.size())
+            .sum::<usize>();
         taken
     }
 }
@@ -93,7 +102,13 @@ pub(super) struct Batch {
 }
 
 impl ControlPlane {
-    pub(super) fn submit(&mut self, now: Now, id: ProposalId, transaction: Transaction, out: &mut Vec<Output>) {
+    pub(super) fn submit(
+        &mut self,
+        now: Now,
+        id: ProposalId,
+        transaction: Transaction,
+        out: &mut Vec<Output>,
+    ) {
         // A controller's transaction is valid only in its leader's term.
         let stale = transaction.term.is_some() && transaction.term != self.leading;
         if stale {
@@ -103,11 +118,16 @@ impl ControlPlane {
         } else if self.is_busy(now) || !self.forwards.has_room() {
             out.push(Output::Outcome(id, ProposalOutcome::Busy));
         } else {
-            self.pending.push(Pending { origin: Origin::Own(id), transaction, since: now.mono });
+            self.pending.push(Pending {
+                origin: Origin::Own(id),
+                transaction,
+                since: now.mono,
+            });
         }
     }
 
-    /// Refuses the waiting transactions that may not use the reserve. A leader whose disk has just filled lets another member lead.
+    /// Refuses the waiting transactions that may not use the reserve. A leader whose disk has just
+    /// filled lets another member lead.
     pub(super) fn note_reserve(&mut self, now: Now, reserve: Reserve, out: &mut Vec<Output>) {
         let before = std::mem::replace(&mut self.reserve, reserve);
         for pending in std::mem::take(&mut self.pending).waiting {
@@ -150,7 +170,11 @@ impl ControlPlane {
                 lacks_space = true;
             } else {
                 let origin = Origin::Peer(from, boot, number);
-                self.pending.push(Pending { origin, transaction, since: now.mono });
+                self.pending.push(Pending {
+                    origin,
+                    transaction,
+                    since: now.mono,
+                });
             }
         }
         decline(from, boot, numbers, out);
@@ -163,7 +187,8 @@ impl ControlPlane {
     /// Proposes or forwards the waiting transactions.
     pub(super) fn propose(&mut self, now: Now, out: &mut Vec<Output>) {
         if !self.pending.is_empty() && self.raft.disk_hangs(now) {
-            // Nothing could be answered: the clients can try another member, and their requests hold no memory meanwhile.
+            // Nothing could be answered: the clients can try another member, and their requests
+            // hold no memory meanwhile.
             self.give_up_waiting(&ProposalOutcome::Busy, out);
         }
         if self.leading.is_some() {
@@ -172,7 +197,12 @@ impl ControlPlane {
             self.forward(now, out);
         }
         self.forwards.expire(now.mono);
-        out.extend(self.forwards.take_outcomes().into_iter().map(|(id, outcome)| Output::Outcome(id, outcome)));
+        out.extend(
+            self.forwards
+                .take_outcomes()
+                .into_iter()
+                .map(|(id, outcome)| Output::Outcome(id, outcome)),
+        );
     }
 
     /// Ends every transaction that is in no entry yet.
@@ -182,20 +212,33 @@ impl ControlPlane {
         }
     }
 
-    /// Packs the waiting transactions into one entry: while a batch is being made durable the next one fills.
+    /// Packs the waiting transactions into one entry: while a batch is being made durable the next
+    /// one fills.
     fn pack(&mut self, now: Now, out: &mut Vec<Output>) {
         while !self.pending.is_empty() && self.batches.len() < BATCHES_IN_FLIGHT_MAX {
             let mut entry = Entry::at(now.wall.max(self.last_time));
             let taken = self.take_pending(usize::MAX);
             let mut origins = Vec::with_capacity(taken.len());
-            for Pending { origin, transaction, .. } in taken {
+            for Pending {
+                origin,
+                transaction,
+                ..
+            } in taken
+            {
                 origins.push(origin);
                 entry.transactions.push(transaction);
             }
             let id = raft::ProposalId(self.next_batch);
             self.next_batch += 1;
             let encoded = entry.encode();
-            self.batches.insert(id, Batch { origins, entry, appended: false });
+            self.batches.insert(
+                id,
+                Batch {
+                    origins,
+                    entry,
+                    appended: false,
+                },
+            );
             self.step_raft(now, raft::Input::Propose(id, encoded), out);
         }
     }
@@ -214,22 +257,40 @@ impl ControlPlane {
     /// Sends the waiting transactions to the leader, once there is one.
     fn forward(&mut self, now: Now, out: &mut Vec<Output>) {
         let term = self.raft.term();
-        let Some(to) = self.raft.leader().filter(|leader| *leader != self.options.raft.id) else {
-            for late in self.pending.take_while(|pending| now.mono.saturating_since(pending.since) > LEADER_WAIT) {
+        let Some(to) = self
+            .raft
+            .leader()
+            .filter(|leader| *leader != self.options.raft.id)
+        else {
+            for late in self
+                .pending
+                .take_while(|pending| now.mono.saturating_since(pending.since) > LEADER_WAIT)
+            {
                 give_up(late.origin, ProposalOutcome::NotLeader, out);
             }
             return;
         };
         while !self.pending.is_empty() {
             let taken = self.take_pending(FORWARDED_MAX);
-            let own = taken.into_iter().filter_map(|pending| Some((pending.origin.own()?, pending.transaction)));
+            let own = taken
+                .into_iter()
+                .filter_map(|pending| Some((pending.origin.own()?, pending.transaction)));
             let transactions = self.forwards.send(now.mono, term, own.collect());
-            let message = PeerMessage::Forward { term, boot: self.forwards.boot(), transactions };
-            out.push(Output::Send { to, message, after: None });
+            let message = PeerMessage::Forward {
+                term,
+                boot: self.forwards.boot(),
+                transactions,
+            };
+            out.push(Output::Send {
+                to,
+                message,
+                after: None,
+            });
         }
     }
 
-    /// After losing the leadership, returns forwarded transactions to their members. Local ones wait for the next leader.
+    /// After losing the leadership, returns forwarded transactions to their members. Local ones
+    /// wait for the next leader.
     pub(super) fn give_back(&mut self, out: &mut Vec<Output>) {
         for pending in std::mem::take(&mut self.pending).waiting {
             if pending.origin.own().is_some() && pending.transaction.term.is_none() {
@@ -241,26 +302,53 @@ impl ControlPlane {
     }
 
     /// Tells the forwarding members the log position of an appended batch.
-    pub(super) fn appended(&mut self, id: raft::ProposalId, term: u64, index: u64, out: &mut Vec<Output>) {
-        let Some(batch) = self.batches.get_mut(&id) else { return };
+    pub(super) fn appended(
+        &mut self,
+        id: raft::ProposalId,
+        term: u64,
+        index: u64,
+        out: &mut Vec<Output>,
+    ) {
+        let Some(batch) = self.batches.get_mut(&id) else {
+            return;
+        };
         batch.appended = true;
         let mut places: BTreeMap<(MemberId, u64), Vec<(u64, u64)>> = BTreeMap::new();
         for (position, origin) in (0..).zip(&batch.origins) {
             if let Origin::Peer(member, boot, number) = origin {
-                places.entry((*member, *boot)).or_default().push((*number, position));
+                places
+                    .entry((*member, *boot))
+                    .or_default()
+                    .push((*number, position));
             }
         }
         for ((to, boot), positions) in places {
             for positions in positions.chunks(FORWARDED_MAX).map(<[_]>::to_vec) {
-                let message = PeerMessage::Forwarded { boot, term, index, positions };
-                out.push(Output::Send { to, message, after: None });
+                let message = PeerMessage::Forwarded {
+                    boot,
+                    term,
+                    index,
+                    positions,
+                };
+                out.push(Output::Send {
+                    to,
+                    message,
+                    after: None,
+                });
             }
         }
     }
 
     /// Ends a batch that missed the log, was overwritten, or has an unknown outcome.
-    pub(super) fn dropped(&mut self, id: raft::ProposalId, outcome: &ProposalOutcome, out: &mut Vec<Output>) {
-        let Some(batch) = self.batches.remove(&id) else { return };
+    pub(super) fn dropped(
+        &mut self,
+        id: raft::ProposalId,
+        outcome: &ProposalOutcome,
+        out: &mut Vec<Output>,
+    ) {
+        let Some(batch) = self.batches.remove(&id) else {
+            return;
+        };
         for origin in batch.origins {
             match origin {
                 Origin::Own(id) => out.push(Output::Outcome(id, outcome.clone())),
@@ -281,7 +369,11 @@ fn give_up(origin: Origin, why: ProposalOutcome, out: &mut Vec<Output>) {
 
 fn decline(to: MemberId, boot: u64, numbers: Vec<u64>, out: &mut Vec<Output>) {
     if !numbers.is_empty() {
-        out.push(Output::Send { to, message: PeerMessage::Declined { boot, numbers }, after: None });
+        out.push(Output::Send {
+            to,
+            message: PeerMessage::Declined { boot, numbers },
+            after: None,
+        });
     }
 }
 

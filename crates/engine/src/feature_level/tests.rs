@@ -9,7 +9,9 @@ use coracle_raft::{Config, MemberId, PersistId};
 use coracle_store::StoreOptions;
 
 use super::*;
-use crate::{AutopilotOptions, ControlPlaneOptions, PeerMessage, Restored, SNAPSHOT_AFTER_BYTES, Wants};
+use crate::{
+    AutopilotOptions, ControlPlaneOptions, PeerMessage, Restored, SNAPSHOT_AFTER_BYTES, Wants,
+};
 
 /// Three members on a network that loses nothing.
 struct Group {
@@ -22,8 +24,14 @@ struct Group {
 
 fn options(id: MemberId, level: u32) -> ControlPlaneOptions {
     ControlPlaneOptions {
-        raft: Config { voters: (1..=3).map(MemberId).collect(), ..Config::single(id) },
-        server: Arc::new(ServerOptions { memory: Some(id.0 << 30), ..ServerOptions::default() }),
+        raft: Config {
+            voters: (1..=3).map(MemberId).collect(),
+            ..Config::single(id)
+        },
+        server: Arc::new(ServerOptions {
+            memory: Some(id.0 << 30),
+            ..ServerOptions::default()
+        }),
         store: StoreOptions::default(),
         controllers: |_, _| Vec::new(),
         seed: id.0,
@@ -43,7 +51,9 @@ impl Group {
             outdated: Vec::new(),
         };
         for (id, level) in (1..).map(MemberId).zip(levels) {
-            group.planes.insert(id, ControlPlane::new(group.now, options(id, level), None));
+            group
+                .planes
+                .insert(id, ControlPlane::new(group.now, options(id, level), None));
             group.logs.insert(id, coracle_raft::Restored::default());
         }
         group.run();
@@ -58,13 +68,24 @@ impl Group {
     }
 
     fn leader(&self) -> MemberId {
-        self.planes.iter().find(|(_, plane)| plane.is_leading()).map(|(id, _)| *id).expect("one leads")
+        self.planes
+            .iter()
+            .find(|(_, plane)| plane.is_leading())
+            .map(|(id, _)| *id)
+            .expect("one leads")
     }
 
-    /// The process of a member is stopped, and started as a program of another level with the log that it has.
+    /// The process of a member is stopped, and started as a program of another level with the log
+    /// that it has.
     fn restart(&mut self, id: MemberId, level: u32) {
-        let restored = Restored { store: None, raft: self.logs[&id].clone() };
-        self.planes.insert(id, ControlPlane::new(self.now, options(id, level), Some(restored)));
+        let restored = Restored {
+            store: None,
+            raft: self.logs[&id].clone(),
+        };
+        self.planes.insert(
+            id,
+            ControlPlane::new(self.now, options(id, level), Some(restored)),
+        );
         self.run();
     }
 
@@ -84,16 +105,23 @@ impl Group {
     fn step(&mut self, id: MemberId, input: Input) {
         let mut inputs = vec![input];
         while let Some(input) = inputs.pop() {
-            let Some(plane) = self.planes.get_mut(&id) else { return };
+            let Some(plane) = self.planes.get_mut(&id) else {
+                return;
+            };
             for output in plane.step(self.now, input) {
                 match output {
                     Output::Persist(number, batch) => {
-                        self.logs.get_mut(&id).expect("every member has a log").write(batch);
+                        self.logs
+                            .get_mut(&id)
+                            .expect("every member has a log")
+                            .write(batch);
                         inputs.push(Input::Persisted(PersistId(number.0)));
                     }
                     Output::Send { to, message, .. } => self.waiting.push((id, to, message)),
                     // This test ignores the bootstrap objects.
-                    Output::Prepare { id, .. } => inputs.push(Input::Answered(id, Response::text(500, "not here"))),
+                    Output::Prepare { id, .. } => {
+                        inputs.push(Input::Answered(id, Response::text(500, "not here")))
+                    }
                     Output::Outdated { cluster, .. } => self.outdated.push((id, cluster)),
                     _ => {}
                 }
@@ -128,7 +156,11 @@ fn a_member_that_is_older_than_what_the_cluster_uses_is_told_so_and_the_level_do
     group.run();
     group.check(2);
     group.restart(MemberId(2), 1);
-    assert!(group.outdated.contains(&(MemberId(2), 2)), "{:?}", group.outdated);
+    assert!(
+        group.outdated.contains(&(MemberId(2), 2)),
+        "{:?}",
+        group.outdated
+    );
     group.check(2);
 }
 
@@ -139,8 +171,14 @@ fn a_removed_member_holds_nobody_back() {
     group.check(1);
     let leader = group.leader();
     let view = group.planes[&leader].view().clone();
-    let gone = MemberRecord { wants: Wants::Removed, ..MemberRecord::find(&view, MemberId(1)).unwrap() };
-    group.step(leader, Input::Submit(ProposalId(9), gone.update(&view).unwrap()));
+    let gone = MemberRecord {
+        wants: Wants::Removed,
+        ..MemberRecord::find(&view, MemberId(1)).unwrap()
+    };
+    group.step(
+        leader,
+        Input::Submit(ProposalId(9), gone.update(&view).unwrap()),
+    );
     group.run();
     group.planes.remove(&MemberId(1));
     group.run();
@@ -150,14 +188,24 @@ fn a_removed_member_holds_nobody_back() {
 #[test]
 fn every_member_takes_the_stores_quota_from_the_smallest_member_until_that_is_removed() {
     let quotas = |group: &Group| -> Vec<u64> {
-        group.planes.values().map(|plane| store_quota::of(&plane.options.server, plane.view()) >> 20).collect()
+        group
+            .planes
+            .values()
+            .map(|plane| store_quota::of(&plane.options.server, plane.view()) >> 20)
+            .collect()
     };
     let mut group = Group::of_levels([1, 1, 1]);
     assert_eq!(quotas(&group), [128; 3]);
     let leader = group.leader();
     let view = group.planes[&leader].view().clone();
-    let gone = MemberRecord { wants: Wants::Removed, ..MemberRecord::find(&view, MemberId(1)).unwrap() };
-    group.step(leader, Input::Submit(ProposalId(9), gone.update(&view).unwrap()));
+    let gone = MemberRecord {
+        wants: Wants::Removed,
+        ..MemberRecord::find(&view, MemberId(1)).unwrap()
+    };
+    group.step(
+        leader,
+        Input::Submit(ProposalId(9), gone.update(&view).unwrap()),
+    );
     group.run();
     group.planes.remove(&MemberId(1));
     group.run();

@@ -3,25 +3,41 @@ use coracle_api::{ObjectKey, Revision};
 use super::*;
 
 fn applied(revision: u64) -> Applied {
-    Applied { revision: Revision(revision), objects: Vec::new() }
+    Applied {
+        revision: Revision(revision),
+        objects: Vec::new(),
+    }
 }
 
 fn refused() -> Outcome {
-    Err(Refused::Gone(ObjectKey::new(coracle_api::resources::PODS, "default", "a")))
+    Err(Refused::Gone(ObjectKey::new(
+        coracle_api::resources::PODS,
+        "default",
+        "a",
+    )))
 }
 
 /// Three transactions that went to the leader of term 2.
 fn forwards() -> Forwards {
     let mut forwards = Forwards::new(9);
-    let transactions = (10..13).map(|id| (ProposalId(id), Transaction::default())).collect();
-    let numbers: Vec<u64> =
-        forwards.send(Instant::ZERO, 2, transactions).into_iter().map(|(number, _)| number).collect();
+    let transactions = (10..13)
+        .map(|id| (ProposalId(id), Transaction::default()))
+        .collect();
+    let numbers: Vec<u64> = forwards
+        .send(Instant::ZERO, 2, transactions)
+        .into_iter()
+        .map(|(number, _)| number)
+        .collect();
     assert_eq!(numbers, [0, 1, 2]);
     forwards
 }
 
 fn outcomes(forwards: &mut Forwards) -> Vec<(u64, ProposalOutcome)> {
-    forwards.take_outcomes().into_iter().map(|(id, outcomes)| (id.0, outcomes)).collect()
+    forwards
+        .take_outcomes()
+        .into_iter()
+        .map(|(id, outcomes)| (id.0, outcomes))
+        .collect()
 }
 
 #[test]
@@ -33,7 +49,10 @@ fn a_transaction_has_its_outcome_when_its_place_is_applied() {
     forwards.applied(5, 2, &[Ok(applied(2)), refused()]);
     assert_eq!(
         outcomes(&mut forwards),
-        [(10, ProposalOutcome::Applied(refused())), (11, ProposalOutcome::Applied(Ok(applied(2))))]
+        [
+            (10, ProposalOutcome::Applied(refused())),
+            (11, ProposalOutcome::Applied(Ok(applied(2))))
+        ]
     );
 }
 
@@ -42,7 +61,10 @@ fn the_log_may_be_faster_than_the_leaders_word() {
     let mut forwards = forwards();
     forwards.applied(5, 2, &[Ok(applied(2))]);
     forwards.placed(9, 2, 5, vec![(2, 0)]);
-    assert_eq!(outcomes(&mut forwards), [(12, ProposalOutcome::Applied(Ok(applied(2))))]);
+    assert_eq!(
+        outcomes(&mut forwards),
+        [(12, ProposalOutcome::Applied(Ok(applied(2))))]
+    );
 }
 
 #[test]
@@ -54,7 +76,11 @@ fn another_terms_entry_in_its_place_means_that_nothing_was_done() {
     let outcomes = outcomes(&mut forwards);
     assert_eq!(
         outcomes,
-        [(10, ProposalOutcome::NotLeader), (11, ProposalOutcome::NotLeader), (12, ProposalOutcome::Unknown)]
+        [
+            (10, ProposalOutcome::NotLeader),
+            (11, ProposalOutcome::NotLeader),
+            (12, ProposalOutcome::Unknown)
+        ]
     );
 }
 
@@ -64,7 +90,13 @@ fn what_went_by_in_a_snapshot_is_unknown() {
     forwards.placed(9, 2, 5, vec![(0, 0)]);
     forwards.installed(7);
     forwards.placed(9, 2, 6, vec![(1, 0)]);
-    assert_eq!(outcomes(&mut forwards), [(10, ProposalOutcome::Unknown), (11, ProposalOutcome::Unknown)]);
+    assert_eq!(
+        outcomes(&mut forwards),
+        [
+            (10, ProposalOutcome::Unknown),
+            (11, ProposalOutcome::Unknown)
+        ]
+    );
 }
 
 #[test]
@@ -77,7 +109,11 @@ fn a_word_that_does_not_come_or_is_not_for_this_start_leaves_it_unknown() {
     let outcomes = outcomes(&mut forwards);
     assert_eq!(
         outcomes,
-        [(11, ProposalOutcome::NotLeader), (10, ProposalOutcome::Unknown), (12, ProposalOutcome::Unknown)]
+        [
+            (11, ProposalOutcome::NotLeader),
+            (10, ProposalOutcome::Unknown),
+            (12, ProposalOutcome::Unknown)
+        ]
     );
 }
 
@@ -86,13 +122,23 @@ fn a_leader_takes_each_number_of_a_start_once() {
     let mut accepted = Accepted::default();
     let two = MemberId(2);
     let three = MemberId(3);
-    assert!(!accepted.is_new(4, two, 1, 0), "it does not lead in this term");
+    assert!(
+        !accepted.is_new(4, two, 1, 0),
+        "it does not lead in this term"
+    );
     accepted.begin(4);
-    assert!(accepted.is_new(4, two, 1, 0) && accepted.is_new(4, two, 1, 1) && accepted.is_new(4, three, 1, 0));
+    assert!(
+        accepted.is_new(4, two, 1, 0)
+            && accepted.is_new(4, two, 1, 1)
+            && accepted.is_new(4, three, 1, 0)
+    );
     assert!(!accepted.is_new(4, two, 1, 0) && !accepted.is_new(4, two, 1, 1));
     for number in 2..=SEEN_MAX as u64 + 2 {
         assert!(accepted.is_new(4, two, 1, number));
     }
-    assert!(!accepted.is_new(4, two, 1, 0), "it is no longer remembered, and older than all that is");
+    assert!(
+        !accepted.is_new(4, two, 1, 0),
+        "it is no longer remembered, and older than all that is"
+    );
     assert!(accepted.is_new(4, two, 2, 0), "another start");
 }

@@ -10,31 +10,64 @@ use serde_json::{Value, json};
 pub struct ActionId(pub u64);
 
 /// The path of an object (or of its collection, when its name is empty), with a subresource.
-pub(crate) fn path(registry: &Registry, key: &ObjectKey, subresource: Option<&str>) -> Option<String> {
-    let path = registry.by_group_resource(&key.resource)?.path(&key.namespace, &key.name);
-    Some(if let Some(subresource) = subresource { path + "/" + subresource } else { path })
+pub(crate) fn path(
+    registry: &Registry,
+    key: &ObjectKey,
+    subresource: Option<&str>,
+) -> Option<String> {
+    let path = registry
+        .by_group_resource(&key.resource)?
+        .path(&key.namespace, &key.name);
+    Some(if let Some(subresource) = subresource {
+        path + "/" + subresource
+    } else {
+        path
+    })
 }
 
-/// The request of an action, made by `user`; `None` for a resource that is not served, and for Events (the recorder makes those).
-pub(crate) fn request(registry: &Registry, user: UserInfo, manager: &str, action: Action) -> Option<Request> {
-    let new = |method, path| Request { user_agent: Some(manager.to_owned()), ..Request::new(method, path, user) };
+/// The request of an action, made by `user`; `None` for a resource that is not served, and for
+/// Events (the recorder makes those).
+pub(crate) fn request(
+    registry: &Registry,
+    user: UserInfo,
+    manager: &str,
+    action: Action,
+) -> Option<Request> {
+    let new = |method, path| Request {
+        user_agent: Some(manager.to_owned()),
+        ..Request::new(method, path, user)
+    };
     Some(match action {
         Action::Create { key, object } => {
             let collection = ObjectKey::new(key.resource.clone(), &key.namespace, "");
             new(Method::Post, path(registry, &collection, None)?).json(object)
         }
-        Action::Update { key, subresource, object } => {
-            new(Method::Put, path(registry, &key, subresource)?).json(object)
-        }
-        Action::Patch { key, subresource, patch } => {
+        Action::Update {
+            key,
+            subresource,
+            object,
+        } => new(Method::Put, path(registry, &key, subresource)?).json(object),
+        Action::Patch {
+            key,
+            subresource,
+            patch,
+        } => {
             let (content_type, body) = match patch {
                 Patch::Merge(body) => ("application/merge-patch+json", body),
                 Patch::Json(body) => ("application/json-patch+json", body),
                 Patch::Strategic(body) => ("application/strategic-merge-patch+json", body),
             };
-            new(Method::Patch, path(registry, &key, subresource)?).content_type(content_type).json(body)
+            new(Method::Patch, path(registry, &key, subresource)?)
+                .content_type(content_type)
+                .json(body)
         }
-        Action::Delete { key, uid, revision, propagation, grace_period } => {
+        Action::Delete {
+            key,
+            uid,
+            revision,
+            propagation,
+            grace_period,
+        } => {
             let mut options = json!({"kind": "DeleteOptions", "apiVersion": "v1"});
             let mut preconditions = json!({});
             if let Some(uid) = uid {
@@ -62,9 +95,11 @@ pub(crate) fn request(registry: &Registry, user: UserInfo, manager: &str, action
             });
             new(Method::Post, path(registry, &pod, Some("binding"))?).json(body)
         }
-        Action::Get { path, query, .. } => {
-            query.into_iter().fold(new(Method::Get, path), |request, (name, value)| request.query(name, value))
-        }
+        Action::Get { path, query, .. } => query
+            .into_iter()
+            .fold(new(Method::Get, path), |request, (name, value)| {
+                request.query(name, value)
+            }),
         Action::Event(_) => return None,
         Action::After { .. } => unreachable!("an execution takes the prerequisites off"),
     })

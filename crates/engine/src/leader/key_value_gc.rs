@@ -1,4 +1,5 @@
-//! The leader removes the key-value rows (`coracle-key-value`) of deleted namespaces. No controller can, because the API does not serve them.
+//! The leader removes the key-value rows (`coracle-key-value`) of deleted namespaces. No controller
+//! can, because the API does not serve them.
 
 use std::time::Duration;
 
@@ -38,7 +39,8 @@ impl ControlPlane {
             self.removal = Removal::default();
             return;
         }
-        let seen = Some([&NAMESPACES, &KEY_VALUES].map(|resource| self.view().last_change(resource)));
+        let seen =
+            Some([&NAMESPACES, &KEY_VALUES].map(|resource| self.view().last_change(resource)));
         // Changes of rows matter only while a deleted namespace has rows.
         let changed = match self.removal.again {
             None => self.removal.seen.map(|seen| seen[0]) != seen.map(|seen| seen[0]),
@@ -51,7 +53,10 @@ impl ControlPlane {
         let (waiting, transaction) = removal(self.view());
         self.removal.again = waiting.then(|| now.mono + REMOVE_EVERY);
         if let Some(transaction) = transaction {
-            let transaction = Transaction { term: self.lead_term(), ..transaction };
+            let transaction = Transaction {
+                term: self.lead_term(),
+                ..transaction
+            };
             self.take(now, Input::Submit(OWN_PROPOSAL, transaction), out);
         }
     }
@@ -59,7 +64,9 @@ impl ControlPlane {
 
 /// Whether deleted namespaces have rows, and a transaction that removes some.
 fn removal(view: &View) -> (bool, Option<Transaction>) {
-    let deleted = view.list(&NAMESPACES, None).filter(|namespace| namespace.metadata().deletion_timestamp.is_some());
+    let deleted = view
+        .list(&NAMESPACES, None)
+        .filter(|namespace| namespace.metadata().deletion_timestamp.is_some());
     let mut waiting = false;
     for namespace in deleted {
         let name = Some(&*namespace.key().name);
@@ -73,8 +80,15 @@ fn removal(view: &View) -> (bool, Option<Transaction>) {
         let rows = view.list(&KEY_VALUES, name).take(REMOVED_MAX);
         // Another namespace of the same name has a revision of its own.
         let transaction = Transaction {
-            preconditions: vec![Precondition::At(namespace.key().clone(), namespace.revision())],
-            writes: rows.map(|row| Write::Delete { key: row.key().clone() }).collect(),
+            preconditions: vec![Precondition::At(
+                namespace.key().clone(),
+                namespace.revision(),
+            )],
+            writes: rows
+                .map(|row| Write::Delete {
+                    key: row.key().clone(),
+                })
+                .collect(),
             ..Transaction::default()
         };
         return (true, Some(transaction));

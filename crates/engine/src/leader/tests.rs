@@ -19,7 +19,12 @@ impl Controller for Patcher {
     }
 
     fn reconcile(&mut self, _: Context<'_>, key: &ObjectKey) -> Outcome {
-        vec![Action::Patch { key: key.clone(), subresource: None, patch: Patch::Merge(json!({})) }].into()
+        vec![Action::Patch {
+            key: key.clone(),
+            subresource: None,
+            patch: Patch::Merge(json!({})),
+        }]
+        .into()
     }
 }
 
@@ -31,15 +36,40 @@ fn leader_of_config_maps(names: impl IntoIterator<Item = String>, now: Now) -> (
     let mut store = Store::new(StoreOptions::default());
     let writes = names.into_iter().map(|name| {
         let key = ObjectKey::new(CONFIG_MAPS, "default", &name);
-        let body = coracle_api::canonical_json(&json!({"metadata": {"name": name, "namespace": "default"}}));
-        coracle_store::Write::Put { key, body: body.into(), attributes: coracle_api::Attributes::new() }
+        let body = coracle_api::canonical_json(
+            &json!({"metadata": {"name": name, "namespace": "default"}}),
+        );
+        coracle_store::Write::Put {
+            key,
+            body: body.into(),
+            attributes: coracle_api::Attributes::new(),
+        }
     });
-    let transaction = coracle_store::Transaction { writes: writes.collect(), ..Default::default() };
-    store.apply(1, &coracle_store::Entry { transactions: vec![transaction], ..coracle_store::Entry::at(now.wall) });
+    let transaction = coracle_store::Transaction {
+        writes: writes.collect(),
+        ..Default::default()
+    };
+    store.apply(
+        1,
+        &coracle_store::Entry {
+            transactions: vec![transaction],
+            ..coracle_store::Entry::at(now.wall)
+        },
+    );
     let view = store.view();
     let options = Arc::new(ServerOptions::default());
     let manager = Manager::new(vec![Box::new(Patcher)]);
-    (Leader::new(manager, &view, (MemberId(1), options), Rng::seeded(1), 0, now), view)
+    (
+        Leader::new(
+            manager,
+            &view,
+            (MemberId(1), options),
+            Rng::seeded(1),
+            0,
+            now,
+        ),
+        view,
+    )
 }
 
 #[test]
@@ -47,18 +77,27 @@ fn a_request_that_is_never_answered_fails_its_key_and_is_made_again() {
     let mut now = Now::default();
     let (mut leader, view) = leader_of_one_config_map(now);
     let patches = |requests: Vec<(ActionId, Request)>| {
-        let of_patcher =
-            |(id, request): (ActionId, Request)| (request.method == coracle_api::Method::Patch).then_some(id);
-        requests.into_iter().filter_map(of_patcher).collect::<Vec<ActionId>>()
+        let of_patcher = |(id, request): (ActionId, Request)| {
+            (request.method == coracle_api::Method::Patch).then_some(id)
+        };
+        requests
+            .into_iter()
+            .filter_map(of_patcher)
+            .collect::<Vec<ActionId>>()
     };
     let first = patches(leader.run(&view, now));
     assert_eq!(first.len(), 1);
     now = now.after(ANSWER_MAX.saturating_sub(Duration::from_secs(1)));
     assert!(patches(leader.run(&view, now)).is_empty());
-    let due = leader.next_wakeup().expect("the answer is given up some time");
+    let due = leader
+        .next_wakeup()
+        .expect("the answer is given up some time");
     assert_eq!(due, now.mono + Duration::from_secs(1));
     now = now.after(Duration::from_secs(1));
-    assert!(patches(leader.run(&view, now)).is_empty(), "a key that failed waits");
+    assert!(
+        patches(leader.run(&view, now)).is_empty(),
+        "a key that failed waits"
+    );
     now = now.after(Duration::from_millis(5));
     let second = patches(leader.run(&view, now));
     assert_eq!(second.len(), 1);
@@ -75,13 +114,28 @@ fn a_flood_of_normal_events_about_many_objects_is_thinned_and_other_events_pass(
         leader.out.clear();
         for n in 0..NOTICES_MAX + 10 {
             let key = ObjectKey::new(CONFIG_MAPS, "default", &n.to_string());
-            leader.record("patcher", &EventRecord::new(&key, None, event_type, reason, "text"), now, now);
+            leader.record(
+                "patcher",
+                &EventRecord::new(&key, None, event_type, reason, "text"),
+                now,
+                now,
+            );
         }
         leader.out.len() as u32
     };
     assert_eq!(written(EventType::Normal, "Patched", start), NOTICES_MAX);
-    assert_eq!(written(EventType::Warning, "Failed", start), NOTICES_MAX + 10);
-    assert_eq!(written(EventType::Normal, "Patched", start.after(Duration::from_millis(NOTICE_MILLIS * 3))), 3);
+    assert_eq!(
+        written(EventType::Warning, "Failed", start),
+        NOTICES_MAX + 10
+    );
+    assert_eq!(
+        written(
+            EventType::Normal,
+            "Patched",
+            start.after(Duration::from_millis(NOTICE_MILLIS * 3))
+        ),
+        3
+    );
 }
 
 #[test]

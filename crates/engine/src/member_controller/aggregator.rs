@@ -1,4 +1,5 @@
-//! The two controllers of aggregated API servers. They step the API server's [`Checker`] and [`Sweep`].
+//! The two controllers of aggregated API servers. They step the API server's [`Checker`] and
+//! [`Sweep`].
 
 use std::sync::Arc;
 
@@ -13,7 +14,8 @@ use super::{Context, MemberController, Requeue, Step};
 
 /// Asks aggregated servers for their discovery documents. Without an APIService it has no timer.
 ///
-/// Every member asks, because every member answers discovery. Only the leader writes the condition `Available`.
+/// Every member asks, because every member answers discovery. Only the leader writes the condition
+/// `Available`.
 #[derive(Debug)]
 pub struct Availability(Checker);
 
@@ -29,18 +31,34 @@ impl Availability {
         self.write(context, key, write)
     }
 
-    fn write(&mut self, context: Context<'_>, key: ObjectKey, write: Option<Request>) -> Step<Self> {
+    fn write(
+        &mut self,
+        context: Context<'_>,
+        key: ObjectKey,
+        write: Option<Request>,
+    ) -> Step<Self> {
         let Some(write) = write.filter(|_| context.leads) else {
-            return Step::end(self.0.rest(&key.name, context.now).map_or(Requeue::OnChange, Requeue::After));
+            return Step::end(
+                self.0
+                    .rest(&key.name, context.now)
+                    .map_or(Requeue::OnChange, Requeue::After),
+            );
         };
         Step::request(write, |this: &mut Self, context, response| {
-            if response.is_success() { this.write(context, key, None) } else { Step::end(Requeue::Retry) }
+            if response.is_success() {
+                this.write(context, key, None)
+            } else {
+                Step::end(Requeue::Retry)
+            }
         })
     }
 }
 
 fn ask(probe: &Probe, path: &str) -> (Backend, Request) {
-    (probe.backend.clone(), Request::new(Method::Get, path, Probe::user()))
+    (
+        probe.backend.clone(),
+        Request::new(Method::Get, path, Probe::user()),
+    )
 }
 
 impl MemberController for Availability {
@@ -50,27 +68,43 @@ impl MemberController for Availability {
     type Answer = WebhookOutcome;
 
     fn watches() -> Vec<Watch> {
-        let all = |view: &View, _: &Object| view.list(&API_SERVICES, None).map(|one| one.key().clone()).collect();
-        vec![Watch::own(API_SERVICES), Watch::of(SERVICES, all), Watch::of(ENDPOINT_SLICES, all)]
+        let all = |view: &View, _: &Object| {
+            view.list(&API_SERVICES, None)
+                .map(|one| one.key().clone())
+                .collect()
+        };
+        vec![
+            Watch::own(API_SERVICES),
+            Watch::of(SERVICES, all),
+            Watch::of(ENDPOINT_SLICES, all),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Step<Self> {
         let (probe, write) = self.0.step(context.view, &key.name, context.now);
         let key = key.clone();
-        let Some(probe) = probe else { return self.write(context, key, write) };
-        Step::call(ask(&probe, &probe.path), |this: &mut Self, context, outcome| {
-            if !outcome.as_ref().is_ok_and(Response::is_success) {
-                this.0.answered(&probe, outcome, context.now);
-                return this.conclude(context, key);
-            }
-            Step::call(ask(&probe, Probe::OPENAPI), move |this: &mut Self, context, index| {
-                this.0.answered(&probe, outcome, context.now);
-                if let Ok(index) = index {
-                    this.0.described(&probe, &index);
+        let Some(probe) = probe else {
+            return self.write(context, key, write);
+        };
+        Step::call(
+            ask(&probe, &probe.path),
+            |this: &mut Self, context, outcome| {
+                if !outcome.as_ref().is_ok_and(Response::is_success) {
+                    this.0.answered(&probe, outcome, context.now);
+                    return this.conclude(context, key);
                 }
-                this.conclude(context, key)
-            })
-        })
+                Step::call(
+                    ask(&probe, Probe::OPENAPI),
+                    move |this: &mut Self, context, index| {
+                        this.0.answered(&probe, outcome, context.now);
+                        if let Ok(index) = index {
+                            this.0.described(&probe, &index);
+                        }
+                        this.conclude(context, key)
+                    },
+                )
+            },
+        )
     }
 }
 
@@ -79,11 +113,13 @@ impl MemberController for Availability {
 pub enum SweepCall {
     /// Waits for a read barrier. The driver answers with an empty response.
     Barrier,
-    /// A request to the member's API server. The driver passes it on where that server says so, within the limits of a [`Sweep`].
+    /// A request to the member's API server. The driver passes it on where that server says so,
+    /// within the limits of a [`Sweep`].
     Send(Box<Request>),
 }
 
-/// Sweeps the aggregated servers while the member leads. It has one key, because one sweep covers all servers.
+/// Sweeps the aggregated servers while the member leads. It has one key, because one sweep covers
+/// all servers.
 #[derive(Debug)]
 pub struct Sweeper(pub Arc<ServerOptions>);
 
@@ -95,7 +131,10 @@ impl Sweeper {
 
     fn send_next(mut sweep: Sweep) -> Step<Self> {
         let Some(request) = sweep.request() else {
-            return Step::end(Requeue::Paced { rest: Sweep::PAUSE, after: sweep.rest() });
+            return Step::end(Requeue::Paced {
+                rest: Sweep::PAUSE,
+                after: sweep.rest(),
+            });
         };
         Step::<Self>::call(SweepCall::Send(Box::new(request)), |_, _, outcome| {
             sweep.answered(&outcome.unwrap_or_else(|why| Status::failure(503, None, why).into()));
@@ -110,7 +149,9 @@ impl MemberController for Sweeper {
     type Answer = WebhookOutcome;
 
     fn watches() -> Vec<Watch> {
-        [API_SERVICES, NAMESPACES].map(|on| Watch::of(on, |_, _| vec![ObjectKey::new(API_SERVICES, "", "")])).into()
+        [API_SERVICES, NAMESPACES]
+            .map(|on| Watch::of(on, |_, _| vec![ObjectKey::new(API_SERVICES, "", "")]))
+            .into()
     }
 
     fn reconcile(&mut self, context: Context<'_>, _: &ObjectKey) -> Step<Self> {
@@ -118,9 +159,15 @@ impl MemberController for Sweeper {
             return Step::end(Requeue::OnChange);
         }
         // In the old view of a deposed leader, a namespace may be terminating that exists anew.
-        Step::call(SweepCall::Barrier, |this: &mut Self, context, passed| match passed {
-            Ok(_) => this.begin(context),
-            Err(_) => Step::end(Requeue::Paced { rest: Sweep::PAUSE, after: Sweep::PAUSE }),
-        })
+        Step::call(
+            SweepCall::Barrier,
+            |this: &mut Self, context, passed| match passed {
+                Ok(_) => this.begin(context),
+                Err(_) => Step::end(Requeue::Paced {
+                    rest: Sweep::PAUSE,
+                    after: Sweep::PAUSE,
+                }),
+            },
+        )
     }
 }

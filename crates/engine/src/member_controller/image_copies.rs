@@ -1,7 +1,9 @@
-//! Keeps a node's imported images in line with the cluster's list, and gives each image a second copy.
+//! Keeps a node's imported images in line with the cluster's list, and gives each image a second
+//! copy.
 //!
-//! [`compare_image`] decides what a difference between the node's store and the list means. The driver also asks it for each
-//! import, and before each pull. [`ImageCopies`] decides when a node fetches an image that none of its pods needs.
+//! [`compare_image`] decides what a difference between the node's store and the list means. The
+//! driver also asks it for each import, and before each pull. [`ImageCopies`] decides when a node
+//! fetches an image that none of its pods needs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +20,8 @@ use super::{Context, MemberController, Requeue, Step, member_names, trusted_node
 
 /// The most images in the list, removed ones among them.
 const IMAGES_MAX: usize = 4_096;
-/// How long each further node waits before it makes a missing copy, in case the nodes before it fail.
+/// How long each further node waits before it makes a missing copy, in case the nodes before it
+/// fail.
 const STAGGER: Duration = Duration::from_secs(30);
 /// The wait after a failure. A transfer may be large, so it is longer than the queue's back-off.
 const RETRY: Duration = Duration::from_secs(10);
@@ -37,7 +40,8 @@ pub struct LocalImage {
 pub enum Occasion {
     /// The list or a node has changed.
     Watch,
-    /// A pod of any node needs the image. Only then does an image of the node's Engine enter the list.
+    /// A pod of any node needs the image. Only then does an image of the node's Engine enter the
+    /// list.
     Pull,
     /// A user has just imported the image on this node.
     Import,
@@ -63,36 +67,54 @@ pub fn compare_image(
     local: Option<&LocalImage>,
     occasion: Occasion,
 ) -> ImageStep {
-    let before = context.view.object(&ClusterImage::key(name)).and_then(|object| ClusterImage::of(object));
+    let before = context
+        .view
+        .object(&ClusterImage::key(name))
+        .and_then(|object| ClusterImage::of(object));
     let mut entry = before.clone();
     let recorded = before.as_ref().and_then(|entry| entry.copies.get(node));
-    let kept = recorded.filter(|copy| local.is_some_and(|local| local.version.checksum == copy.checksum));
+    let kept =
+        recorded.filter(|copy| local.is_some_and(|local| local.version.checksum == copy.checksum));
     if let Some(entry) = entry.as_mut().filter(|_| kept.is_none()) {
         entry.copies.remove(node);
     }
     if let Some(LocalImage { version, is_pulled }) = local {
         let is_wasm = version.architecture.is_none();
         let is_users = !is_wasm && matches!(occasion, Occasion::Watch | Occasion::Pull);
-        let copy = ImageCopy { checksum: version.checksum.clone(), is_users };
-        let is_same = before.as_ref().is_some_and(|entry| entry.version.checksum == version.checksum);
+        let copy = ImageCopy {
+            checksum: version.checksum.clone(),
+            is_users,
+        };
+        let is_same = before
+            .as_ref()
+            .is_some_and(|entry| entry.version.checksum == version.checksum);
         let may_enter = is_wasm || occasion == Occasion::Pull;
         // A worker must not choose what other nodes run.
         let is_worker = workers(context.view).iter().any(|worker| worker == node);
-        // A node's own record tells a new build from an outdated copy. Without one, only the dates do.
+        // A node's own record tells a new build from an outdated copy. Without one, only the dates
+        // do.
         let is_new = match &before {
             _ if is_worker => false,
             _ if occasion == Occasion::Import => true,
             _ if *is_pulled || occasion == Occasion::Fetch => false,
             None => may_enter,
-            Some(entry) if entry.is_removed && !is_wasm => may_enter && kept.is_none_or(|copy| copy.is_users),
+            Some(entry) if entry.is_removed && !is_wasm => {
+                may_enter && kept.is_none_or(|copy| copy.is_users)
+            }
             Some(entry) if entry.is_removed => version.created > entry.since && kept.is_none(),
-            Some(entry) => !is_same && kept.is_none() && (recorded.is_some() || version.created > entry.since),
+            Some(entry) => {
+                !is_same && kept.is_none() && (recorded.is_some() || version.created > entry.since)
+            }
         };
         match &mut entry {
             _ if is_new => {
                 let mut copies = entry.take().map(|entry| entry.copies).unwrap_or_default();
                 copies.insert(node.to_owned(), copy);
-                let since = if is_users { version.created } else { context.now.wall };
+                let since = if is_users {
+                    version.created
+                } else {
+                    context.now.wall
+                };
                 entry = Some(ClusterImage {
                     version: version.clone(),
                     since,
@@ -130,32 +152,55 @@ pub fn compare_image(
         removed.copies.retain(|node, _| members.contains(node));
     }
     let entry = entry.filter(|entry| !entry.is_removed || !entry.copies.is_empty());
-    if entry == before { ImageStep::Nothing } else { ImageStep::Write(entry.map(Box::new)) }
+    if entry == before {
+        ImageStep::Nothing
+    } else {
+        ImageStep::Write(entry.map(Box::new))
+    }
 }
 
-/// The transaction that writes or deletes the entry of a canonical name, unless it has changed since the view.
+/// The transaction that writes or deletes the entry of a canonical name, unless it has changed
+/// since the view.
 ///
 /// # Errors
 ///
 /// When the list is full.
-pub fn write_image(view: &View, name: &str, entry: Option<&ClusterImage>) -> Result<Transaction, String> {
+pub fn write_image(
+    view: &View,
+    name: &str,
+    entry: Option<&ClusterImage>,
+) -> Result<Transaction, String> {
     let key = ClusterImage::key(name);
     let precondition = match view.object(&key) {
         Some(before) => Precondition::At(key.clone(), before.revision()),
         None if view.count(&IMAGES, None) < IMAGES_MAX => Precondition::Absent(key.clone()),
-        None => return Err(format!("the cluster has {IMAGES_MAX} imported images already; remove one first")),
+        None => {
+            return Err(format!(
+                "the cluster has {IMAGES_MAX} imported images already; remove one first"
+            ));
+        }
     };
     let write = match entry {
         Some(entry) => {
-            let body = canonical_json(&json!({"metadata": {"name": &*key.name}, "spec": entry})).into();
-            Write::Put { key, body, attributes: Attributes::new() }
+            let body =
+                canonical_json(&json!({"metadata": {"name": &*key.name}, "spec": entry})).into();
+            Write::Put {
+                key,
+                body,
+                attributes: Attributes::new(),
+            }
         }
         None => Write::Delete { key },
     };
-    Ok(Transaction { preconditions: vec![precondition], writes: vec![write], ..Transaction::default() })
+    Ok(Transaction {
+        preconditions: vec![precondition],
+        writes: vec![write],
+        ..Transaction::default()
+    })
 }
 
-/// The driver's work for one image: it carries out [`compare_image`] until nothing is left. It answers with the reason of a failure.
+/// The driver's work for one image: it carries out [`compare_image`] until nothing is left. It
+/// answers with the reason of a failure.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ImageCall {
     /// The canonical name.
@@ -180,18 +225,33 @@ impl ImageCopies {
 
     /// The controller of the node with this name.
     pub fn new(node: String) -> Self {
-        Self { node, seen: BTreeMap::new() }
+        Self {
+            node,
+            seen: BTreeMap::new(),
+        }
     }
 
     /// How long an image may lack a copy before this node fetches it. `None`: the node need not.
     fn patience(&self, view: &View, entry: &ClusterImage) -> Option<Duration> {
-        let able = trusted_nodes(view, &self.node).into_iter().filter(|(_, runtimes)| runtimes.runs(&entry.version));
-        let (holders, others): (Vec<_>, Vec<_>) = able.partition(|(node, _)| entry.holders().any(|one| one == node));
-        let rank = others.iter().position(|(node, _)| *node == self.node).filter(|_| !entry.is_removed)?;
-        if entry.copies.get(&self.node).is_some_and(|outdated| !outdated.is_users) {
+        let able = trusted_nodes(view, &self.node)
+            .into_iter()
+            .filter(|(_, runtimes)| runtimes.runs(&entry.version));
+        let (holders, others): (Vec<_>, Vec<_>) =
+            able.partition(|(node, _)| entry.holders().any(|one| one == node));
+        let rank = others
+            .iter()
+            .position(|(node, _)| *node == self.node)
+            .filter(|_| !entry.is_removed)?;
+        if entry
+            .copies
+            .get(&self.node)
+            .is_some_and(|outdated| !outdated.is_users)
+        {
             return Some(Duration::ZERO);
         }
-        let missing = Self::WANTED.checked_sub(holders.len()).filter(|missing| *missing > 0)?;
+        let missing = Self::WANTED
+            .checked_sub(holders.len())
+            .filter(|missing| *missing > 0)?;
         Some(STAGGER * (rank + 1).saturating_sub(missing) as u32)
     }
 }
@@ -204,8 +264,12 @@ impl MemberController for ImageCopies {
     fn watches() -> Vec<Watch> {
         let all = Watch::of(NODES, |view, node| {
             // Thousands of fake nodes may change at once, and they keep no images.
-            let is_real = view.count(&IMAGES, None) > 0 && coracle_scheduler::NodeRuntimes::of(node).is_some();
-            view.list(&IMAGES, None).take_while(|_| is_real).map(|image| image.key().clone()).collect()
+            let is_real = view.count(&IMAGES, None) > 0
+                && coracle_scheduler::NodeRuntimes::of(node).is_some();
+            view.list(&IMAGES, None)
+                .take_while(|_| is_real)
+                .map(|image| image.key().clone())
+                .collect()
         });
         vec![Watch::own(IMAGES), all]
     }
@@ -216,18 +280,32 @@ impl MemberController for ImageCopies {
         let mut wait = None;
         let mut wake = false;
         if let Some(object) = context.view.object(key) {
-            let patience = ClusterImage::of(object).and_then(|entry| self.patience(context.view, &entry));
+            let patience =
+                ClusterImage::of(object).and_then(|entry| self.patience(context.view, &entry));
             let since = patience.map(|_| before.and_then(|(_, since)| since).unwrap_or(now));
-            wait = patience.zip(since).map(|(patience, since)| (since + patience).saturating_since(now));
+            wait = patience
+                .zip(since)
+                .map(|(patience, since)| (since + patience).saturating_since(now));
             wake = before.is_none_or(|(revision, _)| revision != object.revision());
             self.seen.insert(key.clone(), (object.revision(), since));
         }
         let name = ClusterImage::name_in(key);
-        let call = ImageCall { name: name.clone(), fetch: wait == Some(Duration::ZERO), wake };
+        let call = ImageCall {
+            name: name.clone(),
+            fetch: wait == Some(Duration::ZERO),
+            wake,
+        };
         Step::<Self>::call(call, move |_, _, answer| match answer {
-            Ok(()) => Step::end(wait.filter(|wait| !wait.is_zero()).map_or(Requeue::OnChange, Requeue::After)),
+            Ok(()) => Step::end(
+                wait.filter(|wait| !wait.is_zero())
+                    .map_or(Requeue::OnChange, Requeue::After),
+            ),
             Err(why) => {
-                tracing::info!(image = name, why, "the node's copy of an image is not up to date");
+                tracing::info!(
+                    image = name,
+                    why,
+                    "the node's copy of an image is not up to date"
+                );
                 Step::end(Requeue::After(RETRY))
             }
         })

@@ -1,4 +1,5 @@
-//! The machine that runs one [`MemberController`]: its watches, its queue, its back-off, and its reconciles that wait for the driver.
+//! The machine that runs one [`MemberController`]: its watches, its queue, its back-off, and its
+//! reconciles that wait for the driver.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -71,7 +72,13 @@ pub struct MemberManager<C: MemberController> {
 impl<C: MemberController> MemberManager<C> {
     /// A manager whose first step reconciles all watched objects.
     pub fn new(controller: C) -> Self {
-        Self { controller, watches: C::watches(), queue: Queue::default(), seen: None, running: BTreeMap::new() }
+        Self {
+            controller,
+            watches: C::watches(),
+            queue: Queue::default(),
+            seen: None,
+            running: BTreeMap::new(),
+        }
     }
 
     /// Takes an input, and begins the reconciles that are due.
@@ -85,24 +92,43 @@ impl<C: MemberController> MemberManager<C> {
             Input::Wake => {}
             Input::Wanted(key) => self.queue.add((0, key)),
             Input::Responded(key, response) => {
-                let Some((span, Waiting::Response(then))) = self.running.remove(&key) else { panic!("no request") };
-                outputs.extend(self.advance(context, key, span, |controller, _| then(controller, context, response)));
+                let Some((span, Waiting::Response(then))) = self.running.remove(&key) else {
+                    panic!("no request")
+                };
+                outputs.extend(self.advance(context, key, span, |controller, _| {
+                    then(controller, context, response)
+                }));
             }
             Input::Answered(key, answer) => {
-                let Some((span, Waiting::Answer(then))) = self.running.remove(&key) else { panic!("no call") };
-                outputs.extend(self.advance(context, key, span, |controller, _| then(controller, context, answer)));
+                let Some((span, Waiting::Answer(then))) = self.running.remove(&key) else {
+                    panic!("no call")
+                };
+                outputs.extend(self.advance(context, key, span, |controller, _| {
+                    then(controller, context, answer)
+                }));
             }
         }
         let seen = self.seen.replace((context.view.revision(), context.leads));
-        let seen = seen.filter(|(_, led)| *led == context.leads).map(|(revision, _)| revision);
-        for key in self.watches.iter().flat_map(|watch| watch.keys_after(context.view, seen)) {
+        let seen = seen
+            .filter(|(_, led)| *led == context.leads)
+            .map(|(revision, _)| revision);
+        for key in self
+            .watches
+            .iter()
+            .flat_map(|watch| watch.keys_after(context.view, seen))
+        {
             self.queue.add((0, key));
         }
         for _ in self.running.len()..RUNNING_MAX {
-            let Some((_, key)) = self.queue.pop(context.now.mono) else { break };
-            self.queue.rest((0, key.clone()), context.now.mono + WHILE_RUNNING);
+            let Some((_, key)) = self.queue.pop(context.now.mono) else {
+                break;
+            };
+            self.queue
+                .rest((0, key.clone()), context.now.mono + WHILE_RUNNING);
             let span = tracing::debug_span!("reconcile", controller = C::NAME, %key);
-            outputs.extend(self.advance(context, key, span, |controller, key| controller.reconcile(context, key)));
+            outputs.extend(self.advance(context, key, span, |controller, key| {
+                controller.reconcile(context, key)
+            }));
         }
         outputs
     }
@@ -124,33 +150,52 @@ impl<C: MemberController> MemberManager<C> {
             }
         };
         self.running.insert(key.clone(), (span.clone(), waiting));
-        Some(Output { key, job, span: span.clone() })
+        Some(Output {
+            key,
+            job,
+            span: span.clone(),
+        })
     }
 
     fn requeue(&mut self, key: ObjectKey, requeue: Requeue, now: Instant) {
         tracing::debug!(?requeue, "reconciled");
         let slot = (0, key);
-        self.queue.rest(slot.clone(), if let Requeue::Paced { rest, .. } = requeue { now + rest } else { now });
+        self.queue.rest(
+            slot.clone(),
+            if let Requeue::Paced { rest, .. } = requeue {
+                now + rest
+            } else {
+                now
+            },
+        );
         if requeue != Requeue::Retry {
             self.queue.forget_failures(&slot);
         }
         match requeue {
             Requeue::OnChange => {}
-            Requeue::After(after) | Requeue::Paced { after, .. } => self.queue.add_at(slot, now + after),
+            Requeue::After(after) | Requeue::Paced { after, .. } => {
+                self.queue.add_at(slot, now + after)
+            }
             Requeue::Retry => self.queue.add_after_failure(slot, BACKOFF, now),
         }
     }
 
     /// When the driver steps with [`Input::Wake`] at the latest.
     pub fn next_wakeup(&self) -> Option<Instant> {
-        self.queue.next_wakeup().filter(|_| self.running.len() < RUNNING_MAX)
+        self.queue
+            .next_wakeup()
+            .filter(|_| self.running.len() < RUNNING_MAX)
     }
 
-    /// A test for the views that need a step, because a watched resource has changed since the last one.
+    /// A test for the views that need a step, because a watched resource has changed since the last
+    /// one.
     pub fn news(&self) -> impl Fn(&View) -> bool + Send + Sync {
         let watches = &self.watches;
         let (seen, _) = self.seen.unwrap_or_default();
-        move |view| view.changed_after(seen).any(|resource| watches.iter().any(|watch| watch.on.includes(resource)))
+        move |view| {
+            view.changed_after(seen)
+                .any(|resource| watches.iter().any(|watch| watch.on.includes(resource)))
+        }
     }
 
     /// The figures of its queue.
@@ -161,6 +206,9 @@ impl<C: MemberController> MemberManager<C> {
 
 impl<C: MemberController> fmt::Debug for MemberManager<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemberManager").field("name", &C::NAME).field("queue", &self.queue).finish_non_exhaustive()
+        f.debug_struct("MemberManager")
+            .field("name", &C::NAME)
+            .field("queue", &self.queue)
+            .finish_non_exhaustive()
     }
 }

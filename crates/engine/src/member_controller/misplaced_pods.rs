@@ -1,6 +1,8 @@
-//! Deletes a node's pending pods that only other nodes can run, so that their controllers create them again.
+//! Deletes a node's pending pods that only other nodes can run, so that their controllers create
+//! them again.
 //!
-//! The scheduler learns the kind of a registry's image from the first pull, and that pod is bound by then.
+//! The scheduler learns the kind of a registry's image from the first pull, and that pod is bound
+//! by then.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,7 +18,8 @@ use super::{Context, MemberController, Requeue, Step, deletion_of, ready_nodes};
 
 /// The pause between two deletions or two searches.
 const REST: Duration = Duration::from_millis(100);
-/// The time between searches without a change. A binding may arrive after the news that would have prevented it.
+/// The time between searches without a change. A binding may arrive after the news that would have
+/// prevented it.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The kinds that replace a deleted pod on any node.
 const REPLACING: [&str; 4] = ["Job", "ReplicaSet", "ReplicationController", "StatefulSet"];
@@ -34,36 +37,69 @@ impl MemberController for MisplacedPods {
     type Answer = Infallible;
 
     fn watches() -> Vec<Watch> {
-        [NODES, IMAGES].map(|resource| Watch::of(resource, |_, _| vec![ObjectKey::new(PODS, "", "")])).into()
+        [NODES, IMAGES]
+            .map(|resource| Watch::of(resource, |_, _| vec![ObjectKey::new(PODS, "", "")]))
+            .into()
     }
 
     fn reconcile(&mut self, Context { view, .. }: Context<'_>, _: &ObjectKey) -> Step<Self> {
         let nodes = ready_nodes(view, &self.node);
-        let own = nodes.iter().find(|(name, _)| *name == self.node).filter(|_| nodes.len() > 1);
-        let Some((_, own)) = own else { return Step::end(Requeue::OnChange) };
+        let own = nodes
+            .iter()
+            .find(|(name, _)| *name == self.node)
+            .filter(|_| nodes.len() > 1);
+        let Some((_, own)) = own else {
+            return Step::end(Requeue::OnChange);
+        };
         let all: Vec<_> = nodes.iter().map(|(_, runtimes)| runtimes).collect();
         let is_misplaced = |pod: &Object| {
             let needs = Needs::of(view, pod, &all);
             needs.refusal(own).is_some() && all.iter().any(|other| needs.refusal(other).is_none())
         };
-        let pods = view.by_attribute(&PODS, "spec.nodeName", &self.node).into_iter().flatten();
-        let mut waiting = pods
-            .filter(|pod| pod.attribute("status.phase") == "Pending" && pod.metadata().deletion_timestamp.is_none());
-        let Some(pod) = waiting.find(|pod| is_misplaced(pod) && is_scheduled_again(view, pod)) else {
-            return Step::end(Requeue::Paced { rest: REST, after: INTERVAL });
+        let pods = view
+            .by_attribute(&PODS, "spec.nodeName", &self.node)
+            .into_iter()
+            .flatten();
+        let mut waiting = pods.filter(|pod| {
+            pod.attribute("status.phase") == "Pending"
+                && pod.metadata().deletion_timestamp.is_none()
+        });
+        let Some(pod) = waiting.find(|pod| is_misplaced(pod) && is_scheduled_again(view, pod))
+        else {
+            return Step::end(Requeue::Paced {
+                rest: REST,
+                after: INTERVAL,
+            });
         };
         tracing::info!(pod = %pod.key(), "the node cannot run a pod, and deletes it so that another node gets its successor");
-        Step::request(deletion_of(pod, "system:coracle:runtimes"), |_, _, response| {
-            Step::end(Requeue::Paced { rest: REST, after: if response.is_success() { REST } else { INTERVAL } })
-        })
+        Step::request(
+            deletion_of(pod, "system:coracle:runtimes"),
+            |_, _, response| {
+                Step::end(Requeue::Paced {
+                    rest: REST,
+                    after: if response.is_success() {
+                        REST
+                    } else {
+                        INTERVAL
+                    },
+                })
+            },
+        )
     }
 }
 
-/// Whether a successor would pass the cluster's own scheduler. Any other could return to this node without end.
+/// Whether a successor would pass the cluster's own scheduler. Any other could return to this node
+/// without end.
 fn is_scheduled_again(view: &View, pod: &Object) -> bool {
-    let owner = pod.metadata().controller().filter(|owner| REPLACING.contains(&owner.kind.as_str()));
-    owner.and_then(|owner| view.by_uid(&owner.uid)).is_some_and(|owner| {
-        let spec = &owner.value(None)["spec"]["template"]["spec"];
-        spec["nodeName"].as_str().is_none_or(str::is_empty) && spec["schedulerName"] == "default-scheduler"
-    })
+    let owner = pod
+        .metadata()
+        .controller()
+        .filter(|owner| REPLACING.contains(&owner.kind.as_str()));
+    owner
+        .and_then(|owner| view.by_uid(&owner.uid))
+        .is_some_and(|owner| {
+            let spec = &owner.value(None)["spec"]["template"]["spec"];
+            spec["nodeName"].as_str().is_none_or(str::is_empty)
+                && spec["schedulerName"] == "default-scheduler"
+        })
 }

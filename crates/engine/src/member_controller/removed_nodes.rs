@@ -1,6 +1,8 @@
-//! Deletes the Node and the pods of each removed member, so that their controllers replace the pods. Claims and volumes stay.
+//! Deletes the Node and the pods of each removed member, so that their controllers replace the
+//! pods. Claims and volumes stay.
 //!
-//! Every full member runs it, so a leader of an earlier version delays nothing. Each deletion names a uid, and can be repeated.
+//! Every full member runs it, so a leader of an earlier version delays nothing. Each deletion names
+//! a uid, and can be repeated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,7 +54,10 @@ impl MemberController for RemovedNodes {
             self.reported.remove(key);
             return Step::end(Requeue::OnChange);
         };
-        let attempt = Attempt { mark: Arc::clone(mark), failure: None };
+        let attempt = Attempt {
+            mark: Arc::clone(mark),
+            failure: None,
+        };
         if node.is_empty() || self.has_member(view, node) {
             return self.finish(attempt);
         }
@@ -61,30 +66,48 @@ impl MemberController for RemovedNodes {
             return self.delete_pods(attempt, pods_on(view, node));
         };
         let node = node.to_owned();
-        delete(attempt, format!("/api/v1/nodes/{node}"), object, move |this, view, attempt| {
-            this.delete_pods(attempt, pods_on(view, &node))
-        })
+        delete(
+            attempt,
+            format!("/api/v1/nodes/{node}"),
+            object,
+            move |this, view, attempt| this.delete_pods(attempt, pods_on(view, &node)),
+        )
     }
 }
 
 impl RemovedNodes {
     /// The controller of the member with this id and name.
     pub fn new(id: MemberId, name: String) -> Self {
-        Self { id, name, reported: BTreeSet::new() }
+        Self {
+            id,
+            name,
+            reported: BTreeSet::new(),
+        }
     }
 
-    /// Whether a current member has the node's name, as after a restore on a machine of the old name. It takes over the Node and its pods.
+    /// Whether a current member has the node's name, as after a restore on a machine of the old
+    /// name. It takes over the Node and its pods.
     fn has_member(&self, view: &View, node: &str) -> bool {
         // A member without a listening address does not write its name into the list.
-        let is_removed = MemberRecord::find(view, self.id).is_some_and(|own| own.wants == Wants::Removed);
-        let is_other = |it: &MemberRecord| it.id != self.id && it.wants != Wants::Removed && it.name == node;
+        let is_removed =
+            MemberRecord::find(view, self.id).is_some_and(|own| own.wants == Wants::Removed);
+        let is_other =
+            |it: &MemberRecord| it.id != self.id && it.wants != Wants::Removed && it.name == node;
         (self.name == node && !is_removed) || MemberRecord::all(view).iter().any(is_other)
     }
 
     fn delete_pods(&mut self, attempt: Attempt, mut pods: Vec<Arc<Object>>) -> Next {
-        let Some(pod) = pods.pop() else { return self.finish(attempt) };
-        let path = format!("/api/v1/namespaces/{}/pods/{}", pod.key().namespace, pod.key().name);
-        delete(attempt, path, &pod, move |this, _, attempt| this.delete_pods(attempt, pods))
+        let Some(pod) = pods.pop() else {
+            return self.finish(attempt);
+        };
+        let path = format!(
+            "/api/v1/namespaces/{}/pods/{}",
+            pod.key().namespace,
+            pod.key().name
+        );
+        delete(attempt, path, &pod, move |this, _, attempt| {
+            this.delete_pods(attempt, pods)
+        })
     }
 
     /// Deletes the mark, or tries everything again after a refusal.
@@ -93,7 +116,11 @@ impl RemovedNodes {
         if let Some(why) = failure {
             if self.reported.insert(key.clone()) {
                 let node = removed_node::node_of(&key);
-                tracing::warn!(node, why, "the Node or a pod of a removed member is not deleted yet");
+                tracing::warn!(
+                    node,
+                    why,
+                    "the Node or a pod of a removed member is not deleted yet"
+                );
             }
             return Step::end(Requeue::Retry);
         }
@@ -103,16 +130,23 @@ impl RemovedNodes {
             ..Transaction::default()
         };
         Next::call(transaction, |_, _, is_applied| {
-            Step::end(if is_applied { Requeue::OnChange } else { Requeue::Retry })
+            Step::end(if is_applied {
+                Requeue::OnChange
+            } else {
+                Requeue::Retry
+            })
         })
     }
 }
 
 fn pods_on(view: &View, node: &str) -> Vec<Arc<Object>> {
-    view.indexed(&PODS, "spec.nodeName", node).cloned().collect()
+    view.indexed(&PODS, "spec.nodeName", node)
+        .cloned()
+        .collect()
 }
 
-/// Deletes an object without a grace period: no node will confirm the end of a pod, and the pod's tokens must end now.
+/// Deletes an object without a grace period: no node will confirm the end of a pod, and the pod's
+/// tokens must end now.
 fn delete(
     mut attempt: Attempt,
     path: String,
@@ -123,7 +157,9 @@ fn delete(
     let request = Request::new(Method::Delete, path, UserInfo::admin(USER)).json(options);
     Next::request(request, move |this, context, response| {
         // Another member was faster, or the name belongs to a successor.
-        let refusal = response.failure().filter(|status| !matches!(status.code, 404 | 409));
+        let refusal = response
+            .failure()
+            .filter(|status| !matches!(status.code, 404 | 409));
         attempt.failure = attempt.failure.or(refusal.map(|status| status.message));
         then(this, context.view, attempt)
     })

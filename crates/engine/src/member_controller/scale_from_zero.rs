@@ -1,4 +1,5 @@
-//! Starts a stopped Deployment for a connection that this member holds. The write passes the API, so admission applies.
+//! Starts a stopped Deployment for a connection that this member holds. The write passes the API,
+//! so admission applies.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use coracle_controllers::Watch;
 
 use super::{Context, MemberController, Requeue, Step};
 
-/// How often a start is tried. With their back-off the attempts take 11 seconds, which outlasts an election.
+/// How often a start is tried. With their back-off the attempts take 11 seconds, which outlasts an
+/// election.
 const START_TRIES: u32 = 8;
 
 /// Tells the driver that the next connection may ask for this Deployment again.
@@ -31,7 +33,9 @@ pub struct ScaleFromZero {
 impl ScaleFromZero {
     fn end(&mut self, key: ObjectKey, event: Option<EventRecord>) -> Step<Self> {
         self.failures.remove(&key);
-        Step::<Self>::call(StartEnded { key, event }, |_, _, ()| Step::end(Requeue::OnChange))
+        Step::<Self>::call(StartEnded { key, event }, |_, _, ()| {
+            Step::end(Requeue::OnChange)
+        })
     }
 }
 
@@ -45,19 +49,34 @@ impl MemberController for ScaleFromZero {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Step<Self> {
-        let scaled = context.view.object(key).and_then(|object| Scaled::of(object));
+        let scaled = context
+            .view
+            .object(key)
+            .and_then(|object| Scaled::of(object));
         let Some(scaled) = scaled.filter(|scaled| scaled.replicas == 0) else {
             // Another member was faster.
             return self.end(key.clone(), None);
         };
-        let path = format!("/apis/apps/v1/namespaces/{}/deployments/{}", key.namespace, key.name);
+        let path = format!(
+            "/apis/apps/v1/namespaces/{}/deployments/{}",
+            key.namespace, key.name
+        );
         let mut request = Request::new(Method::Patch, path, UserInfo::controller(COMPONENT))
             .content_type("application/json-patch+json")
             .json(scaled.patch(scaled.stopped_replicas));
         request.user_agent = Some(COMPONENT.into());
         Step::request(request, move |this: &mut Self, _, response| {
-            let Scaled { key, uid, stopped_replicas, .. } = scaled;
-            let attempts = *this.failures.entry(key.clone()).and_modify(|count| *count += 1).or_insert(1);
+            let Scaled {
+                key,
+                uid,
+                stopped_replicas,
+                ..
+            } = scaled;
+            let attempts = *this
+                .failures
+                .entry(key.clone())
+                .and_modify(|count| *count += 1)
+                .or_insert(1);
             let started = format!("Scaled from 0 to {stopped_replicas} for a client's connection");
             let (event_type, reason, message) = match response.failure() {
                 Some(_) if attempts < START_TRIES => return Step::end(Requeue::Retry),

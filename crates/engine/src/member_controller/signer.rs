@@ -1,4 +1,5 @@
-//! Kubernetes' three signers: the leader issues a certificate for each approved CertificateSigningRequest that names one.
+//! Kubernetes' three signers: the leader issues a certificate for each approved
+//! CertificateSigningRequest that names one.
 //!
 //! The signers approve nothing. Source of the rules:
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/#kubernetes-signers>.
@@ -23,7 +24,8 @@ pub struct Requested {
     pub user: Option<String>,
     /// The subject's organizations.
     pub groups: Vec<String>,
-    /// The alternative names of the four types that Kubernetes copies, each with the tag of its type in RFC 5280.
+    /// The alternative names of the four types that Kubernetes copies, each with the tag of its
+    /// type in RFC 5280.
     pub alternative_names: Vec<(u64, Vec<u8>)>,
 }
 
@@ -38,7 +40,8 @@ impl Requested {
     pub const IP: u64 = 7;
 }
 
-/// A certificate that the driver signs. It answers with the PEM in base64, or with the reason of its failure.
+/// A certificate that the driver signs. It answers with the PEM in base64, or with the reason of
+/// its failure.
 #[derive(Debug)]
 pub struct Issue {
     /// The request, in DER.
@@ -73,20 +76,33 @@ impl MemberController for Signer {
         let key = key.clone();
         let mut value = object.value(Some(&CERTIFICATE_SIGNING_REQUEST));
         let has = |name: &str| !condition(&value, name).is_null();
-        let waits = has("Approved") && !has("Denied") && !has("Failed") && value["status"]["certificate"].is_null();
+        let waits = has("Approved")
+            && !has("Denied")
+            && !has("Failed")
+            && value["status"]["certificate"].is_null();
         if !waits || ![CLIENT, KUBELET_CLIENT, KUBELET_SERVING].contains(&signer) {
             return Step::end(Requeue::OnChange);
         }
         let request = request_der(&value).unwrap_or_default();
         let usages: Vec<&str> = texts(&value["spec"], "usages").collect();
-        if let Err(why) = (self.parse)(&request).and_then(|requested| check(signer, &requested, &usages)) {
-            let failed =
-                json!({"type": "Failed", "status": "True", "reason": "SignerValidationFailure", "message": why});
-            value["status"]["conditions"].as_array_mut().expect("one is Approved").push(failed);
+        if let Err(why) =
+            (self.parse)(&request).and_then(|requested| check(signer, &requested, &usages))
+        {
+            let failed = json!({"type": "Failed", "status": "True", "reason": "SignerValidationFailure", "message": why});
+            value["status"]["conditions"]
+                .as_array_mut()
+                .expect("one is Approved")
+                .push(failed);
             return write_status(key, value);
         }
-        let seconds = value["spec"]["expirationSeconds"].as_i64().unwrap_or(i64::MAX);
-        let issue = Issue { request, usages: usages.into_iter().map(str::to_owned).collect(), seconds };
+        let seconds = value["spec"]["expirationSeconds"]
+            .as_i64()
+            .unwrap_or(i64::MAX);
+        let issue = Issue {
+            request,
+            usages: usages.into_iter().map(str::to_owned).collect(),
+            seconds,
+        };
         Step::<Self>::call(issue, move |_, _, issued| match issued {
             Ok(certificate) => {
                 value["status"]["certificate"] = certificate.into();
@@ -98,15 +114,24 @@ impl MemberController for Signer {
 }
 
 fn write_status(key: ObjectKey, value: Value) -> Step<Signer> {
-    let path = format!("/apis/certificates.k8s.io/v1/certificatesigningrequests/{}/status", key.name);
+    let path = format!(
+        "/apis/certificates.k8s.io/v1/certificatesigningrequests/{}/status",
+        key.name
+    );
     let write = Request::new(Method::Put, path, UserInfo::controller(Signer::NAME)).json(value);
-    Step::request(Request { user_agent: Some(Signer::NAME.into()), ..write }, move |_, _, response| {
-        match response.status {
-            // After a conflict the signer sees the newer object anyway.
-            200 | 404 | 409 => Step::end(Requeue::OnChange),
-            code => retry(&key, &format!("the API server answered {code}")),
-        }
-    })
+    Step::request(
+        Request {
+            user_agent: Some(Signer::NAME.into()),
+            ..write
+        },
+        move |_, _, response| {
+            match response.status {
+                // After a conflict the signer sees the newer object anyway.
+                200 | 404 | 409 => Step::end(Requeue::OnChange),
+                code => retry(&key, &format!("the API server answered {code}")),
+            }
+        },
+    )
 }
 
 fn retry(key: &ObjectKey, why: &str) -> Step<Signer> {
@@ -116,20 +141,30 @@ fn retry(key: &ObjectKey, why: &str) -> Step<Signer> {
 
 /// Whether the signer issues such a certificate.
 pub(super) fn check(signer: &str, request: &Requested, usages: &[&str]) -> Result<(), String> {
-    let purpose = if signer == KUBELET_SERVING { "server auth" } else { "client auth" };
+    let purpose = if signer == KUBELET_SERVING {
+        "server auth"
+    } else {
+        "client auth"
+    };
     let allowed = [purpose, "digital signature", "key encipherment"];
     let foreign = usages.iter().find(|usage| !allowed.contains(usage));
     if signer == CLIENT {
         return match foreign {
             Some(usage) => Err(format!("invalid usage for client certificate: {usage}")),
             None if usages.contains(&purpose) => Ok(()),
-            None => Err(format!("missing required usage for client certificate: {purpose}")),
+            None => Err(format!(
+                "missing required usage for client certificate: {purpose}"
+            )),
         };
     }
     if request.groups != ["system:nodes"] {
         return Err("subject organization is not system:nodes".into());
     }
-    if !request.user.as_ref().is_some_and(|name| name.starts_with("system:node:")) {
+    if !request
+        .user
+        .as_ref()
+        .is_some_and(|name| name.starts_with("system:node:"))
+    {
         return Err("subject common name does not begin with system:node:".into());
     }
     let names = &request.alternative_names;

@@ -1,4 +1,5 @@
-//! Fills each Secret of the type `kubernetes.io/service-account-token`, and deletes it when its ServiceAccount is gone.
+//! Fills each Secret of the type `kubernetes.io/service-account-token`, and deletes it when its
+//! ServiceAccount is gone.
 //!
 //! Source of the rules: Kubernetes' token controller.
 
@@ -15,7 +16,8 @@ use super::{Context, MemberController, Requeue, Step};
 const NAME: &str = "kubernetes.io/service-account.name";
 const UID: &str = "kubernetes.io/service-account.uid";
 
-/// The controller. Its call has a namespace and a token's claims. The driver answers with a Secret's `data` under the current keys.
+/// The controller. Its call has a namespace and a token's claims. The driver answers with a
+/// Secret's `data` under the current keys.
 #[derive(Debug)]
 pub struct TokenSecrets;
 
@@ -26,54 +28,115 @@ impl MemberController for TokenSecrets {
 
     fn watches() -> Vec<Watch> {
         vec![
-            Watch::of(SECRETS, |_, secret| key_if_token(secret).into_iter().collect()),
-            Watch::of(SERVICE_ACCOUNTS, |view, account| all(view, Some(&account.key().namespace))),
+            Watch::of(SECRETS, |_, secret| {
+                key_if_token(secret).into_iter().collect()
+            }),
+            Watch::of(SERVICE_ACCOUNTS, |view, account| {
+                all(view, Some(&account.key().namespace))
+            }),
             Watch::of(CLUSTERS, |view, _| all(view, None)),
         ]
     }
 
-    fn reconcile(&mut self, Context { view, leads, .. }: Context<'_>, key: &ObjectKey) -> Step<Self> {
-        let secret =
-            view.object(key).filter(|secret| leads && !secret.is_terminating() && key_if_token(secret).is_some());
-        let Some(secret) = secret else { return Step::end(Requeue::OnChange) };
+    fn reconcile(
+        &mut self,
+        Context { view, leads, .. }: Context<'_>,
+        key: &ObjectKey,
+    ) -> Step<Self> {
+        let secret = view
+            .object(key)
+            .filter(|secret| leads && !secret.is_terminating() && key_if_token(secret).is_some());
+        let Some(secret) = secret else {
+            return Step::end(Requeue::OnChange);
+        };
         let old = secret.value(None);
         let version = secret.revision().to_string();
-        let annotation = |name| old["metadata"]["annotations"][name].as_str().unwrap_or_default();
-        let uid_of = |account: &Object| account.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default();
-        let account = view.object(&ObjectKey::new(SERVICE_ACCOUNTS, &key.namespace, annotation(NAME)));
-        let Some(account) = account.filter(|account| ["", &uid_of(account)].contains(&annotation(UID))) else {
-            return send(request(Method::Delete, key).json(json!({"preconditions": {"resourceVersion": version}})));
+        let annotation = |name| {
+            old["metadata"]["annotations"][name]
+                .as_str()
+                .unwrap_or_default()
+        };
+        let uid_of = |account: &Object| {
+            account
+                .metadata()
+                .uid
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default()
+        };
+        let account = view.object(&ObjectKey::new(
+            SERVICE_ACCOUNTS,
+            &key.namespace,
+            annotation(NAME),
+        ));
+        let Some(account) =
+            account.filter(|account| ["", &uid_of(account)].contains(&annotation(UID)))
+        else {
+            return send(
+                request(Method::Delete, key)
+                    .json(json!({"preconditions": {"resourceVersion": version}})),
+            );
         };
         let patch = request(Method::Patch, key);
         let uid = uid_of(account);
-        Step::<Self>::call((key.namespace.to_string(), claims_for_secret(account, secret)), move |_, _, data| {
-            let Some(data) = data else { return Step::end(Requeue::Retry) };
-            // Another authority means other keys, which refuse the old token.
-            let is_current = ["ca.crt", "namespace"].iter().all(|name| old["data"][name] == data[name]);
-            if is_current && old["data"]["token"].as_str().is_some_and(|token| !token.is_empty()) {
-                return Step::end(Requeue::OnChange);
-            }
-            let body = json!({"metadata": {"resourceVersion": version, "annotations": {UID: uid}}, "data": data});
-            send(patch.query("fieldManager", Self::NAME).content_type("application/merge-patch+json").json(body))
-        })
+        Step::<Self>::call(
+            (
+                key.namespace.to_string(),
+                claims_for_secret(account, secret),
+            ),
+            move |_, _, data| {
+                let Some(data) = data else {
+                    return Step::end(Requeue::Retry);
+                };
+                // Another authority means other keys, which refuse the old token.
+                let is_current = ["ca.crt", "namespace"]
+                    .iter()
+                    .all(|name| old["data"][name] == data[name]);
+                if is_current
+                    && old["data"]["token"]
+                        .as_str()
+                        .is_some_and(|token| !token.is_empty())
+                {
+                    return Step::end(Requeue::OnChange);
+                }
+                let body = json!({"metadata": {"resourceVersion": version, "annotations": {UID: uid}}, "data": data});
+                send(
+                    patch
+                        .query("fieldManager", Self::NAME)
+                        .content_type("application/merge-patch+json")
+                        .json(body),
+                )
+            },
+        )
     }
 }
 
 fn key_if_token(secret: &Object) -> Option<ObjectKey> {
-    (secret.attribute("type") == "kubernetes.io/service-account-token").then(|| secret.key().clone())
+    (secret.attribute("type") == "kubernetes.io/service-account-token")
+        .then(|| secret.key().clone())
 }
 
 fn all(view: &View, namespace: Option<&str>) -> Vec<ObjectKey> {
-    view.list(&SECRETS, namespace).filter_map(|secret| key_if_token(secret)).collect()
+    view.list(&SECRETS, namespace)
+        .filter_map(|secret| key_if_token(secret))
+        .collect()
 }
 
 fn request(method: Method, key: &ObjectKey) -> Request {
     let user = UserInfo::admin(&format!("system:controller:{}", TokenSecrets::NAME));
-    Request::new(method, format!("/api/v1/namespaces/{}/secrets/{}", key.namespace, key.name), user)
+    Request::new(
+        method,
+        format!("/api/v1/namespaces/{}/secrets/{}", key.namespace, key.name),
+        user,
+    )
 }
 
 fn send(request: Request) -> Step<TokenSecrets> {
     Step::request(request, |_, _, response| {
-        Step::end(if response.is_success() { Requeue::OnChange } else { Requeue::Retry })
+        Step::end(if response.is_success() {
+            Requeue::OnChange
+        } else {
+            Requeue::Retry
+        })
     })
 }

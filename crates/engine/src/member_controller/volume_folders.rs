@@ -1,6 +1,8 @@
-//! The folders of a node's local volumes: made for a new PersistentVolume, found again after a move, and removed with it.
+//! The folders of a node's local volumes: made for a new PersistentVolume, found again after a
+//! move, and removed with it.
 //!
-//! The volume controller decides which volumes exist. A folder without a volume is never touched: an older backup may not know it.
+//! The volume controller decides which volumes exist. A folder without a volume is never touched:
+//! an older backup may not know it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +15,8 @@ use serde_json::{Value, json};
 
 use super::{Context, MemberController, Requeue, Step};
 
-/// Work on the disk. The driver answers with the reason of a failure, or with a [`Found`] that is empty except for `Find`.
+/// Work on the disk. The driver answers with the reason of a failure, or with a [`Found`] that is
+/// empty except for `Find`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FolderCall {
     /// Looks for a volume's folder in the data directory, and then at the recorded path.
@@ -64,24 +67,41 @@ impl MemberController for VolumeFolders {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Step<Self> {
-        let own = context.view.object(key).filter(|volume| volume.attribute(attribute::NODE) == self.node);
-        let Some(object) = own else { return Step::end(Requeue::OnChange) };
-        let volume = Volume { object: Arc::clone(object), value: object.value(None), node: self.node.clone() };
+        let own = context
+            .view
+            .object(key)
+            .filter(|volume| volume.attribute(attribute::NODE) == self.node);
+        let Some(object) = own else {
+            return Step::end(Requeue::OnChange);
+        };
+        let volume = Volume {
+            object: Arc::clone(object),
+            value: object.value(None),
+            node: self.node.clone(),
+        };
         if !volume.has(FOLDER) && !volume.is_going() {
             // The finalizer comes before the folder, so that no deletion can miss the folder.
             return volume.patch_metadata("finalizers", json!([FOLDER]));
         }
         let tail = Path::new(self.parent).join(&*key.name);
         // A client may edit the annotation, and the folder that it names may get removed.
-        let recorded = volume.value["metadata"]["annotations"][FOLDER].as_str().map(PathBuf::from);
+        let recorded = volume.value["metadata"]["annotations"][FOLDER]
+            .as_str()
+            .map(PathBuf::from);
         let recorded = recorded.filter(|path| path.ends_with(&tail));
-        volume.call(FolderCall::Find { tail, recorded: recorded.clone() }, |volume, found| {
-            if volume.is_going() && !volume.has(VOLUME_PROTECTION) {
-                volume.release(found)
-            } else {
-                volume.keep(found, recorded)
-            }
-        })
+        volume.call(
+            FolderCall::Find {
+                tail,
+                recorded: recorded.clone(),
+            },
+            |volume, found| {
+                if volume.is_going() && !volume.has(VOLUME_PROTECTION) {
+                    volume.release(found)
+                } else {
+                    volume.keep(found, recorded)
+                }
+            },
+        )
     }
 }
 
@@ -106,17 +126,24 @@ impl Volume {
         if !self.has(FOLDER) {
             return self.clear_failure();
         }
-        let release = |volume: Self| volume.patch_metadata("$deleteFromPrimitiveList/finalizers", json!([FOLDER]));
+        let release = |volume: Self| {
+            volume.patch_metadata("$deleteFromPrimitiveList/finalizers", json!([FOLDER]))
+        };
         if self.value["spec"]["persistentVolumeReclaimPolicy"] != "Delete" {
             return release(self);
         }
-        // A directory that is gone may return after a power cut, if the process that removed it was killed before its sync.
+        // A directory that is gone may return after a power cut, if the process that removed it was
+        // killed before its sync.
         let folder = found.existing.unwrap_or(found.own);
         self.call(FolderCall::Remove(folder), move |volume, _| release(volume))
     }
 
     /// Makes the folder of a new volume, and records the path of a new or moved one.
-    fn keep(self, Found { own, existing }: Found, recorded: Option<PathBuf>) -> Step<VolumeFolders> {
+    fn keep(
+        self,
+        Found { own, existing }: Found,
+        recorded: Option<PathBuf>,
+    ) -> Step<VolumeFolders> {
         let Some(path) = own.to_str().map(str::to_owned) else {
             return self.fail("the data directory's path is not UTF-8");
         };
@@ -130,13 +157,20 @@ impl Volume {
             (Some(existing), Some(_)) => (existing, false),
         };
         let claim = self.object.attribute(attribute::CLAIM).to_owned();
-        self.call(FolderCall::Keep { folder, make, claim }, move |volume, _| {
-            if is_current {
-                volume.clear_failure()
-            } else {
-                volume.patch_metadata("annotations", json!({FOLDER: path}))
-            }
-        })
+        self.call(
+            FolderCall::Keep {
+                folder,
+                make,
+                claim,
+            },
+            move |volume, _| {
+                if is_current {
+                    volume.clear_failure()
+                } else {
+                    volume.patch_metadata("annotations", json!({FOLDER: path}))
+                }
+            },
+        )
     }
 
     fn call(
@@ -151,28 +185,55 @@ impl Volume {
     }
 
     fn fail(&self, why: &str) -> Step<VolumeFolders> {
-        let message = format!("the folder of volume {} on node {:?}: {why}", self.object.key().name, self.node);
-        self.patch("/status", json!({"status": {"reason": FOLDER_FAILED, "message": message}}), Requeue::Retry)
+        let message = format!(
+            "the folder of volume {} on node {:?}: {why}",
+            self.object.key().name,
+            self.node
+        );
+        self.patch(
+            "/status",
+            json!({"status": {"reason": FOLDER_FAILED, "message": message}}),
+            Requeue::Retry,
+        )
     }
 
     fn clear_failure(&self) -> Step<VolumeFolders> {
         if self.value["status"]["reason"] != FOLDER_FAILED {
             return Step::end(Requeue::OnChange);
         }
-        self.patch("/status", json!({"status": {"reason": null, "message": null}}), Requeue::OnChange)
+        self.patch(
+            "/status",
+            json!({"status": {"reason": null, "message": null}}),
+            Requeue::OnChange,
+        )
     }
 
     fn patch_metadata(&self, field: &str, value: Value) -> Step<VolumeFolders> {
-        self.patch("", json!({"metadata": {"uid": self.object.metadata().uid, field: value}}), Requeue::OnChange)
+        self.patch(
+            "",
+            json!({"metadata": {"uid": self.object.metadata().uid, field: value}}),
+            Requeue::OnChange,
+        )
     }
 
     fn patch(&self, subresource: &str, patch: Value, on_success: Requeue) -> Step<VolumeFolders> {
-        let path = format!("/api/v1/persistentvolumes/{}{subresource}", self.object.key().name);
-        let request = Request::new(Method::Patch, path, UserInfo::admin("system:coracle:volumes"))
-            .query("fieldManager", "coracle-volumes")
-            .content_type("application/strategic-merge-patch+json");
+        let path = format!(
+            "/api/v1/persistentvolumes/{}{subresource}",
+            self.object.key().name
+        );
+        let request = Request::new(
+            Method::Patch,
+            path,
+            UserInfo::admin("system:coracle:volumes"),
+        )
+        .query("fieldManager", "coracle-volumes")
+        .content_type("application/strategic-merge-patch+json");
         Step::request(request.json(patch), move |_, _, response| {
-            Step::end(if response.is_success() { on_success } else { Requeue::Retry })
+            Step::end(if response.is_success() {
+                on_success
+            } else {
+                Requeue::Retry
+            })
         })
     }
 }

@@ -1,8 +1,10 @@
-//! Moves a local volume to another node, or fills it from a backup. The volume's annotation [`MOVE`] is the order.
+//! Moves a local volume to another node, or fills it from a backup. The volume's annotation
+//! [`MOVE`] is the order.
 //!
-//! The new node stops the pods, stages and verifies the files, puts them in place, and then changes the volume's node in one write.
-//! The old folder is untouched until that write, and the old node removes it afterwards. So a crash at any step loses nothing, and
-//! the restarted node begins again. A failure cancels the order, so that the pods run again.
+//! The new node stops the pods, stages and verifies the files, puts them in place, and then changes
+//! the volume's node in one write. The old folder is untouched until that write, and the old node
+//! removes it afterwards. So a crash at any step loses nothing, and the restarted node begins
+//! again. A failure cancels the order, so that the pods run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,10 +28,12 @@ const POLL: Duration = Duration::from_millis(250);
 /// How often a volume's former node looks whether the new node is ready again.
 const ABSENCE_POLL: Duration = Duration::from_secs(10);
 
-/// The driver's work on the volume of a name. It answers with the path of the volume's folder on this node, or the reason of a failure.
+/// The driver's work on the volume of a name. It answers with the path of the volume's folder on
+/// this node, or the reason of a failure.
 #[derive(Debug, PartialEq, Eq)]
 pub enum MoveCall {
-    /// Waits until the member's view has every acknowledged write. A restarted member first sees orders that are long done.
+    /// Waits until the member's view has every acknowledged write. A restarted member first sees
+    /// orders that are long done.
     CatchUp,
     /// Copies the files from this node to a staging folder, and verifies them there.
     Copy(String),
@@ -37,7 +41,8 @@ pub enum MoveCall {
     Unpack(String),
     /// Makes the staging folder the volume's folder, durably. An existing folder gets another name.
     Install,
-    /// Removes the staging folder, the upload of the order with this id, and the mark of a restored folder.
+    /// Removes the staging folder, the upload of the order with this id, and the mark of a restored
+    /// folder.
     Tidy(String),
     /// Removes the volume's folder.
     Remove,
@@ -47,7 +52,8 @@ pub enum MoveCall {
 #[derive(Debug)]
 pub struct VolumeMoves {
     node: String,
-    /// The volumes whose folders `snapshot restore` made on this node, until the node has taken them over.
+    /// The volumes whose folders `snapshot restore` made on this node, until the node has taken
+    /// them over.
     restored: BTreeSet<String>,
     running: BTreeMap<ObjectKey, Progress>,
 }
@@ -71,35 +77,59 @@ impl MemberController for VolumeMoves {
     type Answer = Result<String, String>;
 
     fn watches() -> Vec<Watch> {
-        vec![Watch::of(PERSISTENT_VOLUMES, |_, volume| vec![volume.key().clone()])]
+        vec![Watch::of(PERSISTENT_VOLUMES, |_, volume| {
+            vec![volume.key().clone()]
+        })]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Next {
         let volume = context.view.typed::<Value>(key).unwrap_or_default();
-        let is_named = PersistentVolume(&volume).pending_move().is_some_and(|order| order.to == self.node)
+        let is_named = PersistentVolume(&volume)
+            .pending_move()
+            .is_some_and(|order| order.to == self.node)
             || volume["metadata"]["annotations"][MOVED_FROM] == self.node;
         if !is_named && !self.restored.contains(&*key.name) && !self.running.contains_key(key) {
             return Step::end(Requeue::OnChange);
         }
-        call(key, MoveCall::CatchUp, |moves, context, key, _| moves.advance(context.view, key))
+        call(key, MoveCall::CatchUp, |moves, context, key, _| {
+            moves.advance(context.view, key)
+        })
     }
 }
 
 impl VolumeMoves {
     /// The controller of a node with these restored volumes.
     pub fn new(node: String, restored: BTreeSet<String>) -> Self {
-        Self { node, restored, running: BTreeMap::new() }
+        Self {
+            node,
+            restored,
+            running: BTreeMap::new(),
+        }
     }
 
     fn advance(&mut self, view: &View, key: &ObjectKey) -> Next {
         let value = view.typed::<Value>(key).unwrap_or_default();
-        let volume = view.object(key).filter(|volume| !volume.attribute(attribute::NODE).is_empty());
-        let order = PersistentVolume(&value).pending_move().filter(|order| order.to == self.node);
-        if self.running.get(key).is_some_and(|progress| Some(&progress.order) != order.as_ref()) {
-            let id = self.running.remove(key).map(|progress| progress.order.id).unwrap_or_default();
+        let volume = view
+            .object(key)
+            .filter(|volume| !volume.attribute(attribute::NODE).is_empty());
+        let order = PersistentVolume(&value)
+            .pending_move()
+            .filter(|order| order.to == self.node);
+        if self
+            .running
+            .get(key)
+            .is_some_and(|progress| Some(&progress.order) != order.as_ref())
+        {
+            let id = self
+                .running
+                .remove(key)
+                .map(|progress| progress.order.id)
+                .unwrap_or_default();
             return call(key, MoveCall::Tidy(id), |_, _, _, _| again());
         }
-        let Some(volume) = volume.cloned() else { return Step::end(Requeue::OnChange) };
+        let Some(volume) = volume.cloned() else {
+            return Step::end(Requeue::OnChange);
+        };
         let is_here = volume.attribute(attribute::NODE) == self.node;
         if self.restored.contains(&*key.name) {
             if is_here && value["metadata"]["annotations"][MOVE].is_null() {
@@ -119,11 +149,20 @@ impl VolumeMoves {
             return if is_here {
                 patch(&volume, done)
             } else {
-                call(key, MoveCall::Remove, move |_, _, _, _| patch(&volume, done))
+                call(key, MoveCall::Remove, move |_, _, _, _| {
+                    patch(&volume, done)
+                })
             };
         }
-        let idle = if is_former { Requeue::After(ABSENCE_POLL) } else { Requeue::OnChange };
-        order.map_or_else(|| Step::end(idle), |order| self.carry_out(view, volume, order))
+        let idle = if is_former {
+            Requeue::After(ABSENCE_POLL)
+        } else {
+            Requeue::OnChange
+        };
+        order.map_or_else(
+            || Step::end(idle),
+            |order| self.carry_out(view, volume, order),
+        )
     }
 
     fn carry_out(&mut self, view: &View, volume: Arc<Object>, order: Move) -> Next {
@@ -139,22 +178,41 @@ impl VolumeMoves {
             && let Some(why) = refusal(view, &volume, &order, &pods)
         {
             let refused = failure(&why);
-            return call(&key, MoveCall::Tidy(order.id), move |_, _, _, _| patch(&volume, refused));
+            return call(&key, MoveCall::Tidy(order.id), move |_, _, _, _| {
+                patch(&volume, refused)
+            });
         }
         let progress = self.running.entry(key.clone()).or_insert_with(|| Progress {
             order: order.clone(),
-            pods: pods.iter().filter_map(|pod| pod.metadata().uid.clone()).collect(),
+            pods: pods
+                .iter()
+                .filter_map(|pod| pod.metadata().uid.clone())
+                .collect(),
             is_staged: false,
             folder: None,
         });
         // A restore checks its files before it stops a pod.
         if order.restores && !progress.is_staged {
-            return work(volume, MoveCall::Unpack(order.id), |progress, _| progress.is_staged = true);
+            return work(volume, MoveCall::Unpack(order.id), |progress, _| {
+                progress.is_staged = true
+            });
         }
-        let is_earlier = |pod: &Object| pod.metadata().uid.as_ref().is_some_and(|uid| progress.pods.contains(uid));
-        if let Some(pod) = pods.iter().find(|pod| is_earlier(pod) && pod.metadata().deletion_timestamp.is_none()) {
+        let is_earlier = |pod: &Object| {
+            pod.metadata()
+                .uid
+                .as_ref()
+                .is_some_and(|uid| progress.pods.contains(uid))
+        };
+        if let Some(pod) = pods
+            .iter()
+            .find(|pod| is_earlier(pod) && pod.metadata().deletion_timestamp.is_none())
+        {
             return Step::request(deletion_of(pod, USER), |_, _, response| {
-                Step::end(if response.is_success() { Requeue::After(POLL) } else { Requeue::Retry })
+                Step::end(if response.is_success() {
+                    Requeue::After(POLL)
+                } else {
+                    Requeue::Retry
+                })
             });
         }
         // A lost node never confirms the end of its pods, and a restore needs nothing from it.
@@ -166,23 +224,35 @@ impl VolumeMoves {
             return Step::end(Requeue::After(POLL));
         }
         if !progress.is_staged {
-            return work(volume, MoveCall::Copy(from), |progress, _| progress.is_staged = true);
+            return work(volume, MoveCall::Copy(from), |progress, _| {
+                progress.is_staged = true
+            });
         }
         let Some(folder) = progress.folder.clone() else {
-            return work(volume, MoveCall::Install, |progress, folder| progress.folder = Some(folder));
+            return work(volume, MoveCall::Install, |progress, folder| {
+                progress.folder = Some(folder)
+            });
         };
         // A pod that was bound to the old node meanwhile would wait there for good.
-        pods.retain(|pod| pod.attribute("spec.nodeName") != self.node && pod.metadata().deletion_timestamp.is_none());
+        pods.retain(|pod| {
+            pod.attribute("spec.nodeName") != self.node
+                && pod.metadata().deletion_timestamp.is_none()
+        });
         let mut switch = self.switch(&folder, Some(from.as_str()).filter(|_| !order.restores));
         if awaits_restore && order.restores {
             switch["metadata"]["annotations"][AWAITS_RESTORE] = Value::Null;
         }
         Step::request(patch_request(&volume, switch), move |_, _, response| {
-            if response.is_success() { delete_all(pods) } else { Step::end(Requeue::Retry) }
+            if response.is_success() {
+                delete_all(pods)
+            } else {
+                Step::end(Requeue::Retry)
+            }
         })
     }
 
-    /// The patch that gives the volume to this node. `from` is the node that then removes its folder.
+    /// The patch that gives the volume to this node. `from` is the node that then removes its
+    /// folder.
     fn switch(&self, folder: &str, from: Option<&str>) -> Value {
         let mut patch = json!({
             "metadata": {"annotations": {FOLDER: folder, MOVE: null, MOVE_FAILED: null}},
@@ -199,8 +269,14 @@ impl VolumeMoves {
 fn refusal(view: &View, volume: &Object, order: &Move, pods: &[Arc<Object>]) -> Option<String> {
     let from = volume.attribute(attribute::NODE);
     let claim = storage::claim_of(volume);
-    let claim = claim.and_then(|claim| view.object(&claim)).map(|claim| claim.metadata());
-    if claim.iter().chain([&volume.metadata()]).any(|metadata| metadata.deletion_timestamp.is_some()) {
+    let claim = claim
+        .and_then(|claim| view.object(&claim))
+        .map(|claim| claim.metadata());
+    if claim
+        .iter()
+        .chain([&volume.metadata()])
+        .any(|metadata| metadata.deletion_timestamp.is_some())
+    {
         return Some("the claim or its volume is being deleted".into());
     }
     if claim.is_some_and(|claim| claim.controller().is_some_and(|owner| owner.kind == "Pod")) {
@@ -210,9 +286,13 @@ fn refusal(view: &View, volume: &Object, order: &Move, pods: &[Arc<Object>]) -> 
         return Some(format!("the volume is on node {from:?} already"));
     }
     if !order.restores && !is_ready(view, from) {
-        return Some(format!("node {from:?} is not ready; without it, only `coracle volume restore` helps"));
+        return Some(format!(
+            "node {from:?} is not ready; without it, only `coracle volume restore` helps"
+        ));
     }
-    let bare = pods.iter().find(|pod| !order.force && pod.metadata().controller().is_none())?;
+    let bare = pods
+        .iter()
+        .find(|pod| !order.force && pod.metadata().controller().is_none())?;
     Some(format!(
         "pod {:?} uses the claim, and no controller would create it again; --force deletes it",
         bare.key().name
@@ -221,17 +301,24 @@ fn refusal(view: &View, volume: &Object, order: &Move, pods: &[Arc<Object>]) -> 
 
 /// The pods that have a node, use the volume's claim, and have not ended.
 fn users(view: &View, volume: &Object) -> Vec<Arc<Object>> {
-    let Some(claim) = storage::claim_of(volume) else { return Vec::new() };
+    let Some(claim) = storage::claim_of(volume) else {
+        return Vec::new();
+    };
     let uses = |pod: &&Arc<Object>| {
         !pod.attribute("spec.nodeName").is_empty()
             && !coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"))
             && storage::claims_of(pod).any(|own| own == claim)
     };
-    view.list(&PODS, Some(&claim.namespace)).filter(uses).cloned().collect()
+    view.list(&PODS, Some(&claim.namespace))
+        .filter(uses)
+        .cloned()
+        .collect()
 }
 
 fn delete_all(mut pods: Vec<Arc<Object>>) -> Next {
-    pods.pop().map_or_else(again, |pod| Step::request(deletion_of(&pod, USER), move |_, _, _| delete_all(pods)))
+    pods.pop().map_or_else(again, |pod| {
+        Step::request(deletion_of(&pod, USER), move |_, _, _| delete_all(pods))
+    })
 }
 
 fn again() -> Next {
@@ -249,38 +336,54 @@ fn call(
     then: impl FnOnce(&mut VolumeMoves, Context<'_>, &ObjectKey, String) -> Next + Send + 'static,
 ) -> Next {
     let key = key.clone();
-    Next::call((key.name.to_string(), call), move |moves, context, answer| match answer {
-        Ok(folder) => then(moves, context, &key, folder),
-        Err(why) => {
-            tracing::info!(volume = &*key.name, why, "the move of a volume waits");
-            Step::end(Requeue::Retry)
-        }
-    })
+    Next::call(
+        (key.name.to_string(), call),
+        move |moves, context, answer| match answer {
+            Ok(folder) => then(moves, context, &key, folder),
+            Err(why) => {
+                tracing::info!(volume = &*key.name, why, "the move of a volume waits");
+                Step::end(Requeue::Retry)
+            }
+        },
+    )
 }
 
 /// A step of an order, whose failure cancels the order.
 fn work(volume: Arc<Object>, call: MoveCall, done: fn(&mut Progress, String)) -> Next {
-    Next::call((volume.key().name.to_string(), call), move |moves, _, answer| match answer {
-        Ok(folder) => {
-            if let Some(progress) = moves.running.get_mut(volume.key()) {
-                done(progress, folder);
+    Next::call(
+        (volume.key().name.to_string(), call),
+        move |moves, _, answer| match answer {
+            Ok(folder) => {
+                if let Some(progress) = moves.running.get_mut(volume.key()) {
+                    done(progress, folder);
+                }
+                again()
             }
-            again()
-        }
-        Err(why) => patch(&volume, failure(&why)),
-    })
+            Err(why) => patch(&volume, failure(&why)),
+        },
+    )
 }
 
 /// A patch that fails if the volume has changed, for example because a user cancelled the order.
 fn patch_request(volume: &Object, mut patch: Value) -> Request {
     patch["metadata"]["resourceVersion"] = volume.revision().to_string().into();
-    let request =
-        Request::new(Method::Patch, format!("/api/v1/persistentvolumes/{}", volume.key().name), UserInfo::admin(USER));
-    request.query("fieldManager", "coracle-volumes").content_type("application/merge-patch+json").json(patch)
+    let request = Request::new(
+        Method::Patch,
+        format!("/api/v1/persistentvolumes/{}", volume.key().name),
+        UserInfo::admin(USER),
+    );
+    request
+        .query("fieldManager", "coracle-volumes")
+        .content_type("application/merge-patch+json")
+        .json(patch)
 }
 
 fn patch(volume: &Object, patch: Value) -> Next {
     Step::request(patch_request(volume, patch), |_, _, response| {
-        Step::end(if response.is_success() { Requeue::OnChange } else { Requeue::Retry })
+        Step::end(if response.is_success() {
+            Requeue::OnChange
+        } else {
+            Requeue::Retry
+        })
     })
 }

@@ -1,8 +1,10 @@
-//! The leader's policy for voters. It makes the Raft group match the member list and keeps it fault tolerant.
+//! The leader's policy for voters. It makes the Raft group match the member list and keeps it fault
+//! tolerant.
 //!
-//! The policy is pure and returns one step at a time. The second member stays a learner, because the loss of either of two voters
-//! stops both. When the third has caught up, both become voters together. Further members are spares, which replace voters after a
-//! long silence. Every step leaves a live majority.
+//! The policy is pure and returns one step at a time. The second member stays a learner, because
+//! the loss of either of two voters stops both. When the third has caught up, both become voters
+//! together. Further members are spares, which replace voters after a long silence. Every step
+//! leaves a live majority.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +24,8 @@ const VOTERS: usize = 3;
 /// How patient the leader is.
 #[derive(Clone, Copy, Debug)]
 pub struct AutopilotOptions {
-    /// How long a voter may be silent before a spare takes its place, unless the cluster's settings say otherwise: laptops sleep.
+    /// How long a voter may be silent before a spare takes its place, unless the cluster's settings
+    /// say otherwise: laptops sleep.
     pub silent_max: Duration,
     /// How long a learner is seen to be caught up before it becomes a voter.
     pub stable: Duration,
@@ -30,7 +33,10 @@ pub struct AutopilotOptions {
 
 impl Default for AutopilotOptions {
     fn default() -> Self {
-        Self { silent_max: Duration::from_hours(24), stable: Duration::from_secs(5) }
+        Self {
+            silent_max: Duration::from_hours(24),
+            stable: Duration::from_secs(5),
+        }
     }
 }
 
@@ -63,8 +69,18 @@ impl Autopilot {
         if status.membership.is_joint() {
             return None;
         }
-        let group = Group { autopilot: self, now, options, records, status };
-        group.leave().or_else(|| group.join()).or_else(|| group.promote()).or_else(|| group.replace())
+        let group = Group {
+            autopilot: self,
+            now,
+            options,
+            records,
+            status,
+        };
+        group
+            .leave()
+            .or_else(|| group.join())
+            .or_else(|| group.promote())
+            .or_else(|| group.replace())
     }
 
     fn note(&mut self, now: Instant, status: &Status) {
@@ -80,7 +96,11 @@ impl Autopilot {
         self.caught_up.retain(|id, _| known.contains(id));
         for peer in &status.peers {
             keep(&mut self.silent, peer, !peer.active);
-            keep(&mut self.caught_up, peer, peer.active && peer.lag <= LAG_MAX);
+            keep(
+                &mut self.caught_up,
+                peer,
+                peer.active && peer.lag <= LAG_MAX,
+            );
         }
     }
 }
@@ -99,14 +119,23 @@ impl Group<'_> {
     }
 
     fn wants(&self, id: MemberId) -> Option<Wants> {
-        self.records.iter().find(|record| record.id == id).map(|record| record.wants)
+        self.records
+            .iter()
+            .find(|record| record.id == id)
+            .map(|record| record.wants)
     }
 
     fn is_awake(&self, id: MemberId) -> bool {
-        id == self.status.id || self.status.peers.iter().any(|peer| peer.id == id && peer.active)
+        id == self.status.id
+            || self
+                .status
+                .peers
+                .iter()
+                .any(|peer| peer.id == id && peer.active)
     }
 
-    /// Learners that could vote from now on: those that ask for it, and (`spares`) those that leave it to the cluster.
+    /// Learners that could vote from now on: those that ask for it, and (`spares`) those that leave
+    /// it to the cluster.
     fn eligible(&self, spares: bool) -> Vec<MemberId> {
         let stable = |id: &MemberId| {
             let since = self.autopilot.caught_up.get(id);
@@ -117,14 +146,27 @@ impl Group<'_> {
             Some(Wants::Auto) => spares,
             _ => false,
         };
-        self.membership().learners.iter().copied().filter(|id| wants(id) && stable(id)).collect()
+        self.membership()
+            .learners
+            .iter()
+            .copied()
+            .filter(|id| wants(id) && stable(id))
+            .collect()
     }
 
     /// Members that must not get the log.
     fn leave(&self) -> Option<Step> {
         let membership = self.membership();
-        let id = membership.members().into_iter().find(|id| self.wants(*id).is_some_and(|wants| !wants.is_full()))?;
-        let rest: Vec<MemberId> = membership.voters.iter().copied().filter(|voter| *voter != id).collect();
+        let id = membership
+            .members()
+            .into_iter()
+            .find(|id| self.wants(*id).is_some_and(|wants| !wants.is_full()))?;
+        let rest: Vec<MemberId> = membership
+            .voters
+            .iter()
+            .copied()
+            .filter(|voter| *voter != id)
+            .collect();
         if membership.voters.contains(&id) && !self.is_safe(&rest) {
             return None;
         }
@@ -142,15 +184,21 @@ impl Group<'_> {
                 && !matches!(self.wants(peer.id), Some(Wants::Removed | Wants::Worker))
         };
         let heirs = self.status.peers.iter().filter(stays);
-        heirs.max_by_key(|peer| (peer.matched, std::cmp::Reverse(peer.id))).map(|peer| peer.id)
+        heirs
+            .max_by_key(|peer| (peer.matched, std::cmp::Reverse(peer.id)))
+            .map(|peer| peer.id)
     }
 
     /// Members of the list that are not in the group yet.
     fn join(&self) -> Option<Step> {
         let members = self.membership().members();
-        let comes = |record: &&MemberRecord| record.wants.is_full() && !members.contains(&record.id);
+        let comes =
+            |record: &&MemberRecord| record.wants.is_full() && !members.contains(&record.id);
         let next = self.records.iter().find(comes)?;
-        Some(Step::Change(MembershipChange::one(next.id, Suffrage::Learner)))
+        Some(Step::Change(MembershipChange::one(
+            next.id,
+            Suffrage::Learner,
+        )))
     }
 
     fn promote(&self) -> Option<Step> {
@@ -158,7 +206,10 @@ impl Group<'_> {
         let mut chosen = self.eligible(false);
         if voters + chosen.len() < VOTERS {
             let spares = self.eligible(true);
-            let others: Vec<MemberId> = spares.into_iter().filter(|id| !chosen.contains(id)).collect();
+            let others: Vec<MemberId> = spares
+                .into_iter()
+                .filter(|id| !chosen.contains(id))
+                .collect();
             let missing = VOTERS - voters - chosen.len();
             if others.len() >= missing {
                 chosen.extend(others.into_iter().take(missing));
@@ -167,10 +218,13 @@ impl Group<'_> {
         if chosen.is_empty() {
             return None;
         }
-        Some(Step::Change(MembershipChange(chosen.into_iter().map(|id| (id, Suffrage::Voter)).collect())))
+        Some(Step::Change(MembershipChange(
+            chosen.into_iter().map(|id| (id, Suffrage::Voter)).collect(),
+        )))
     }
 
-    /// A spare for a voter that has been silent for too long, which stays as a learner in case it comes back.
+    /// A spare for a voter that has been silent for too long, which stays as a learner in case it
+    /// comes back.
     fn replace(&self) -> Option<Step> {
         let silent = |id: &&MemberId| {
             let since = self.autopilot.silent.get(id);
@@ -179,9 +233,17 @@ impl Group<'_> {
         let membership = self.membership();
         let dead = *membership.voters.iter().find(silent)?;
         let spare = *self.eligible(true).first()?;
-        let mut voters: Vec<MemberId> = membership.voters.iter().copied().filter(|voter| *voter != dead).collect();
+        let mut voters: Vec<MemberId> = membership
+            .voters
+            .iter()
+            .copied()
+            .filter(|voter| *voter != dead)
+            .collect();
         voters.push(spare);
-        let change = MembershipChange(BTreeMap::from([(dead, Suffrage::Learner), (spare, Suffrage::Voter)]));
+        let change = MembershipChange(BTreeMap::from([
+            (dead, Suffrage::Learner),
+            (spare, Suffrage::Voter),
+        ]));
         self.is_safe(&voters).then_some(Step::Change(change))
     }
 

@@ -1,8 +1,9 @@
 //! The member list, with each member's addresses and desired role.
 //!
-//! Each member is a stored object of Coracle's own resource. So replication, forwarding, snapshots, digests and watches need no
-//! special code for it. Raft knows only ids, and the leader makes its group match this list ([`crate::Autopilot`]). A removed
-//! member stays in the list for a long time, so that peers can tell it of its removal. No id is used twice.
+//! Each member is a stored object of Coracle's own resource. So replication, forwarding, snapshots,
+//! digests and watches need no special code for it. Raft knows only ids, and the leader makes its
+//! group match this list ([`crate::Autopilot`]). A removed member stays in the list for a long
+//! time, so that peers can tell it of its removal. No id is used twice.
 
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, canonical_json};
 use coracle_raft::{MemberId, Membership, Suffrage};
@@ -56,12 +57,21 @@ pub struct MemberRecord {
 impl MemberRecord {
     /// A voter of which nothing else is known yet.
     pub fn voter(id: MemberId) -> Self {
-        Self { id, name: String::new(), addresses: Vec::new(), wants: Wants::Voter, identity: String::new() }
+        Self {
+            id,
+            name: String::new(),
+            addresses: Vec::new(),
+            wants: Wants::Voter,
+            identity: String::new(),
+        }
     }
 
     /// The list, by id.
     pub fn all(view: &View) -> Vec<Self> {
-        let mut all: Vec<Self> = view.list(&MEMBERS, None).filter_map(|object| Self::read(object)).collect();
+        let mut all: Vec<Self> = view
+            .list(&MEMBERS, None)
+            .filter_map(|object| Self::read(object))
+            .collect();
         all.sort_by_key(|record| record.id);
         all
     }
@@ -71,18 +81,23 @@ impl MemberRecord {
         Self::read(view.object(&key(id))?)
     }
 
-    /// The id for a new member. If two callers choose the same id, only one [`Self::create`] succeeds.
+    /// The id for a new member. If two callers choose the same id, only one [`Self::create`]
+    /// succeeds.
     pub fn next_id(view: &View) -> MemberId {
         MemberId(highest_id(view).0 + 1)
     }
 
     /// Adds the member, unless its id is taken. `None` if the cluster has [`MEMBERS_MAX`] members.
     pub fn create(&self, view: &View) -> Option<Transaction> {
-        let members = Self::all(view).iter().filter(|record| record.wants != Wants::Removed).count();
+        let members = Self::all(view)
+            .iter()
+            .filter(|record| record.wants != Wants::Removed)
+            .count();
         (members < MEMBERS_MAX).then(|| self.write(Precondition::Absent(key(self.id))))
     }
 
-    /// Deletes the records of the earliest removals beyond [`REMOVED_KEPT_MAX`]. `None` if there are none.
+    /// Deletes the records of the earliest removals beyond [`REMOVED_KEPT_MAX`]. `None` if there
+    /// are none.
     pub(crate) fn prune(view: &View, group: &Membership) -> Option<Transaction> {
         if view.count(&MEMBERS, None) <= REMOVED_KEPT_MAX {
             return None;
@@ -90,14 +105,27 @@ impl MemberRecord {
         let mut removed = Self::all(view);
         removed.retain(|record| record.wants == Wants::Removed);
         let surplus = removed.len().saturating_sub(REMOVED_KEPT_MAX);
-        // The next id follows from the highest one, and a member leaves the Raft group only by its record.
+        // The next id follows from the highest one, and a member leaves the Raft group only by its
+        // record.
         let highest = highest_id(view);
-        removed.retain(|record| record.id != highest && group.suffrage(record.id) == Suffrage::Outside);
+        removed.retain(|record| {
+            record.id != highest && group.suffrage(record.id) == Suffrage::Outside
+        });
         // The removal is the last write of a record.
-        removed.sort_by_cached_key(|record| view.object(&key(record.id)).map(|object| object.revision()));
-        let writes: Vec<Write> =
-            removed.iter().take(surplus).map(|record| Write::Delete { key: key(record.id) }).collect();
-        (!writes.is_empty()).then(|| Transaction { writes, ..Transaction::default() })
+        removed.sort_by_cached_key(|record| {
+            view.object(&key(record.id)).map(|object| object.revision())
+        });
+        let writes: Vec<Write> = removed
+            .iter()
+            .take(surplus)
+            .map(|record| Write::Delete {
+                key: key(record.id),
+            })
+            .collect();
+        (!writes.is_empty()).then(|| Transaction {
+            writes,
+            ..Transaction::default()
+        })
     }
 
     /// Updates the member, conditional on the view. `None` if the member is unlisted or removed.
@@ -109,20 +137,37 @@ impl MemberRecord {
 
     /// Marks the member as removed, and its node for deletion. `None` as for [`Self::update`].
     pub fn remove(&self, view: &View) -> Option<Transaction> {
-        let mut transaction = Self { wants: Wants::Removed, ..self.clone() }.update(view)?;
-        transaction.writes.push(crate::membership::removed_node::mark(&self.name));
+        let mut transaction = Self {
+            wants: Wants::Removed,
+            ..self.clone()
+        }
+        .update(view)?;
+        transaction
+            .writes
+            .push(crate::membership::removed_node::mark(&self.name));
         Some(transaction)
     }
 
     /// Writes the member unconditionally, for a recovered cluster without other writers.
     pub(crate) fn replace(&self) -> Transaction {
-        Transaction { preconditions: Vec::new(), ..self.write(Precondition::Absent(key(self.id))) }
+        Transaction {
+            preconditions: Vec::new(),
+            ..self.write(Precondition::Absent(key(self.id)))
+        }
     }
 
     fn write(&self, precondition: Precondition) -> Transaction {
         let body = json!({"metadata": {"name": self.id.0.to_string()}, "spec": self});
-        let put = Write::Put { key: key(self.id), body: canonical_json(&body).into(), attributes: Attributes::new() };
-        Transaction { preconditions: vec![precondition], writes: vec![put], ..Transaction::default() }
+        let put = Write::Put {
+            key: key(self.id),
+            body: canonical_json(&body).into(),
+            attributes: Attributes::new(),
+        };
+        Transaction {
+            preconditions: vec![precondition],
+            writes: vec![put],
+            ..Transaction::default()
+        }
     }
 
     fn read(object: &Object) -> Option<Self> {
@@ -130,9 +175,12 @@ impl MemberRecord {
     }
 }
 
-/// The highest id in the list, or 0. It comes from the names, so that a record that cannot be decoded keeps its id.
+/// The highest id in the list, or 0. It comes from the names, so that a record that cannot be
+/// decoded keeps its id.
 fn highest_id(view: &View) -> MemberId {
-    let ids = view.list(&MEMBERS, None).filter_map(|object| object.key().name.parse::<u64>().ok());
+    let ids = view
+        .list(&MEMBERS, None)
+        .filter_map(|object| object.key().name.parse::<u64>().ok());
     MemberId(ids.max().unwrap_or(0))
 }
 
@@ -151,7 +199,10 @@ mod tests {
     fn members_are_added_changed_and_kept_when_they_are_removed() {
         let mut store = Store::new(StoreOptions::default());
         let mut apply = |transaction: Transaction| {
-            let entry = Entry { transactions: vec![transaction], ..Entry::at(Timestamp::EPOCH) };
+            let entry = Entry {
+                transactions: vec![transaction],
+                ..Entry::at(Timestamp::EPOCH)
+            };
             let result = store.apply(1, &entry).pop().unwrap();
             (store.view(), result.is_ok())
         };
@@ -170,9 +221,16 @@ mod tests {
         assert!(!taken, "the id is taken");
         let (view, _) = apply(record(10, Wants::Voter).create(&view).unwrap());
         let (view, _) = apply(record(1, Wants::Removed).update(&view).unwrap());
-        assert_eq!(MemberRecord::all(&view), [record(1, Wants::Removed), record(10, Wants::Voter)]);
+        assert_eq!(
+            MemberRecord::all(&view),
+            [record(1, Wants::Removed), record(10, Wants::Voter)]
+        );
         assert_eq!(MemberRecord::next_id(&view), MemberId(11));
-        assert_eq!(first.update(&view), None, "who was removed does not come back");
+        assert_eq!(
+            first.update(&view),
+            None,
+            "who was removed does not come back"
+        );
         assert_eq!(record(2, Wants::Auto).update(&view), None);
     }
 
@@ -180,14 +238,37 @@ mod tests {
     fn the_earliest_removals_are_forgotten_except_the_highest_id_and_members_of_the_group() {
         let mut store = Store::new(StoreOptions::default());
         let highest = REMOVED_KEPT_MAX as u64 + 2;
-        let removal = |id| MemberRecord { wants: Wants::Removed, ..MemberRecord::voter(MemberId(id)) }.replace();
+        let removal = |id| {
+            MemberRecord {
+                wants: Wants::Removed,
+                ..MemberRecord::voter(MemberId(id))
+            }
+            .replace()
+        };
         let transactions = (1..=highest).rev().map(removal).collect();
-        store.apply(1, &Entry { transactions, ..Entry::at(Timestamp::EPOCH) });
+        store.apply(
+            1,
+            &Entry {
+                transactions,
+                ..Entry::at(Timestamp::EPOCH)
+            },
+        );
         let group = Membership::of_voters(&[MemberId(highest - 1)]);
 
         let pruning = MemberRecord::prune(&store.view(), &group).unwrap();
-        assert_eq!(pruning.writes, [highest - 2, highest - 3].map(|id| Write::Delete { key: key(MemberId(id)) }));
-        store.apply(1, &Entry { transactions: vec![pruning], ..Entry::at(Timestamp::EPOCH) });
+        assert_eq!(
+            pruning.writes,
+            [highest - 2, highest - 3].map(|id| Write::Delete {
+                key: key(MemberId(id))
+            })
+        );
+        store.apply(
+            1,
+            &Entry {
+                transactions: vec![pruning],
+                ..Entry::at(Timestamp::EPOCH)
+            },
+        );
         assert_eq!(MemberRecord::prune(&store.view(), &group), None);
         assert_eq!(MemberRecord::next_id(&store.view()), MemberId(highest + 1));
     }

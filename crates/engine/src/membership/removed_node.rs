@@ -1,7 +1,9 @@
-//! The mark of a removed member's node, which stays in the store until the Node and its pods are deleted.
+//! The mark of a removed member's node, which stays in the store until the Node and its pods are
+//! deleted.
 //!
-//! The write that removes a member also sets the mark, so no crash leaves a Node behind. [`crate::member_controller::RemovedNodes`] does
-//! the deletions, because they need an API server, and a restore or a recovery has none.
+//! The write that removes a member also sets the mark, so no crash leaves a Node behind.
+//! [`crate::member_controller::RemovedNodes`] does the deletions, because they need an API server,
+//! and a restore or a recovery has none.
 
 use coracle_api::cluster::settings::CLUSTERS;
 use coracle_api::{Attributes, Method, ObjectKey, Reason, Request, Status, canonical_json};
@@ -18,7 +20,11 @@ const PREFIX: &str = "removed-node-";
 pub fn mark(node: &str) -> Write {
     let key = key(node);
     let body = canonical_json(&json!({"metadata": {"name": &*key.name}})).into();
-    Write::Put { key, body, attributes: Attributes::new() }
+    Write::Put {
+        key,
+        body,
+        attributes: Attributes::new(),
+    }
 }
 
 /// Whether the deletion of a node or of its pods is still pending.
@@ -26,13 +32,17 @@ pub fn is_marked(view: &View, node: &str) -> bool {
     view.object(&key(node)).is_some()
 }
 
-/// The refusal of a request with which a removed member would register its Node again, in the moments before it stops.
+/// The refusal of a request with which a removed member would register its Node again, in the
+/// moments before it stops.
 ///
-/// The removal precedes the Node's deletion in the log, so a member that misses its Node also sees its removal.
+/// The removal precedes the Node's deletion in the log, so a member that misses its Node also sees
+/// its removal.
 pub fn refusal_of_registration(view: &View, member: MemberId, request: &Request) -> Option<Status> {
     let is_registration = request.method == Method::Post && request.path == "/api/v1/nodes";
-    let is_refused = is_registration && MemberRecord::find(view, member).is_some_and(|own| own.wants == Wants::Removed);
-    is_refused.then(|| Status::failure(403, Some(Reason::Forbidden), "a removed member has no Node"))
+    let is_refused = is_registration
+        && MemberRecord::find(view, member).is_some_and(|own| own.wants == Wants::Removed);
+    is_refused
+        .then(|| Status::failure(403, Some(Reason::Forbidden), "a removed member has no Node"))
 }
 
 /// The node that a mark names. `None` for the key of any other object of its resource.

@@ -1,4 +1,5 @@
-//! Fake nodes: the leader gives an agent to each Node with the annotation, and limits how much they begin at a time.
+//! Fake nodes: the leader gives an agent to each Node with the annotation, and limits how much they
+//! begin at a time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -14,11 +15,16 @@ use super::fake::FakeNode;
 use super::{NodeSet, NodeSetOutput};
 
 /// The capacity of a fake node whose Node states none.
-pub const FAKE_CAPACITY: Capacity = Capacity { cpu_millis: 32_000, memory: 256 << 30, pods: 110 };
+pub const FAKE_CAPACITY: Capacity = Capacity {
+    cpu_millis: 32_000,
+    memory: 256 << 30,
+    pods: 110,
+};
 /// The disk that it has for pods, in bytes: a terabyte, as many charts ask for some.
 const FAKE_STORAGE: (&str, u64) = ("ephemeral-storage", 1 << 40);
-/// While this many requests and starts are under way, new fake nodes and their new pods wait. A starting pod holds many times the
-/// memory of an idle one, and a full queue of the brain would lose heartbeats.
+/// While this many requests and starts are under way, new fake nodes and their new pods wait. A
+/// starting pod holds many times the memory of an idle one, and a full queue of the brain would
+/// lose heartbeats.
 const UNDER_WAY_MAX: usize = 256;
 
 /// The fake nodes and pods that wait, and the work under way that they wait for.
@@ -44,7 +50,10 @@ pub(super) struct Adoption {
 
 impl Adoption {
     pub(super) fn new(scripts: BTreeMap<String, Script>) -> Self {
-        Self { scripts, ..Self::default() }
+        Self {
+            scripts,
+            ..Self::default()
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -77,7 +86,13 @@ impl NodeSet {
         if !self.adoption.leads {
             self.adoption.nodes_seen = Revision(0);
             self.adoption.candidates.clear();
-            for name in self.nodes.keys().filter(|name| self.is_fake(name)).cloned().collect::<Vec<_>>() {
+            for name in self
+                .nodes
+                .keys()
+                .filter(|name| self.is_fake(name))
+                .cloned()
+                .collect::<Vec<_>>()
+            {
                 self.dismiss(&name);
             }
             return;
@@ -88,10 +103,16 @@ impl NodeSet {
         let seen = std::mem::replace(&mut self.adoption.nodes_seen, view.revision());
         let name_of = |node: &Arc<Object>| Arc::clone(&node.key().name);
         let names: BTreeSet<Arc<str>> = match view.changes_after(&NODES, seen) {
-            Ok(changes) if seen > Revision(0) => {
-                changes.iter().filter_map(|change| change.new.as_ref().or(change.old.as_ref())).map(name_of).collect()
-            }
-            _ => view.list(&NODES, None).map(name_of).chain(self.nodes.keys().cloned()).collect(),
+            Ok(changes) if seen > Revision(0) => changes
+                .iter()
+                .filter_map(|change| change.new.as_ref().or(change.old.as_ref()))
+                .map(name_of)
+                .collect(),
+            _ => view
+                .list(&NODES, None)
+                .map(name_of)
+                .chain(self.nodes.keys().cloned())
+                .collect(),
         };
         for name in names {
             let there = view.object(&ObjectKey::new(NODES, "", &name)).is_some();
@@ -104,15 +125,21 @@ impl NodeSet {
     }
 
     pub(super) fn dismiss(&mut self, name: &str) {
-        let Some(node) = self.nodes.remove(name) else { return };
+        let Some(node) = self.nodes.remove(name) else {
+            return;
+        };
         self.feed.remove(name);
         self.timers.remove(&node.name);
-        self.out.push((node.name, NodeSetOutput::Left(node.addresses)));
+        self.out
+            .push((node.name, NodeSetOutput::Left(node.addresses)));
     }
 
-    /// Whether the event is about a pod that waits for room. A listing adds none, because an agent ends the pods that it lacks.
+    /// Whether the event is about a pod that waits for room. A listing adds none, because an agent
+    /// ends the pods that it lacks.
     pub(super) fn holds_back(&mut self, node: &str, event: &WatchEvent, is_listing: bool) -> bool {
-        let Some(pod) = pod_of(event).filter(|_| self.is_fake(node)) else { return false };
+        let Some(pod) = pod_of(event).filter(|_| self.is_fake(node)) else {
+            return false;
+        };
         let adoption = &mut self.adoption;
         if matches!(event, WatchEvent::Added(_)) && !is_listing {
             if adoption.has_room() && adoption.held.is_empty() {
@@ -124,20 +151,29 @@ impl NodeSet {
         adoption.held.contains(pod)
     }
 
-    /// Starts one waiting fake node and then waiting pods, while there is room. The feed must be at `view`.
+    /// Starts one waiting fake node and then waiting pods, while there is room. The feed must be at
+    /// `view`.
     pub(super) fn start_waiting(&mut self, view: &View) {
         while self.adoption.has_room() {
-            let Some(name) = self.adoption.candidates.pop_first() else { break };
-            let node = view.object(&ObjectKey::new(NODES, "", &name)).filter(|_| !self.nodes.contains_key(&name));
+            let Some(name) = self.adoption.candidates.pop_first() else {
+                break;
+            };
+            let node = view
+                .object(&ObjectKey::new(NODES, "", &name))
+                .filter(|_| !self.nodes.contains_key(&name));
             if let Some(config) = node.and_then(|node| fake_config(node)) {
                 self.adopt(config, view);
                 break;
             }
         }
         while self.adoption.has_room() {
-            let Some(key) = self.adoption.held_order.pop_front() else { break };
+            let Some(key) = self.adoption.held_order.pop_front() else {
+                break;
+            };
             let waits = self.adoption.held.remove(&key);
-            let Some(pod) = view.object(&key) else { continue };
+            let Some(pod) = view.object(&key) else {
+                continue;
+            };
             let node = pod.attribute("spec.nodeName");
             if waits && self.is_fake(node) {
                 self.adoption.starts += 1;
@@ -164,32 +200,50 @@ impl NodeSet {
             self.tell(&name, event, view);
         }
         self.step_agent(&name, Input::Synced);
-        // An agent that still lacks the list of containers at its first report would call its Node not Ready.
+        // An agent that still lacks the list of containers at its first report would call its Node
+        // not Ready.
         self.tell_due(&name);
     }
 
-    /// Keeps waiting fake nodes alive: a new leader may need longer than the nodes' grace to take over all their pods.
+    /// Keeps waiting fake nodes alive: a new leader may need longer than the nodes' grace to take
+    /// over all their pods.
     pub(super) fn keep_waiting_alive(&mut self, view: &View) {
-        let Adoption { candidates, next_heartbeat, .. } = &mut self.adoption;
+        let Adoption {
+            candidates,
+            next_heartbeat,
+            ..
+        } = &mut self.adoption;
         if !candidates.is_empty() && self.now.mono < *next_heartbeat {
             return;
         }
         *next_heartbeat = self.now.mono + self.heartbeat_interval;
-        let is_fake =
-            |name: &&Arc<str>| view.object(&ObjectKey::new(NODES, "", name)).is_some_and(|node| is_marked_fake(node));
-        self.out
-            .extend(candidates.iter().filter(is_fake).map(|name| (Arc::clone(name), NodeSetOutput::Heartbeat(None))));
+        let is_fake = |name: &&Arc<str>| {
+            view.object(&ObjectKey::new(NODES, "", name))
+                .is_some_and(|node| is_marked_fake(node))
+        };
+        self.out.extend(
+            candidates
+                .iter()
+                .filter(is_fake)
+                .map(|name| (Arc::clone(name), NodeSetOutput::Heartbeat(None))),
+        );
     }
 }
 
-/// Whether a fake node must fall silent, so that a test can let it die. In `view` the annotation may be back already.
+/// Whether a fake node must fall silent, so that a test can let it die. In `view` the annotation
+/// may be back already.
 pub(super) fn has_lost_mark(node: &Object, view: &View) -> bool {
-    !is_marked_fake(node) && view.object(node.key()).is_none_or(|latest| !is_marked_fake(latest))
+    !is_marked_fake(node)
+        && view
+            .object(node.key())
+            .is_none_or(|latest| !is_marked_fake(latest))
 }
 
 /// The key of the event's object, if that is a pod.
 fn pod_of(event: &WatchEvent) -> Option<&ObjectKey> {
-    let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) = event else {
+    let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) =
+        event
+    else {
         return None;
     };
     let key = object.key();
@@ -197,8 +251,10 @@ fn pod_of(event: &WatchEvent) -> Option<&ObjectKey> {
 }
 
 fn is_marked_fake(node: &Object) -> bool {
-    const ANNOTATIONS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
-    node.fields(ANNOTATIONS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION] == "fake"
+    const ANNOTATIONS: Fields =
+        Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
+    node.fields(ANNOTATIONS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION]
+        == "fake"
 }
 
 /// The configuration of a Node that is marked as fake; `None` for any other.
@@ -211,18 +267,31 @@ fn fake_config(node: &Object) -> Option<NodeConfig> {
     let mut config = NodeConfig::new(&*node.key().name).fake();
     config.steady_containers = true;
     config.checkpoints = false;
-    let amount = |name: &str| value["status"]["capacity"][name].as_str().and_then(|text| text.parse::<Quantity>().ok());
+    let amount = |name: &str| {
+        value["status"]["capacity"][name]
+            .as_str()
+            .and_then(|text| text.parse::<Quantity>().ok())
+    };
     let unsigned = |number: i64| u64::try_from(number).unwrap_or(0);
     config.capacity = Capacity {
         cpu_millis: amount("cpu").map_or(FAKE_CAPACITY.cpu_millis, |cpu| unsigned(cpu.millis())),
         memory: amount("memory").map_or(FAKE_CAPACITY.memory, |memory| unsigned(memory.units())),
-        pods: amount("pods").map_or(FAKE_CAPACITY.pods, |pods| u32::try_from(pods.units()).unwrap_or(0)),
+        pods: amount("pods").map_or(FAKE_CAPACITY.pods, |pods| {
+            u32::try_from(pods.units()).unwrap_or(0)
+        }),
     };
-    let capacity = value["status"]["capacity"].as_object().into_iter().flatten();
+    let capacity = value["status"]["capacity"]
+        .as_object()
+        .into_iter()
+        .flatten();
     let extended = capacity.filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory" | "pods"));
     config.extended = BTreeMap::from([(FAKE_STORAGE.0.to_owned(), FAKE_STORAGE.1)]);
-    config.extended.extend(extended.filter_map(|(name, _)| Some((name.clone(), unsigned(amount(name)?.units())))));
-    let range = value["spec"]["podCIDR"].as_str().and_then(|text| text.split_once('/'));
+    config.extended.extend(
+        extended.filter_map(|(name, _)| Some((name.clone(), unsigned(amount(name)?.units())))),
+    );
+    let range = value["spec"]["podCIDR"]
+        .as_str()
+        .and_then(|text| text.split_once('/'));
     if let Some((network, prefix)) = range
         && let (Ok(network), Ok(prefix)) = (network.parse(), prefix.parse())
     {

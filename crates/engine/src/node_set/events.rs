@@ -1,6 +1,8 @@
-//! Writes a node's Events: those about one Event object in the order in which they were recorded, the others side by side.
+//! Writes a node's Events: those about one Event object in the order in which they were recorded,
+//! the others side by side.
 //!
-//! The writer never blocks the node. It drops Events when the queue is full, and a failure only loses an Event.
+//! The writer never blocks the node. It drops Events when the queue is full, and a failure only
+//! loses an Event.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,8 +23,8 @@ const UNDER_WAY_MAX: usize = 64;
 const BURST: u32 = 2_000;
 const REFILL_MILLIS: u64 = 40;
 
-/// Sheds Events under a flood: a pod's three Events cost more than the pod. Each type has its own token bucket, so that starting pods
-/// hide no warning.
+/// Sheds Events under a flood: a pod's three Events cost more than the pod. Each type has its own
+/// token bucket, so that starting pods hide no warning.
 #[derive(Debug, Default)]
 pub(super) struct EventBudget {
     buckets: BTreeMap<EventType, TokenBucket<BURST, REFILL_MILLIS>>,
@@ -31,7 +33,9 @@ pub(super) struct EventBudget {
 impl EventBudget {
     /// Whether the bucket has a token.
     pub(super) fn allows(&self, kind: EventType, now: Instant) -> bool {
-        self.buckets.get(&kind).is_none_or(|bucket| bucket.has_token(now))
+        self.buckets
+            .get(&kind)
+            .is_none_or(|bucket| bucket.has_token(now))
     }
 
     /// Takes a token.
@@ -63,18 +67,30 @@ impl EventQueue {
             return tracing::debug!("an event was dropped: too many wait");
         }
         let (namespace, name, counts) = match &write {
-            EventWrite::Create { namespace, object } => {
-                (namespace, object["metadata"]["name"].as_str().unwrap_or_default(), false)
-            }
-            EventWrite::Count { namespace, name, .. } => (namespace, name.as_str(), true),
+            EventWrite::Create { namespace, object } => (
+                namespace,
+                object["metadata"]["name"].as_str().unwrap_or_default(),
+                false,
+            ),
+            EventWrite::Count {
+                namespace, name, ..
+            } => (namespace, name.as_str(), true),
         };
-        self.waiting.push_back((EventName { key: (namespace.clone(), name.to_owned()), counts }, write));
+        self.waiting.push_back((
+            EventName {
+                key: (namespace.clone(), name.to_owned()),
+                counts,
+            },
+            write,
+        ));
     }
 
     /// The oldest write, unless one for the same Event is under way, or too many are.
     fn pop(&mut self) -> Option<(EventName, EventWrite)> {
         let under_way = &mut self.under_way;
-        self.waiting.pop_front_if(|(event, _)| under_way.len() < UNDER_WAY_MAX && under_way.insert(event.key.clone()))
+        self.waiting.pop_front_if(|(event, _)| {
+            under_way.len() < UNDER_WAY_MAX && under_way.insert(event.key.clone())
+        })
     }
 }
 
@@ -86,10 +102,14 @@ impl Node {
             let (namespace, name) = &event.key;
             let events = format!("/api/v1/namespaces/{namespace}/{}", EVENTS.resource);
             let request = match write {
-                EventWrite::Create { object, .. } => Request::new(Method::Post, events, user).json(object),
-                EventWrite::Count { patch, .. } => Request::new(Method::Patch, format!("{events}/{name}"), user)
-                    .content_type("application/merge-patch+json")
-                    .json(patch),
+                EventWrite::Create { object, .. } => {
+                    Request::new(Method::Post, events, user).json(object)
+                }
+                EventWrite::Count { patch, .. } => {
+                    Request::new(Method::Patch, format!("{events}/{name}"), user)
+                        .content_type("application/merge-patch+json")
+                        .json(patch)
+                }
             };
             let id = NodeRequest(Requester::Event(Box::new(event)));
             out.push((Arc::clone(&self.name), NodeSetOutput::Request(id, request)));
@@ -124,7 +144,10 @@ mod tests {
     #[test]
     fn a_flood_of_normal_events_is_shed_and_hides_no_warning() {
         let mut budget = EventBudget::default();
-        for (now, tokens) in [(Instant::ZERO, BURST), (Instant::ZERO + Duration::from_secs(1), 25)] {
+        for (now, tokens) in [
+            (Instant::ZERO, BURST),
+            (Instant::ZERO + Duration::from_secs(1), 25),
+        ] {
             for _ in 0..tokens {
                 assert!(budget.allows(EventType::Normal, now));
                 budget.spend(EventType::Normal, now);
@@ -146,12 +169,21 @@ mod tests {
             patch: json!({"count": 2}),
         };
         let mut queue = EventQueue::default();
-        for write in [create("a"), create("b"), count("a"), create("c"), count("a"), count("b")] {
+        for write in [
+            create("a"),
+            create("b"),
+            count("a"),
+            create("c"),
+            count("a"),
+            count("b"),
+        ] {
             queue.push(write);
         }
         let names = [(); 3].map(|()| {
             queue.under_way.clear();
-            std::iter::from_fn(|| queue.pop()).map(|(event, _)| event.key.1).collect::<Vec<_>>()
+            std::iter::from_fn(|| queue.pop())
+                .map(|(event, _)| event.key.1)
+                .collect::<Vec<_>>()
         });
         assert_eq!(names, [vec!["a", "b"], vec!["a", "c"], vec!["a", "b"]]);
     }

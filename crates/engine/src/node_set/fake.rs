@@ -26,7 +26,10 @@ impl FakeNode {
         for (image, script) in scripts {
             runtime.script(image, script.clone());
         }
-        Self { runtime, ..Self::default() }
+        Self {
+            runtime,
+            ..Self::default()
+        }
     }
 
     /// Takes a command.

@@ -1,14 +1,16 @@
-//! What a node's agent needs to hear of the cluster: its Node, its pods, the ConfigMaps, Secrets and claims that these name,
-//! the volumes of those claims, and all Services and RuntimeClasses.
+//! What a node's agent needs to hear of the cluster: its Node, its pods, the ConfigMaps, Secrets
+//! and claims that these name, the volumes of those claims, and all Services and RuntimeClasses.
 //!
-//! A feed serves every node of a process at once. It reads only views, so it works on leaders, followers and workers alike.
+//! A feed serves every node of a process at once. It reads only views, so it works on leaders,
+//! followers and workers alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api::json::items;
 use coracle_api::resources::{
-    CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICES,
+    CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES,
+    SECRETS, SERVICES,
 };
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision, WatchEvent, storage};
 use coracle_store::{Change, View};
@@ -20,8 +22,11 @@ const NODE_NAME: &str = "spec.nodeName";
 const IN_CONTAINER: Fields = Fields::Only(&[("env", Fields::All), ("envFrom", Fields::All)]);
 
 /// The same of a volume, and of a source of a projected one.
-const IN_VOLUME: Fields =
-    Fields::Only(&[("configMap", NAME), ("secret", NAME), ("projected", Fields::Only(&[("sources", IN_SOURCE)]))]);
+const IN_VOLUME: Fields = Fields::Only(&[
+    ("configMap", NAME),
+    ("secret", NAME),
+    ("projected", Fields::Only(&[("sources", IN_SOURCE)])),
+]);
 const IN_SOURCE: Fields = Fields::Only(&[("configMap", NAME), ("secret", NAME)]);
 const NAME: Fields = Fields::Only(&[("name", Fields::All), ("secretName", Fields::All)]);
 
@@ -58,14 +63,17 @@ struct Interests {
 pub(crate) type NodeNews = Vec<(String, WatchEvent)>;
 
 impl NodeFeed {
-    /// Adds a node and returns everything that it must know now; after these it is in sync with `view`.
+    /// Adds a node and returns everything that it must know now; after these it is in sync with
+    /// `view`.
     ///
-    /// The feed must be polled up to `view` before: otherwise the node would hear of some changes twice.
+    /// The feed must be polled up to `view` before: otherwise the node would hear of some changes
+    /// twice.
     pub fn add(&mut self, view: &View, node: &str) -> Vec<WatchEvent> {
         self.list(view, node, true)
     }
 
-    /// [`Self::add`] without Services. They only become variables of programs, and a fake node runs none.
+    /// [`Self::add`] without Services. They only become variables of programs, and a fake node runs
+    /// none.
     pub fn add_fake(&mut self, view: &View, node: &str) -> Vec<WatchEvent> {
         self.list(view, node, false)
     }
@@ -73,22 +81,43 @@ impl NodeFeed {
     fn list(&mut self, view: &View, node: &str, wants_services: bool) -> Vec<WatchEvent> {
         self.position.get_or_insert(view.revision());
         self.remove(node);
-        self.nodes.insert(node.to_owned(), Interests { wants_services, ..Interests::default() });
+        self.nodes.insert(
+            node.to_owned(),
+            Interests {
+                wants_services,
+                ..Interests::default()
+            },
+        );
         let mut news = NodeNews::new();
         let own = ObjectKey::new(NODES, "", node);
         if let Some(object) = view.object(&own) {
             news.push((node.to_owned(), WatchEvent::Added(Arc::clone(object))));
         }
-        for object in view.list(&SERVICES, None).take_while(|_| wants_services).chain(view.list(&RUNTIME_CLASSES, None))
+        for object in view
+            .list(&SERVICES, None)
+            .take_while(|_| wants_services)
+            .chain(view.list(&RUNTIME_CLASSES, None))
         {
             news.push((node.to_owned(), WatchEvent::Added(Arc::clone(object))));
         }
         let pods: Vec<Arc<Object>> = match view.by_attribute(&PODS, NODE_NAME, node) {
             Some(pods) => pods.cloned().collect(),
-            None => view.list(&PODS, None).filter(|pod| pod.attribute(NODE_NAME) == node).cloned().collect(),
+            None => view
+                .list(&PODS, None)
+                .filter(|pod| pod.attribute(NODE_NAME) == node)
+                .cloned()
+                .collect(),
         };
         for pod in pods {
-            self.pod_changed(view, &Change { revision: pod.revision(), old: None, new: Some(pod) }, &mut news);
+            self.pod_changed(
+                view,
+                &Change {
+                    revision: pod.revision(),
+                    old: None,
+                    new: Some(pod),
+                },
+                &mut news,
+            );
         }
         news.into_iter().map(|(_, event)| event).collect()
     }
@@ -100,28 +129,46 @@ impl NodeFeed {
 
     /// Forgets a node.
     pub fn remove(&mut self, node: &str) {
-        for key in self.nodes.remove(node).unwrap_or_default().counts.into_keys() {
+        for key in self
+            .nodes
+            .remove(node)
+            .unwrap_or_default()
+            .counts
+            .into_keys()
+        {
             self.readers.remove(&(key, node.to_owned()));
         }
     }
 
-    /// The changes since the last call, in revision order within a resource. Referenced objects come before their pod.
+    /// The changes since the last call, in revision order within a resource. Referenced objects
+    /// come before their pod.
     ///
-    /// If the window no longer reaches back that far, every node gets a full listing and the second value is true. The
-    /// agent then finds deletions by comparing.
+    /// If the window no longer reaches back that far, every node gets a full listing and the second
+    /// value is true. The agent then finds deletions by comparing.
     pub fn poll(&mut self, view: &View) -> (NodeNews, bool) {
         let mut news = NodeNews::new();
-        let Some(position) = self.position.replace(view.revision()) else { return (news, false) };
+        let Some(position) = self.position.replace(view.revision()) else {
+            return (news, false);
+        };
         if position == view.revision() {
             return (news, false);
         }
-        for resource in
-            [NODES, SERVICES, RUNTIME_CLASSES, CONFIG_MAPS, SECRETS, PERSISTENT_VOLUMES, PERSISTENT_VOLUME_CLAIMS, PODS]
-        {
+        for resource in [
+            NODES,
+            SERVICES,
+            RUNTIME_CLASSES,
+            CONFIG_MAPS,
+            SECRETS,
+            PERSISTENT_VOLUMES,
+            PERSISTENT_VOLUME_CLAIMS,
+            PODS,
+        ] {
             if view.last_change(&resource) <= position {
                 continue;
             }
-            let Ok(changes) = view.changes_after(&resource, position) else { return (self.again(view), true) };
+            let Ok(changes) = view.changes_after(&resource, position) else {
+                return (self.again(view), true);
+            };
             for change in &changes {
                 self.changed(view, &resource, change, &mut news);
             }
@@ -130,27 +177,55 @@ impl NodeFeed {
     }
 
     fn again(&mut self, view: &View) -> NodeNews {
-        let nodes: Vec<_> = self.nodes.iter().map(|(node, own)| (node.clone(), own.wants_services)).collect();
+        let nodes: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|(node, own)| (node.clone(), own.wants_services))
+            .collect();
         let mut news = NodeNews::new();
         for (node, wants_services) in nodes {
-            news.extend(self.list(view, &node, wants_services).into_iter().map(|event| (node.clone(), event)));
+            news.extend(
+                self.list(view, &node, wants_services)
+                    .into_iter()
+                    .map(|event| (node.clone(), event)),
+            );
         }
         news
     }
 
-    fn changed(&mut self, view: &View, resource: &GroupResource, change: &Change, news: &mut NodeNews) {
+    fn changed(
+        &mut self,
+        view: &View,
+        resource: &GroupResource,
+        change: &Change,
+        news: &mut NodeNews,
+    ) {
         if *resource == PODS {
             return self.pod_changed(view, change, news);
         }
-        let (Some(event), Some(key)) = (event(change), key(change)) else { return };
+        let (Some(event), Some(key)) = (event(change), key(change)) else {
+            return;
+        };
         let nodes: BTreeSet<&String> = if *resource == NODES {
-            self.nodes.get_key_value(&*key.name).map(|(node, _)| node).into_iter().collect()
+            self.nodes
+                .get_key_value(&*key.name)
+                .map(|(node, _)| node)
+                .into_iter()
+                .collect()
         } else if *resource == SERVICES {
-            self.nodes.iter().filter(|(_, own)| own.wants_services).map(|(node, _)| node).collect()
+            self.nodes
+                .iter()
+                .filter(|(_, own)| own.wants_services)
+                .map(|(node, _)| node)
+                .collect()
         } else if *resource == RUNTIME_CLASSES {
             self.nodes.keys().collect()
         } else if *resource == PERSISTENT_VOLUMES {
-            let claims = change.old.iter().chain(&change.new).filter_map(|volume| storage::claim_of(volume));
+            let claims = change
+                .old
+                .iter()
+                .chain(&change.new)
+                .filter_map(|volume| storage::claim_of(volume));
             claims.flat_map(|claim| self.readers_of(claim)).collect()
         } else {
             self.readers_of(key.clone()).collect()
@@ -160,12 +235,16 @@ impl NodeFeed {
 
     fn readers_of(&self, key: ObjectKey) -> impl Iterator<Item = &String> {
         let from = self.readers.range((key.clone(), String::new())..);
-        from.take_while(move |(read, _)| *read == key).map(|(_, node)| node)
+        from.take_while(move |(read, _)| *read == key)
+            .map(|(_, node)| node)
     }
 
     fn pod_changed(&mut self, view: &View, change: &Change, news: &mut NodeNews) {
         let node_of = |object: &Option<Arc<Object>>| {
-            object.as_ref().map(|pod| pod.attribute(NODE_NAME).to_owned()).unwrap_or_default()
+            object
+                .as_ref()
+                .map(|pod| pod.attribute(NODE_NAME).to_owned())
+                .unwrap_or_default()
         };
         let before = node_of(&change.old);
         let after = node_of(&change.new);
@@ -176,7 +255,11 @@ impl NodeFeed {
                     news.push((after.clone(), WatchEvent::Added(Arc::clone(object))));
                 }
             }
-            let event = if before == after { WatchEvent::Modified } else { WatchEvent::Added };
+            let event = if before == after {
+                WatchEvent::Modified
+            } else {
+                WatchEvent::Added
+            };
             news.push((after, event(Arc::clone(pod))));
         } else if let (Some(interests), Some(pod)) = (self.nodes.get_mut(&before), &change.old) {
             let unused = interests.remove(pod.key());
@@ -185,10 +268,15 @@ impl NodeFeed {
             }
             let last = pod.as_ref().clone().at(change.revision);
             news.push((before.clone(), WatchEvent::Deleted(Arc::new(last))));
-            // The node hears no more of these claims, and a later pod must not mount from a stale copy.
-            for key in unused.iter().filter(|key| key.resource == PERSISTENT_VOLUME_CLAIMS) {
+            // The node hears no more of these claims, and a later pod must not mount from a stale
+            // copy.
+            for key in unused
+                .iter()
+                .filter(|key| key.resource == PERSISTENT_VOLUME_CLAIMS)
+            {
                 news.extend(
-                    with_volumes(view, key).map(|object| (before.clone(), WatchEvent::Deleted(Arc::clone(object)))),
+                    with_volumes(view, key)
+                        .map(|object| (before.clone(), WatchEvent::Deleted(Arc::clone(object)))),
                 );
             }
         }
@@ -211,7 +299,8 @@ impl Interests {
             }
             *count += 1;
         }
-        self.by_pod.insert(pod.key().clone(), named.into_iter().collect());
+        self.by_pod
+            .insert(pod.key().clone(), named.into_iter().collect());
         new
     }
 
@@ -232,20 +321,39 @@ impl Interests {
 }
 
 /// The object of a key, after its volumes if it is a claim.
-pub(crate) fn with_volumes<'a>(view: &'a View, key: &ObjectKey) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-    let volumes = || view.indexed(&PERSISTENT_VOLUMES, storage::attribute::CLAIM, &storage::claim_attribute(key));
-    (key.resource == PERSISTENT_VOLUME_CLAIMS).then(volumes).into_iter().flatten().chain(view.object(key))
+pub(crate) fn with_volumes<'a>(
+    view: &'a View,
+    key: &ObjectKey,
+) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+    let volumes = || {
+        view.indexed(
+            &PERSISTENT_VOLUMES,
+            storage::attribute::CLAIM,
+            &storage::claim_attribute(key),
+        )
+    };
+    (key.resource == PERSISTENT_VOLUME_CLAIMS)
+        .then(volumes)
+        .into_iter()
+        .flatten()
+        .chain(view.object(key))
 }
 
 fn key(change: &Change) -> Option<&ObjectKey> {
-    change.new.as_ref().or(change.old.as_ref()).map(|object| object.key())
+    change
+        .new
+        .as_ref()
+        .or(change.old.as_ref())
+        .map(|object| object.key())
 }
 
 fn event(change: &Change) -> Option<WatchEvent> {
     Some(match (&change.old, &change.new) {
         (None, Some(new)) => WatchEvent::Added(Arc::clone(new)),
         (Some(_), Some(new)) => WatchEvent::Modified(Arc::clone(new)),
-        (Some(old), None) => WatchEvent::Deleted(Arc::new(old.as_ref().clone().at(change.revision))),
+        (Some(old), None) => {
+            WatchEvent::Deleted(Arc::new(old.as_ref().clone().at(change.revision)))
+        }
         (None, None) => return None,
     })
 }
@@ -267,15 +375,19 @@ pub(crate) fn references(namespace: &str, pod: &Value) -> BTreeSet<ObjectKey> {
             add(&SECRETS, &source["secret"]["name"]);
         }
     }
-    for container in
-        ["initContainers", "containers", "ephemeralContainers"].into_iter().flat_map(|list| items(spec, list))
+    for container in ["initContainers", "containers", "ephemeralContainers"]
+        .into_iter()
+        .flat_map(|list| items(spec, list))
     {
         for from in items(container, "envFrom") {
             add(&CONFIG_MAPS, &from["configMapRef"]["name"]);
             add(&SECRETS, &from["secretRef"]["name"]);
         }
         for variable in items(container, "env") {
-            add(&CONFIG_MAPS, &variable["valueFrom"]["configMapKeyRef"]["name"]);
+            add(
+                &CONFIG_MAPS,
+                &variable["valueFrom"]["configMapKeyRef"]["name"],
+            );
             add(&SECRETS, &variable["valueFrom"]["secretKeyRef"]["name"]);
         }
     }

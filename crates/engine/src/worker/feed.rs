@@ -1,4 +1,5 @@
-//! A full member selects the objects for a worker. A kubelet, kube-proxy and a network plugin read the same kinds.
+//! A full member selects the objects for a worker. A kubelet, kube-proxy and a network plugin read
+//! the same kinds.
 //!
 //! No field that a worker can write takes part in the selection.
 
@@ -8,7 +9,9 @@ use std::sync::Arc;
 use coracle_api::Fields::{
     All, Only, {self},
 };
-use coracle_api::annotations::outgoing::{AUTHORITIES, CLIENT_CERTIFICATE, KEY_VALUE_SERVER, authorities};
+use coracle_api::annotations::outgoing::{
+    AUTHORITIES, CLIENT_CERTIFICATE, KEY_VALUE_SERVER, authorities,
+};
 use coracle_api::annotations::scale_to_zero::{
     Scaled, {self},
 };
@@ -16,8 +19,9 @@ use coracle_api::cluster::images::{ClusterImage, IMAGES};
 use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::json::items;
 use coracle_api::resources::{
-    CONFIG_MAPS, DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, KEY_VALUES, LEASES, NAMESPACES, NETWORK_POLICIES, NODES,
-    PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICE_ACCOUNTS, SERVICES,
+    CONFIG_MAPS, DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, KEY_VALUES, LEASES, NAMESPACES,
+    NETWORK_POLICIES, NODES, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICE_ACCOUNTS,
+    SERVICES,
 };
 use coracle_api::storage::{
     MOVED_FROM, attribute, {self},
@@ -35,17 +39,31 @@ use crate::node_set::node_feed::{references, with_volumes};
 use crate::{MEMBERS, MemberRecord, Wants, cluster_record};
 
 pub(super) const NODE_NAME: &str = "spec.nodeName";
-/// The attribute of a ServiceAccount on a worker that lists its permitted interfaces, because a worker sees no roles.
+/// The attribute of a ServiceAccount on a worker that lists its permitted interfaces, because a
+/// worker sees no roles.
 const GRANTED: &str = "grantedInterfaces";
 
 /// The resources that every worker sees.
-const SHARED: [GroupResource; 6] = [ENDPOINT_SLICES, MEMBERS, NETWORK_POLICIES, RUNTIME_CLASSES, SERVICES, SETTINGS];
+const SHARED: [GroupResource; 6] = [
+    ENDPOINT_SLICES,
+    MEMBERS,
+    NETWORK_POLICIES,
+    RUNTIME_CLASSES,
+    SERVICES,
+    SETTINGS,
+];
 /// Busy resources that cannot change the selection.
 const IGNORED: [GroupResource; 3] = [EVENTS, KEY_VALUES, LEASES];
 
 /// Annotations are left out, because `kubectl apply` keeps the whole manifest in one.
 const METADATA: Fields = Only(&[
-    ("annotations", Only(&[(scale_to_zero::ANNOTATION, All), (scale_to_zero::STOPPED_REPLICAS, All)])),
+    (
+        "annotations",
+        Only(&[
+            (scale_to_zero::ANNOTATION, All),
+            (scale_to_zero::STOPPED_REPLICAS, All),
+        ]),
+    ),
     ("deletionTimestamp", All),
     ("generation", All),
     ("labels", All),
@@ -56,21 +74,37 @@ const METADATA: Fields = Only(&[
 ]);
 const NAMED: Fields = Only(&[("metadata", METADATA)]);
 /// The only field of the cluster's record that a worker needs.
-const INCARNATION: Fields = Only(&[("metadata", METADATA), ("spec", Only(&[("incarnation", All)]))]);
+const INCARNATION: Fields = Only(&[
+    ("metadata", METADATA),
+    ("spec", Only(&[("incarnation", All)])),
+]);
 const PORTS: Fields = Only(&[("ports", All)]);
 /// The fields of another node's pod that routes and policies read.
 const PEER: Fields = Only(&[
     ("metadata", METADATA),
-    ("spec", Only(&[("containers", PORTS), ("hostNetwork", All), ("initContainers", PORTS), ("nodeName", All)])),
+    (
+        "spec",
+        Only(&[
+            ("containers", PORTS),
+            ("hostNetwork", All),
+            ("initContainers", PORTS),
+            ("nodeName", All),
+        ]),
+    ),
     ("status", Only(&[("phase", All), ("podIP", All)])),
 ]);
-const TEMPLATE: Fields =
-    Only(&[("metadata", Only(&[("labels", All)])), ("spec", Only(&[("nodeName", All), ("schedulerName", All)]))]);
+const TEMPLATE: Fields = Only(&[
+    ("metadata", Only(&[("labels", All)])),
+    ("spec", Only(&[("nodeName", All), ("schedulerName", All)])),
+]);
 /// The fields of a workload for key-value scopes, misplaced pods and starts from zero.
 const WORKLOAD: Fields = Only(&[
     ("metadata", METADATA),
     ("spec", Only(&[("replicas", All), ("template", TEMPLATE)])),
-    ("status", Only(&[("observedGeneration", All), ("readyReplicas", All)])),
+    (
+        "status",
+        Only(&[("observedGeneration", All), ("readyReplicas", All)]),
+    ),
 ]);
 
 /// The selected objects, each with the fields that the worker gets.
@@ -102,23 +136,35 @@ impl Feed {
         }
     }
 
-    /// The changes since the last call, or all objects at the first. The time grows with the number of selected objects.
+    /// The changes since the last call, or all objects at the first. The time grows with the number
+    /// of selected objects.
     pub fn poll(&mut self, options: &ServerOptions, view: &View) -> Vec<Item> {
         let position = self.position.replace(view.revision());
-        if position.is_some_and(|position| view.changed_after(position).all(|resource| IGNORED.contains(resource))) {
+        if position.is_some_and(|position| {
+            view.changed_after(position)
+                .all(|resource| IGNORED.contains(resource))
+        }) {
             return Vec::new();
         }
         let selection = self.select(view);
         let grants = self.grants(options, view);
-        let gone = self.sent.extract_if(.., |key, _| !selection.contains_key(key));
+        let gone = self
+            .sent
+            .extract_if(.., |key, _| !selection.contains_key(key));
         let mut items: Vec<Item> = gone.map(|(key, _)| Item::Delete(key)).collect();
         for (key, (object, fields)) in selection {
-            if self.sent.get(key) == Some(&object.revision()) && self.grants.get(key) == grants.get(key) {
+            if self.sent.get(key) == Some(&object.revision())
+                && self.grants.get(key) == grants.get(key)
+            {
                 continue;
             }
             self.sent.insert(key.clone(), object.revision());
             let mut attributes = object.attributes().clone();
-            attributes.extend(grants.get(key).map(|granted| (GRANTED.to_owned(), granted.clone())));
+            attributes.extend(
+                grants
+                    .get(key)
+                    .map(|granted| (GRANTED.to_owned(), granted.clone())),
+            );
             let body = if matches!(fields, All) {
                 object.body().clone()
             } else {
@@ -138,30 +184,72 @@ impl Feed {
         for resource in &SHARED {
             add(&mut view.list(resource, None), All);
         }
-        add(&mut view.object(&cluster_record::key()).into_iter(), INCARNATION);
+        add(
+            &mut view.object(&cluster_record::key()).into_iter(),
+            INCARNATION,
+        );
         add(&mut view.list(&NAMESPACES, None), NAMED);
-        add(&mut view.list(&DEPLOYMENTS, None).filter(|object| Scaled::of(object).is_some()), WORKLOAD);
+        add(
+            &mut view
+                .list(&DEPLOYMENTS, None)
+                .filter(|object| Scaled::of(object).is_some()),
+            WORKLOAD,
+        );
         // No connection leads to a fake node, so only the nodes of members count.
-        for member in MemberRecord::all(view).into_iter().filter(|member| member.wants != Wants::Removed) {
-            add(&mut view.object(&ObjectKey::new(NODES, "", &member.name)).into_iter(), All);
-            add(&mut view.indexed(&PODS, NODE_NAME, &member.name), if member.name == self.node { All } else { PEER });
+        for member in MemberRecord::all(view)
+            .into_iter()
+            .filter(|member| member.wants != Wants::Removed)
+        {
+            add(
+                &mut view
+                    .object(&ObjectKey::new(NODES, "", &member.name))
+                    .into_iter(),
+                All,
+            );
+            add(
+                &mut view.indexed(&PODS, NODE_NAME, &member.name),
+                if member.name == self.node { All } else { PEER },
+            );
         }
         let mut known = std::mem::take(&mut self.needs);
         for pod in view.indexed(&PODS, NODE_NAME, &self.node) {
-            let current = known.remove(pod.key()).filter(|(revision, _)| *revision == pod.revision());
+            let current = known
+                .remove(pod.key())
+                .filter(|(revision, _)| *revision == pod.revision());
             let needs = current.unwrap_or_else(|| (pod.revision(), needs_of(pod)));
-            add(&mut needs.1.iter().flat_map(|key| with_volumes(view, key)), All);
+            add(
+                &mut needs.1.iter().flat_map(|key| with_volumes(view, key)),
+                All,
+            );
             add(&mut view.object(&account_of(pod)).into_iter(), NAMED);
-            let owner = pod.metadata().controller().and_then(|owner| view.by_uid(&owner.uid));
-            add(&mut owner.filter(|owner| is_workload(&owner.key().resource)).into_iter(), WORKLOAD);
+            let owner = pod
+                .metadata()
+                .controller()
+                .and_then(|owner| view.by_uid(&owner.uid));
+            add(
+                &mut owner
+                    .filter(|owner| is_workload(&owner.key().resource))
+                    .into_iter(),
+                WORKLOAD,
+            );
             self.needs.insert(pod.key().clone(), needs);
         }
-        for volume in view.list(&PERSISTENT_VOLUMES, None).filter(|volume| has_part_in(view, volume, &self.node)) {
-            add(&mut storage::claim_of(volume).and_then(|claim| view.object(&claim)).into_iter().chain([volume]), All);
+        for volume in view
+            .list(&PERSISTENT_VOLUMES, None)
+            .filter(|volume| has_part_in(view, volume, &self.node))
+        {
+            add(
+                &mut storage::claim_of(volume)
+                    .and_then(|claim| view.object(&claim))
+                    .into_iter()
+                    .chain([volume]),
+                All,
+            );
         }
         // The worker must learn of the removal of an image that it still has.
         let has_copy = |image: &&Arc<Object>| {
-            view.decode::<Value>(image).is_some_and(|image| !image["spec"]["copies"][&self.node].is_null())
+            view.decode::<Value>(image)
+                .is_some_and(|image| !image["spec"]["copies"][&self.node].is_null())
         };
         add(&mut view.list(&IMAGES, None).filter(has_copy), All);
         selection
@@ -170,10 +258,19 @@ impl Feed {
     fn grants(&self, options: &ServerOptions, view: &View) -> BTreeMap<ObjectKey, String> {
         let mut grants = BTreeMap::new();
         for pod in view.indexed(&PODS, NODE_NAME, &self.node) {
-            let Some(uid) = &pod.metadata().uid else { continue };
-            let may_use = |name: &&String| check_imports(options, view, uid, std::slice::from_ref(name)).is_ok();
+            let Some(uid) = &pod.metadata().uid else {
+                continue;
+            };
+            let may_use = |name: &&String| {
+                check_imports(options, view, uid, std::slice::from_ref(name)).is_ok()
+            };
             grants.entry(account_of(pod)).or_insert_with(|| {
-                self.interfaces.iter().filter(may_use).map(|name| unversioned(name)).collect::<Vec<_>>().join(" ")
+                self.interfaces
+                    .iter()
+                    .filter(may_use)
+                    .map(|name| unversioned(name))
+                    .collect::<Vec<_>>()
+                    .join(" ")
             });
         }
         grants
@@ -182,14 +279,24 @@ impl Feed {
 
 /// Whether a worker's view says that a pod may import an interface. False on a full member.
 pub fn is_granted(view: &View, pod: &Uid, interface: &str) -> bool {
-    let account = view.by_uid(pod).and_then(|pod| view.object(&account_of(pod)));
-    account.is_some_and(|it| it.attribute(GRANTED).split_terminator(' ').any(|name| name == unversioned(interface)))
+    let account = view
+        .by_uid(pod)
+        .and_then(|pod| view.object(&account_of(pod)));
+    account.is_some_and(|it| {
+        it.attribute(GRANTED)
+            .split_terminator(' ')
+            .any(|name| name == unversioned(interface))
+    })
 }
 
 /// The Secrets that a worker's node has at present.
 pub fn secrets_of(view: &View, node: &str) -> BTreeSet<ObjectKey> {
-    let needs = view.indexed(&PODS, NODE_NAME, node).flat_map(|pod| needs_of(pod));
-    needs.filter(|key| key.resource == SECRETS && view.object(key).is_some()).collect()
+    let needs = view
+        .indexed(&PODS, NODE_NAME, node)
+        .flat_map(|pod| needs_of(pod));
+    needs
+        .filter(|key| key.resource == SECRETS && view.object(key).is_some())
+        .collect()
 }
 
 /// The ConfigMaps, Secrets, claims and imported images that a pod names.
@@ -201,19 +308,40 @@ pub(super) fn needs_of(pod: &Object) -> BTreeSet<ObjectKey> {
     needs.extend(storage::claims_of(pod));
     // A guest's TLS trusts the cluster's authority, also without a token's volume.
     needs.insert(ObjectKey::new(CONFIG_MAPS, namespace, "kube-root-ca.crt"));
-    needs.extend(annotation(AUTHORITIES).and_then(|text| authorities(namespace, text).ok()).unwrap_or_default());
-    let secrets = [CLIENT_CERTIFICATE, KEY_VALUE_SERVER].into_iter().filter_map(annotation);
+    needs.extend(
+        annotation(AUTHORITIES)
+            .and_then(|text| authorities(namespace, text).ok())
+            .unwrap_or_default(),
+    );
+    let secrets = [CLIENT_CERTIFICATE, KEY_VALUE_SERVER]
+        .into_iter()
+        .filter_map(annotation);
     needs.extend(secrets.map(|name| ObjectKey::new(SECRETS, namespace, name)));
-    let containers = ["initContainers", "containers", "ephemeralContainers"].map(|list| items(&value["spec"], list));
-    let mounted = items(&value["spec"], "volumes").iter().map(|volume| &volume["image"]["reference"]);
-    let images = containers.into_iter().flatten().map(|container| &container["image"]).chain(mounted);
-    needs.extend(images.filter_map(|image| Some(ClusterImage::key(&canonical_image_name(image.as_str()?).ok()?))));
+    let containers = ["initContainers", "containers", "ephemeralContainers"]
+        .map(|list| items(&value["spec"], list));
+    let mounted = items(&value["spec"], "volumes")
+        .iter()
+        .map(|volume| &volume["image"]["reference"]);
+    let images = containers
+        .into_iter()
+        .flatten()
+        .map(|container| &container["image"])
+        .chain(mounted);
+    needs.extend(images.filter_map(|image| {
+        Some(ClusterImage::key(
+            &canonical_image_name(image.as_str()?).ok()?,
+        ))
+    }));
     needs
 }
 
 pub(super) fn account_of(pod: &Object) -> ObjectKey {
     let name = Some(pod.attribute("spec.serviceAccountName")).filter(|name| !name.is_empty());
-    ObjectKey::new(SERVICE_ACCOUNTS, &pod.key().namespace, name.unwrap_or("default"))
+    ObjectKey::new(
+        SERVICE_ACCOUNTS,
+        &pod.key().namespace,
+        name.unwrap_or("default"),
+    )
 }
 
 /// Whether a node has a volume, gets it, or must still remove its former folder.
@@ -221,14 +349,21 @@ fn has_part_in(view: &View, volume: &Arc<Object>, node: &str) -> bool {
     volume.attribute(attribute::NODE) == node
         || view.decode::<Value>(volume).is_some_and(|value| {
             value["metadata"]["annotations"][MOVED_FROM] == node
-                || PersistentVolume(&value).pending_move().is_some_and(|order| order.to == node)
+                || PersistentVolume(&value)
+                    .pending_move()
+                    .is_some_and(|order| order.to == node)
         })
 }
 
 fn is_workload(resource: &GroupResource) -> bool {
-    matches!((&*resource.group, &*resource.resource), ("apps" | "batch", _) | ("", "replicationcontrollers"))
+    matches!(
+        (&*resource.group, &*resource.resource),
+        ("apps" | "batch", _) | ("", "replicationcontrollers")
+    )
 }
 
 fn unversioned(interface: &str) -> &str {
-    interface.split_once('@').map_or(interface, |(name, _)| name)
+    interface
+        .split_once('@')
+        .map_or(interface, |(name, _)| name)
 }

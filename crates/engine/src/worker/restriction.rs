@@ -1,6 +1,8 @@
-//! What a worker may write and fetch. Each rule lists the permitted fields, so a new field of the API is refused.
+//! What a worker may write and fetch. Each rule lists the permitted fields, so a new field of the
+//! API is refused.
 //!
-//! The rules are stricter than Kubernetes' `NodeRestriction`, because a pod's annotations name Secrets here.
+//! The rules are stricter than Kubernetes' `NodeRestriction`, because a pod's annotations name
+//! Secrets here.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -49,77 +51,171 @@ pub struct Permitted {
 /// # Errors
 ///
 /// 403 for a write that no worker needs. 404 and 409 where the object is gone or has changed.
-pub fn check_request(options: &ServerOptions, view: &View, node: &str, call: &ApiCall) -> Result<Permitted, Status> {
+pub fn check_request(
+    options: &ServerOptions,
+    view: &View,
+    node: &str,
+    call: &ApiCall,
+) -> Result<Permitted, Status> {
     let refused = || forbidden(node, &format!("{} {:?} in this way", call.verb, call.path));
     // The API server must read the same path as these rules.
-    let is_plain = call.path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-.".contains(&byte));
+    let is_plain = call
+        .path
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"/-.".contains(&byte));
     let method = call.method().filter(|_| is_plain).ok_or_else(refused)?;
     let mut body: Value = serde_json::from_slice(&call.body).map_err(|_| refused())?;
     let mut request = Request::new(method, &call.path, UserInfo::node(node));
-    // A kubelet has no right to volumes, Deployments and the pods of other nodes. These rules alone decide about them.
+    // A kubelet has no right to volumes, Deployments and the pods of other nodes. These rules alone
+    // decide about them.
     let controller = UserInfo::admin(&format!("system:coracle:worker:{node}"));
     let mut shows_answer = true;
-    let (is_allowed, content_type) = match (method, call.path.split('/').collect::<Vec<_>>().as_slice()) {
-        (Method::Post, ["", "api", "v1", "nodes"]) => (is_registration(&options.ranges, node, &body), JSON),
-        (Method::Patch, ["", "api", "v1", "nodes", name]) => {
-            (*name == node && has_only(&body, &["metadata"]) && is_own_metadata(node, &body["metadata"]), MERGE)
-        }
-        (Method::Patch, ["", "api", "v1", "nodes", name, "status"]) => {
-            (*name == node && has_only(&body, &["status"]), STRATEGIC)
-        }
-        (Method::Patch, ["", "api", "v1", "namespaces", namespace, "pods", name, "status"]) => {
-            let pod = pod(view, namespace, name, &body["metadata"]["uid"])?;
-            let is_status = has_only(&body, &["metadata", "status"]) && has_only(&body["metadata"], &["uid"]);
-            (is_status && pod.attribute(NODE_NAME) == node, STRATEGIC)
-        }
-        (Method::Delete, ["", "api", "v1", "namespaces", namespace, "pods", name]) => {
-            let pod = pod(view, namespace, name, &body["preconditions"]["uid"])?;
-            if pod.attribute(NODE_NAME) == node {
-                (has_only(&body, &["kind", "apiVersion", "gracePeriodSeconds", "preconditions"]), JSON)
-            } else {
-                request.user = controller;
+    let (is_allowed, content_type) =
+        match (method, call.path.split('/').collect::<Vec<_>>().as_slice()) {
+            (Method::Post, ["", "api", "v1", "nodes"]) => {
+                (is_registration(&options.ranges, node, &body), JSON)
+            }
+            (Method::Patch, ["", "api", "v1", "nodes", name]) => (
+                *name == node
+                    && has_only(&body, &["metadata"])
+                    && is_own_metadata(node, &body["metadata"]),
+                MERGE,
+            ),
+            (Method::Patch, ["", "api", "v1", "nodes", name, "status"]) => {
+                (*name == node && has_only(&body, &["status"]), STRATEGIC)
+            }
+            (
+                Method::Patch,
+                [
+                    "",
+                    "api",
+                    "v1",
+                    "namespaces",
+                    namespace,
+                    "pods",
+                    name,
+                    "status",
+                ],
+            ) => {
+                let pod = pod(view, namespace, name, &body["metadata"]["uid"])?;
+                let is_status = has_only(&body, &["metadata", "status"])
+                    && has_only(&body["metadata"], &["uid"]);
+                (is_status && pod.attribute(NODE_NAME) == node, STRATEGIC)
+            }
+            (Method::Delete, ["", "api", "v1", "namespaces", namespace, "pods", name]) => {
+                let pod = pod(view, namespace, name, &body["preconditions"]["uid"])?;
+                if pod.attribute(NODE_NAME) == node {
+                    (
+                        has_only(
+                            &body,
+                            &["kind", "apiVersion", "gracePeriodSeconds", "preconditions"],
+                        ),
+                        JSON,
+                    )
+                } else {
+                    request.user = controller;
+                    shows_answer = false;
+                    (
+                        has_only(&body, &["preconditions"]) && must_follow_volume(view, node, pod),
+                        JSON,
+                    )
+                }
+            }
+            (
+                Method::Post,
+                [
+                    "",
+                    "api",
+                    "v1",
+                    "namespaces",
+                    namespace,
+                    "serviceaccounts",
+                    account,
+                    "token",
+                ],
+            ) => {
+                let bound = &body["spec"]["boundObjectRef"];
+                let pod = pod(
+                    view,
+                    namespace,
+                    bound["name"].as_str().ok_or_else(refused)?,
+                    &bound["uid"],
+                )?;
+                let is_own = bound["kind"] == "Pod" && pod.attribute(NODE_NAME) == node;
+                (
+                    is_own
+                        && *account_of(pod).name == **account
+                        && is_projected(pod, &body["spec"]),
+                    JSON,
+                )
+            }
+            (Method::Post, ["", "api", "v1", "namespaces", _, "events"]) => {
+                let is_event = has_only(&body["metadata"], &["name", "namespace"])
+                    && body["source"].is_object();
+                if is_event {
+                    body["source"]["host"] = node.into();
+                }
+                (is_event, JSON)
+            }
+            (Method::Patch, ["", "api", "v1", "namespaces", namespace, "events", name]) => {
+                let event = find(view, &ObjectKey::new(EVENTS, namespace, name))?.value(None);
+                (
+                    event["source"]["host"] == node
+                        && has_only(&body, &["count", "lastTimestamp", "message"]),
+                    MERGE,
+                )
+            }
+            (Method::Patch, ["", "api", "v1", "persistentvolumes", name, rest @ ..]) => {
+                request = Request {
+                    user: controller,
+                    ..request
+                }
+                .query("fieldManager", "coracle-volumes");
+                let volume = find(view, &ObjectKey::new(PERSISTENT_VOLUMES, "", name))?;
+                check_volume(node, volume, rest, &mut body)?
+            }
+            (
+                Method::Patch,
+                [
+                    "",
+                    "apis",
+                    "apps",
+                    "v1",
+                    "namespaces",
+                    namespace,
+                    "deployments",
+                    name,
+                ],
+            ) => {
+                request = Request {
+                    user: controller,
+                    ..request
+                }
+                .query("fieldManager", scale_to_zero::COMPONENT);
                 shows_answer = false;
-                (has_only(&body, &["preconditions"]) && must_follow_volume(view, node, pod), JSON)
+                let scaled = view
+                    .object(&ObjectKey::new(DEPLOYMENTS, namespace, name))
+                    .and_then(|it| Scaled::of(it));
+                let is_start = scaled
+                    .is_some_and(|it| it.replicas == 0 && body == it.patch(it.stopped_replicas));
+                (is_start, "application/json-patch+json")
             }
-        }
-        (Method::Post, ["", "api", "v1", "namespaces", namespace, "serviceaccounts", account, "token"]) => {
-            let bound = &body["spec"]["boundObjectRef"];
-            let pod = pod(view, namespace, bound["name"].as_str().ok_or_else(refused)?, &bound["uid"])?;
-            let is_own = bound["kind"] == "Pod" && pod.attribute(NODE_NAME) == node;
-            (is_own && *account_of(pod).name == **account && is_projected(pod, &body["spec"]), JSON)
-        }
-        (Method::Post, ["", "api", "v1", "namespaces", _, "events"]) => {
-            let is_event = has_only(&body["metadata"], &["name", "namespace"]) && body["source"].is_object();
-            if is_event {
-                body["source"]["host"] = node.into();
-            }
-            (is_event, JSON)
-        }
-        (Method::Patch, ["", "api", "v1", "namespaces", namespace, "events", name]) => {
-            let event = find(view, &ObjectKey::new(EVENTS, namespace, name))?.value(None);
-            (event["source"]["host"] == node && has_only(&body, &["count", "lastTimestamp", "message"]), MERGE)
-        }
-        (Method::Patch, ["", "api", "v1", "persistentvolumes", name, rest @ ..]) => {
-            request = Request { user: controller, ..request }.query("fieldManager", "coracle-volumes");
-            let volume = find(view, &ObjectKey::new(PERSISTENT_VOLUMES, "", name))?;
-            check_volume(node, volume, rest, &mut body)?
-        }
-        (Method::Patch, ["", "apis", "apps", "v1", "namespaces", namespace, "deployments", name]) => {
-            request = Request { user: controller, ..request }.query("fieldManager", scale_to_zero::COMPONENT);
-            shows_answer = false;
-            let scaled = view.object(&ObjectKey::new(DEPLOYMENTS, namespace, name)).and_then(|it| Scaled::of(it));
-            let is_start = scaled.is_some_and(|it| it.replicas == 0 && body == it.patch(it.stopped_replicas));
-            (is_start, "application/json-patch+json")
-        }
-        _ => (false, JSON),
-    };
+            _ => (false, JSON),
+        };
     is_allowed
-        .then(|| Permitted { request: request.content_type(content_type).json(body), shows_answer })
+        .then(|| Permitted {
+            request: request.content_type(content_type).json(body),
+            shows_answer,
+        })
         .ok_or_else(refused)
 }
 
 fn forbidden(node: &str, action: &str) -> Status {
-    Status::failure(403, Some(Reason::Forbidden), format!("the worker {node:?} may not {action}"))
+    Status::failure(
+        403,
+        Some(Reason::Forbidden),
+        format!("the worker {node:?} may not {action}"),
+    )
 }
 
 fn changed(key: &ObjectKey) -> Status {
@@ -127,34 +223,56 @@ fn changed(key: &ObjectKey) -> Status {
 }
 
 fn find<'a>(view: &'a View, key: &ObjectKey) -> Result<&'a Arc<Object>, Status> {
-    view.object(key).ok_or_else(|| Status::failure(404, Some(Reason::NotFound), format!("{key} is not found")))
+    view.object(key)
+        .ok_or_else(|| Status::failure(404, Some(Reason::NotFound), format!("{key} is not found")))
 }
 
 /// The pod that a write names. The uid keeps the write from a successor on another node.
-fn pod<'a>(view: &'a View, namespace: &str, name: &str, uid: &Value) -> Result<&'a Arc<Object>, Status> {
+fn pod<'a>(
+    view: &'a View,
+    namespace: &str,
+    name: &str,
+    uid: &Value,
+) -> Result<&'a Arc<Object>, Status> {
     let pod = find(view, &ObjectKey::new(PODS, namespace, name))?;
-    let is_same = pod.metadata().uid.as_ref().is_some_and(|own| uid == own.as_str());
+    let is_same = pod
+        .metadata()
+        .uid
+        .as_ref()
+        .is_some_and(|own| uid == own.as_str());
     is_same.then_some(pod).ok_or_else(|| changed(pod.key()))
 }
 
 /// Whether a value is an object without other fields. In a patch, `null` would delete a whole map.
 fn has_only(value: &Value, fields: &[&str]) -> bool {
-    value.as_object().is_some_and(|object| object.keys().all(|key| fields.contains(&key.as_str())))
+    value
+        .as_object()
+        .is_some_and(|object| object.keys().all(|key| fields.contains(&key.as_str())))
 }
 
 fn is_registration(ranges: &Ranges, node: &str, body: &Value) -> bool {
     // The pods of a range outside the cluster's would get the traffic for other hosts.
     let is_inside = |range: &Value| {
-        let (network, prefix) = range.as_str().and_then(|range| range.split_once('/')).unwrap_or_default();
-        let (Ok(network), Ok(prefix)) = (network.parse::<Ipv4Addr>(), prefix.parse::<u8>()) else { return false };
+        let (network, prefix) = range
+            .as_str()
+            .and_then(|range| range.split_once('/'))
+            .unwrap_or_default();
+        let (Ok(network), Ok(prefix)) = (network.parse::<Ipv4Addr>(), prefix.parse::<u8>()) else {
+            return false;
+        };
         let shared = (network.to_bits() ^ ranges.pod_network.to_bits()).leading_zeros();
-        // The API server reserves only whole ranges for their node. Any other could overlap the range of another node.
-        let is_whole = prefix <= NODE_PREFIX && network.to_bits().trailing_zeros() + u32::from(prefix) >= 32;
+        // The API server reserves only whole ranges for their node. Any other could overlap the
+        // range of another node.
+        let is_whole =
+            prefix <= NODE_PREFIX && network.to_bits().trailing_zeros() + u32::from(prefix) >= 32;
         is_whole && prefix >= ranges.pod_prefix && shared >= ranges.pod_prefix.into()
     };
     let is_range = |spec: &Value| {
         has_only(spec, &["podCIDR", "podCIDRs"])
-            && items(spec, "podCIDRs").iter().chain([&spec["podCIDR"]]).all(is_inside)
+            && items(spec, "podCIDRs")
+                .iter()
+                .chain([&spec["podCIDR"]])
+                .all(is_inside)
     };
     body["metadata"]["name"] == node
         && body["metadata"]["labels"][WORKER_ROLE] == ""
@@ -162,7 +280,8 @@ fn is_registration(ranges: &Ranges, node: &str, body: &Value) -> bool {
         && body.get("spec").is_none_or(is_range)
 }
 
-/// Whether a Node's metadata only describes the machine. Any other label could attract pods that are meant for other nodes.
+/// Whether a Node's metadata only describes the machine. Any other label could attract pods that
+/// are meant for other nodes.
 fn is_own_metadata(node: &str, metadata: &Value) -> bool {
     let is_own = |(key, value): (&String, &Value)| match key.as_str() {
         "kubernetes.io/hostname" => value == node,
@@ -172,23 +291,36 @@ fn is_own_metadata(node: &str, metadata: &Value) -> bool {
     };
     let annotations = [CONTAINER_IMAGES, FUNCTIONS_ANNOTATION, IMAGE_IMPORTS];
     has_only(metadata, &["name", "labels", "annotations"])
-        && metadata.get("labels").is_none_or(|labels| labels.as_object().is_some_and(|all| all.iter().all(is_own)))
-        && metadata.get("annotations").is_none_or(|asked| has_only(asked, &annotations))
+        && metadata
+            .get("labels")
+            .is_none_or(|labels| labels.as_object().is_some_and(|all| all.iter().all(is_own)))
+        && metadata
+            .get("annotations")
+            .is_none_or(|asked| has_only(asked, &annotations))
 }
 
 /// Whether a volume of the pod has a token with this audience and lifetime.
 fn is_projected(pod: &Object, asked: &Value) -> bool {
     let pod = pod.value(None);
-    let sources = items(&pod["spec"], "volumes").iter().flat_map(|volume| items(&volume["projected"], "sources"));
-    sources.filter_map(|source| source.get("serviceAccountToken")).any(|token| {
-        let audience = token["audience"].as_str().filter(|audience| !audience.is_empty());
-        asked["audiences"] == json!(audience.as_slice()) && asked["expirationSeconds"] == token["expirationSeconds"]
-    })
+    let sources = items(&pod["spec"], "volumes")
+        .iter()
+        .flat_map(|volume| items(&volume["projected"], "sources"));
+    sources
+        .filter_map(|source| source.get("serviceAccountToken"))
+        .any(|token| {
+            let audience = token["audience"]
+                .as_str()
+                .filter(|audience| !audience.is_empty());
+            asked["audiences"] == json!(audience.as_slice())
+                && asked["expirationSeconds"] == token["expirationSeconds"]
+        })
 }
 
 /// The order that brings a volume to a node.
 fn move_to(node: &str, volume: &Object) -> Option<Move> {
-    PersistentVolume(&volume.value(None)).pending_move().filter(|order| order.to == node)
+    PersistentVolume(&volume.value(None))
+        .pending_move()
+        .filter(|order| order.to == node)
 }
 
 /// Whether a pod of another node uses a volume that is on this node, or on its way here.
@@ -197,11 +329,18 @@ fn must_follow_volume(view: &View, node: &str, pod: &Object) -> bool {
         it.key().resource == PERSISTENT_VOLUMES
             && (it.attribute(attribute::NODE) == node || move_to(node, it).is_some())
     };
-    !pod.attribute(NODE_NAME).is_empty() && storage::claims_of(pod).any(|claim| with_volumes(view, &claim).any(is_here))
+    !pod.attribute(NODE_NAME).is_empty()
+        && storage::claims_of(pod).any(|claim| with_volumes(view, &claim).any(is_here))
 }
 
-/// Whether a patch is one of the controllers of folders and moves, and its content type. It ties the patch to the checked revision.
-fn check_volume(node: &str, volume: &Object, rest: &[&str], body: &mut Value) -> Result<(bool, &'static str), Status> {
+/// Whether a patch is one of the controllers of folders and moves, and its content type. It ties
+/// the patch to the checked revision.
+fn check_volume(
+    node: &str,
+    volume: &Object,
+    rest: &[&str],
+    body: &mut Value,
+) -> Result<(bool, &'static str), Status> {
     let holder = volume.attribute(attribute::NODE);
     let revision = volume.revision().to_string();
     let metadata = &body["metadata"];
@@ -212,7 +351,9 @@ fn check_volume(node: &str, volume: &Object, rest: &[&str], body: &mut Value) ->
     }
     let is_allowed = match rest {
         ["status"] => {
-            holder == node && has_only(body, &["status"]) && has_only(&body["status"], &["reason", "message"])
+            holder == node
+                && has_only(body, &["status"])
+                && has_only(&body["status"], &["reason", "message"])
         }
         [] if is_move => {
             let here = json!({"csi": {"volumeAttributes": {"node": node}}, "nodeAffinity": storage::affinity_to(node)});
@@ -220,13 +361,22 @@ fn check_volume(node: &str, volume: &Object, rest: &[&str], body: &mut Value) ->
                 None => has_only(annotations, &[MOVE, MOVE_FAILED]),
                 Some(spec) => {
                     *spec == here
-                        && has_only(annotations, &[AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM])
-                        && annotations.get(AWAITS_RESTORE).is_none_or(|value| value.is_null() && order.restores)
-                        && annotations.get(MOVED_FROM).is_none_or(|from| from == holder && !order.restores)
+                        && has_only(
+                            annotations,
+                            &[AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM],
+                        )
+                        && annotations
+                            .get(AWAITS_RESTORE)
+                            .is_none_or(|value| value.is_null() && order.restores)
+                        && annotations
+                            .get(MOVED_FROM)
+                            .is_none_or(|from| from == holder && !order.restores)
                 }
             };
             let is_former = volume.value(None)["metadata"]["annotations"][MOVED_FROM] == node;
-            let has_left = is_former && body.get("spec").is_none() && *annotations == json!({MOVED_FROM: null});
+            let has_left = is_former
+                && body.get("spec").is_none()
+                && *annotations == json!({MOVED_FROM: null});
             has_only(body, &["metadata", "spec"])
                 && has_only(metadata, &["annotations", "resourceVersion"])
                 && annotations[MOVE].is_null()
@@ -241,7 +391,9 @@ fn check_volume(node: &str, volume: &Object, rest: &[&str], body: &mut Value) ->
             };
             holder == node
                 && has_only(body, &["metadata"])
-                && metadata.as_object().is_some_and(|fields| fields.iter().all(is_of_folder))
+                && metadata
+                    .as_object()
+                    .is_some_and(|fields| fields.iter().all(is_of_folder))
         }
         _ => false,
     };
@@ -253,47 +405,78 @@ fn check_volume(node: &str, volume: &Object, rest: &[&str], body: &mut Value) ->
 
 /// Whether a pod is bound to a node.
 pub fn is_own_pod(view: &View, node: &str, pod: &Uid) -> bool {
-    view.by_uid(pod).is_some_and(|pod| pod.key().resource == PODS && pod.attribute(NODE_NAME) == node)
+    view.by_uid(pod)
+        .is_some_and(|pod| pod.key().resource == PODS && pod.attribute(NODE_NAME) == node)
 }
 
 /// Whether a pod of the node names the image of a canonical name.
 pub fn needs_image(view: &View, node: &str, name: &str) -> bool {
     let key = ClusterImage::key(name);
-    view.indexed(&PODS, NODE_NAME, node).any(|pod| needs_of(pod).contains(&key))
+    view.indexed(&PODS, NODE_NAME, node)
+        .any(|pod| needs_of(pod).contains(&key))
 }
 
 /// Whether an administrator has ordered the move of a volume's files to the node.
 pub fn receives_volume(view: &View, node: &str, name: &str) -> bool {
     let volume = view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", name));
-    volume.and_then(|volume| move_to(node, volume)).is_some_and(|order| !order.restores)
+    volume
+        .and_then(|volume| move_to(node, volume))
+        .is_some_and(|order| !order.restores)
 }
 
 /// Whether a worker may connect to a port of another node's pod, for a client at `from`.
 ///
-/// A loopback client would get inside the pod. The ports of a pod in the host's network are the machine's, so a Service must name them.
+/// A loopback client would get inside the pod. The ports of a pod in the host's network are the
+/// machine's, so a Service must name them.
 pub fn may_dial(view: &View, (uid, port): (&Uid, u16), from: Option<SocketAddr>) -> bool {
-    let Some(pod) = view.by_uid(uid) else { return false };
-    let is_published = |slice: Arc<Value>| {
-        items(&slice, "ports").iter().any(|published| published["port"] == port)
-            && items(&slice, "endpoints").iter().any(|endpoint| endpoint["targetRef"]["uid"] == uid.as_str())
+    let Some(pod) = view.by_uid(uid) else {
+        return false;
     };
-    let mut slices = view.list(&ENDPOINT_SLICES, Some(&pod.key().namespace)).filter_map(|slice| view.decode(slice));
+    let is_published = |slice: Arc<Value>| {
+        items(&slice, "ports")
+            .iter()
+            .any(|published| published["port"] == port)
+            && items(&slice, "endpoints")
+                .iter()
+                .any(|endpoint| endpoint["targetRef"]["uid"] == uid.as_str())
+    };
+    let mut slices = view
+        .list(&ENDPOINT_SLICES, Some(&pod.key().namespace))
+        .filter_map(|slice| view.decode(slice));
     from.is_none_or(|from| !from.ip().to_canonical().is_loopback())
-        && (view.decode::<Value>(pod).is_some_and(|pod| pod["spec"]["hostNetwork"] != true) || slices.any(is_published))
+        && (view
+            .decode::<Value>(pod)
+            .is_some_and(|pod| pod["spec"]["hostNetwork"] != true)
+            || slices.any(is_published))
 }
 
-/// The transaction that records or forgets a worker's copy of an image. A worker changes nothing else of the list.
+/// The transaction that records or forgets a worker's copy of an image. A worker changes nothing
+/// else of the list.
 ///
 /// # Errors
 ///
 /// 403 for an image that the list lacks, or that no pod of the worker has needed.
-pub fn record_copy(view: &View, node: &str, name: &str, copy: Option<ImageCopy>) -> Result<Transaction, Status> {
-    let entry = view.object(&ClusterImage::key(name)).and_then(|object| ClusterImage::of(object));
-    let is_sound = copy.as_ref().is_none_or(|copy| copy.checksum.len() <= CHECKSUM_BYTES_MAX);
-    let entry = entry.filter(|entry| is_sound && (entry.copies.contains_key(node) || needs_image(view, node, name)));
-    let mut entry = entry.ok_or_else(|| forbidden(node, &format!("list a copy of the image {name:?}")))?;
+pub fn record_copy(
+    view: &View,
+    node: &str,
+    name: &str,
+    copy: Option<ImageCopy>,
+) -> Result<Transaction, Status> {
+    let entry = view
+        .object(&ClusterImage::key(name))
+        .and_then(|object| ClusterImage::of(object));
+    let is_sound = copy
+        .as_ref()
+        .is_none_or(|copy| copy.checksum.len() <= CHECKSUM_BYTES_MAX);
+    let entry = entry.filter(|entry| {
+        is_sound && (entry.copies.contains_key(node) || needs_image(view, node, name))
+    });
+    let mut entry =
+        entry.ok_or_else(|| forbidden(node, &format!("list a copy of the image {name:?}")))?;
     entry.copies.remove(node);
-    entry.copies.extend(copy.map(|copy| (node.to_owned(), copy)));
+    entry
+        .copies
+        .extend(copy.map(|copy| (node.to_owned(), copy)));
     let stays = !entry.is_removed || !entry.copies.is_empty();
     write_image(view, name, stays.then_some(&entry)).map_err(Status::internal)
 }

@@ -1,7 +1,7 @@
 //! Which full members a worker may follow.
 //!
-//! A recovery keeps the workers, so they must find the survivor. But the recovered machine may only have been cut off, and must not take the
-//! workers from a cluster that still runs.
+//! A recovery keeps the workers, so they must find the survivor. But the recovered machine may only
+//! have been cut off, and must not take the workers from a cluster that still runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use coracle_raft::MemberId;
 use serde::{Deserialize, Serialize};
 
-/// How long a worker goes without objects before it follows a member of another incarnation. A restart of the members takes less.
+/// How long a worker goes without objects before it follows a member of another incarnation. A
+/// restart of the members takes less.
 const INCARNATION_WAIT: Duration = Duration::from_secs(20);
 
 /// A full member that a worker is connected to.
@@ -26,20 +27,22 @@ pub struct Reached {
 pub struct Choice {
     /// Any of these may send the objects.
     pub members: Vec<MemberId>,
-    /// The recovered members that the worker would follow, had its own cluster not outlived their recovery.
+    /// The recovered members that the worker would follow, had its own cluster not outlived their
+    /// recovery.
     pub rejected: Vec<MemberId>,
 }
 
 /// What a worker remembers about recovered members. It keeps this on its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Upstreams {
-    /// The incarnations that existed while the worker's own cluster had a majority. That majority was not lost, so a later silence
-    /// may only mean that its machines are switched off.
+    /// The incarnations that existed while the worker's own cluster had a majority. That majority
+    /// was not lost, so a later silence may only mean that its machines are switched off.
     outlived: BTreeMap<MemberId, String>,
 }
 
 impl Upstreams {
-    /// Notes that the worker's own cluster has a majority and these full `members`. Returns the recovered members that are news.
+    /// Notes that the worker's own cluster has a majority and these full `members`. Returns the
+    /// recovered members that are news.
     pub fn confirm_majority(&mut self, members: &[MemberId], reached: &[Reached]) -> Vec<MemberId> {
         self.outlived.retain(|id, _| members.contains(id));
         let mut new = Vec::new();
@@ -56,12 +59,18 @@ impl Upstreams {
 
     /// Chooses among the connected members, after `silence` without objects.
     ///
-    /// The change to another incarnation is permanent. So it waits while any member of the worker's own one answers, even without a majority.
+    /// The change to another incarnation is permanent. So it waits while any member of the worker's
+    /// own one answers, even without a majority.
     pub fn choose(&self, reached: &[Reached], silence: Duration) -> Choice {
-        let is_alone = reached.iter().all(|member| member.other_incarnation.is_some());
+        let is_alone = reached
+            .iter()
+            .all(|member| member.other_incarnation.is_some());
         let may_change = is_alone && silence >= INCARNATION_WAIT;
         let mut choice = Choice::default();
-        for member in reached.iter().filter(|member| may_change || member.other_incarnation.is_none()) {
+        for member in reached
+            .iter()
+            .filter(|member| may_change || member.other_incarnation.is_none())
+        {
             if self.is_outlived(member) {
                 choice.rejected.push(member.id);
             } else {
@@ -81,32 +90,74 @@ impl Upstreams {
 mod tests {
     use super::*;
 
-    const OWN: Reached = Reached { id: MemberId(1), other_incarnation: None };
+    const OWN: Reached = Reached {
+        id: MemberId(1),
+        other_incarnation: None,
+    };
     const SURVIVOR: MemberId = MemberId(2);
 
     fn recovered(incarnation: &str) -> Reached {
-        Reached { id: SURVIVOR, other_incarnation: Some(incarnation.to_owned()) }
+        Reached {
+            id: SURVIVOR,
+            other_incarnation: Some(incarnation.to_owned()),
+        }
     }
 
     #[test]
     fn a_worker_follows_a_recovered_member_only_after_all_others_have_been_silent() {
         let upstreams = Upstreams::default();
-        assert_eq!(upstreams.choose(&[OWN, recovered("second")], Duration::MAX).members, [OWN.id]);
-        assert_eq!(upstreams.choose(&[recovered("second")], INCARNATION_WAIT / 2).members, []);
-        assert_eq!(upstreams.choose(&[recovered("second")], INCARNATION_WAIT).members, [SURVIVOR]);
+        assert_eq!(
+            upstreams
+                .choose(&[OWN, recovered("second")], Duration::MAX)
+                .members,
+            [OWN.id]
+        );
+        assert_eq!(
+            upstreams
+                .choose(&[recovered("second")], INCARNATION_WAIT / 2)
+                .members,
+            []
+        );
+        assert_eq!(
+            upstreams
+                .choose(&[recovered("second")], INCARNATION_WAIT)
+                .members,
+            [SURVIVOR]
+        );
     }
 
     #[test]
     fn a_worker_never_follows_a_recovery_that_its_majority_has_outlived() {
         let mut upstreams = Upstreams::default();
         let reached = [OWN, recovered("second")];
-        assert_eq!(upstreams.confirm_majority(&[OWN.id, SURVIVOR], &reached), [SURVIVOR]);
-        assert_eq!(upstreams.confirm_majority(&[OWN.id, SURVIVOR], &reached), []);
+        assert_eq!(
+            upstreams.confirm_majority(&[OWN.id, SURVIVOR], &reached),
+            [SURVIVOR]
+        );
+        assert_eq!(
+            upstreams.confirm_majority(&[OWN.id, SURVIVOR], &reached),
+            []
+        );
         let choice = upstreams.choose(&[recovered("second")], Duration::MAX);
-        assert_eq!(choice, Choice { members: Vec::new(), rejected: vec![SURVIVOR] });
-        assert_eq!(upstreams.choose(&[recovered("third")], INCARNATION_WAIT).members, [SURVIVOR]);
+        assert_eq!(
+            choice,
+            Choice {
+                members: Vec::new(),
+                rejected: vec![SURVIVOR]
+            }
+        );
+        assert_eq!(
+            upstreams
+                .choose(&[recovered("third")], INCARNATION_WAIT)
+                .members,
+            [SURVIVOR]
+        );
 
         upstreams.confirm_majority(&[OWN.id], &[OWN]);
-        assert_eq!(upstreams, Upstreams::default(), "a removed member is forgotten");
+        assert_eq!(
+            upstreams,
+            Upstreams::default(),
+            "a removed member is forgotten"
+        );
     }
 }

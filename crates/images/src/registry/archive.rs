@@ -1,4 +1,5 @@
-//! Reads a WebAssembly image from a tar archive in the OCI image layout, as skopeo's `oci-archive` and `docker save` write it.
+//! Reads a WebAssembly image from a tar archive in the OCI image layout, as skopeo's `oci-archive`
+//! and `docker save` write it.
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Write as _};
@@ -17,7 +18,8 @@ use crate::files::{ImageConfig, Unpacked};
 /// The most entries of an archive that are read.
 const ENTRIES_MAX: usize = 4_096;
 
-/// Whether a file is an uncompressed tar archive in the OCI image layout, with one image, and that is WebAssembly.
+/// Whether a file is an uncompressed tar archive in the OCI image layout, with one image, and that
+/// is WebAssembly.
 pub fn is_wasm_archive(bytes: &[u8]) -> bool {
     Archive::open(bytes).is_some()
 }
@@ -36,24 +38,53 @@ impl<'a> Archive<'a> {
     pub(crate) fn open(bytes: &'a [u8]) -> Option<Self> {
         bytes.get(257..262).filter(|magic| magic == b"ustar")?;
         let mut entries = BTreeMap::new();
-        // The layout's names are short. Raw entries keep the library from reading a long one into memory.
-        for entry in tar::Archive::new(Cursor::new(bytes)).entries_with_seek().ok()?.raw(true).take(ENTRIES_MAX) {
+        // The layout's names are short. Raw entries keep the library from reading a long one into
+        // memory.
+        for entry in tar::Archive::new(Cursor::new(bytes))
+            .entries_with_seek()
+            .ok()?
+            .raw(true)
+            .take(ENTRIES_MAX)
+        {
             let entry = entry.ok()?;
             let start = usize::try_from(entry.raw_file_position()).ok()?;
             let size = usize::try_from(entry.size()).ok()?;
-            let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned();
+            let name = String::from_utf8_lossy(&entry.path_bytes())
+                .trim_start_matches("./")
+                .to_owned();
             entries.insert(name, bytes.get(start..)?.get(..size)?);
         }
-        let mut archive = Self { entries, layers: Vec::new(), config: None, application: None };
+        let mut archive = Self {
+            entries,
+            layers: Vec::new(),
+            config: None,
+            application: None,
+        };
         let is_small = |bytes: &&[u8]| bytes.len() <= DOCUMENT_BYTES_MAX;
-        let document = |name: &str| archive.unchecked(name).filter(is_small).filter(|bytes| digest(bytes) == name);
-        let chosen = |index: &OciImageIndex| serde_json::from_slice(document(&artifact::choose(index).ok()?)?).ok();
-        let index = serde_json::from_slice(archive.entries.get("index.json").copied().filter(is_small)?).ok()?;
+        let document = |name: &str| {
+            archive
+                .unchecked(name)
+                .filter(is_small)
+                .filter(|bytes| digest(bytes) == name)
+        };
+        let chosen = |index: &OciImageIndex| {
+            serde_json::from_slice(document(&artifact::choose(index).ok()?)?).ok()
+        };
+        let index = serde_json::from_slice(
+            archive
+                .entries
+                .get("index.json")
+                .copied()
+                .filter(is_small)?,
+        )
+        .ok()?;
         let mut manifest = chosen(&index)?;
         if let OciManifest::ImageIndex(inner) = &manifest {
             manifest = chosen(inner)?;
         }
-        let OciManifest::Image(manifest) = manifest else { return None };
+        let OciManifest::Image(manifest) = manifest else {
+            return None;
+        };
         let config = document(&manifest.config.digest)?;
         archive.config = match artifact::plan(&manifest).ok()? {
             Plan::Layer(_) => artifact::check_artifact(config).ok().map(|()| None)?,
@@ -64,11 +95,16 @@ impl<'a> Archive<'a> {
             }
             Plan::Config { marked } => Some(artifact::entry(config, marked).ok()?),
         };
-        Some(Self { layers: manifest.layers, ..archive })
+        Some(Self {
+            layers: manifest.layers,
+            ..archive
+        })
     }
 
     fn unchecked(&self, name: &str) -> Option<&'a [u8]> {
-        self.entries.get(&format!("blobs/{}", name.replace(':', "/"))).copied()
+        self.entries
+            .get(&format!("blobs/{}", name.replace(':', "/")))
+            .copied()
     }
 
     fn blob(&self, name: &str) -> Result<&'a [u8], String> {
@@ -77,19 +113,42 @@ impl<'a> Archive<'a> {
             .ok_or_else(|| format!("its blob {name} is missing or damaged"))
     }
 
-    /// The program, and the config and files of an image that has some. They are unpacked below `dir`. The error begins with "it".
-    pub(crate) fn unpack(self, dir: &Path) -> Result<(Vec<u8>, ImageConfig, Option<Unpacked>), String> {
+    /// The program, and the config and files of an image that has some. They are unpacked below
+    /// `dir`. The error begins with "it".
+    pub(crate) fn unpack(
+        self,
+        dir: &Path,
+    ) -> Result<(Vec<u8>, ImageConfig, Option<Unpacked>), String> {
         let failed = |error: std::io::Error| format!("its files cannot be unpacked: {error}");
         let Some(mut config) = self.config.clone() else {
-            return Ok((self.blob(&self.layers[0].digest)?.to_vec(), ImageConfig::default(), None));
+            return Ok((
+                self.blob(&self.layers[0].digest)?.to_vec(),
+                ImageConfig::default(),
+                None,
+            ));
         };
-        let new = if self.application.is_some() { Tree::by_digest } else { Tree::new };
+        let new = if self.application.is_some() {
+            Tree::by_digest
+        } else {
+            Tree::new
+        };
         let mut tree = new(dir, self.layers.len()).map_err(failed)?;
         for layer in &self.layers {
             let mut file = NamedTempFile::new_in(dir).map_err(failed)?;
-            file.write_all(self.blob(&layer.digest)?).and_then(|()| tree.add(layer, file.as_file())).map_err(failed)?;
+            file.write_all(self.blob(&layer.digest)?)
+                .and_then(|()| tree.add(layer, file.as_file()))
+                .map_err(failed)?;
         }
-        let (unpacked, program) = Unpacked::new(tree.into_folder(), &self.layers, &mut config, self.application)?;
-        Ok((std::fs::read(program.path()).map_err(failed)?, config, Some(unpacked)))
+        let (unpacked, program) = Unpacked::new(
+            tree.into_folder(),
+            &self.layers,
+            &mut config,
+            self.application,
+        )?;
+        Ok((
+            std::fs::read(program.path()).map_err(failed)?,
+            config,
+            Some(unpacked),
+        ))
     }
 }

@@ -1,5 +1,5 @@
-//! Classifies a manifest. It describes a WebAssembly artifact (CNCF, older, or plain files), an application, an image for WASI, or none of these.
-//! It reads values; it fetches nothing.
+//! Classifies a manifest. It describes a WebAssembly artifact (CNCF, older, or plain files), an
+//! application, an image for WASI, or none of these. It reads values; it fetches nothing.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,10 @@ use super::unpack::{is_plain_file, title};
 use crate::files::{ImageConfig, has_wasm_extension};
 
 /// The configs of WebAssembly artifacts: the CNCF's, and that of wasm-to-oci and krustlet.
-const WASM_CONFIGS: [&str; 2] = ["application/vnd.wasm.config.v0+json", "application/vnd.wasm.config.v1+json"];
+const WASM_CONFIGS: [&str; 2] = [
+    "application/vnd.wasm.config.v0+json",
+    "application/vnd.wasm.config.v1+json",
+];
 /// Layers that are a module or a component as it is.
 const WASM_LAYERS: [&str; 4] = [
     "application/wasm",
@@ -44,7 +47,8 @@ pub(super) enum Plan {
     Layer(OciDescriptor),
     /// The layers are named files and folders, and at least one is a module.
     Files,
-    /// One layer describes an application, and names the others by their digests. At least one of those is a program.
+    /// One layer describes an application, and names the others by their digests. At least one of
+    /// those is a program.
     Application(Described),
     /// The layers are a file system. The config says which file is the module, if it is one.
     Config { marked: bool },
@@ -59,12 +63,18 @@ pub(crate) struct Described {
 }
 
 fn refuse(why: impl Into<String>) -> Refusal {
-    Refusal { kind: None, why: why.into() }
+    Refusal {
+        kind: None,
+        why: why.into(),
+    }
 }
 
 fn container(platforms: &str) -> Refusal {
     let why = format!("it is a container image ({platforms}), not WebAssembly");
-    Refusal { kind: Some(RuntimeKind::Container), why }
+    Refusal {
+        kind: Some(RuntimeKind::Container),
+        why,
+    }
 }
 
 /// Which of several images is the WebAssembly one.
@@ -74,7 +84,10 @@ pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
         Some((platform.os.clone(), platform.architecture.clone()))
     };
     let wasi = |os: &str, architecture: &str| WASI.contains(&os) && architecture == "wasm";
-    let found = index.manifests.iter().find(|entry| platform(entry).is_some_and(|(os, arch)| wasi(&os, &arch)));
+    let found = index
+        .manifests
+        .iter()
+        .find(|entry| platform(entry).is_some_and(|(os, arch)| wasi(&os, &arch)));
     if let Some(entry) = found {
         return Ok(entry.digest.clone());
     }
@@ -84,18 +97,30 @@ pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
         return Ok(only.digest.clone());
     }
     // Attestations from builders have the platform `unknown`.
-    let named = index.manifests.iter().filter_map(platform).filter(|(os, _)| os != "unknown");
-    let platforms: Vec<String> = named.map(|(os, architecture)| format!("{os}/{architecture}")).collect();
+    let named = index
+        .manifests
+        .iter()
+        .filter_map(platform)
+        .filter(|(os, _)| os != "unknown");
+    let platforms: Vec<String> = named
+        .map(|(os, architecture)| format!("{os}/{architecture}"))
+        .collect();
     if platforms.is_empty() {
         return Err(refuse("it is an index without an image for wasi/wasm"));
     }
     Err(container(&platforms.join(", ")))
 }
 
-/// The same for an image volume. A guest runs none of its files, so the first image for Linux will do.
+/// The same for an image volume. A guest runs none of its files, so the first image for Linux will
+/// do.
 pub(super) fn choose_for_files(index: &OciImageIndex) -> Result<String, Refusal> {
     let mut entries = index.manifests.iter();
-    let linux = entries.find(|entry| entry.platform.as_ref().is_some_and(|platform| platform.os == "linux"));
+    let linux = entries.find(|entry| {
+        entry
+            .platform
+            .as_ref()
+            .is_some_and(|platform| platform.os == "linux")
+    });
     choose(index).or_else(|refusal| linux.map(|entry| entry.digest.clone()).ok_or(refusal))
 }
 
@@ -104,39 +129,73 @@ pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
     let config = manifest.config.media_type.as_str();
     let layers = manifest.layers.as_slice();
     let is_wasm = |layer: &OciDescriptor| WASM_LAYERS.contains(&layer.media_type.as_str());
-    if let Some(description) = layers.iter().find(|layer| layer.media_type.ends_with(DESCRIPTION)) {
-        let without = || refuse(format!("it is an artifact of type {:?} without a program", description.media_type));
-        let program = layers.iter().find(|layer| is_wasm(layer)).ok_or_else(without)?.digest.clone();
-        return Ok(Plan::Application(Described { description: description.clone(), program }));
+    if let Some(description) = layers
+        .iter()
+        .find(|layer| layer.media_type.ends_with(DESCRIPTION))
+    {
+        let without = || {
+            refuse(format!(
+                "it is an artifact of type {:?} without a program",
+                description.media_type
+            ))
+        };
+        let program = layers
+            .iter()
+            .find(|layer| is_wasm(layer))
+            .ok_or_else(without)?
+            .digest
+            .clone();
+        return Ok(Plan::Application(Described {
+            description: description.clone(),
+            program,
+        }));
     }
     if config.ends_with(DESCRIPTION) {
-        return Err(refuse(format!("it is an application in an early form of {config:?}; push it with a newer tool")));
+        return Err(refuse(format!(
+            "it is an application in an early form of {config:?}; push it with a newer tool"
+        )));
     }
-    let is_image = config.ends_with("image.config.v1+json") || config.ends_with("container.image.v1+json");
+    let is_image =
+        config.ends_with("image.config.v1+json") || config.ends_with("container.image.v1+json");
     // `oras push` gives its files no media type of their own, only names.
-    let is_named_wasm =
-        |layer| is_plain_file(layer) && title(layer).is_some_and(|name| has_wasm_extension(name.as_ref()));
-    if !is_image && layers.iter().all(|layer| title(layer).is_some()) && layers.iter().any(is_named_wasm) {
-        return Ok(if let [layer] = layers { Plan::Layer(layer.clone()) } else { Plan::Files });
+    let is_named_wasm = |layer| {
+        is_plain_file(layer) && title(layer).is_some_and(|name| has_wasm_extension(name.as_ref()))
+    };
+    if !is_image
+        && layers.iter().all(|layer| title(layer).is_some())
+        && layers.iter().any(is_named_wasm)
+    {
+        return Ok(if let [layer] = layers {
+            Plan::Layer(layer.clone())
+        } else {
+            Plan::Files
+        });
     }
     if WASM_CONFIGS.contains(&config) || layers.iter().any(is_wasm) {
         return match layers {
             [layer] if is_wasm(layer) => Ok(Plan::Layer(layer.clone())),
-            [layer] => Err(refuse(format!("it is a WebAssembly artifact with a layer of type {:?}", layer.media_type))),
+            [layer] => Err(refuse(format!(
+                "it is a WebAssembly artifact with a layer of type {:?}",
+                layer.media_type
+            ))),
             [] => Err(refuse("it is a WebAssembly artifact without a layer")),
-            layers => {
-                Err(refuse(format!("it is a WebAssembly artifact with {} layers, and may have one", layers.len())))
-            }
+            layers => Err(refuse(format!(
+                "it is a WebAssembly artifact with {} layers, and may have one",
+                layers.len()
+            ))),
         };
     }
     if !is_image {
         let kind = manifest.artifact_type.as_deref().unwrap_or(config);
-        return Err(refuse(format!("it is an artifact of type {kind:?}, not WebAssembly")));
+        return Err(refuse(format!(
+            "it is an artifact of type {kind:?}, not WebAssembly"
+        )));
     }
     if layers.len() > LAYERS_MAX {
         return Err(container(&format!("{} layers", layers.len())));
     }
-    let annotated = |annotations: &BTreeMap<String, String>| annotations.contains_key(COMPAT_ANNOTATION);
+    let annotated =
+        |annotations: &BTreeMap<String, String>| annotations.contains_key(COMPAT_ANNOTATION);
     let marked = manifest.annotations.as_ref().is_some_and(annotated);
     Ok(Plan::Config { marked })
 }
@@ -144,29 +203,41 @@ pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
 /// Whether the config of a WebAssembly artifact is for this machine.
 pub(super) fn check_artifact(config: &[u8]) -> Result<(), Refusal> {
     // An older format has an empty one.
-    let Ok(config) = serde_json::from_slice::<Value>(config) else { return Ok(()) };
+    let Ok(config) = serde_json::from_slice::<Value>(config) else {
+        return Ok(());
+    };
     let text = |field: &str| config[field].as_str().unwrap_or_default();
     let os = text("os");
     let architecture = text("architecture");
     if !architecture.is_empty() && architecture != "wasm" {
-        return Err(refuse(format!("it is an artifact for the architecture {architecture:?}, not \"wasm\"")));
+        return Err(refuse(format!(
+            "it is an artifact for the architecture {architecture:?}, not \"wasm\""
+        )));
     }
     if !os.is_empty() && !WASI.contains(&os) {
-        return Err(refuse(format!("it is an artifact for the system {os:?}, none of {}", WASI.join(", "))));
+        return Err(refuse(format!(
+            "it is an artifact for the system {os:?}, none of {}",
+            WASI.join(", ")
+        )));
     }
     Ok(())
 }
 
 /// How an image with a file system is run.
 pub(super) fn entry(config: &[u8], marked: bool) -> Result<ImageConfig, Refusal> {
-    let value: Value =
-        serde_json::from_slice(config).map_err(|error| refuse(format!("its config cannot be read: {error}")))?;
+    let value: Value = serde_json::from_slice(config)
+        .map_err(|error| refuse(format!("its config cannot be read: {error}")))?;
     let text = |field: &str| value[field].as_str().unwrap_or_default();
     let os = text("os");
     let architecture = text("architecture");
     let own = &value["config"];
     let list = |field: &str| -> Vec<String> {
-        own[field].as_array().into_iter().flatten().filter_map(|item| item.as_str().map(str::to_owned)).collect()
+        own[field]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|item| item.as_str().map(str::to_owned))
+            .collect()
     };
     let image = ImageConfig {
         entrypoint: list("Entrypoint"),
@@ -208,9 +279,15 @@ mod tests {
 
     #[test]
     fn artifacts_of_all_known_formats_are_one_layer() {
-        for config in WASM_CONFIGS.into_iter().chain(["application/vnd.oci.image.config.v1+json"]) {
+        for config in WASM_CONFIGS
+            .into_iter()
+            .chain(["application/vnd.oci.image.config.v1+json"])
+        {
             for layer in WASM_LAYERS {
-                assert!(matches!(plan(&manifest(config, &[layer])), Ok(Plan::Layer(_))), "{config} {layer}");
+                assert!(
+                    matches!(plan(&manifest(config, &[layer])), Ok(Plan::Layer(_))),
+                    "{config} {layer}"
+                );
             }
         }
     }
@@ -221,36 +298,59 @@ mod tests {
             let layers = vec!["application/vnd.oci.image.layer.v1.tar"; names.len()];
             let mut manifest = manifest("application/vnd.oci.empty.v1+json", &layers);
             for (layer, name) in manifest.layers.iter_mut().zip(names) {
-                layer.annotations = Some([("org.opencontainers.image.title".into(), (*name).into())].into());
+                layer.annotations =
+                    Some([("org.opencontainers.image.title".into(), (*name).into())].into());
             }
             plan(&manifest)
         };
         assert!(matches!(pushed(&["hello.wasm"]), Ok(Plan::Layer(_))));
-        assert!(matches!(pushed(&["index.html", "hello.wasm"]), Ok(Plan::Files)));
-        assert!(pushed(&["index.html"]).unwrap_err().why.contains("not WebAssembly"));
+        assert!(matches!(
+            pushed(&["index.html", "hello.wasm"]),
+            Ok(Plan::Files)
+        ));
+        assert!(
+            pushed(&["index.html"])
+                .unwrap_err()
+                .why
+                .contains("not WebAssembly")
+        );
     }
 
     #[test]
     fn what_is_not_run_is_told_by_what_it_is() {
         let wasm = WASM_CONFIGS[0];
-        assert!(refusal(wasm, &["application/wasm", "application/wasm"]).contains("with 2 layers, and may have one"));
+        assert!(
+            refusal(wasm, &["application/wasm", "application/wasm"])
+                .contains("with 2 layers, and may have one")
+        );
         assert!(refusal(wasm, &[]).contains("without a layer"));
         assert!(refusal(wasm, &["application/x-tar"]).contains("\"application/x-tar\""));
-        assert!(refusal("application/vnd.acme+config", &[WASM_LAYERS[1]]).contains("push it with a newer tool"));
+        assert!(
+            refusal("application/vnd.acme+config", &[WASM_LAYERS[1]])
+                .contains("push it with a newer tool")
+        );
         assert!(refusal(wasm, &["application/vnd.acme+config"]).contains("without a program"));
         assert!(refusal("application/vnd.cncf.helm.config.v1+json", &["x"]).contains("helm"));
         let foreign = check_artifact(br#"{"architecture": "arm64", "os": "wasip2"}"#).unwrap_err();
         assert!(foreign.why.contains("architecture \"arm64\""));
-        assert_eq!(check_artifact(br#"{"architecture": "wasm", "os": "wasip2"}"#), Ok(()));
+        assert_eq!(
+            check_artifact(br#"{"architecture": "wasm", "os": "wasip2"}"#),
+            Ok(())
+        );
         assert_eq!(check_artifact(b"{}"), Ok(()));
     }
 
     #[test]
     fn an_image_for_linux_is_a_container_image() {
-        let config = json!({"os": "linux", "architecture": "amd64", "config": {"Entrypoint": ["/app"]}}).to_string();
+        let config =
+            json!({"os": "linux", "architecture": "amd64", "config": {"Entrypoint": ["/app"]}})
+                .to_string();
         let refused = entry(config.as_bytes(), false).unwrap_err();
         assert_eq!(refused.kind, Some(RuntimeKind::Container));
-        assert_eq!(refused.why, "it is a container image (linux/amd64), not WebAssembly");
+        assert_eq!(
+            refused.why,
+            "it is a container image (linux/amd64), not WebAssembly"
+        );
     }
 
     #[test]
@@ -262,8 +362,14 @@ mod tests {
             (image.entrypoint[0].as_str(), image.cmd.as_slice()),
             ("/app.wasm", ["--port=1".to_owned()].as_slice())
         );
-        let shell = json!({"os": "wasip1", "architecture": "wasm", "config": {"Cmd": ["/bin/sh"]}}).to_string();
-        assert!(entry(shell.as_bytes(), false).unwrap_err().why.contains("is not a .wasm file"));
+        let shell = json!({"os": "wasip1", "architecture": "wasm", "config": {"Cmd": ["/bin/sh"]}})
+            .to_string();
+        assert!(
+            entry(shell.as_bytes(), false)
+                .unwrap_err()
+                .why
+                .contains("is not a .wasm file")
+        );
     }
 
     #[test]
@@ -276,8 +382,18 @@ mod tests {
             serde_json::from_value(json!({"schemaVersion": 2, "manifests": entries})).unwrap()
         };
         let linux = entry("linux", "amd64", "sha256:01");
-        assert_eq!(choose(&index(vec![linux.clone(), entry("wasi", "wasm", "sha256:02")])), Ok("sha256:02".into()));
-        let refused = choose(&index(vec![linux, entry("unknown", "unknown", "sha256:03")])).unwrap_err();
+        assert_eq!(
+            choose(&index(vec![
+                linux.clone(),
+                entry("wasi", "wasm", "sha256:02")
+            ])),
+            Ok("sha256:02".into())
+        );
+        let refused = choose(&index(vec![
+            linux,
+            entry("unknown", "unknown", "sha256:03"),
+        ]))
+        .unwrap_err();
         assert_eq!(refused, container("linux/amd64"));
     }
 }

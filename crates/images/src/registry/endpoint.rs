@@ -19,7 +19,8 @@ pub struct Endpoint {
     pub http: bool,
     /// Host and port.
     pub host: String,
-    /// The path before the repository's name, without a slash at its end. It is `/v2`, except at servers with several registries.
+    /// The path before the repository's name, without a slash at its end. It is `/v2`, except at
+    /// servers with several registries.
     pub path: String,
 }
 
@@ -31,7 +32,11 @@ pub struct EndpointError;
 impl Endpoint {
     /// The registry in an image's name.
     pub(super) fn of_registry(registry: &str) -> Self {
-        Self { http: is_loopback(registry), host: registry.to_owned(), path: DEFAULT_PATH.to_owned() }
+        Self {
+            http: is_loopback(registry),
+            host: registry.to_owned(),
+            path: DEFAULT_PATH.to_owned(),
+        }
     }
 
     /// Whether this is the registry itself, and no mirror of it.
@@ -41,7 +46,11 @@ impl Endpoint {
 
     /// The host and the port to connect to.
     pub(super) fn server(&self) -> &str {
-        if self.host == DOCKER_HUB { DOCKER_HUB_SERVER } else { &self.host }
+        if self.host == DOCKER_HUB {
+            DOCKER_HUB_SERVER
+        } else {
+            &self.host
+        }
     }
 
     /// The URL before the repository's name.
@@ -51,23 +60,39 @@ impl Endpoint {
     }
 }
 
-/// The rules are k3s'. A path replaces `/v2`. Without a scheme, only the loopback with a port other than 443 gets plain HTTP.
+/// The rules are k3s'. A path replaces `/v2`. Without a scheme, only the loopback with a port other
+/// than 443 gets plain HTTP.
 impl FromStr for Endpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
-        let (host, path) = rest.trim_end_matches('/').split_once('/').unwrap_or((rest.trim_end_matches('/'), "v2"));
+        let (host, path) = rest
+            .trim_end_matches('/')
+            .split_once('/')
+            .unwrap_or((rest.trim_end_matches('/'), "v2"));
         let http = match scheme {
             "http" => true,
             "https" => false,
             "" => is_loopback(host) && split_port(host).is_some_and(|(_, port)| port != "443"),
             _ => return Err(EndpointError),
         };
-        let host = if host == DOCKER_HUB_SERVER { DOCKER_HUB } else { host };
-        let endpoint = Self { http, host: host.to_owned(), path: format!("/{path}") };
+        let host = if host == DOCKER_HUB_SERVER {
+            DOCKER_HUB
+        } else {
+            host
+        };
+        let endpoint = Self {
+            http,
+            host: host.to_owned(),
+            path: format!("/{path}"),
+        };
         // A password belongs under `configs`, where no message repeats it.
-        if host.is_empty() || host.contains('@') || rest.contains(['?', '#']) || Url::parse(&endpoint.root()).is_err() {
+        if host.is_empty()
+            || host.contains('@')
+            || rest.contains(['?', '#'])
+            || Url::parse(&endpoint.root()).is_err()
+        {
             return Err(EndpointError);
         }
         Ok(endpoint)
@@ -75,7 +100,8 @@ impl FromStr for Endpoint {
 }
 
 fn split_port(host: &str) -> Option<(&str, &str)> {
-    host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()))
+    host.rsplit_once(':')
+        .filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Whether a registry is on this machine, which rules out eavesdropping.
@@ -105,7 +131,15 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Endpoint>().unwrap().root(), root);
         }
-        for text in ["", "https://", "/v2", "ftp://nas", "nas:port", "nas/a?b", "me:secret@nas"] {
+        for text in [
+            "",
+            "https://",
+            "/v2",
+            "ftp://nas",
+            "nas:port",
+            "nas/a?b",
+            "me:secret@nas",
+        ] {
             assert_eq!(text.parse::<Endpoint>(), Err(EndpointError), "{text}");
         }
     }

@@ -36,7 +36,8 @@ pub(super) enum Failure {
     Denied(String),
     /// The registry answered, and does not have it.
     Missing(String),
-    /// The registry was unreachable, disconnected or sent an invalid answer: another place may do better.
+    /// The registry was unreachable, disconnected or sent an invalid answer: another place may do
+    /// better.
     Broken(String),
 }
 
@@ -47,7 +48,8 @@ impl Failure {
         why
     }
 
-    /// The failure that a response reports. A tenant gets no words of a server at a restricted address: those go to the member's log.
+    /// The failure that a response reports. A tenant gets no words of a server at a restricted
+    /// address: those go to the member's log.
     pub(super) async fn of_response(response: Response, audience: Audience) -> Self {
         let status = response.status;
         let is_hidden = response.is_restricted && audience == Audience::Tenant;
@@ -57,20 +59,34 @@ impl Failure {
         let mut told = if page.errors.is_empty() {
             brief(&String::from_utf8_lossy(&body))
         } else {
-            brief(&page.errors.iter().map(|error| error.message.as_str()).collect::<Vec<_>>().join("; "))
+            brief(
+                &page
+                    .errors
+                    .iter()
+                    .map(|error| error.message.as_str())
+                    .collect::<Vec<_>>()
+                    .join("; "),
+            )
         };
         if is_hidden {
             tracing::info!(host, %status, text = told, "a local registry refused a request");
             told = format!("{status}; the member's log has the local server's own words");
         }
-        match (status, page.errors.first().map_or("", |error| error.code.as_str())) {
-            (StatusCode::UNAUTHORIZED, _) => Self::Denied("unauthorized: authentication required".into()),
+        match (
+            status,
+            page.errors.first().map_or("", |error| error.code.as_str()),
+        ) {
+            (StatusCode::UNAUTHORIZED, _) => {
+                Self::Denied("unauthorized: authentication required".into())
+            }
             (_, "UNAUTHORIZED") => Self::Denied(format!("unauthorized: {told}")),
             // Registries report a forbidden repository as unknown.
             (_, "NAME_UNKNOWN") => Self::Denied(format!("name unknown: {told}")),
             (_, "TOOMANYREQUESTS") => Self::Broken(format!("toomanyrequests: {told}")),
             (StatusCode::FORBIDDEN, _) | (_, "DENIED") => Self::Denied(format!("denied: {told}")),
-            (StatusCode::NOT_FOUND, _) | (_, "MANIFEST_UNKNOWN" | "BLOB_UNKNOWN" | "NOT_FOUND") => Self::Missing(told),
+            (StatusCode::NOT_FOUND, _) | (_, "MANIFEST_UNKNOWN" | "BLOB_UNKNOWN" | "NOT_FOUND") => {
+                Self::Missing(told)
+            }
             _ if is_hidden => Self::Broken(format!("the registry answered {told}")),
             _ => Self::Broken(format!("the registry answered {}: {told}", status.as_u16())),
         }
@@ -84,9 +100,10 @@ impl From<HttpError> for Failure {
             HttpError::Connect(ConnectError::Restricted(_)) => {
                 "; a registry that the file of --registries lists may lead there"
             }
-            HttpError::Handshake(_, HandshakeError::UnknownAuthority | HandshakeError::MarkedAsCa) => {
-                "; `ca_file` in the file of --registries adds a trusted certificate"
-            }
+            HttpError::Handshake(
+                _,
+                HandshakeError::UnknownAuthority | HandshakeError::MarkedAsCa,
+            ) => "; `ca_file` in the file of --registries adds a trusted certificate",
             HttpError::Handshake(_, HandshakeError::NotTls) => {
                 "; an http:// endpoint in the file of --registries turns TLS off"
             }
@@ -101,8 +118,17 @@ const TEXT_MAX: usize = 256;
 
 /// A registry's own words, as much of them as fits into a message.
 fn brief(text: &str) -> String {
-    let line: String = text.trim().chars().map(|c| if c.is_control() { ' ' } else { c }).take(TEXT_MAX).collect();
-    if line.is_empty() { "no reason was given".to_owned() } else { line }
+    let line: String = text
+        .trim()
+        .chars()
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .take(TEXT_MAX)
+        .collect();
+    if line.is_empty() {
+        "no reason was given".to_owned()
+    } else {
+        line
+    }
 }
 
 /// An error with its causes, in one line.

@@ -19,7 +19,9 @@ use super::artifact::{
     Plan, Refusal, {self},
 };
 use super::error::Failure;
-use super::manifest::{DOCUMENT_BYTES_MAX, OciDescriptor, OciImageIndex, OciImageManifest, OciManifest};
+use super::manifest::{
+    DOCUMENT_BYTES_MAX, OciDescriptor, OciImageIndex, OciImageManifest, OciManifest,
+};
 use super::unpack::Tree;
 use super::visitor::{Purpose, Visitor};
 use super::{Reference, Registries, Source, is_digest, layer};
@@ -76,16 +78,24 @@ struct Found {
 }
 
 impl Fetcher {
-    /// Fetches as the settings say, with unfinished files in this folder. The folder must be on the file system of the store.
+    /// Fetches as the settings say, with unfinished files in this folder. The folder must be on the
+    /// file system of the store.
     pub fn new(registries: Registries, dir: PathBuf) -> Self {
-        Self { registries, dir, permits: Semaphore::new(PULLS_MAX), contents: Mutex::default() }
+        Self {
+            registries,
+            dir,
+            permits: Semaphore::new(PULLS_MAX),
+            contents: Mutex::default(),
+        }
     }
 
-    /// Resolves the image's name at the registry, and pulls the image into the store. It asks the registry as each of the users in turn, and last anonymously.
+    /// Resolves the image's name at the registry, and pulls the image into the store. It asks the
+    /// registry as each of the users in turn, and last anonymously.
     ///
     /// # Errors
     ///
-    /// When no registry has the image or lets a user in, when the image is not for a Wasm runtime, or when the disk fails.
+    /// When no registry has the image or lets a user in, when the image is not for a Wasm runtime,
+    /// or when the disk fails.
     pub fn fetch<'a>(
         &'a self,
         store: &'a Arc<ImageStore>,
@@ -96,11 +106,18 @@ impl Fetcher {
         Box::pin(async move {
             let asked = Instant::now();
             let failed = ImageError::Pull;
-            let _permit = self.permits.acquire().await.map_err(|error| failed(error.to_string()))?;
+            let _permit = self
+                .permits
+                .acquire()
+                .await
+                .map_err(|error| failed(error.to_string()))?;
             let began = Instant::now();
             let found = self.resolve(name, canonical, logins).await?;
             let refused = |refusal: Refusal| match refusal.kind {
-                Some(kind) => ImageError::OtherKind(kind, format!("cannot run image {name:?}: {}", refusal.why)),
+                Some(kind) => ImageError::OtherKind(
+                    kind,
+                    format!("cannot run image {name:?}: {}", refusal.why),
+                ),
                 None => ImageError::Pull(format!("cannot run image {name:?}: {}", refusal.why)),
             };
             let image = match self.contents(store, &found).await {
@@ -108,7 +125,9 @@ impl Fetcher {
                     let store = Arc::clone(store);
                     let name = name.to_owned();
                     let canonical = canonical.to_owned();
-                    let kept = tokio::task::spawn_blocking(move || store.keep(&name, &canonical, fetched)).await;
+                    let kept =
+                        tokio::task::spawn_blocking(move || store.keep(&name, &canonical, fetched))
+                            .await;
                     kept.map_err(|error| failed(error.to_string()))?
                         .map_err(|error| failed(super::error::chain(&error)))?
                 }
@@ -125,11 +144,13 @@ impl Fetcher {
         })
     }
 
-    /// Makes `folder` with the files of an image, for an image volume. The folder appears whole or not at all; the store is not involved.
+    /// Makes `folder` with the files of an image, for an image volume. The folder appears whole or
+    /// not at all; the store is not involved.
     ///
     /// # Errors
     ///
-    /// When no registry gives the image, a layer is damaged or beyond the bounds, or the disk fails.
+    /// When no registry gives the image, a layer is damaged or beyond the bounds, or the disk
+    /// fails.
     pub fn unpack<'a>(
         &'a self,
         name: &'a str,
@@ -137,11 +158,20 @@ impl Fetcher {
         folder: PathBuf,
     ) -> BoxFuture<'a, Result<(), ImageError>> {
         Box::pin(async move {
-            let canonical = canonical_image_name(name).map_err(|why| ImageError::InvalidName(why.to_owned()))?;
-            let _permit = self.permits.acquire().await.map_err(|error| ImageError::Pull(error.to_string()))?;
+            let canonical = canonical_image_name(name)
+                .map_err(|why| ImageError::InvalidName(why.to_owned()))?;
+            let _permit = self
+                .permits
+                .acquire()
+                .await
+                .map_err(|error| ImageError::Pull(error.to_string()))?;
             let found = self.resolve(name, &canonical, logins).await?;
             let unpacked = self.unpack_layers(&found, folder).await;
-            unpacked.map_err(|(Stopped::Failed(why) | Stopped::Refused(Refusal { why, .. }))| ImageError::Pull(why))
+            unpacked.map_err(
+                |(Stopped::Failed(why) | Stopped::Refused(Refusal { why, .. }))| {
+                    ImageError::Pull(why)
+                },
+            )
         })
     }
 
@@ -152,20 +182,38 @@ impl Fetcher {
     }
 
     /// Downloads and applies layers, one at a time.
-    async fn tree(&self, found: &Found, layers: &[OciDescriptor], is_by_digest: bool) -> Result<Tree, Stopped> {
-        let new = if is_by_digest { Tree::by_digest } else { Tree::new };
+    async fn tree(
+        &self,
+        found: &Found,
+        layers: &[OciDescriptor],
+        is_by_digest: bool,
+    ) -> Result<Tree, Stopped> {
+        let new = if is_by_digest {
+            Tree::by_digest
+        } else {
+            Tree::new
+        };
         let mut tree = new(&self.dir, layers.len()).map_err(not_unpacked)?;
         for descriptor in layers {
             let file = layer::download(&found.visitor, descriptor, &self.dir).await?;
             let descriptor = descriptor.clone();
-            let add = move || tree.add(&descriptor, file.as_file()).map(|()| tree).map_err(not_unpacked);
+            let add = move || {
+                tree.add(&descriptor, file.as_file())
+                    .map(|()| tree)
+                    .map_err(not_unpacked)
+            };
             tree = layer::blocking(add).await?;
         }
         Ok(tree)
     }
 
     /// Finds the manifest that a name leads to.
-    async fn resolve(&self, name: &str, canonical: &str, logins: &[Login]) -> Result<Found, ImageError> {
+    async fn resolve(
+        &self,
+        name: &str,
+        canonical: &str,
+        logins: &[Login],
+    ) -> Result<Found, ImageError> {
         let failed = ImageError::Pull;
         let reference = Reference::of(canonical);
         self.find(&reference, logins).await.map_err(|failure| match failure {
@@ -192,9 +240,14 @@ impl Fetcher {
                 Err(failure) => failures.push((source.endpoint.host, failure)),
             }
         }
-        // The registry itself is asked last and is authoritative. A mirror's error only helps to debug the mirror.
-        let (_, last) =
-            failures.pop().unwrap_or_else(|| (String::new(), Failure::Broken("there is nobody to ask".into())));
+        // The registry itself is asked last and is authoritative. A mirror's error only helps to
+        // debug the mirror.
+        let (_, last) = failures.pop().unwrap_or_else(|| {
+            (
+                String::new(),
+                Failure::Broken("there is nobody to ask".into()),
+            )
+        });
         let mut mirrors = String::new();
         for (host, failure) in failures {
             let _ = write!(mirrors, " (mirror {host}: {})", failure.why());
@@ -211,9 +264,17 @@ impl Fetcher {
         for user in self.registries.users(&source.endpoint, logins) {
             let visitor = self.registries.visitor(source, user, Purpose::Pull);
             match manifest(&visitor, &source.reference.version).await {
-                Ok(manifest) => return Ok(Found { visitor, digest: digest(&manifest), manifest }),
+                Ok(manifest) => {
+                    return Ok(Found {
+                        visitor,
+                        digest: digest(&manifest),
+                        manifest,
+                    });
+                }
                 // Keep the refusal of the pod's own login, which says more than the anonymous one.
-                Err(failure @ (Failure::Denied(_) | Failure::Missing(_))) => _ = refused.get_or_insert(failure),
+                Err(failure @ (Failure::Denied(_) | Failure::Missing(_))) => {
+                    _ = refused.get_or_insert(failure)
+                }
                 Err(failure) => return Err(failure),
             }
         }
@@ -221,7 +282,12 @@ impl Fetcher {
     }
 
     async fn contents(&self, store: &ImageStore, found: &Found) -> Result<Fetched, Stopped> {
-        let fetched = |config, contents, files| Fetched { manifest: found.digest.clone(), config, contents, files };
+        let fetched = |config, contents, files| Fetched {
+            manifest: found.digest.clone(),
+            config,
+            contents,
+            files,
+        };
         // Under another name, or the same: nothing is to be fetched.
         if let Some(image) = store.of_manifest(&found.digest) {
             let files = image.files.map(|files| Unpacked { files, tree: None });
@@ -235,18 +301,36 @@ impl Fetcher {
                 let config = config(found, &manifest.config).await?;
                 artifact::check_artifact(&config)?;
                 if store.has_own(&layer.digest) {
-                    return Ok(fetched(ImageConfig::default(), Contents::Known(layer.digest), None));
+                    return Ok(fetched(
+                        ImageConfig::default(),
+                        Contents::Known(layer.digest),
+                        None,
+                    ));
                 }
                 let file = layer::download(&found.visitor, &layer, &self.dir).await?;
-                return Ok(fetched(ImageConfig::default(), Contents::File(layer::wasm(file).await?), None));
+                return Ok(fetched(
+                    ImageConfig::default(),
+                    Contents::File(layer::wasm(file).await?),
+                    None,
+                ));
             }
             Plan::Files => (ImageConfig::default(), None),
             Plan::Application(described) => (ImageConfig::default(), Some(described)),
-            Plan::Config { marked } => (artifact::entry(&config(found, &manifest.config).await?, marked)?, None),
+            Plan::Config { marked } => (
+                artifact::entry(&config(found, &manifest.config).await?, marked)?,
+                None,
+            ),
         };
-        let tree = self.tree(found, &manifest.layers, application.is_some()).await?;
+        let tree = self
+            .tree(found, &manifest.layers, application.is_some())
+            .await?;
         let (image, (files, program)) = layer::blocking(move || {
-            let unpacked = Unpacked::new(tree.into_folder(), &manifest.layers, &mut image, application);
+            let unpacked = Unpacked::new(
+                tree.into_folder(),
+                &manifest.layers,
+                &mut image,
+                application,
+            );
             Ok((image, unpacked.map_err(|why| Refusal { kind: None, why })?))
         })
         .await?;
@@ -281,7 +365,10 @@ impl From<Refusal> for Stopped {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is an argument of `map_err`")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "it is an argument of `map_err`"
+)]
 fn not_unpacked(error: std::io::Error) -> Stopped {
     Stopped::Failed(format!("its files cannot be unpacked: {error}"))
 }
@@ -289,10 +376,18 @@ fn not_unpacked(error: std::io::Error) -> Stopped {
 /// The manifest of a tag, or the verified manifest of a digest.
 async fn manifest(visitor: &Visitor, version: &str) -> Result<Vec<u8>, Failure> {
     let mut request = visitor.request(Method::GET, "manifests", version)?;
-    request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFESTS));
-    let manifest = visitor.send(request).await?.bytes(DOCUMENT_BYTES_MAX).await?;
+    request
+        .headers
+        .insert(ACCEPT, HeaderValue::from_static(MANIFESTS));
+    let manifest = visitor
+        .send(request)
+        .await?
+        .bytes(DOCUMENT_BYTES_MAX)
+        .await?;
     if is_digest(version) && digest(&manifest) != version {
-        return Err(Failure::Broken(format!("it sends another manifest than {version}")));
+        return Err(Failure::Broken(format!(
+            "it sends another manifest than {version}"
+        )));
     }
     Ok(manifest)
 }
@@ -303,7 +398,8 @@ async fn image_manifest(
     choose: fn(&OciImageIndex) -> Result<String, Refusal>,
 ) -> Result<OciImageManifest, Stopped> {
     let parse = |bytes: &[u8]| -> Result<OciManifest, Stopped> {
-        serde_json::from_slice(bytes).map_err(|error| Stopped::Failed(format!("its manifest cannot be read: {error}")))
+        serde_json::from_slice(bytes)
+            .map_err(|error| Stopped::Failed(format!("its manifest cannot be read: {error}")))
     };
     let index = match parse(&found.manifest)? {
         OciManifest::Image(manifest) => return Ok(manifest),
@@ -314,16 +410,23 @@ async fn image_manifest(
     if !is_digest(&chosen) {
         return Err(Stopped::Failed("its index has a malformed digest".into()));
     }
-    let bytes = manifest(&found.visitor, &chosen).await.map_err(|failure| Stopped::Failed(failure.why()))?;
+    let bytes = manifest(&found.visitor, &chosen)
+        .await
+        .map_err(|failure| Stopped::Failed(failure.why()))?;
     match parse(&bytes)? {
         OciManifest::Image(manifest) => Ok(manifest),
-        OciManifest::ImageIndex(_) => Err(Stopped::Failed("its index leads to another index".into())),
+        OciManifest::ImageIndex(_) => {
+            Err(Stopped::Failed("its index leads to another index".into()))
+        }
     }
 }
 
 async fn config(found: &Found, descriptor: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
     if !(0..=CONFIG_SIZE_MAX).contains(&descriptor.size) {
-        return Err(Stopped::Failed(format!("its config of {} bytes is too large", descriptor.size)));
+        return Err(Stopped::Failed(format!(
+            "its config of {} bytes is too large",
+            descriptor.size
+        )));
     }
     layer::small(&found.visitor, descriptor).await
 }

@@ -20,7 +20,8 @@ use super::zstd::Frames;
 use crate::digest::{digest, digest_of};
 use crate::files::open_program;
 
-/// How often in a row a transfer may break without getting further. A registry without ranges starts each attempt at zero.
+/// How often in a row a transfer may break without getting further. A registry without ranges
+/// starts each attempt at zero.
 const RESUMES_MAX: u32 = 4;
 /// The wait before that.
 const RESUME_AFTER: Duration = Duration::from_millis(500);
@@ -29,13 +30,21 @@ const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// A small blob, whole and verified.
 pub(super) async fn small(visitor: &Visitor, blob: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
-    let response = ask(visitor, blob, 0).await.map_err(|failure| Stopped::Failed(failure.why()))?;
-    let bytes = response.bytes(usize::try_from(blob.size).unwrap_or_default()).await.map_err(|error| match error {
-        HttpError::TooLarge(_) => larger(blob),
-        error => Stopped::Failed(error.to_string()),
-    })?;
+    let response = ask(visitor, blob, 0)
+        .await
+        .map_err(|failure| Stopped::Failed(failure.why()))?;
+    let bytes = response
+        .bytes(usize::try_from(blob.size).unwrap_or_default())
+        .await
+        .map_err(|error| match error {
+            HttpError::TooLarge(_) => larger(blob),
+            error => Stopped::Failed(error.to_string()),
+        })?;
     if digest(&bytes) != blob.digest {
-        return Err(Stopped::Failed(format!("its config is not the {} that its manifest names", blob.digest)));
+        return Err(Stopped::Failed(format!(
+            "its config is not the {} that its manifest names",
+            blob.digest
+        )));
     }
     Ok(bytes)
 }
@@ -44,21 +53,33 @@ pub(super) async fn small(visitor: &Visitor, blob: &OciDescriptor) -> Result<Vec
 async fn ask(visitor: &Visitor, blob: &OciDescriptor, offset: u64) -> Result<Response, Failure> {
     let mut request = visitor.request(Method::GET, "blobs", &blob.digest)?;
     if offset > 0 {
-        let range = HeaderValue::try_from(format!("bytes={offset}-")).expect("digits are valid in a header");
+        let range = HeaderValue::try_from(format!("bytes={offset}-"))
+            .expect("digits are valid in a header");
         request.headers.insert(RANGE, range);
     }
     visitor.send(request).await
 }
 
 fn larger(blob: &OciDescriptor) -> Stopped {
-    Stopped::Failed(format!("{} is larger than the {} bytes that its manifest names", blob.digest, blob.size))
+    Stopped::Failed(format!(
+        "{} is larger than the {} bytes that its manifest names",
+        blob.digest, blob.size
+    ))
 }
 
 /// A layer in a file, whole and verified.
-pub(super) async fn download(visitor: &Visitor, layer: &OciDescriptor, dir: &Path) -> Result<NamedTempFile, Stopped> {
+pub(super) async fn download(
+    visitor: &Visitor,
+    layer: &OciDescriptor,
+    dir: &Path,
+) -> Result<NamedTempFile, Stopped> {
     let size = check_size(layer)?;
-    let failed =
-        |error: std::io::Error| Stopped::Failed(format!("cannot keep what comes in {}: {error}", dir.display()));
+    let failed = |error: std::io::Error| {
+        Stopped::Failed(format!(
+            "cannot keep what comes in {}: {error}",
+            dir.display()
+        ))
+    };
     let file = NamedTempFile::new_in(dir).map_err(failed)?;
     let mut out = tokio::fs::File::from_std(file.reopen().map_err(failed)?);
     let mut written = 0;
@@ -69,7 +90,9 @@ pub(super) async fn download(visitor: &Visitor, layer: &OciDescriptor, dir: &Pat
             tries = if written > furthest { 0 } else { tries + 1 };
             furthest = furthest.max(written);
             if tries > RESUMES_MAX {
-                return Err(Stopped::Failed(format!("its layer broke off after {written} of {size} bytes: {why}")));
+                return Err(Stopped::Failed(format!(
+                    "its layer broke off after {written} of {size} bytes: {why}"
+                )));
             }
             tracing::debug!(
                 repository = visitor.source.reference.repository,
@@ -119,12 +142,17 @@ async fn go_on(
         *written += piece.len() as u64;
     }
     out.flush().await.map_err(disk)?;
-    Ok(if *written < size { Err("the connection ended".to_owned()) } else { Ok(()) })
+    Ok(if *written < size {
+        Err("the connection ended".to_owned())
+    } else {
+        Ok(())
+    })
 }
 
 async fn verify(mut file: NamedTempFile, digest: String) -> Result<NamedTempFile, Stopped> {
     blocking(move || {
-        let failed = |error: std::io::Error| Stopped::Failed(format!("cannot read what came: {error}"));
+        let failed =
+            |error: std::io::Error| Stopped::Failed(format!("cannot read what came: {error}"));
         let found = digest_of(file.as_file_mut()).map_err(failed)?;
         if found != digest {
             return Err(Stopped::Failed(format!(
@@ -140,7 +168,10 @@ async fn verify(mut file: NamedTempFile, digest: String) -> Result<NamedTempFile
 pub(super) async fn wasm(file: NamedTempFile) -> Result<NamedTempFile, Stopped> {
     blocking(move || match open_program(file.path()) {
         Ok(_) => Ok(file),
-        Err(why) => Err(Stopped::Refused(Refusal { kind: None, why: format!("its program {why}") })),
+        Err(why) => Err(Stopped::Refused(Refusal {
+            kind: None,
+            why: format!("its program {why}"),
+        })),
     })
     .await
 }

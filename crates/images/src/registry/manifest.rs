@@ -1,17 +1,20 @@
 //! The documents of the OCI image specification, with the fields that Coracle reads.
 //!
-//! A descriptor's `urls` are not among them: a blob comes from the registry, or from where the registry redirects.
+//! A descriptor's `urls` are not among them: a blob comes from the registry, or from where the
+//! registry redirects.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The most bytes of an index, a manifest, or an archive's config. The distribution specification names this size.
+/// The most bytes of an index, a manifest, or an archive's config. The distribution specification
+/// names this size.
 pub(super) const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 
 /// What a tag or a digest leads to.
 ///
-/// As an untagged enum its errors quote nothing of the text, which may be the page of a server that a tenant must not read.
+/// As an untagged enum its errors quote nothing of the text, which may be the page of a server that
+/// a tenant must not read.
 #[derive(Debug, Deserialize)]
 #[serde(untagged, expecting = "it is neither an image manifest nor an index")]
 pub(super) enum OciManifest {
@@ -28,7 +31,8 @@ pub(super) struct OciImageManifest {
     pub(super) annotations: Option<BTreeMap<String, String>>,
 }
 
-/// A config or a layer. The store names an image's files by the digest of its layers as JSON, so the fields keep their order.
+/// A config or a layer. The store names an image's files by the digest of its layers as JSON, so
+/// the fields keep their order.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OciDescriptor {

@@ -43,31 +43,48 @@ pub fn push<'a>(
     created: Timestamp,
 ) -> BoxFuture<'a, Result<String, PushError>> {
     Box::pin(async move {
-        let failed = |why: String| PushError { name: name.to_owned(), why };
+        let failed = |why: String| PushError {
+            name: name.to_owned(),
+            why,
+        };
         let canonical = canonical_image_name(name).map_err(|why| failed(why.to_owned()))?;
         let reference = Reference::of(&canonical);
         if is_digest(&reference.version) {
             return Err(failed("a name with a digest cannot be pushed to".into()));
         }
-        let binary = to_binary(bytes).map_err(|why| failed(format!("it is not WebAssembly: {why}")))?;
+        let binary =
+            to_binary(bytes).map_err(|why| failed(format!("it is not WebAssembly: {why}")))?;
         let config = config(&binary, created).map_err(&failed)?;
         let artifact = Artifact::new(config.into(), binary.into());
-        let source = Source { endpoint: own_endpoint(registries, &reference.registry), reference };
+        let source = Source {
+            endpoint: own_endpoint(registries, &reference.registry),
+            reference,
+        };
         let mut refused = None;
         for user in registries.users(&source.endpoint, logins) {
-            match artifact.upload(&registries.visitor(&source, user, Purpose::Push)).await {
+            match artifact
+                .upload(&registries.visitor(&source, user, Purpose::Push))
+                .await
+            {
                 Ok(()) => return Ok(digest(&artifact.manifest)),
                 Err(Failure::Denied(why)) => _ = refused.get_or_insert(why),
                 Err(Failure::Missing(why) | Failure::Broken(why)) => return Err(failed(why)),
             }
         }
-        Err(failed(format!("access denied: {}", refused.unwrap_or_default())))
+        Err(failed(format!(
+            "access denied: {}",
+            refused.unwrap_or_default()
+        )))
     })
 }
 
 /// The server of a registry itself. An endpoint of the same name says whether it speaks TLS.
 fn own_endpoint(registries: &Registries, registry: &str) -> Endpoint {
-    let mut listed = registries.mirrors.get(registry).into_iter().flat_map(|mirror| &mirror.endpoints);
+    let mut listed = registries
+        .mirrors
+        .get(registry)
+        .into_iter()
+        .flat_map(|mirror| &mirror.endpoints);
     listed
         .find(|endpoint| endpoint.is_registry(registry))
         .cloned()
@@ -83,23 +100,29 @@ struct Artifact {
 
 impl Artifact {
     fn new(config: Bytes, layer: Bytes) -> Self {
-        let descriptor =
-            |kind: &str, blob: &[u8]| json!({"mediaType": kind, "digest": digest(blob), "size": blob.len()});
+        let descriptor = |kind: &str, blob: &[u8]| json!({"mediaType": kind, "digest": digest(blob), "size": blob.len()});
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": MANIFEST,
             "config": descriptor(CONFIG, &config),
             "layers": [descriptor(LAYER, &layer)],
         });
-        Self { config, layer, manifest: manifest.to_string().into() }
+        Self {
+            config,
+            layer,
+            manifest: manifest.to_string().into(),
+        }
     }
 
     /// Uploads the blobs, and then the manifest that names them.
     async fn upload(&self, visitor: &Visitor) -> Result<(), Failure> {
         upload_blob(visitor, &self.layer).await?;
         upload_blob(visitor, &self.config).await?;
-        let mut request = visitor.request(Method::PUT, "manifests", &visitor.source.reference.version)?;
-        request.headers.insert(CONTENT_TYPE, HeaderValue::from_static(MANIFEST));
+        let mut request =
+            visitor.request(Method::PUT, "manifests", &visitor.source.reference.version)?;
+        request
+            .headers
+            .insert(CONTENT_TYPE, HeaderValue::from_static(MANIFEST));
         request.body = self.manifest.clone();
         visitor.send(request).await.map(drop)
     }
@@ -109,13 +132,23 @@ impl Artifact {
 async fn upload_blob(visitor: &Visitor, blob: &Bytes) -> Result<(), Failure> {
     let digest = digest(blob);
     // The response to HEAD explains no failure, so the next request reports it.
-    if visitor.send(visitor.request(Method::HEAD, "blobs", &digest)?).await.is_ok() {
+    if visitor
+        .send(visitor.request(Method::HEAD, "blobs", &digest)?)
+        .await
+        .is_ok()
+    {
         return Ok(());
     }
-    let mut url = visitor.send(visitor.request(Method::POST, "blobs/uploads", "")?).await?.location()?;
+    let mut url = visitor
+        .send(visitor.request(Method::POST, "blobs/uploads", "")?)
+        .await?
+        .location()?;
     url.query_pairs_mut().append_pair("digest", &digest);
     let mut request = Request::new(Method::PUT, url);
-    request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    request.headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("application/octet-stream"),
+    );
     request.body = blob.clone();
     visitor.send(request).await.map(drop)
 }

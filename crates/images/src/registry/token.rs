@@ -1,8 +1,9 @@
 //! The bearer tokens of registries, and the servers that issue them.
 //!
-//! A registry says where there are some when it refuses a request. A client with or without a password asks there for a token. An identity
-//! token, which `docker login` keeps where users sign in elsewhere, is exchanged there for another (OAuth 2's refresh token). Each is good
-//! for one repository and a few minutes.
+//! A registry says where there are some when it refuses a request. A client with or without a
+//! password asks there for a token. An identity token, which `docker login` keeps where users sign
+//! in elsewhere, is exchanged there for another (OAuth 2's refresh token). Each is good for one
+//! repository and a few minutes.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -50,41 +51,74 @@ struct Answer {
 impl Wanted {
     /// Parses the challenge of a refusal, and prefers a token if the registry takes either.
     pub(super) fn of(refusal: &HeaderMap) -> Option<Self> {
-        let said: Vec<&str> = refusal.get_all(WWW_AUTHENTICATE).iter().filter_map(|said| said.to_str().ok()).collect();
+        let said: Vec<&str> = refusal
+            .get_all(WWW_AUTHENTICATE)
+            .iter()
+            .filter_map(|said| said.to_str().ok())
+            .collect();
         let said = said.join(", ");
         let challenges: Vec<_> = ChallengeParser::new(&said).filter_map(Result::ok).collect();
-        let of = |scheme: &str| challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case(scheme));
-        let Some(challenge) = of("Bearer") else { return of("Basic").map(|_| Self::Password) };
+        let of = |scheme: &str| {
+            challenges
+                .iter()
+                .find(|challenge| challenge.scheme.eq_ignore_ascii_case(scheme))
+        };
+        let Some(challenge) = of("Bearer") else {
+            return of("Basic").map(|_| Self::Password);
+        };
         let word = |wanted: &str| {
-            let found = challenge.params.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
+            let found = challenge
+                .params
+                .iter()
+                .find(|(name, _)| name.eq_ignore_ascii_case(wanted));
             found.map(|(_, value)| value.to_unescaped())
         };
         let url = word("realm")?.parse().ok()?;
-        Some(Self::Token(Realm { url, service: word("service").unwrap_or_default(), scope: word("scope") }))
+        Some(Self::Token(Realm {
+            url,
+            service: word("service").unwrap_or_default(),
+            scope: word("scope"),
+        }))
     }
 }
 
 impl Realm {
-    /// Refuses a place that would hear a secret in the clear, unless the registry itself is asked so.
+    /// Refuses a place that would hear a secret in the clear, unless the registry itself is asked
+    /// so.
     fn check_tls(&self, endpoint: &Endpoint) -> Result<(), Failure> {
         if endpoint.http || self.url.scheme() == "https" {
             return Ok(());
         }
-        Err(Failure::Denied("it wants a password or an identity token to be sent without TLS".into()))
+        Err(Failure::Denied(
+            "it wants a password or an identity token to be sent without TLS".into(),
+        ))
     }
 
-    /// The request for a token, for a user of the registry at an endpoint. It asks for the registry's scopes and for `needed`.
-    pub(super) fn request(&self, endpoint: &Endpoint, login: Option<&Login>, needed: &str) -> Result<Request, Failure> {
+    /// The request for a token, for a user of the registry at an endpoint. It asks for the
+    /// registry's scopes and for `needed`.
+    pub(super) fn request(
+        &self,
+        endpoint: &Endpoint,
+        login: Option<&Login>,
+        needed: &str,
+    ) -> Result<Request, Failure> {
         if login.is_some() {
             self.check_tls(endpoint)?;
         }
-        let mut scopes: Vec<&str> = self.scope.iter().flat_map(|scope| scope.split_whitespace()).collect();
+        let mut scopes: Vec<&str> = self
+            .scope
+            .iter()
+            .flat_map(|scope| scope.split_whitespace())
+            .collect();
         if !scopes.contains(&needed) {
             scopes.push(needed);
         }
         if let Some(token) = login.and_then(Login::identity_token) {
             let mut request = Request::new(Method::POST, self.url.clone());
-            request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+            request.headers.insert(
+                CONTENT_TYPE,
+                HeaderValue::from_static("application/x-www-form-urlencoded"),
+            );
             let scopes = scopes.join(" ");
             let words = [
                 ("grant_type", "refresh_token"),
@@ -98,12 +132,17 @@ impl Realm {
         }
         let mut request = Request::new(Method::GET, self.url.clone());
         if !self.service.is_empty() {
-            request.url.query_pairs_mut().append_pair("service", &self.service);
+            request
+                .url
+                .query_pairs_mut()
+                .append_pair("service", &self.service);
         }
         for scope in scopes {
             request.url.query_pairs_mut().append_pair("scope", scope);
         }
-        request.headers.extend(login.map(|login| (AUTHORIZATION, basic(login))));
+        request
+            .headers
+            .extend(login.map(|login| (AUTHORIZATION, basic(login))));
         Ok(request)
     }
 }
@@ -111,18 +150,33 @@ impl Realm {
 /// The header `Authorization` with the token of a realm's response.
 pub(super) async fn bearer(response: Response) -> Result<HeaderValue, Failure> {
     if response.status.is_server_error() || response.status == StatusCode::TOO_MANY_REQUESTS {
-        return Err(Failure::Broken(format!("its token server answered {}", response.status)));
+        return Err(Failure::Broken(format!(
+            "its token server answered {}",
+            response.status
+        )));
     }
     if !response.status.is_success() {
-        return Err(Failure::Denied(format!("unauthorized: no token was given ({})", response.status)));
+        return Err(Failure::Denied(format!(
+            "unauthorized: no token was given ({})",
+            response.status
+        )));
     }
     let unreadable = || Failure::Broken("what it gives as a token cannot be read".into());
-    let text = response.bytes(ANSWER_MAX).await.map_err(|error| match error {
-        HttpError::TooLarge(_) => unreadable(),
-        error => error.into(),
-    })?;
-    let Answer { token, access_token } = serde_json::from_slice(&text).map_err(|_| unreadable())?;
-    let token = access_token.filter(|token| !token.is_empty()).or(token).ok_or_else(unreadable)?;
+    let text = response
+        .bytes(ANSWER_MAX)
+        .await
+        .map_err(|error| match error {
+            HttpError::TooLarge(_) => unreadable(),
+            error => error.into(),
+        })?;
+    let Answer {
+        token,
+        access_token,
+    } = serde_json::from_slice(&text).map_err(|_| unreadable())?;
+    let token = access_token
+        .filter(|token| !token.is_empty())
+        .or(token)
+        .ok_or_else(unreadable)?;
     let mut value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| unreadable())?;
     value.set_sensitive(true);
     Ok(value)
@@ -131,14 +185,17 @@ pub(super) async fn bearer(response: Response) -> Result<HeaderValue, Failure> {
 /// The header `Authorization` with a name and a password.
 pub(super) fn basic(login: &Login) -> HeaderValue {
     let encoded = STANDARD.encode(format!("{}:{}", login.username, login.password));
-    let mut value = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64 is valid in a header");
+    let mut value =
+        HeaderValue::try_from(format!("Basic {encoded}")).expect("base64 is valid in a header");
     value.set_sensitive(true);
     value
 }
 
 /// Words as a form sends them.
 fn form(words: &[(&str, &str)]) -> String {
-    form_urlencoded::Serializer::new(String::new()).extend_pairs(words).finish()
+    form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(words)
+        .finish()
 }
 
 #[cfg(test)]
@@ -146,15 +203,27 @@ mod tests {
     use super::*;
 
     fn wanted(lines: &[&str]) -> Option<Wanted> {
-        Wanted::of(&lines.iter().map(|line| (WWW_AUTHENTICATE, line.parse().unwrap())).collect())
+        Wanted::of(
+            &lines
+                .iter()
+                .map(|line| (WWW_AUTHENTICATE, line.parse().unwrap()))
+                .collect(),
+        )
     }
 
     #[test]
     fn who_gives_out_tokens_is_read_of_what_a_registry_says() {
         let said = r#"Bearer realm="https://auth.example.com/token",service="registry.example.com",scope="a:b:pull""#;
         let url = "https://auth.example.com/token".parse().unwrap();
-        let realm = Realm { url, service: "registry.example.com".into(), scope: Some("a:b:pull".into()) };
-        assert_eq!(wanted(&["Basic realm=\"users\"", said]), Some(Wanted::Token(realm)));
+        let realm = Realm {
+            url,
+            service: "registry.example.com".into(),
+            scope: Some("a:b:pull".into()),
+        };
+        assert_eq!(
+            wanted(&["Basic realm=\"users\"", said]),
+            Some(Wanted::Token(realm))
+        );
         assert_eq!(wanted(&["Basic realm=\"users\""]), Some(Wanted::Password));
         assert_eq!(wanted(&["Bearer"]), None);
         assert_eq!(wanted(&[]), None);
@@ -162,16 +231,41 @@ mod tests {
 
     #[test]
     fn a_secret_is_sent_without_tls_only_where_the_registry_itself_is_asked_so() {
-        let realm = |url: &str| Realm { url: url.parse().unwrap(), service: String::new(), scope: None };
-        let endpoint = |http| Endpoint { http, ..Endpoint::of_registry("registry.example.com") };
-        assert!(realm("http://auth.example.com/token").check_tls(&endpoint(false)).is_err());
-        assert!(realm("https://auth.example.com/token").check_tls(&endpoint(false)).is_ok());
-        assert!(realm("http://auth.example.com/token").check_tls(&endpoint(true)).is_ok());
+        let realm = |url: &str| Realm {
+            url: url.parse().unwrap(),
+            service: String::new(),
+            scope: None,
+        };
+        let endpoint = |http| Endpoint {
+            http,
+            ..Endpoint::of_registry("registry.example.com")
+        };
+        assert!(
+            realm("http://auth.example.com/token")
+                .check_tls(&endpoint(false))
+                .is_err()
+        );
+        assert!(
+            realm("https://auth.example.com/token")
+                .check_tls(&endpoint(false))
+                .is_ok()
+        );
+        assert!(
+            realm("http://auth.example.com/token")
+                .check_tls(&endpoint(true))
+                .is_ok()
+        );
     }
 
     #[test]
     fn words_of_a_form_are_escaped() {
-        let form = form(&[("scope", "repository:a/b:pull"), ("refresh_token", "x&y=z+")]);
-        assert_eq!(form, "scope=repository%3Aa%2Fb%3Apull&refresh_token=x%26y%3Dz%2B");
+        let form = form(&[
+            ("scope", "repository:a/b:pull"),
+            ("refresh_token", "x&y=z+"),
+        ]);
+        assert_eq!(
+            form,
+            "scope=repository%3Aa%2Fb%3Apull&refresh_token=x%26y%3Dz%2B"
+        );
     }
 }

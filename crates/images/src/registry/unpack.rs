@@ -1,4 +1,5 @@
-//! Unpacks the layers of an image into one folder. Layers are hostile: no entry may write or remove a file outside of that folder.
+//! Unpacks the layers of an image into one folder. Layers are hostile: no entry may write or remove
+//! a file outside of that folder.
 //!
 //! Source: <https://github.com/opencontainers/image-spec/blob/main/layer.md#applying-changesets>.
 
@@ -19,7 +20,8 @@ use super::manifest::OciDescriptor;
 use crate::digest::digest_of;
 use crate::files::content_name;
 
-/// The most bytes of all layers when unpacked. Each level of each path counts as a block, which bounds the number of files.
+/// The most bytes of all layers when unpacked. Each level of each path counts as a block, which
+/// bounds the number of files.
 pub(crate) const BYTES_MAX: u64 = 4 << 30;
 const BLOCK_BYTES: u64 = 4_096;
 /// The most bytes between the contents of two entries. The library reads long names into memory.
@@ -38,7 +40,8 @@ pub(super) fn title(layer: &OciDescriptor) -> Option<&String> {
     layer.annotations.as_ref()?.get(TITLE)
 }
 
-/// Whether a layer is one file, and no archive. ORAS gives plain files the media type of an uncompressed archive.
+/// Whether a layer is one file, and no archive. ORAS gives plain files the media type of an
+/// uncompressed archive.
 pub(super) fn is_plain_file(layer: &OciDescriptor) -> bool {
     !layer.media_type.contains("tar")
         || (title(layer).is_some() && layer.media_type == "application/vnd.oci.image.layer.v1.tar")
@@ -64,12 +67,19 @@ impl Tree {
 
     fn with(parent: &Path, layers: usize, most: usize, is_by_digest: bool) -> io::Result<Self> {
         if layers > most {
-            return Err(io::Error::other(format!("an image may have at most {most} layers")));
+            return Err(io::Error::other(format!(
+                "an image may have at most {most} layers"
+            )));
         }
-        Ok(Self { top: tempfile::tempdir_in(parent)?, bytes: 0, is_by_digest })
+        Ok(Self {
+            top: tempfile::tempdir_in(parent)?,
+            bytes: 0,
+            is_by_digest,
+        })
     }
 
-    /// Applies the next layer. A layer that is no archive becomes one file, named by its title or else its digest.
+    /// Applies the next layer. A layer that is no archive becomes one file, named by its title or
+    /// else its digest.
     pub(super) fn add(&mut self, descriptor: &OciDescriptor, mut layer: &File) -> io::Result<()> {
         if self.is_by_digest && is_plain_file(descriptor) {
             layer.rewind()?;
@@ -82,7 +92,11 @@ impl Tree {
             });
         }
         if is_plain_file(descriptor) {
-            let path = PathBuf::from(title(descriptor).cloned().unwrap_or_else(|| descriptor.digest.replace(':', "-")));
+            let path = PathBuf::from(
+                title(descriptor)
+                    .cloned()
+                    .unwrap_or_else(|| descriptor.digest.replace(':', "-")),
+            );
             self.charge(&path, layer.metadata()?.len())?;
             let place = self.place(&path)?;
             remove(&place)?;
@@ -90,16 +104,28 @@ impl Tree {
             return io::copy(&mut layer, &mut File::create_new(place)?).map(drop);
         }
         // A whiteout hides only lower layers, wherever it stands in its own.
-        each_entry(layer, |path, entry| self.charge(path, entry.size()).and_then(|()| self.hide(path)))?;
-        each_entry(layer, |path, entry| if hidden_by(path).is_some() { Ok(()) } else { self.write(path, entry) })
+        each_entry(layer, |path, entry| {
+            self.charge(path, entry.size())
+                .and_then(|()| self.hide(path))
+        })?;
+        each_entry(layer, |path, entry| {
+            if hidden_by(path).is_some() {
+                Ok(())
+            } else {
+                self.write(path, entry)
+            }
+        })
     }
 
     fn add_content(&mut self, size: u64, content: &mut dyn Read) -> io::Result<()> {
         self.charge(Path::new(""), size)?;
         let mut file = NamedTempFile::new_in(self.top.path())?;
         io::copy(content, &mut file)?;
-        let name = content_name(&digest_of(file.as_file_mut())?).ok_or(io::ErrorKind::InvalidData)?;
-        file.persist(self.top.path().join(name)).map(drop).map_err(|failure| failure.error)
+        let name =
+            content_name(&digest_of(file.as_file_mut())?).ok_or(io::ErrorKind::InvalidData)?;
+        file.persist(self.top.path().join(name))
+            .map(drop)
+            .map_err(|failure| failure.error)
     }
 
     pub(super) fn into_folder(self) -> TempDir {
@@ -113,14 +139,20 @@ impl Tree {
 
     fn charge(&mut self, path: &Path, size: u64) -> io::Result<()> {
         let blocks = path.components().count().max(1) as u64;
-        self.bytes = self.bytes.saturating_add(size).saturating_add(blocks * BLOCK_BYTES);
+        self.bytes = self
+            .bytes
+            .saturating_add(size)
+            .saturating_add(blocks * BLOCK_BYTES);
         if self.bytes > BYTES_MAX {
-            return Err(io::Error::other(format!("the files of an image may have at most {BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!(
+                "the files of an image may have at most {BYTES_MAX} bytes"
+            )));
         }
         Ok(())
     }
 
-    /// The place of an entry. Every level above it is a real folder afterwards, so no later step follows a link.
+    /// The place of an entry. Every level above it is a real folder afterwards, so no later step
+    /// follows a link.
     fn place(&self, path: &Path) -> io::Result<PathBuf> {
         let mut place = self.top.path().to_owned();
         for (level, part) in path.components().enumerate() {
@@ -131,10 +163,18 @@ impl Tree {
                     make_folder(&place)?;
                     place.push(name);
                 }
-                _ => return Err(io::Error::other(format!("a path has \"..\" or more than {LEVELS_MAX} levels"))),
+                _ => {
+                    return Err(io::Error::other(format!(
+                        "a path has \"..\" or more than {LEVELS_MAX} levels"
+                    )));
+                }
             }
         }
-        if place == self.top.path() { Err(io::Error::other("a file has no name")) } else { Ok(place) }
+        if place == self.top.path() {
+            Err(io::Error::other("a file has no name"))
+        } else {
+            Ok(place)
+        }
     }
 
     fn hide(&self, path: &Path) -> io::Result<()> {
@@ -156,19 +196,26 @@ impl Tree {
             return Ok(());
         }
         let target = entry.link_name()?.unwrap_or_default().into_owned();
-        let source = kind.is_hard_link().then(|| self.place(&target)).transpose()?;
+        let source = kind
+            .is_hard_link()
+            .then(|| self.place(&target))
+            .transpose()?;
         let place = self.place(path)?;
         if kind.is_dir() {
             return make_folder(&place);
         }
         remove(&place)?;
         match (kind, source) {
-            (_, Some(source)) if fs::symlink_metadata(&source)?.is_file() => fs::hard_link(source, place),
-            (EntryType::Symlink, _) if cfg!(windows) => {
-                Err(io::Error::other("links in images are not supported on Windows"))
+            (_, Some(source)) if fs::symlink_metadata(&source)?.is_file() => {
+                fs::hard_link(source, place)
             }
+            (EntryType::Symlink, _) if cfg!(windows) => Err(io::Error::other(
+                "links in images are not supported on Windows",
+            )),
             (EntryType::Symlink, _) => entry.unpack(place).map(drop),
-            (EntryType::Regular | EntryType::GNUSparse, _) => io::copy(entry, &mut File::create_new(place)?).map(drop),
+            (EntryType::Regular | EntryType::GNUSparse, _) => {
+                io::copy(entry, &mut File::create_new(place)?).map(drop)
+            }
             _ => Ok(()),
         }
     }
@@ -205,7 +252,8 @@ impl Read for Metered<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         let left = self.allowance.get().checked_sub(count as u64);
-        self.allowance.set(left.ok_or_else(|| io::Error::other("a header of the archive is too large"))?);
+        self.allowance
+            .set(left.ok_or_else(|| io::Error::other("a header of the archive is too large"))?);
         Ok(count)
     }
 }
@@ -215,7 +263,10 @@ fn each_entry(
     mut visit: impl FnMut(&Path, &mut Entry<'_, Metered<'_>>) -> io::Result<()>,
 ) -> io::Result<()> {
     let allowance = Cell::new(HEADER_BYTES_MAX);
-    let mut archive = Archive::new(Metered { inner: decompressed(layer)?, allowance: &allowance });
+    let mut archive = Archive::new(Metered {
+        inner: decompressed(layer)?,
+        allowance: &allowance,
+    });
     for entry in archive.entries()? {
         let mut entry = entry?;
         allowance.set(entry.size());
@@ -245,7 +296,10 @@ mod tests {
                 layer.append_data(&mut header, path, text.as_bytes())?;
             }
         }
-        let descriptor = OciDescriptor { media_type: "tar".into(), ..OciDescriptor::default() };
+        let descriptor = OciDescriptor {
+            media_type: "tar".into(),
+            ..OciDescriptor::default()
+        };
         tree.add(&descriptor, &layer.into_inner()?)
     }
 
@@ -253,9 +307,28 @@ mod tests {
     fn a_layer_replaces_and_hides_the_files_of_lower_layers() {
         let parent = tempfile::tempdir().unwrap();
         let mut tree = Tree::new(parent.path(), 2).unwrap();
-        add(&mut tree, &[("kept", "1"), ("changed", "1"), ("gone", "1"), ("dir/old", "1")]).unwrap();
-        add(&mut tree, &[("changed", "2"), (".wh.gone", ""), ("dir/new", "2"), ("dir/.wh..wh..opq", "")]).unwrap();
-        let read = |path| fs::read_to_string(tree.top.path().join(path)).unwrap_or_else(|_| "-".into());
+        add(
+            &mut tree,
+            &[
+                ("kept", "1"),
+                ("changed", "1"),
+                ("gone", "1"),
+                ("dir/old", "1"),
+            ],
+        )
+        .unwrap();
+        add(
+            &mut tree,
+            &[
+                ("changed", "2"),
+                (".wh.gone", ""),
+                ("dir/new", "2"),
+                ("dir/.wh..wh..opq", ""),
+            ],
+        )
+        .unwrap();
+        let read =
+            |path| fs::read_to_string(tree.top.path().join(path)).unwrap_or_else(|_| "-".into());
         assert_eq!(
             ["kept", "changed", "gone", ".wh.gone", "dir/old", "dir/new"].map(read),
             ["1", "2", "-", "-", "-", "2"]
@@ -268,8 +341,15 @@ mod tests {
         let mut tree = Tree::by_digest(parent.path(), 2).unwrap();
         add(&mut tree, &[("index.html", "1"), ("link", "/etc")]).unwrap();
         add(&mut tree, &[("index.html", "2"), ("same", "1")]).unwrap();
-        let path = |text: &str| tree.top.path().join(content_name(&crate::digest::digest(text.as_bytes())).unwrap());
-        assert_eq!(["1", "2"].map(|text| fs::read_to_string(path(text)).unwrap()), ["1", "2"]);
+        let path = |text: &str| {
+            tree.top
+                .path()
+                .join(content_name(&crate::digest::digest(text.as_bytes())).unwrap())
+        };
+        assert_eq!(
+            ["1", "2"].map(|text| fs::read_to_string(path(text)).unwrap()),
+            ["1", "2"]
+        );
         assert_eq!(fs::read_dir(tree.top.path()).unwrap().count(), 2);
     }
 
@@ -285,7 +365,12 @@ mod tests {
             add(&mut tree, &[(path, "theirs")]).unwrap();
         }
         assert!(add(&mut tree, &[(".wh...", "")]).is_err());
-        assert!(add(&mut tree, &[(&"a".repeat(2 << 20), "")]).unwrap_err().to_string().contains("too large"));
+        assert!(
+            add(&mut tree, &[(&"a".repeat(2 << 20), "")])
+                .unwrap_err()
+                .to_string()
+                .contains("too large")
+        );
         assert_eq!(fs::read_to_string(secret).unwrap(), "own");
     }
 }

@@ -1,7 +1,7 @@
 //! A user at a registry. The client authenticates whenever the registry challenges a request.
 //!
-//! Most registries challenge every request. Others leave `/v2/` or the manifests open, and tokens expire. So this module asks nothing in
-//! advance, and answers each challenge when it comes.
+//! Most registries challenge every request. Others leave `/v2/` or the manifests open, and tokens
+//! expire. So this module asks nothing in advance, and answers each challenge when it comes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -38,25 +38,48 @@ pub(super) struct Visitor {
 
 impl Registries {
     /// Sends a user to the place of an image.
-    pub(super) fn visitor(&self, source: &Source, login: Option<Login>, purpose: Purpose) -> Visitor {
+    pub(super) fn visitor(
+        &self,
+        source: &Source,
+        login: Option<Login>,
+        purpose: Purpose,
+    ) -> Visitor {
         let reach = match purpose {
             Purpose::Pull => self.reach(&source.endpoint),
             Purpose::Push => Reach::Administrator,
         };
         let client = HttpClient::new(self.tls(&source.endpoint));
-        Visitor { source: source.clone(), client, purpose, reach, login, authorization: Mutex::default() }
+        Visitor {
+            source: source.clone(),
+            client,
+            purpose,
+            reach,
+            login,
+            authorization: Mutex::default(),
+        }
     }
 }
 
 impl Visitor {
-    /// A request for something of the repository: `collection` is `manifests` or `blobs`, and `name` a tag or a digest.
-    pub(super) fn request(&self, method: Method, collection: &str, name: &str) -> Result<Request, Failure> {
+    /// A request for something of the repository: `collection` is `manifests` or `blobs`, and
+    /// `name` a tag or a digest.
+    pub(super) fn request(
+        &self,
+        method: Method,
+        collection: &str,
+        name: &str,
+    ) -> Result<Request, Failure> {
         // Digests come from manifests, so they must not lead out of the repository.
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-:".contains(&byte);
         if name.starts_with('.') || !name.bytes().all(is_plain) {
-            return Err(Failure::Broken("its manifest has a malformed digest".into()));
+            return Err(Failure::Broken(
+                "its manifest has a malformed digest".into(),
+            ));
         }
-        let Source { endpoint, reference } = &self.source;
+        let Source {
+            endpoint,
+            reference,
+        } = &self.source;
         let mut url = self.url(&format!("/{}/{collection}/{name}", reference.repository))?;
         // A mirror of several registries learns from this which one is meant, as from containerd.
         if !endpoint.is_registry(&reference.registry) {
@@ -66,10 +89,12 @@ impl Visitor {
     }
 
     fn url(&self, path: &str) -> Result<Url, Failure> {
-        Url::parse(&(self.source.endpoint.root() + path)).map_err(|error| Failure::Broken(error.to_string()))
+        Url::parse(&(self.source.endpoint.root() + path))
+            .map_err(|error| Failure::Broken(error.to_string()))
     }
 
-    /// Sends a request, and repeats it once after answering the registry's challenge. Any status but a success is a failure.
+    /// Sends a request, and repeats it once after answering the registry's challenge. Any status
+    /// but a success is a failure.
     pub(super) async fn send(&self, request: Request) -> Result<Response, Failure> {
         let mut response = self.send_once(request.clone()).await?;
         if response.status == StatusCode::UNAUTHORIZED && self.answer_challenge(&response).await? {
@@ -87,12 +112,17 @@ impl Visitor {
 
     async fn send_once(&self, mut request: Request) -> Result<Response, Failure> {
         if self.is_own(&request.url)? {
-            request.headers.extend(self.authorization().clone().map(|value| (AUTHORIZATION, value)));
+            request.headers.extend(
+                self.authorization()
+                    .clone()
+                    .map(|value| (AUTHORIZATION, value)),
+            );
         }
         Ok(self.client.send(request, self.reach).await?)
     }
 
-    /// Whether a URL is of the registry. That may lead to a store elsewhere, which the user's password is not for.
+    /// Whether a URL is of the registry. That may lead to a store elsewhere, which the user's
+    /// password is not for.
     fn is_own(&self, url: &Url) -> Result<bool, Failure> {
         Ok(url.origin() == self.url("")?.origin())
     }
@@ -104,7 +134,8 @@ impl Visitor {
         }
         let authorization = match (Wanted::of(&refusal.headers), &self.login) {
             (Some(Wanted::Token(realm)), login) => {
-                let request = realm.request(&self.source.endpoint, login.as_ref(), &self.scope())?;
+                let request =
+                    realm.request(&self.source.endpoint, login.as_ref(), &self.scope())?;
                 super::token::bearer(self.client.send(request, refusal.onward).await?).await?
             }
             (Some(Wanted::Password), Some(login)) if login.identity_token().is_some() => {
@@ -127,6 +158,8 @@ impl Visitor {
     }
 
     fn authorization(&self) -> MutexGuard<'_, Option<HeaderValue>> {
-        self.authorization.lock().unwrap_or_else(PoisonError::into_inner)
+        self.authorization
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }

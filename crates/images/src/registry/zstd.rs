@@ -1,4 +1,5 @@
-//! Decompresses zstd. It reads several frames, as chunking tools write them, and ignores skippable frames.
+//! Decompresses zstd. It reads several frames, as chunking tools write them, and ignores skippable
+//! frames.
 
 use std::io::{
     BufRead, BufReader, Read, {self},
@@ -21,7 +22,11 @@ impl<R: Read> Frames<R> {
     pub(super) fn new(source: R) -> Self {
         let mut decoder = FrameDecoder::new();
         decoder.set_max_window_size(WINDOW_MAX);
-        Self { source: BufReader::new(source), decoder, inside: false }
+        Self {
+            source: BufReader::new(source),
+            decoder,
+            inside: false,
+        }
     }
 
     /// Begins the next frame with contents; false at the end.
@@ -29,7 +34,10 @@ impl<R: Read> Frames<R> {
         while !self.source.fill_buf()?.is_empty() {
             match self.decoder.reset(&mut self.source) {
                 Ok(()) => return Ok(true),
-                Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
+                Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
+                    length,
+                    ..
+                })) => {
                     io::copy(&mut (&mut self.source).take(length.into()), &mut io::sink())?;
                 }
                 Err(error) => return Err(io::Error::other(error)),
@@ -55,7 +63,9 @@ impl<R: Read> Read for Frames<R> {
                 self.inside = false;
             } else {
                 let next = BlockDecodingStrategy::UptoBlocks(1);
-                self.decoder.decode_blocks(&mut self.source, next).map_err(io::Error::other)?;
+                self.decoder
+                    .decode_blocks(&mut self.source, next)
+                    .map_err(io::Error::other)?;
             }
         }
         Ok(0)
@@ -78,11 +88,26 @@ mod tests {
         let text = "all work and no play ".repeat(20_000);
         let (one, other) = text.split_at(100_000);
         let frame = |text: &str| compress_to_vec(text.as_bytes(), CompressionLevel::Fastest);
-        let skipped = [&0x184d_2a50_u32.to_le_bytes()[..], &3_u32.to_le_bytes(), b"own"].concat();
-        let all = [frame(one), skipped.clone(), frame(""), frame(other), skipped].concat();
+        let skipped = [
+            &0x184d_2a50_u32.to_le_bytes()[..],
+            &3_u32.to_le_bytes(),
+            b"own",
+        ]
+        .concat();
+        let all = [
+            frame(one),
+            skipped.clone(),
+            frame(""),
+            frame(other),
+            skipped,
+        ]
+        .concat();
         assert!(all.len() < text.len() / 2);
         assert!(read(&all).unwrap() == text.as_bytes());
-        assert!(read(&all[..all.len() / 2]).is_err(), "half of it is no text");
+        assert!(
+            read(&all[..all.len() / 2]).is_err(),
+            "half of it is no text"
+        );
         assert!(read(b"something else").is_err());
     }
 }

@@ -9,39 +9,58 @@ use crate::digest::digest_of;
 use crate::error::Error;
 use crate::files::{ImageFiles, Unpacked, find, open_program};
 
-/// The most further programs of an image that the index remembers, and so the most that keep their compiled code.
+/// The most further programs of an image that the index remembers, and so the most that keep their
+/// compiled code.
 const CHOSEN_MAX: usize = 64;
 
 impl Image {
     /// Whether it has a program with this digest.
     pub(super) fn holds(&self, digest: &str) -> bool {
-        self.digest == digest || self.files.iter().any(|files| files.chosen.values().any(|chosen| chosen == digest))
+        self.digest == digest
+            || self
+                .files
+                .iter()
+                .any(|files| files.chosen.values().any(|chosen| chosen == digest))
     }
 }
 
 impl ImageStore {
-    /// The folder with the files of an image. Nothing may write there. `None`: the image has no files, or has left the store.
+    /// The folder with the files of an image. Nothing may write there. `None`: the image has no
+    /// files, or has left the store.
     pub fn files(&self, image: &Image) -> Option<PathBuf> {
         self.tree(&self.lock(), &image.files.as_ref()?.id)
     }
 
-    /// The image with the digest and the size of the program that `command` names among its files. An image without files has only one program.
+    /// The image with the digest and the size of the program that `command` names among its files.
+    /// An image without files has only one program.
     ///
-    /// `working_dir` is absolute, and `env` has each variable as `NAME=value`. The first choice of a program records the digest of
-    /// its file, so [`Self::verify_files`] must come first.
+    /// `working_dir` is absolute, and `env` has each variable as `NAME=value`. The first choice of
+    /// a program records the digest of its file, so [`Self::verify_files`] must come first.
     ///
     /// # Errors
     ///
     /// [`Error::NoProgram`], or an error of the disk.
-    pub fn program(&self, image: &Image, command: &str, working_dir: &str, env: &[String]) -> Result<Image, Error> {
-        let Some(files) = &image.files else { return Ok(image.clone()) };
+    pub fn program(
+        &self,
+        image: &Image,
+        command: &str,
+        working_dir: &str,
+        env: &[String],
+    ) -> Result<Image, Error> {
+        let Some(files) = &image.files else {
+            return Ok(image.clone());
+        };
         let refused = |reason: &str| Error::NoProgram {
             name: image.name.clone(),
             command: command.to_owned(),
             reason: reason.to_owned(),
         };
-        let top = self.files(image).ok_or_else(|| refused("is gone with its image"))?;
-        let path = find(&top, command, working_dir, env, |path| path == files.program || top.join(path).is_file());
+        let top = self
+            .files(image)
+            .ok_or_else(|| refused("is gone with its image"))?;
+        let path = find(&top, command, working_dir, env, |path| {
+            path == files.program || top.join(path).is_file()
+        });
         let path = path.ok_or_else(|| refused("is no file of the image"))?;
         if path == files.program {
             return Ok(image.clone());
@@ -50,12 +69,20 @@ impl ImageStore {
         let mut file = open_program(&whole).map_err(|reason| refused(&reason))?;
         let size = file.metadata().map_err(Error::io("read", &whole))?.len();
         if let Some(digest) = files.chosen.get(&path) {
-            return Ok(Image { digest: digest.clone(), size, ..image.clone() });
+            return Ok(Image {
+                digest: digest.clone(),
+                size,
+                ..image.clone()
+            });
         }
         let digest = digest_of(&mut file).map_err(Error::io("read", &whole))?;
         let mut inner = self.lock();
         let mut index = inner.index.clone();
-        for same in index.values_mut().filter_map(|image| image.files.as_mut()).filter(|same| same.id == files.id) {
+        for same in index
+            .values_mut()
+            .filter_map(|image| image.files.as_mut())
+            .filter(|same| same.id == files.id)
+        {
             if same.chosen.len() >= CHOSEN_MAX {
                 same.chosen.pop_first();
             }
@@ -63,7 +90,11 @@ impl ImageStore {
         }
         self.write_index(&index)?;
         inner.index = index;
-        Ok(Image { digest, size, ..image.clone() })
+        Ok(Image {
+            digest,
+            size,
+            ..image.clone()
+        })
     }
 
     /// The files of a program that containers have chosen, in all images that have it.
@@ -73,7 +104,12 @@ impl ImageStore {
             let (path, _) = files.chosen.iter().find(|(_, chosen)| *chosen == digest)?;
             Some(self.tree(&inner, &files.id)?.join(path))
         };
-        inner.index.values().filter_map(|image| image.files.as_ref()).filter_map(path_in).collect()
+        inner
+            .index
+            .values()
+            .filter_map(|image| image.files.as_ref())
+            .filter_map(path_in)
+            .collect()
     }
 
     fn tree(&self, inner: &Inner, id: &str) -> Option<PathBuf> {
@@ -85,17 +121,28 @@ impl ImageStore {
 
     /// The folder in which an import unpacks its files.
     pub(super) fn unpacking(&self) -> PathBuf {
-        self.dir.as_ref().map_or_else(std::env::temp_dir, |dir| dir.join(FOLDER))
+        self.dir
+            .as_ref()
+            .map_or_else(std::env::temp_dir, |dir| dir.join(FOLDER))
     }
 
     /// Takes the files of an image in, unless another image has the same and they are undamaged.
-    pub(super) fn take_files(&self, inner: &mut Inner, unpacked: Unpacked) -> Result<ImageFiles, Error> {
+    pub(super) fn take_files(
+        &self,
+        inner: &mut Inner,
+        unpacked: Unpacked,
+    ) -> Result<ImageFiles, Error> {
         let Unpacked { files, tree } = unpacked;
         let path = self.unpacking().join(&files.id);
-        let stored = self.tree(inner, &files.id).filter(|_| is_used(inner, &files.id));
+        let stored = self
+            .tree(inner, &files.id)
+            .filter(|_| is_used(inner, &files.id));
         match tree {
             None if stored.is_some() => {}
-            Some(_) if stored.as_ref().is_some_and(|top| check_tree(top, &files).is_ok()) => {}
+            Some(_)
+                if stored
+                    .as_ref()
+                    .is_some_and(|top| check_tree(top, &files).is_ok()) => {}
             None => return Err(Error::io("read", path)(std::io::ErrorKind::NotFound.into())),
             Some(tree) if self.dir.is_none() => drop(inner.trees.insert(files.id.clone(), tree)),
             Some(tree) => coracle_disk::folders::remove_dir(&path)
@@ -110,7 +157,9 @@ impl ImageStore {
         if !is_used(inner, id) {
             inner.trees.remove(id);
             inner.verified.remove(id);
-            self.dir.iter().for_each(|dir| remove(&dir.join(FOLDER).join(id)));
+            self.dir
+                .iter()
+                .for_each(|dir| remove(&dir.join(FOLDER).join(id)));
         }
     }
 }
@@ -119,14 +168,19 @@ impl ImageStore {
 const FOLDER: &str = "files";
 
 fn is_used(inner: &Inner, id: &str) -> bool {
-    inner.index.values().any(|image| image.files.as_ref().is_some_and(|files| files.id == id))
+    inner
+        .index
+        .values()
+        .any(|image| image.files.as_ref().is_some_and(|files| files.id == id))
 }
 
 /// Makes the folder of the images' folders, and removes what a killed process has left there.
 pub(super) fn tidy(dir: &Path, inner: &Inner) -> Result<(), Error> {
     let dir = dir.join(FOLDER);
     coracle_disk::folders::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
-    let entries = fs::read_dir(&dir).map_err(Error::io("read", &dir))?.flatten();
+    let entries = fs::read_dir(&dir)
+        .map_err(Error::io("read", &dir))?
+        .flatten();
     entries
         .filter(|entry| !is_used(inner, &entry.file_name().to_string_lossy()))
         .for_each(|entry| remove(&entry.path()));

@@ -1,6 +1,7 @@
 //! Checks what the store has on disk against its digests.
 //!
-//! A damaged image keeps its name, so no registry's image of that name can take its place. The next import or pull replaces its contents.
+//! A damaged image keeps its name, so no registry's image of that name can take its place. The next
+//! import or pull replaces its contents.
 
 use std::fs::{
     File, {self},
@@ -16,7 +17,8 @@ use crate::error::Error;
 use crate::files::ImageFiles;
 
 impl ImageStore {
-    /// Checks an image's program, archive and files. It reads each of them once, and again after the store has noticed any damage.
+    /// Checks an image's program, archive and files. It reads each of them once, and again after
+    /// the store has noticed any damage.
     ///
     /// # Errors
     ///
@@ -32,13 +34,16 @@ impl ImageStore {
         }
     }
 
-    /// Checks the files of an image, whatever an earlier check found. A container must not start from them without this.
+    /// Checks the files of an image, whatever an earlier check found. A container must not start
+    /// from them without this.
     ///
     /// # Errors
     ///
     /// As [`Self::verify`].
     pub fn verify_files(&self, image: &Image) -> Result<(), Error> {
-        let (Some(files), Some(top)) = (&image.files, self.files(image)) else { return Ok(()) };
+        let (Some(files), Some(top)) = (&image.files, self.files(image)) else {
+            return Ok(());
+        };
         check_tree(&top, files).inspect_err(|_| self.forget_checks())
     }
 
@@ -50,13 +55,20 @@ impl ImageStore {
         }
     }
 
-    fn verify_once(&self, key: &str, check: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
+    fn verify_once(
+        &self,
+        key: &str,
+        check: impl FnOnce() -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let is_verified = || self.lock().verified.contains(key);
         if is_verified() {
             return Ok(());
         }
         // After a restart all pods of an image ask at the same time.
-        let _turn = self.verifying.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self
+            .verifying
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if !is_verified() {
             check()?;
             self.lock().verified.insert(key.to_owned());
@@ -64,7 +76,8 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Makes [`Self::verify`] read everything again, because a disk that has damaged one file may have damaged others.
+    /// Makes [`Self::verify`] read everything again, because a disk that has damaged one file may
+    /// have damaged others.
     pub(super) fn forget_checks(&self) {
         self.lock().verified.clear();
     }
@@ -81,17 +94,29 @@ pub(super) fn read_checked(path: &Path, expected: &str) -> Result<Bytes, Error> 
 pub(super) fn check_tree(top: &Path, files: &ImageFiles) -> Result<(), Error> {
     let Some(expected) = &files.checksum else {
         // Version 0.1.0 recorded only the digests of programs.
-        return files.chosen.iter().try_for_each(|(path, digest)| check_file(&top.join(path), digest));
+        return files
+            .chosen
+            .iter()
+            .try_for_each(|(path, digest)| check_file(&top.join(path), digest));
     };
     let found = digest_of_tree(top).map_err(Error::io("read", top))?;
     compare(top, &found, expected)
 }
 
 fn check_file(path: &Path, expected: &str) -> Result<(), Error> {
-    let found = File::open(path).and_then(|mut file| digest_of(&mut file)).map_err(Error::io("read", path))?;
+    let found = File::open(path)
+        .and_then(|mut file| digest_of(&mut file))
+        .map_err(Error::io("read", path))?;
     compare(path, &found, expected)
 }
 
 fn compare(path: &Path, found: &str, expected: &str) -> Result<(), Error> {
-    if found == expected { Ok(()) } else { Err(Error::Damaged { path: path.to_owned(), digest: expected.to_owned() }) }
+    if found == expected {
+        Ok(())
+    } else {
+        Err(Error::Damaged {
+            path: path.to_owned(),
+            digest: expected.to_owned(),
+        })
+    }
 }

@@ -31,7 +31,11 @@ impl Node {
     fn with(registries: Registries) -> Self {
         let unfinished = tempfile::tempdir().unwrap();
         let fetcher = Fetcher::new(registries, unfinished.path().to_owned());
-        Self { store: Arc::new(ImageStore::open(None, None).unwrap()), fetcher, _unfinished: unfinished }
+        Self {
+            store: Arc::new(ImageStore::open(None, None).unwrap()),
+            fetcher,
+            _unfinished: unfinished,
+        }
     }
 
     async fn pull(&self, image: &str) -> Result<(Image, ImageInfo), ImageError> {
@@ -40,20 +44,31 @@ impl Node {
 
     async fn refuses(&self, image: &str, why: &str) {
         let refused = self.pull(image).await.map(drop);
-        assert!(matches!(&refused, Err(ImageError::Pull(said)) if said.contains(why)), "{refused:?}");
+        assert!(
+            matches!(&refused, Err(ImageError::Pull(said)) if said.contains(why)),
+            "{refused:?}"
+        );
     }
 
-    async fn pull_as(&self, image: &str, logins: &[Login]) -> Result<(Image, ImageInfo), ImageError> {
+    async fn pull_as(
+        &self,
+        image: &str,
+        logins: &[Login],
+    ) -> Result<(Image, ImageInfo), ImageError> {
         let canonical = canonical_image_name(image).unwrap();
-        self.fetcher.fetch(&self.store, image, &canonical, logins).await
+        self.fetcher
+            .fetch(&self.store, image, &canonical, logins)
+            .await
     }
 }
 
 /// A module that is large enough to break off in the middle.
 fn large() -> Vec<u8> {
     let filler = "a".repeat(600_000);
-    wat::parse_str(format!("(module (memory 20) (data (i32.const 0) \"{filler}\") (func (export \"_start\")))"))
-        .unwrap()
+    wat::parse_str(format!(
+        "(module (memory 20) (data (i32.const 0) \"{filler}\") (func (export \"_start\")))"
+    ))
+    .unwrap()
 }
 
 #[tokio::test]
@@ -61,9 +76,16 @@ async fn a_pull_goes_on_where_the_connection_broke() {
     let node = Node::new();
     let registry = Registry::start();
     let module = large();
-    let manifest = registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
+    let manifest = registry.image(
+        "web",
+        (WASM_CONFIG, b"{}".to_vec()),
+        ("application/wasm", &module),
+    );
     registry.break_off(3);
-    let (image, info) = node.pull(&format!("{}/web:v1", registry.host)).await.unwrap();
+    let (image, info) = node
+        .pull(&format!("{}/web:v1", registry.host))
+        .await
+        .unwrap();
     assert_eq!(info.id, format!("{}/web@{manifest}", registry.host));
     assert_eq!(registry.breaks_left(), 0);
     assert!(*node.store.contents(&image.digest).unwrap() == *module);
@@ -74,12 +96,22 @@ async fn what_is_here_already_is_not_fetched_again_under_any_name() {
     let node = Node::new();
     let registry = Registry::start();
     for name in ["web", "other"] {
-        registry.image(name, (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
+        registry.image(
+            name,
+            (WASM_CONFIG, b"{}".to_vec()),
+            ("application/wasm", MODULE),
+        );
     }
-    node.pull(&format!("{}/web:v1", registry.host)).await.unwrap();
+    node.pull(&format!("{}/web:v1", registry.host))
+        .await
+        .unwrap();
     let asked = registry.blobs_asked();
-    node.pull(&format!("{}/web:v1", registry.host)).await.unwrap();
-    node.pull(&format!("{}/other:v1", registry.host)).await.unwrap();
+    node.pull(&format!("{}/web:v1", registry.host))
+        .await
+        .unwrap();
+    node.pull(&format!("{}/other:v1", registry.host))
+        .await
+        .unwrap();
     assert_eq!(registry.blobs_asked(), asked);
 }
 
@@ -88,12 +120,26 @@ async fn contents_that_are_not_what_the_manifest_names_are_refused() {
     let node = Node::new();
     let registry = Registry::start();
     let module = large();
-    registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
+    registry.image(
+        "web",
+        (WASM_CONFIG, b"{}".to_vec()),
+        ("application/wasm", &module),
+    );
     let mut forged = module.clone();
     forged[1000] ^= 1;
-    registry.put(format!("/v2/web/blobs/{}", digest(&module)), "application/wasm", forged);
-    let refused = node.pull(&format!("{}/web:v1", registry.host)).await.unwrap_err();
-    assert!(matches!(&refused, ImageError::Pull(why) if why.contains("sha256:")), "{refused:?}");
+    registry.put(
+        format!("/v2/web/blobs/{}", digest(&module)),
+        "application/wasm",
+        forged,
+    );
+    let refused = node
+        .pull(&format!("{}/web:v1", registry.host))
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&refused, ImageError::Pull(why) if why.contains("sha256:")),
+        "{refused:?}"
+    );
     assert!(node.store.list().is_empty());
 }
 
@@ -101,12 +147,28 @@ async fn contents_that_are_not_what_the_manifest_names_are_refused() {
 async fn a_container_image_says_that_it_is_one() {
     let node = Node::new();
     let registry = Registry::start();
-    let config = json!({"os": "linux", "architecture": "amd64", "config": {"Entrypoint": ["/app"]}});
-    let layer = ("application/vnd.oci.image.layer.v1.tar+gzip", &b"never fetched"[..]);
-    registry.image("web", (IMAGE_CONFIG, config.to_string().into_bytes()), layer);
-    let refused = node.pull(&format!("{}/web:v1", registry.host)).await.unwrap_err();
-    let ImageError::OtherKind(RuntimeKind::Container, why) = refused else { panic!("it is none: {refused:?}") };
-    assert!(why.contains("it is a container image (linux/amd64), not WebAssembly"), "{why}");
+    let config =
+        json!({"os": "linux", "architecture": "amd64", "config": {"Entrypoint": ["/app"]}});
+    let layer = (
+        "application/vnd.oci.image.layer.v1.tar+gzip",
+        &b"never fetched"[..],
+    );
+    registry.image(
+        "web",
+        (IMAGE_CONFIG, config.to_string().into_bytes()),
+        layer,
+    );
+    let refused = node
+        .pull(&format!("{}/web:v1", registry.host))
+        .await
+        .unwrap_err();
+    let ImageError::OtherKind(RuntimeKind::Container, why) = refused else {
+        panic!("it is none: {refused:?}")
+    };
+    assert!(
+        why.contains("it is a container image (linux/amd64), not WebAssembly"),
+        "{why}"
+    );
 }
 
 #[tokio::test]
@@ -117,15 +179,24 @@ async fn an_image_for_wasi_is_the_file_that_it_names_however_its_layer_is_packed
     let mut header = tar::Header::new_gnu();
     header.set_size(MODULE.len() as u64);
     header.set_mode(0o755);
-    archive.append_data(&mut header, "bin/app.wasm", MODULE).unwrap();
+    archive
+        .append_data(&mut header, "bin/app.wasm", MODULE)
+        .unwrap();
     let plain = archive.into_inner().unwrap();
     let packed = ruzstd::encoding::compress_to_vec(plain.as_slice(), CompressionLevel::Fastest);
     let config = json!({"os": "wasi", "architecture": "wasm", "config":
         {"Entrypoint": ["/bin/app.wasm", "serve"], "Cmd": ["--port", "80"]}});
     for (name, packing, layer) in [("web", "", plain), ("small", "+zstd", packed)] {
         let layer_kind = format!("application/vnd.oci.image.layer.v1.tar{packing}");
-        registry.image(name, (IMAGE_CONFIG, config.to_string().into_bytes()), (&layer_kind, &layer));
-        let (image, _) = node.pull(&format!("{}/{name}:v1", registry.host)).await.unwrap();
+        registry.image(
+            name,
+            (IMAGE_CONFIG, config.to_string().into_bytes()),
+            (&layer_kind, &layer),
+        );
+        let (image, _) = node
+            .pull(&format!("{}/{name}:v1", registry.host))
+            .await
+            .unwrap();
         assert_eq!(&*node.store.contents(&image.digest).unwrap(), MODULE);
         assert_eq!(image.config.entrypoint, ["/bin/app.wasm", "serve"]);
         assert_eq!(image.config.cmd, ["--port", "80"]);
@@ -134,17 +205,31 @@ async fn an_image_for_wasi_is_the_file_that_it_names_however_its_layer_is_packed
 
 #[tokio::test]
 async fn who_has_an_identity_token_is_let_in_with_what_it_is_exchanged_for() {
-    const EXCHANGE: Key =
-        Key::Token(&["POST /token ", "refresh_token=refresh-me", "grant_type=refresh_token", PULLS_WEB]);
+    const EXCHANGE: Key = Key::Token(&[
+        "POST /token ",
+        "refresh_token=refresh-me",
+        "grant_type=refresh_token",
+        PULLS_WEB,
+    ]);
     for part in ["/v2/", "/manifests/"] {
         let node = Node::new();
         let registry = Registry::start();
-        registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
+        registry.image(
+            "web",
+            (WASM_CONFIG, b"{}".to_vec()),
+            ("application/wasm", MODULE),
+        );
         registry.close(part, EXCHANGE);
         let image = format!("{}/web:v1", registry.host);
         let login = |token: &str| [Login::of_token(token.to_owned())];
-        let refused = node.pull_as(&image, &login("something-else")).await.unwrap_err();
-        assert!(matches!(&refused, ImageError::Pull(why) if why.contains("access denied")), "{refused:?}");
+        let refused = node
+            .pull_as(&image, &login("something-else"))
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(&refused, ImageError::Pull(why) if why.contains("access denied")),
+            "{refused:?}"
+        );
         node.pull_as(&image, &login("refresh-me")).await.unwrap();
     }
 }
@@ -155,7 +240,11 @@ async fn a_token_is_fetched_for_whatever_asks_for_it_first() {
         let node = Node::new();
         let registry = Registry::start();
         let module = large();
-        registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
+        registry.image(
+            "web",
+            (WASM_CONFIG, b"{}".to_vec()),
+            ("application/wasm", &module),
+        );
         registry.close(part, Key::Token(&["GET /token?", PULLS_WEB]));
         let pulled = node.pull(&format!("{}/web:v1", registry.host)).await;
         assert!(pulled.is_ok(), "{part}: {pulled:?}");
@@ -164,15 +253,28 @@ async fn a_token_is_fetched_for_whatever_asks_for_it_first() {
 
 #[tokio::test]
 async fn a_password_is_shown_to_whoever_a_refused_manifest_names() {
-    let login = [Login { username: "user".into(), password: "pass".into() }];
-    for key in [Key::Token(&["GET /token?", PULLS_WEB, LOGIN]), Key::Password] {
+    let login = [Login {
+        username: "user".into(),
+        password: "pass".into(),
+    }];
+    for key in [
+        Key::Token(&["GET /token?", PULLS_WEB, LOGIN]),
+        Key::Password,
+    ] {
         let node = Node::new();
         let registry = Registry::start();
-        registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
+        registry.image(
+            "web",
+            (WASM_CONFIG, b"{}".to_vec()),
+            ("application/wasm", MODULE),
+        );
         registry.close("/manifests/", key);
         let image = format!("{}/web:v1", registry.host);
         let refused = node.pull(&image).await.unwrap_err();
-        assert!(matches!(&refused, ImageError::Pull(why) if why.contains("access denied")), "{refused:?}");
+        assert!(
+            matches!(&refused, ImageError::Pull(why) if why.contains("access denied")),
+            "{refused:?}"
+        );
         let pulled = node.pull_as(&image, &login).await;
         assert!(pulled.is_ok(), "{key:?}: {pulled:?}");
     }
@@ -183,7 +285,11 @@ async fn a_pull_without_ranges_starts_again_and_ends_when_it_gets_no_further() {
     let node = Node::new();
     let registry = Registry::start();
     let module = large();
-    registry.image(WITHOUT_RANGES, (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
+    registry.image(
+        WITHOUT_RANGES,
+        (WASM_CONFIG, b"{}".to_vec()),
+        ("application/wasm", &module),
+    );
     let name = format!("{}/{WITHOUT_RANGES}:v1", registry.host);
     registry.break_off(30);
     node.refuses(&name, "its layer broke off").await;
@@ -197,9 +303,17 @@ async fn a_layer_that_is_too_long_or_no_webassembly_is_refused() {
     let node = Node::new();
     let registry = Registry::start();
     let name = format!("{}/web:v1", registry.host);
-    registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", b"a plain text"));
+    registry.image(
+        "web",
+        (WASM_CONFIG, b"{}".to_vec()),
+        ("application/wasm", b"a plain text"),
+    );
     node.refuses(&name, "its program").await;
-    registry.put(format!("/v2/web/blobs/{}", digest(b"a plain text")), "application/wasm", large());
+    registry.put(
+        format!("/v2/web/blobs/{}", digest(b"a plain text")),
+        "application/wasm",
+        large(),
+    );
     node.refuses(&name, "is larger than the 12 bytes").await;
     assert!(node.store.list().is_empty());
 }
@@ -212,18 +326,30 @@ async fn an_index_must_lead_to_an_image_for_wasi() {
     let publish = |os: &str, inner: &str| {
         let entry = json!({"mediaType": "application/vnd.oci.image.manifest.v1+json", "digest": inner, "size": 1,
             "platform": {"os": os, "architecture": "wasm"}});
-        let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [entry]}).to_string().into_bytes();
+        let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [entry]})
+            .to_string()
+            .into_bytes();
         for reference in ["all", &digest(&index)] {
-            registry.put(format!("/v2/web/manifests/{reference}"), INDEX, index.clone());
+            registry.put(
+                format!("/v2/web/manifests/{reference}"),
+                INDEX,
+                index.clone(),
+            );
         }
         digest(&index)
     };
-    let image = registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
+    let image = registry.image(
+        "web",
+        (WASM_CONFIG, b"{}".to_vec()),
+        ("application/wasm", MODULE),
+    );
     let name = format!("{}/web:all", registry.host);
     let index = publish("unknown", &image);
-    node.refuses(&name, "an index without an image for wasi/wasm").await;
+    node.refuses(&name, "an index without an image for wasi/wasm")
+        .await;
     publish("wasip1", &index);
-    node.refuses(&name, "its index leads to another index").await;
+    node.refuses(&name, "its index leads to another index")
+        .await;
     publish("wasip1", &image);
     node.pull(&name).await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! Impersonation: the headers `Impersonate-User`, `-Group`, `-Uid` and `-Extra-*`, and their authorization.
+//! Impersonation: the headers `Impersonate-User`, `-Group`, `-Uid` and `-Extra-*`, and their
+//! authorization.
 //!
 //! Source: the impersonation filter of `k8s.io/apiserver`.
 
@@ -11,13 +12,23 @@ const ACCOUNT: &str = "system:serviceaccount:";
 /// The group of API objects that uids and extra values of users are impersonated as.
 const AUTHENTICATION: &str = "authentication.k8s.io";
 
-/// The user that a request acts as: itself, or the one that its headers name, where its user may impersonate all of them.
+/// The user that a request acts as: itself, or the one that its headers name, where its user may
+/// impersonate all of them.
 pub fn effective_user(access: Access<'_>, request: &Request) -> Result<UserInfo, Status> {
     let asked = asked(request)?;
-    let Some(asked) = asked else { return Ok(request.user.clone()) };
+    let Some(asked) = asked else {
+        return Ok(request.user.clone());
+    };
     let check = |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
-        let attributes =
-            ResourceAttributes { verb: "impersonate", group, resource, subresource, namespace, name, node_name: "" };
+        let attributes = ResourceAttributes {
+            verb: "impersonate",
+            group,
+            resource,
+            subresource,
+            namespace,
+            name,
+            node_name: "",
+        };
         access.check(&request.user, &Attributes::Resource(attributes))
     };
     match account(&asked.name) {
@@ -56,8 +67,13 @@ fn asked(request: &Request) -> Result<Option<UserInfo>, Status> {
             _ => {
                 if let Some(extra) = key.strip_prefix("impersonate-extra-") {
                     let extra = &unescaped(extra);
-                    user.extra.entry(extra.to_owned()).or_default().push(value.clone());
-                    others.push(format!("{{UserExtra  {value}  {AUTHENTICATION}/v1  {extra}}}"));
+                    user.extra
+                        .entry(extra.to_owned())
+                        .or_default()
+                        .push(value.clone());
+                    others.push(format!(
+                        "{{UserExtra  {value}  {AUTHENTICATION}/v1  {extra}}}"
+                    ));
                 }
             }
         }
@@ -68,7 +84,10 @@ fn asked(request: &Request) -> Result<Option<UserInfo>, Status> {
     if others.is_empty() {
         return Ok(None);
     }
-    Err(Status::internal(format!("requested [{}] without impersonating a user", others.join(" "))))
+    Err(Status::internal(format!(
+        "requested [{}] without impersonating a user",
+        others.join(" ")
+    )))
 }
 
 /// Percent-decodes the key of an extra value. An invalid escape stays unchanged.
@@ -81,9 +100,16 @@ fn with_own_groups(mut user: UserInfo) -> UserInfo {
     if user.groups.is_empty()
         && let Some((namespace, _)) = account(&user.name)
     {
-        user.groups = vec!["system:serviceaccounts".into(), format!("system:serviceaccounts:{namespace}")];
+        user.groups = vec![
+            "system:serviceaccounts".into(),
+            format!("system:serviceaccounts:{namespace}"),
+        ];
     }
-    let own = if user.name == "system:anonymous" { "system:unauthenticated" } else { "system:authenticated" };
+    let own = if user.name == "system:anonymous" {
+        "system:unauthenticated"
+    } else {
+        "system:authenticated"
+    };
     if !user.groups.iter().any(|group| group == own) {
         user.groups.push(own.into());
     }

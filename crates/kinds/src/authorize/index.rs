@@ -1,6 +1,7 @@
 //! The roles and bindings of a view, indexed by subject.
 //!
-//! The index is made anew when a role or a binding has changed; between changes a request looks its user and groups up in it.
+//! The index is made anew when a role or a binding has changed; between changes a request looks its
+//! user and groups up in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use super::rule::PolicyRule;
 const BINDING: Fields = Fields::Only(&[("roleRef", Fields::All), ("subjects", Fields::All)]);
 /// The fields to read of a role.
 const ROLE: Fields = Fields::Only(&[("rules", Fields::All)]);
-/// The bytes of a role's or binding's name that a grant repeats. Kubernetes does not bound these names.
+/// The bytes of a role's or binding's name that a grant repeats. Kubernetes does not bound these
+/// names.
 const NAME_SHOWN_MAX: usize = 253;
 
 /// The rules that one binding gives one subject.
@@ -38,7 +40,8 @@ pub(super) struct Index {
     groups: BTreeMap<String, Vec<Grant>>,
 }
 
-/// The grants so far: whether the subject is a group, its name, the namespace, and the shared rules of the role.
+/// The grants so far: whether the subject is a group, its name, the namespace, and the shared rules
+/// of the role.
 type Given = BTreeSet<(bool, String, Option<Arc<str>>, *const PolicyRule)>;
 
 impl Index {
@@ -62,11 +65,23 @@ impl Index {
     ) {
         let value = binding.fields(BINDING);
         let key = binding.key();
-        let namespace: Option<Arc<str>> = (key.resource == ROLE_BINDINGS).then(|| key.namespace.clone());
-        let rules = rules_of(view, &value["roleRef"], namespace.as_deref().unwrap_or_default(), roles);
-        let role = (text(&value["roleRef"], "kind"), cut(text(&value["roleRef"], "name")));
+        let namespace: Option<Arc<str>> =
+            (key.resource == ROLE_BINDINGS).then(|| key.namespace.clone());
+        let rules = rules_of(
+            view,
+            &value["roleRef"],
+            namespace.as_deref().unwrap_or_default(),
+            roles,
+        );
+        let role = (
+            text(&value["roleRef"], "kind"),
+            cut(text(&value["roleRef"], "name")),
+        );
         let binding = match &namespace {
-            Some(namespace) => format!("RoleBinding {:?}", format!("{}/{namespace}", cut(&key.name))),
+            Some(namespace) => format!(
+                "RoleBinding {:?}",
+                format!("{}/{namespace}", cut(&key.name))
+            ),
             None => format!("ClusterRoleBinding {:?}", cut(&key.name)),
         };
         for subject in value["subjects"].as_array().into_iter().flatten() {
@@ -77,32 +92,61 @@ impl Index {
                 "User" => self.users.entry(name.to_owned()),
                 "Group" => self.groups.entry(name.to_owned()),
                 "ServiceAccount" => {
-                    let own = Some(text(subject, "namespace")).filter(|namespace| !namespace.is_empty());
-                    let Some(of) = own.or(namespace.as_deref()) else { continue };
+                    let own =
+                        Some(text(subject, "namespace")).filter(|namespace| !namespace.is_empty());
+                    let Some(of) = own.or(namespace.as_deref()) else {
+                        continue;
+                    };
                     shown = format!("{name}/{of}");
-                    self.users.entry(format!("system:serviceaccount:{of}:{name}"))
+                    self.users
+                        .entry(format!("system:serviceaccount:{of}:{name}"))
                 }
                 _ => continue,
             };
-            // A repeated grant allows nothing more, and would multiply the rules that each request goes through.
+            // A repeated grant allows nothing more, and would multiply the rules that each request
+            // goes through.
             if let Ok(rules) = &rules
-                && !given.insert((kind == "Group", grants.key().clone(), namespace.clone(), rules.as_ptr()))
+                && !given.insert((
+                    kind == "Group",
+                    grants.key().clone(),
+                    namespace.clone(),
+                    rules.as_ptr(),
+                ))
             {
                 continue;
             }
             let through = format!("{binding} of {} {:?} to {kind} {shown:?}", role.0, role.1);
-            grants.or_default().push(Grant { namespace: namespace.clone(), rules: rules.clone(), through });
+            grants.or_default().push(Grant {
+                namespace: namespace.clone(),
+                rules: rules.clone(),
+                through,
+            });
         }
     }
 
-    /// A user's grants in a namespace, or in the cluster if it is empty. Cluster-wide grants come first.
-    pub(super) fn grants<'a>(&'a self, user: &'a UserInfo, namespace: &'a str) -> impl Iterator<Item = &'a Grant> {
+    /// A user's grants in a namespace, or in the cluster if it is empty. Cluster-wide grants come
+    /// first.
+    pub(super) fn grants<'a>(
+        &'a self,
+        user: &'a UserInfo,
+        namespace: &'a str,
+    ) -> impl Iterator<Item = &'a Grant> {
         let own = move || {
-            let groups = user.groups.iter().filter_map(|group| self.groups.get(group)).flatten();
-            self.users.get(&user.name).into_iter().flatten().chain(groups)
+            let groups = user
+                .groups
+                .iter()
+                .filter_map(|group| self.groups.get(group))
+                .flatten();
+            self.users
+                .get(&user.name)
+                .into_iter()
+                .flatten()
+                .chain(groups)
         };
         let here = move |grant: &&Grant| grant.namespace.as_deref() == Some(namespace);
-        own().filter(|grant| grant.namespace.is_none()).chain(own().filter(here))
+        own()
+            .filter(|grant| grant.namespace.is_none())
+            .chain(own().filter(here))
     }
 }
 
@@ -113,8 +157,12 @@ fn rules_of(
     namespace: &str,
     roles: &mut BTreeMap<ObjectKey, Arc<[PolicyRule]>>,
 ) -> Result<Arc<[PolicyRule]>, String> {
-    let key = role_key(reference, namespace)
-        .ok_or_else(|| format!("unsupported role reference kind: {:?}", text(reference, "kind")))?;
+    let key = role_key(reference, namespace).ok_or_else(|| {
+        format!(
+            "unsupported role reference kind: {:?}",
+            text(reference, "kind")
+        )
+    })?;
     if let Some(known) = roles.get(&key) {
         return Ok(known.clone());
     }
@@ -126,7 +174,8 @@ fn rules_of(
     Ok(rules)
 }
 
-/// The role that a `roleRef` means, seen from a binding in a namespace (empty for a ClusterRoleBinding).
+/// The role that a `roleRef` means, seen from a binding in a namespace (empty for a
+/// ClusterRoleBinding).
 pub(crate) fn role_key(reference: &Value, namespace: &str) -> Option<ObjectKey> {
     let name = text(reference, "name");
     match text(reference, "kind") {
@@ -137,7 +186,11 @@ pub(crate) fn role_key(reference: &Value, namespace: &str) -> Option<ObjectKey> 
 }
 
 fn singular(key: &ObjectKey) -> &'static str {
-    if key.resource == ROLES { "role.rbac.authorization.k8s.io" } else { "clusterrole.rbac.authorization.k8s.io" }
+    if key.resource == ROLES {
+        "role.rbac.authorization.k8s.io"
+    } else {
+        "clusterrole.rbac.authorization.k8s.io"
+    }
 }
 
 fn cut(name: &str) -> &str {

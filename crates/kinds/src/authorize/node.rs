@@ -1,6 +1,8 @@
-//! The node authorizer. A node may report about itself and its pods, and read the objects that its pods reference.
+//! The node authorizer. A node may report about itself and its pods, and read the objects that its
+//! pods reference.
 //!
-//! Sources: Kubernetes' node authorizer, and its admission plugin `NodeRestriction` for the node's own objects.
+//! Sources: Kubernetes' node authorizer, and its admission plugin `NodeRestriction` for the node's
+//! own objects.
 
 use std::sync::LazyLock;
 
@@ -19,8 +21,14 @@ const LEASES: &str = "kube-node-lease";
 
 /// The name of the node that a user is.
 pub fn name_of(user: &UserInfo) -> Option<&str> {
-    let name = user.name.strip_prefix("system:node:").filter(|name| !name.is_empty())?;
-    user.groups.iter().any(|group| group == "system:nodes").then_some(name)
+    let name = user
+        .name
+        .strip_prefix("system:node:")
+        .filter(|name| !name.is_empty())?;
+    user.groups
+        .iter()
+        .any(|group| group == "system:nodes")
+        .then_some(name)
 }
 
 /// The rules of the ClusterRole `system:node`.
@@ -39,7 +47,11 @@ fn rules() -> Vec<PolicyRule> {
     };
     vec![
         rule("create", "authentication.k8s.io", "tokenreviews"),
-        rule("create", "authorization.k8s.io", "localsubjectaccessreviews subjectaccessreviews"),
+        rule(
+            "create",
+            "authorization.k8s.io",
+            "localsubjectaccessreviews subjectaccessreviews",
+        ),
         rule("get list watch", "", "services"),
         rule("create get list watch", "", "nodes"),
         rule("patch update", "", "nodes/status"),
@@ -52,7 +64,11 @@ fn rules() -> Vec<PolicyRule> {
         rule("get list watch", "", "configmaps secrets"),
         rule("get", "", "persistentvolumeclaims persistentvolumes"),
         rule("get", "", "endpoints"),
-        rule("create delete get patch update", "coordination.k8s.io", "leases"),
+        rule(
+            "create delete get patch update",
+            "coordination.k8s.io",
+            "leases",
+        ),
         rule("create", "", "serviceaccounts/token"),
         rule("get list watch", "node.k8s.io", "runtimeclasses"),
     ]
@@ -60,7 +76,9 @@ fn rules() -> Vec<PolicyRule> {
 
 /// Whether a node may do that; the error says why not.
 pub(super) fn decide(view: &View, node: &str, attributes: &Attributes<'_>) -> Result<(), String> {
-    let Attributes::Resource(asked) = attributes else { return Err(String::new()) };
+    let Attributes::Resource(asked) = attributes else {
+        return Err(String::new());
+    };
     match (asked.group, asked.resource) {
         ("", "configmaps" | "secrets") => referenced(view, node, asked),
         ("", "persistentvolumeclaims" | "persistentvolumes") => mounted(view, node, asked),
@@ -74,21 +92,34 @@ pub(super) fn decide(view: &View, node: &str, attributes: &Attributes<'_>) -> Re
 }
 
 /// Restricts a permitted verb to the node's own Node and pods.
-pub(super) fn restrict(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), Status> {
+pub(super) fn restrict(
+    view: &View,
+    node: &str,
+    asked: &ResourceAttributes<'_>,
+) -> Result<(), Status> {
     let refuse = |why: String| Err(Status::forbidden(&asked.group_resource(), asked.name, why));
     match (asked.group, asked.resource, asked.verb) {
-        ("", "nodes", "update" | "patch") if asked.name != node => {
-            refuse(format!("node {node:?} is not allowed to modify node {:?}", asked.name))
-        }
+        ("", "nodes", "update" | "patch") if asked.name != node => refuse(format!(
+            "node {node:?} is not allowed to modify node {:?}",
+            asked.name
+        )),
         ("", "pods", "update" | "patch" | "delete" | "create") => {
             // A missing pod passes, so that the verb answers 404.
             let key = ObjectKey::new(PODS, asked.namespace, asked.name);
             match view.object(&key) {
-                Some(pod) if pod.attribute("spec.nodeName") != node => refuse(match (asked.subresource, asked.verb) {
-                    ("eviction", _) => format!("node {node} can only evict pods with spec.nodeName set to itself"),
-                    (_, "delete") => format!("node {node:?} can only delete pods with spec.nodeName set to itself"),
-                    _ => format!("node {node:?} can only update pod status for pods with spec.nodeName set to itself"),
-                }),
+                Some(pod) if pod.attribute("spec.nodeName") != node => {
+                    refuse(match (asked.subresource, asked.verb) {
+                        ("eviction", _) => format!(
+                            "node {node} can only evict pods with spec.nodeName set to itself"
+                        ),
+                        (_, "delete") => format!(
+                            "node {node:?} can only delete pods with spec.nodeName set to itself"
+                        ),
+                        _ => format!(
+                            "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
+                        ),
+                    })
+                }
                 _ => Ok(()),
             }
         }
@@ -107,9 +138,12 @@ pub(crate) fn check_created_node(user: &UserInfo, name: &str) -> Result<(), Stat
     }
 }
 
-/// A node changes neither the labels of its pod, by which Services select it, nor the claims that the pod uses.
+/// A node changes neither the labels of its pod, by which Services select it, nor the claims that
+/// the pod uses.
 pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Result<(), Status> {
-    let Some(node) = name_of(user) else { return Ok(()) };
+    let Some(node) = name_of(user) else {
+        return Ok(());
+    };
     let kept = [
         ("metadata", "labels", "labels through pod status"),
         // The misspelling is Kubernetes'.
@@ -118,7 +152,11 @@ pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Res
     for (part, field, what) in kept {
         if !same(&new[part][field], &old[part][field]) {
             let name = old["metadata"]["name"].as_str().unwrap_or_default();
-            return Err(Status::forbidden(&PODS, name, format!("node {node:?} cannot update {what}")));
+            return Err(Status::forbidden(
+                &PODS,
+                name,
+                format!("node {node:?} cannot update {what}"),
+            ));
         }
     }
     Ok(())
@@ -128,12 +166,13 @@ fn own_node(node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
     match (asked.subresource, asked.verb) {
         ("", "create" | "update" | "patch") | ("status", "update" | "patch") => Ok(()),
         ("", "get" | "list" | "watch") if asked.name == node => Ok(()),
-        ("", "get" | "list" | "watch") if asked.name.is_empty() => {
-            Err(format!("node '{node}' cannot read all nodes, only its own Node object"))
-        }
-        ("", "get" | "list" | "watch") => {
-            Err(format!("node '{node}' cannot read '{}', only its own Node object", asked.name))
-        }
+        ("", "get" | "list" | "watch") if asked.name.is_empty() => Err(format!(
+            "node '{node}' cannot read all nodes, only its own Node object"
+        )),
+        ("", "get" | "list" | "watch") => Err(format!(
+            "node '{node}' cannot read '{}', only its own Node object",
+            asked.name
+        )),
         _ => Err(String::new()),
     }
 }
@@ -142,7 +181,9 @@ fn pods(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), S
     match (asked.subresource, asked.verb) {
         ("", "delete") | ("status", "update" | "patch") | ("eviction", "create") => Ok(()),
         ("", "list" | "watch") if asked.node_name == node => Ok(()),
-        ("", "list" | "watch") => Err("can only list/watch pods with spec.nodeName field selector".into()),
+        ("", "list" | "watch") => {
+            Err("can only list/watch pods with spec.nodeName field selector".into())
+        }
         ("", "get") => match view.object(&ObjectKey::new(PODS, asked.namespace, asked.name)) {
             Some(pod) if pod.attribute("spec.nodeName") == node => Ok(()),
             _ => Err(unrelated(node)),
@@ -152,11 +193,15 @@ fn pods(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), S
 }
 
 fn lease(node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
-    if !matches!(asked.verb, "get" | "create" | "update" | "patch" | "delete") || !asked.subresource.is_empty() {
+    if !matches!(asked.verb, "get" | "create" | "update" | "patch" | "delete")
+        || !asked.subresource.is_empty()
+    {
         return Err("can only get, create, update, patch, or delete a node lease".into());
     }
     if asked.namespace != LEASES {
-        return Err(format!("can only access leases in the {LEASES:?} system namespace"));
+        return Err(format!(
+            "can only access leases in the {LEASES:?} system namespace"
+        ));
     }
     if asked.verb != "create" && asked.name != node {
         return Err("can only access node lease with the same name as the requesting node".into());
@@ -178,9 +223,18 @@ fn referenced(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result
     if asked.name.is_empty() {
         return Err("No Object name found".into());
     }
-    let mut pods = view.by_attribute(&PODS, "spec.nodeName", node).into_iter().flatten();
-    let refers = |pod: &Object| &*pod.key().namespace == asked.namespace && refers_to(pod, asked.resource, asked.name);
-    if pods.any(|pod| refers(pod)) { Ok(()) } else { Err(unrelated(node)) }
+    let mut pods = view
+        .by_attribute(&PODS, "spec.nodeName", node)
+        .into_iter()
+        .flatten();
+    let refers = |pod: &Object| {
+        &*pod.key().namespace == asked.namespace && refers_to(pod, asked.resource, asked.name)
+    };
+    if pods.any(|pod| refers(pod)) {
+        Ok(())
+    } else {
+        Err(unrelated(node))
+    }
 }
 
 /// Whether a pod of the node uses the claim, or the claim of the volume.
@@ -189,21 +243,36 @@ fn mounted(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<()
         return Err("can only get individual resources of this type".into());
     }
     let claim = if asked.resource == "persistentvolumes" {
-        view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", asked.name)).and_then(|volume| storage::claim_of(volume))
+        view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", asked.name))
+            .and_then(|volume| storage::claim_of(volume))
     } else {
-        Some(ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, asked.namespace, asked.name))
+        Some(ObjectKey::new(
+            PERSISTENT_VOLUME_CLAIMS,
+            asked.namespace,
+            asked.name,
+        ))
     };
-    let mut used = view.indexed(&PODS, "spec.nodeName", node).flat_map(|pod| storage::claims_of(pod));
-    if used.any(|key| Some(key) == claim) { Ok(()) } else { Err(unrelated(node)) }
+    let mut used = view
+        .indexed(&PODS, "spec.nodeName", node)
+        .flat_map(|pod| storage::claims_of(pod));
+    if used.any(|key| Some(key) == claim) {
+        Ok(())
+    } else {
+        Err(unrelated(node))
+    }
 }
 
 /// Whether a pod of the node runs as the ServiceAccount that a token is asked for.
 fn token(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
-    const ACCOUNT: Fields = Fields::Only(&[("spec", Fields::Only(&[("serviceAccountName", Fields::All)]))]);
+    const ACCOUNT: Fields =
+        Fields::Only(&[("spec", Fields::Only(&[("serviceAccountName", Fields::All)]))]);
     if asked.verb != "create" || asked.name.is_empty() {
         return Err("can only create tokens for individual service accounts".into());
     }
-    let mut pods = view.by_attribute(&PODS, "spec.nodeName", node).into_iter().flatten();
+    let mut pods = view
+        .by_attribute(&PODS, "spec.nodeName", node)
+        .into_iter()
+        .flatten();
     let runs_as = |pod: &Object| pod.fields(ACCOUNT)["spec"]["serviceAccountName"] == asked.name;
     let found = pods.any(|pod| &*pod.key().namespace == asked.namespace && runs_as(pod));
     if found { Ok(()) } else { Err(unrelated(node)) }
@@ -213,7 +282,8 @@ fn unrelated(node: &str) -> String {
     format!("no relationship found between node '{node}' and this object")
 }
 
-/// Whether a pod's spec names a ConfigMap or Secret, in a volume, in an environment, or to pull images with.
+/// Whether a pod's spec names a ConfigMap or Secret, in a volume, in an environment, or to pull
+/// images with.
 fn refers_to(pod: &Object, resource: &str, name: &str) -> bool {
     const CONTAINER: Fields = Fields::Only(&[("env", Fields::All), ("envFrom", Fields::All)]);
     const SPEC: Fields = Fields::Only(&[(
@@ -228,21 +298,31 @@ fn refers_to(pod: &Object, resource: &str, name: &str) -> bool {
     )]);
     let value = pod.fields(SPEC);
     let spec = &value["spec"];
-    let mut containers =
-        ["containers", "initContainers", "ephemeralContainers"].into_iter().flat_map(|field| items(spec, field));
+    let mut containers = ["containers", "initContainers", "ephemeralContainers"]
+        .into_iter()
+        .flat_map(|field| items(spec, field));
     let (volume, volume_name, key, from) = match resource {
         "secrets" => ("secret", "secretName", "secretKeyRef", "secretRef"),
         _ => ("configMap", "name", "configMapKeyRef", "configMapRef"),
     };
     let in_volume = |v: &Value| {
         v[volume][volume_name] == name
-            || items(&v["projected"], "sources").iter().any(|source| source[volume]["name"] == name)
+            || items(&v["projected"], "sources")
+                .iter()
+                .any(|source| source[volume]["name"] == name)
     };
     let in_container = |c: &Value| {
-        items(c, "env").iter().any(|variable| variable["valueFrom"][key]["name"] == name)
-            || items(c, "envFrom").iter().any(|source| source[from]["name"] == name)
+        items(c, "env")
+            .iter()
+            .any(|variable| variable["valueFrom"][key]["name"] == name)
+            || items(c, "envFrom")
+                .iter()
+                .any(|source| source[from]["name"] == name)
     };
     items(spec, "volumes").iter().any(in_volume)
         || containers.any(in_container)
-        || (resource == "secrets" && items(spec, "imagePullSecrets").iter().any(|secret| secret["name"] == name))
+        || (resource == "secrets"
+            && items(spec, "imagePullSecrets")
+                .iter()
+                .any(|secret| secret["name"] == name))
 }

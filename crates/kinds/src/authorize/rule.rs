@@ -1,6 +1,7 @@
 //! Rules of roles: matching a request, and whether some rules cover others.
 //!
-//! Sources: `RuleAllows` of Kubernetes' RBAC authorizer, and `Covers`, `CompactRules` and `CompactString` of its rule validation.
+//! Sources: `RuleAllows` of Kubernetes' RBAC authorizer, and `Covers`, `CompactRules` and
+//! `CompactString` of its rule validation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -42,7 +43,12 @@ impl PolicyRule {
 
     /// The rules of a Role or ClusterRole.
     pub fn all_of(role: &Value) -> Vec<Self> {
-        role["rules"].as_array().into_iter().flatten().map(Self::of).collect()
+        role["rules"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(Self::of)
+            .collect()
     }
 
     /// The rule as a role has it.
@@ -65,8 +71,17 @@ impl PolicyRule {
     pub fn everything() -> [Self; 2] {
         let all = || vec![ALL.to_owned()];
         [
-            Self { verbs: all(), api_groups: all(), resources: all(), ..Self::default() },
-            Self { verbs: all(), non_resource_urls: all(), ..Self::default() },
+            Self {
+                verbs: all(),
+                api_groups: all(),
+                resources: all(),
+                ..Self::default()
+            },
+            Self {
+                verbs: all(),
+                non_resource_urls: all(),
+                ..Self::default()
+            },
         ]
     }
 
@@ -74,13 +89,18 @@ impl PolicyRule {
     pub(crate) fn allows(&self, attributes: &Attributes<'_>) -> bool {
         match attributes {
             Attributes::Path { verb, path } => {
-                has(&self.verbs, verb) && self.non_resource_urls.iter().any(|url| url == ALL || covers_path(url, path))
+                has(&self.verbs, verb)
+                    && self
+                        .non_resource_urls
+                        .iter()
+                        .any(|url| url == ALL || covers_path(url, path))
             }
             Attributes::Resource(asked) => {
                 has(&self.verbs, asked.verb)
                     && has(&self.api_groups, asked.group)
                     && self.resources.iter().any(|resource| means(resource, asked))
-                    && (self.resource_names.is_empty() || self.resource_names.iter().any(|name| name == asked.name))
+                    && (self.resource_names.is_empty()
+                        || self.resource_names.iter().any(|name| name == asked.name))
             }
         }
     }
@@ -88,7 +108,11 @@ impl PolicyRule {
     /// Its parts: one for each verb on each resource, object or path.
     fn parts(&self) -> Vec<Self> {
         let mut parts = Vec::new();
-        for (group, resource) in self.api_groups.iter().flat_map(|g| self.resources.iter().map(move |r| (g, r))) {
+        for (group, resource) in self
+            .api_groups
+            .iter()
+            .flat_map(|g| self.resources.iter().map(move |r| (g, r)))
+        {
             for verb in &self.verbs {
                 let part = Self {
                     verbs: vec![verb.clone()],
@@ -96,7 +120,10 @@ impl PolicyRule {
                     resources: vec![resource.clone()],
                     ..Self::default()
                 };
-                let named = |name: &String| Self { resource_names: vec![name.clone()], ..part.clone() };
+                let named = |name: &String| Self {
+                    resource_names: vec![name.clone()],
+                    ..part.clone()
+                };
                 if self.resource_names.is_empty() {
                     parts.push(part);
                 } else {
@@ -104,8 +131,16 @@ impl PolicyRule {
                 }
             }
         }
-        for (url, verb) in self.non_resource_urls.iter().flat_map(|u| self.verbs.iter().map(move |v| (u, v))) {
-            parts.push(Self { verbs: vec![verb.clone()], non_resource_urls: vec![url.clone()], ..Self::default() });
+        for (url, verb) in self
+            .non_resource_urls
+            .iter()
+            .flat_map(|u| self.verbs.iter().map(move |v| (u, v)))
+        {
+            parts.push(Self {
+                verbs: vec![verb.clone()],
+                non_resource_urls: vec![url.clone()],
+                ..Self::default()
+            });
         }
         parts
     }
@@ -113,18 +148,32 @@ impl PolicyRule {
     /// Whether this rule alone holds a part of another.
     fn covers(&self, part: &Self) -> bool {
         let names = self.resource_names.is_empty()
-            || (!part.resource_names.is_empty() && has_all(&self.resource_names, &part.resource_names));
-        let path = |path: &String| self.non_resource_urls.iter().any(|own| covers_path(own, path));
+            || (!part.resource_names.is_empty()
+                && has_all(&self.resource_names, &part.resource_names));
+        let path = |path: &String| {
+            self.non_resource_urls
+                .iter()
+                .any(|own| covers_path(own, path))
+        };
         names
             && (self.verbs.iter().any(|verb| verb == ALL) || has_all(&self.verbs, &part.verbs))
-            && (self.api_groups.iter().any(|group| group == ALL) || has_all(&self.api_groups, &part.api_groups))
-            && part.resources.iter().all(|resource| self.covers_resource(resource))
-            && (self.non_resource_urls.iter().any(|url| url == ALL) || part.non_resource_urls.iter().all(path))
+            && (self.api_groups.iter().any(|group| group == ALL)
+                || has_all(&self.api_groups, &part.api_groups))
+            && part
+                .resources
+                .iter()
+                .all(|resource| self.covers_resource(resource))
+            && (self.non_resource_urls.iter().any(|url| url == ALL)
+                || part.non_resource_urls.iter().all(path))
     }
 
     fn covers_resource(&self, resource: &str) -> bool {
-        let any_of_subresource = resource.split_once('/').map(|(_, subresource)| format!("*/{subresource}"));
-        self.resources.iter().any(|own| own == ALL || own == resource || Some(own) == any_of_subresource.as_ref())
+        let any_of_subresource = resource
+            .split_once('/')
+            .map(|(_, subresource)| format!("*/{subresource}"));
+        self.resources
+            .iter()
+            .any(|own| own == ALL || own == resource || Some(own) == any_of_subresource.as_ref())
     }
 }
 
@@ -154,10 +203,13 @@ pub(crate) fn quoted(texts: &[String]) -> String {
     format!("[{}]", texts.join(" "))
 }
 
-/// The parts of `wanted` that no rule of `held` covers: none when `held` allows all that `wanted` does.
+/// The parts of `wanted` that no rule of `held` covers: none when `held` allows all that `wanted`
+/// does.
 pub fn uncovered(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     let parts = wanted.iter().flat_map(PolicyRule::parts);
-    parts.filter(|part| !held.iter().any(|rule| rule.covers(part))).collect()
+    parts
+        .filter(|part| !held.iter().any(|rule| rule.covers(part)))
+        .collect()
 }
 
 /// Merges the rules of each resource by joining their verbs.
@@ -178,7 +230,9 @@ pub(crate) fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
             None => _ = simple.insert(key, rule),
             Some(known) => {
                 let seen: BTreeSet<String> = known.verbs.iter().cloned().collect();
-                known.verbs.extend(rule.verbs.into_iter().filter(|verb| !seen.contains(verb)));
+                known
+                    .verbs
+                    .extend(rule.verbs.into_iter().filter(|verb| !seen.contains(verb)));
             }
         }
     }
@@ -216,8 +270,16 @@ mod tests {
     use super::*;
 
     fn rule(verbs: &str, groups: &str, resources: &str, names: &str) -> PolicyRule {
-        let texts = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        let api_groups = if groups == "core" { vec![String::new()] } else { texts(groups) };
+        let texts = |text: &str| {
+            text.split_whitespace()
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
+        };
+        let api_groups = if groups == "core" {
+            vec![String::new()]
+        } else {
+            texts(groups)
+        };
         PolicyRule {
             verbs: texts(verbs),
             api_groups,
@@ -229,13 +291,23 @@ mod tests {
 
     fn paths(verbs: &str, urls: &[&str]) -> PolicyRule {
         let non_resource_urls = urls.iter().map(|url| (*url).to_owned()).collect();
-        PolicyRule { verbs: vec![verbs.into()], non_resource_urls, ..PolicyRule::default() }
+        PolicyRule {
+            verbs: vec![verbs.into()],
+            non_resource_urls,
+            ..PolicyRule::default()
+        }
     }
 
     #[track_caller]
     fn check(rule: &PolicyRule, verb: &str, resource: &str, name: &str, expected: bool) {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
-        let asked = ResourceAttributes { verb, resource, subresource, name, ..ResourceAttributes::default() };
+        let asked = ResourceAttributes {
+            verb,
+            resource,
+            subresource,
+            name,
+            ..ResourceAttributes::default()
+        };
         assert_eq!(rule.allows(&Attributes::Resource(asked)), expected);
     }
 
@@ -248,7 +320,13 @@ mod tests {
         check(&pods, "get", "pods/exec", "web", false);
         check(&pods, "delete", "pods", "web", false);
         check(&pods, "get", "nodes", "web", false);
-        check(&rule("get", "apps", "pods", ""), "get", "pods", "web", false);
+        check(
+            &rule("get", "apps", "pods", ""),
+            "get",
+            "pods",
+            "web",
+            false,
+        );
     }
 
     #[test]
@@ -277,19 +355,35 @@ mod tests {
         let allows = |path| rule.allows(&Attributes::Path { verb: "get", path });
         assert!(allows("/healthz") && allows("/api/v1") && allows("/api/"));
         assert!(!allows("/api") && !allows("/healthz/ping"));
-        assert!(!rule.allows(&Attributes::Path { verb: "post", path: "/healthz" }));
-        assert!(paths("*", &["*"]).allows(&Attributes::Path { verb: "put", path: "/anything" }));
+        assert!(!rule.allows(&Attributes::Path {
+            verb: "post",
+            path: "/healthz"
+        }));
+        assert!(paths("*", &["*"]).allows(&Attributes::Path {
+            verb: "put",
+            path: "/anything"
+        }));
     }
 
     #[test]
     fn what_is_not_held_is_told_in_compact_parts() {
-        let held =
-            [rule("get list", "core", "pods", ""), rule("update", "apps", "*/scale", ""), paths("get", &["/api/*"])];
+        let held = [
+            rule("get list", "core", "pods", ""),
+            rule("update", "apps", "*/scale", ""),
+            paths("get", &["/api/*"]),
+        ];
         let told = |wanted: &[PolicyRule]| {
-            compact(uncovered(&held, wanted)).iter().map(ToString::to_string).collect::<Vec<_>>()
+            compact(uncovered(&held, wanted))
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
         };
         assert!(
-            told(&[rule("get", "core", "pods", "web"), rule("update", "apps", "deployments/scale", "")]).is_empty()
+            told(&[
+                rule("get", "core", "pods", "web"),
+                rule("update", "apps", "deployments/scale", "")
+            ])
+            .is_empty()
         );
         assert!(told(&[paths("get", &["/api/v1", "/api/*"])]).is_empty());
         assert_eq!(
@@ -299,7 +393,10 @@ mod tests {
                 r#"{APIGroups:[""], Resources:["pods"], Verbs:["create" "delete"]}"#,
             ]
         );
-        assert_eq!(told(&[paths("get", &["/metrics"])]), [r#"{NonResourceURLs:["/metrics"], Verbs:["get"]}"#]);
+        assert_eq!(
+            told(&[paths("get", &["/metrics"])]),
+            [r#"{NonResourceURLs:["/metrics"], Verbs:["get"]}"#]
+        );
         assert!(uncovered(&PolicyRule::everything(), &held).is_empty());
         assert_eq!(uncovered(&held, &PolicyRule::everything()).len(), 2);
     }

@@ -1,4 +1,7 @@
-use coracle_api::{Attributes as Fields, GroupResource, Method, Object, ObjectKey, Request, Revision, resources as r};
+use coracle_api::{
+    Attributes as Fields, GroupResource, Method, Object, ObjectKey, Request, Revision,
+    resources as r,
+};
 use coracle_base::Timestamp;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
 use serde_json::{Value, json};
@@ -13,18 +16,40 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        Self { store: Store::new(StoreOptions::default()), authorizer: Authorizer::default() }
+        Self {
+            store: Store::new(StoreOptions::default()),
+            authorizer: Authorizer::default(),
+        }
     }
 
-    fn with(mut self, resource: &GroupResource, namespace: &str, name: &str, mut object: Value) -> Self {
+    fn with(
+        mut self,
+        resource: &GroupResource,
+        namespace: &str,
+        name: &str,
+        mut object: Value,
+    ) -> Self {
         object["metadata"] = json!({ "name": name });
         let mut attributes = Fields::new();
-        attributes.insert("spec.nodeName".into(), object["spec"]["nodeName"].as_str().unwrap_or_default().into());
+        attributes.insert(
+            "spec.nodeName".into(),
+            object["spec"]["nodeName"]
+                .as_str()
+                .unwrap_or_default()
+                .into(),
+        );
         let key = ObjectKey::new(resource.clone(), namespace, name);
         let object = Object::new(key.clone(), Revision(0), object, attributes.clone());
         let mut entry = Entry::at(Timestamp::EPOCH);
-        let writes = vec![Write::Put { key, body: object.body().clone(), attributes }];
-        entry.transactions.push(Transaction { writes, ..Transaction::default() });
+        let writes = vec![Write::Put {
+            key,
+            body: object.body().clone(),
+            attributes,
+        }];
+        entry.transactions.push(Transaction {
+            writes,
+            ..Transaction::default()
+        });
         self.store.apply(1, &entry).pop().unwrap().unwrap();
         self
     }
@@ -37,18 +62,41 @@ impl Cluster {
 
     /// Binds a ClusterRole in a namespace, or in the whole cluster where it is empty.
     fn bound(self, role: &str, namespace: &str, subject: Value) -> Self {
-        let resource = if namespace.is_empty() { &r::CLUSTER_ROLE_BINDINGS } else { &r::ROLE_BINDINGS };
-        let binding = json!({"roleRef": {"kind": "ClusterRole", "name": role}, "subjects": [subject]});
+        let resource = if namespace.is_empty() {
+            &r::CLUSTER_ROLE_BINDINGS
+        } else {
+            &r::ROLE_BINDINGS
+        };
+        let binding =
+            json!({"roleRef": {"kind": "ClusterRole", "name": role}, "subjects": [subject]});
         self.with(resource, namespace, &format!("of-{role}"), binding)
     }
 
     /// `yes`, or the message of the refusal.
-    fn may(&self, user: &UserInfo, verb: &str, resource: &str, namespace: &str, name: &str) -> String {
+    fn may(
+        &self,
+        user: &UserInfo,
+        verb: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> String {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         let (group, resource) = resource.split_once(':').unwrap_or(("", resource));
-        let asked =
-            ResourceAttributes { verb, group, resource, subresource, namespace, name, ..ResourceAttributes::default() };
-        answer(self.authorizer.access(&self.store.view()).check(user, &Attributes::Resource(asked)))
+        let asked = ResourceAttributes {
+            verb,
+            group,
+            resource,
+            subresource,
+            namespace,
+            name,
+            ..ResourceAttributes::default()
+        };
+        answer(
+            self.authorizer
+                .access(&self.store.view())
+                .check(user, &Attributes::Resource(asked)),
+        )
     }
 }
 
@@ -58,7 +106,11 @@ fn answer<T>(result: Result<T, Status>) -> String {
 
 fn user(name: &str, groups: &[&str]) -> UserInfo {
     let groups = groups.iter().map(|group| (*group).to_owned()).collect();
-    UserInfo { name: name.into(), groups, ..UserInfo::default() }
+    UserInfo {
+        name: name.into(),
+        groups,
+        ..UserInfo::default()
+    }
 }
 
 #[test]
@@ -69,7 +121,11 @@ fn a_user_may_do_what_he_his_groups_or_his_account_are_bound_to() {
         .role("log", &["get"], &["pods/log"])
         .bound("read", "", json!({"kind": "User", "name": "ann"}))
         .bound("list", "shop", json!({"kind": "Group", "name": "dev"}))
-        .bound("log", "shop", json!({"kind": "ServiceAccount", "name": "app", "namespace": "other"}));
+        .bound(
+            "log",
+            "shop",
+            json!({"kind": "ServiceAccount", "name": "app", "namespace": "other"}),
+        );
     let ann = user("ann", &["dev"]);
     let bob = user("bob", &[]);
     assert_eq!(cluster.may(&ann, "get", "pods", "anywhere", "web"), "yes");
@@ -83,9 +139,24 @@ fn a_user_may_do_what_he_his_groups_or_his_account_are_bound_to() {
         r#"pods "web" is forbidden: User "bob" cannot get resource "pods" in API group "" in the namespace "shop""#
     );
     let account = user("system:serviceaccount:other:app", &[]);
-    assert_eq!(cluster.may(&account, "get", "pods/log", "shop", "web"), "yes");
-    assert_ne!(cluster.may(&account, "get", "pods/log", "other", "web"), "yes");
-    assert_eq!(cluster.may(&user("root", &["system:masters"]), "delete", "nodes", "", "n"), "yes");
+    assert_eq!(
+        cluster.may(&account, "get", "pods/log", "shop", "web"),
+        "yes"
+    );
+    assert_ne!(
+        cluster.may(&account, "get", "pods/log", "other", "web"),
+        "yes"
+    );
+    assert_eq!(
+        cluster.may(
+            &user("root", &["system:masters"]),
+            "delete",
+            "nodes",
+            "",
+            "n"
+        ),
+        "yes"
+    );
 }
 
 #[test]
@@ -100,8 +171,11 @@ fn a_binding_to_a_role_that_is_not_there_is_told_of() {
 
 #[test]
 fn what_a_changed_role_takes_away_is_gone_at_once() {
-    let cluster =
-        Cluster::new().role("read", &["get"], &["pods"]).bound("read", "", json!({"kind": "User", "name": "ann"}));
+    let cluster = Cluster::new().role("read", &["get"], &["pods"]).bound(
+        "read",
+        "",
+        json!({"kind": "User", "name": "ann"}),
+    );
     let ann = user("ann", &[]);
     assert_eq!(cluster.may(&ann, "get", "pods", "shop", "web"), "yes");
     let cluster = cluster.role("read", &["get"], &["nodes"]);
@@ -116,12 +190,25 @@ fn a_decision_says_what_it_rests_on() {
         "shop",
         json!({"kind": "ServiceAccount", "name": "app"}),
     );
-    let asked =
-        ResourceAttributes { verb: "get", resource: "pods", namespace: "shop", ..ResourceAttributes::default() };
+    let asked = ResourceAttributes {
+        verb: "get",
+        resource: "pods",
+        namespace: "shop",
+        ..ResourceAttributes::default()
+    };
     let account = user("system:serviceaccount:shop:app", &[]);
-    let decision = cluster.authorizer.access(&cluster.store.view()).decide(&account, &Attributes::Resource(asked));
+    let decision = cluster
+        .authorizer
+        .access(&cluster.store.view())
+        .decide(&account, &Attributes::Resource(asked));
     let reason = r#"RBAC: allowed by RoleBinding "of-read/shop" of ClusterRole "read" to ServiceAccount "app/shop""#;
-    assert_eq!(decision, Decision { allowed: true, reason: reason.into() });
+    assert_eq!(
+        decision,
+        Decision {
+            allowed: true,
+            reason: reason.into()
+        }
+    );
 }
 
 #[test]
@@ -129,12 +216,26 @@ fn everybody_may_ask_for_health_and_nobody_for_more_without_a_role() {
     let cluster = Cluster::new();
     let view = cluster.store.view();
     let ask = |method, path: &str| {
-        let asked = Attributes::Path { verb: Method::as_verb(method), path };
-        answer(cluster.authorizer.access(&view).check(&UserInfo::anonymous(), &asked))
+        let asked = Attributes::Path {
+            verb: Method::as_verb(method),
+            path,
+        };
+        answer(
+            cluster
+                .authorizer
+                .access(&view)
+                .check(&UserInfo::anonymous(), &asked),
+        )
     };
     assert_eq!(ask(Method::Get, "/readyz"), "yes");
-    assert_eq!(ask(Method::Post, "/readyz"), r#"forbidden: User "system:anonymous" cannot post path "/readyz""#);
-    assert_eq!(ask(Method::Get, "/api"), r#"forbidden: User "system:anonymous" cannot get path "/api""#);
+    assert_eq!(
+        ask(Method::Post, "/readyz"),
+        r#"forbidden: User "system:anonymous" cannot post path "/readyz""#
+    );
+    assert_eq!(
+        ask(Method::Get, "/api"),
+        r#"forbidden: User "system:anonymous" cannot get path "/api""#
+    );
 }
 
 #[test]
@@ -146,15 +247,18 @@ fn a_node_reads_and_writes_what_is_its_own() {
         "containers": [{"env": env}],
         "serviceAccountName": "app",
     });
-    let cluster = Cluster::new().with(&r::PODS, "shop", "mine", json!({ "spec": spec })).with(
-        &r::PODS,
-        "shop",
-        "other",
-        json!({"spec": {"nodeName": "n2"}}),
-    );
+    let cluster = Cluster::new()
+        .with(&r::PODS, "shop", "mine", json!({ "spec": spec }))
+        .with(
+            &r::PODS,
+            "shop",
+            "other",
+            json!({"spec": {"nodeName": "n2"}}),
+        );
     let node = UserInfo::node("n1");
-    let may =
-        |verb: &str, resource: &str, namespace: &str, name: &str| cluster.may(&node, verb, resource, namespace, name);
+    let may = |verb: &str, resource: &str, namespace: &str, name: &str| {
+        cluster.may(&node, verb, resource, namespace, name)
+    };
     for (verb, resource, namespace, name) in [
         ("patch", "nodes/status", "", "n1"),
         ("create", "nodes", "", ""),
@@ -166,26 +270,72 @@ fn a_node_reads_and_writes_what_is_its_own() {
         ("get", "configmaps", "shop", "settings"),
         ("create", "events", "shop", ""),
         ("create", "serviceaccounts/token", "shop", "app"),
-        ("update", "coordination.k8s.io:leases", "kube-node-lease", "n1"),
+        (
+            "update",
+            "coordination.k8s.io:leases",
+            "kube-node-lease",
+            "n1",
+        ),
     ] {
-        assert_eq!(may(verb, resource, namespace, name), "yes", "{verb} {resource} {namespace}/{name}");
+        assert_eq!(
+            may(verb, resource, namespace, name),
+            "yes",
+            "{verb} {resource} {namespace}/{name}"
+        );
     }
     let because = |verb: &str, resource: &str, namespace: &str, name: &str, why: &str| {
         let message = may(verb, resource, namespace, name);
         assert!(message.ends_with(why), "{message}");
     };
-    because("patch", "nodes/status", "", "n2", "node \"n1\" is not allowed to modify node \"n2\"");
-    because("list", "nodes", "", "", "node 'n1' cannot read all nodes, only its own Node object");
-    because("list", "pods", "", "", "can only list/watch pods with spec.nodeName field selector");
-    let own_pods = "node \"n1\" can only update pod status for pods with spec.nodeName set to itself";
+    because(
+        "patch",
+        "nodes/status",
+        "",
+        "n2",
+        "node \"n1\" is not allowed to modify node \"n2\"",
+    );
+    because(
+        "list",
+        "nodes",
+        "",
+        "",
+        "node 'n1' cannot read all nodes, only its own Node object",
+    );
+    because(
+        "list",
+        "pods",
+        "",
+        "",
+        "can only list/watch pods with spec.nodeName field selector",
+    );
+    let own_pods =
+        "node \"n1\" can only update pod status for pods with spec.nodeName set to itself";
     because("patch", "pods/status", "shop", "other", own_pods);
     let unrelated = "no relationship found between node 'n1' and this object";
     because("get", "secrets", "shop", "other", unrelated);
     because("get", "secrets", "other", "token", unrelated);
-    because("create", "serviceaccounts/token", "shop", "default", unrelated);
-    because("delete", "secrets", "shop", "token", "can only read resources of this type");
+    because(
+        "create",
+        "serviceaccounts/token",
+        "shop",
+        "default",
+        unrelated,
+    );
+    because(
+        "delete",
+        "secrets",
+        "shop",
+        "token",
+        "can only read resources of this type",
+    );
     let leases = "can only access node lease with the same name as the requesting node";
-    because("update", "coordination.k8s.io:leases", "kube-node-lease", "n2", leases);
+    because(
+        "update",
+        "coordination.k8s.io:leases",
+        "kube-node-lease",
+        "n2",
+        leases,
+    );
     because("create", "pods", "shop", "", "in the namespace \"shop\"");
 }
 
@@ -196,28 +346,43 @@ fn to_act_as_somebody_else_takes_the_right_to_each_part_of_him() {
         {"verbs": ["impersonate"], "apiGroups": [""], "resources": ["serviceaccounts"]},
         {"verbs": ["impersonate"], "apiGroups": ["authentication.k8s.io"], "resources": ["userextras/team"]},
     ]);
-    let cluster = Cluster::new().with(&r::CLUSTER_ROLES, "", "as", json!({ "rules": rules })).bound(
-        "as",
-        "",
-        json!({"kind": "User", "name": "ann"}),
-    );
+    let cluster = Cluster::new()
+        .with(&r::CLUSTER_ROLES, "", "as", json!({ "rules": rules }))
+        .bound("as", "", json!({"kind": "User", "name": "ann"}));
     let act = |headers: &[(&str, &str)]| {
         let mut request = Request::new(Method::Get, "/", user("ann", &[]));
-        request.headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        request.headers = headers
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
         effective_user(cluster.authorizer.access(&cluster.store.view()), &request)
     };
-    let bob = act(&[("impersonate-user", "bob"), ("impersonate-extra-te%61m", "a")]).unwrap();
-    assert_eq!((bob.name.as_str(), &bob.groups[..]), ("bob", &["system:authenticated".to_owned()][..]));
+    let bob = act(&[
+        ("impersonate-user", "bob"),
+        ("impersonate-extra-te%61m", "a"),
+    ])
+    .unwrap();
+    assert_eq!(
+        (bob.name.as_str(), &bob.groups[..]),
+        ("bob", &["system:authenticated".to_owned()][..])
+    );
     assert_eq!(bob.extra["team"], ["a"]);
     let account = act(&[("impersonate-user", "system:serviceaccount:shop:app")]).unwrap();
-    let groups = ["system:serviceaccounts", "system:serviceaccounts:shop", "system:authenticated"];
+    let groups = [
+        "system:serviceaccounts",
+        "system:serviceaccounts:shop",
+        "system:authenticated",
+    ];
     assert_eq!(account.groups, groups);
     assert_eq!(
         answer(act(&[("impersonate-user", "eve")])),
         r#"users "eve" is forbidden: User "ann" cannot impersonate resource "users" in API group "" at the cluster scope"#
     );
     assert_eq!(
-        answer(act(&[("impersonate-user", "bob"), ("impersonate-group", "system:masters")])),
+        answer(act(&[
+            ("impersonate-user", "bob"),
+            ("impersonate-group", "system:masters")
+        ])),
         "groups \"system:masters\" is forbidden: User \"ann\" cannot impersonate resource \"groups\" in API group \"\" at \
          the cluster scope"
     );

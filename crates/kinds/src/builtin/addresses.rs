@@ -1,4 +1,5 @@
-//! IPAddresses and ServiceCIDRs, as objects. The store allocates the addresses of Services and reads neither.
+//! IPAddresses and ServiceCIDRs, as objects. The store allocates the addresses of Services and
+//! reads neither.
 
 use std::collections::BTreeSet;
 
@@ -26,26 +27,60 @@ pub(super) fn ip_address() -> Rules {
         name_rule: NameRule::PathSegment,
         fields: vec![
             field("metadata.name", [Format(canonical_ip)]),
-            field("spec.parentRef", [Required, Fields(parent), ImmutableAs("networking.v1.ParentReference")]),
+            field(
+                "spec.parentRef",
+                [
+                    Required,
+                    Fields(parent),
+                    ImmutableAs("networking.v1.ParentReference"),
+                ],
+            ),
         ],
-        columns: vec![NAME, text_column("ParentRef", "The object that has the address.", Cell::Computed(parent_cell))],
+        columns: vec![
+            NAME,
+            text_column(
+                "ParentRef",
+                "The object that has the address.",
+                Cell::Computed(parent_cell),
+            ),
+        ],
         ..Rules::plain()
     }
 }
 
 fn parent_cell(address: &Value, _now: Now) -> Value {
     let parent = &address["spec"]["parentRef"];
-    let parts = [("", "resource"), (".", "group"), ("/", "namespace"), ("/", "name")]
-        .map(|(mark, name)| [mark, text(parent, name)]);
-    parts.into_iter().filter(|[_, part]| !part.is_empty()).flatten().collect::<String>().into()
+    let parts = [
+        ("", "resource"),
+        (".", "group"),
+        ("/", "namespace"),
+        ("/", "name"),
+    ]
+    .map(|(mark, name)| [mark, text(parent, name)]);
+    parts
+        .into_iter()
+        .filter(|[_, part]| !part.is_empty())
+        .flatten()
+        .collect::<String>()
+        .into()
 }
 
 pub(super) fn service_cidr() -> Rules {
     let ranges = Cell::Computed(|object, _| table::joined(&object["spec"], "cidrs", "").into());
     Rules {
         initial_status: Some(json!({})),
-        fields: vec![field("spec", [OnCreate(vec![field("", [Code(check_ranges)])]), Change(check_change)])],
-        columns: vec![NAME, text_column("CIDRs", "The ranges of addresses for Services.", ranges), AGE],
+        fields: vec![field(
+            "spec",
+            [
+                OnCreate(vec![field("", [Code(check_ranges)])]),
+                Change(check_change),
+            ],
+        )],
+        columns: vec![
+            NAME,
+            text_column("CIDRs", "The ranges of addresses for Services.", ranges),
+            AGE,
+        ],
         ..Rules::plain()
     }
 }
@@ -57,7 +92,11 @@ fn check_ranges(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         return causes.required(&at, "at least one CIDR required");
     }
     if ranges.len() > 2 {
-        return causes.invalid(&at, shown("networking.v1.ServiceCIDRSpec", spec), "may only hold up to 2 values");
+        return causes.invalid(
+            &at,
+            shown("networking.v1.ServiceCIDRSpec", spec),
+            "may only hold up to 2 values",
+        );
     }
     let mut families = BTreeSet::new();
     for (index, range) in ranges.iter().filter_map(Value::as_str).enumerate() {

@@ -23,12 +23,22 @@ use crate::validation::label::check_selector;
 use crate::validation::meta::Finalizers;
 use crate::validation::name::{dns_1035_label, dns_subdomain, path_segment_name, qualified_name};
 
-const PARAM_KIND: Column = text_column("ParamKind", "The kind of the policy's parameters.", Cell::Computed(param_kind));
+const PARAM_KIND: Column = text_column(
+    "ParamKind",
+    "The kind of the policy's parameters.",
+    Cell::Computed(param_kind),
+);
 
 pub(super) fn validating() -> Rules {
     let mut rules = policy(VALIDATING_ADMISSION_POLICIES);
-    rules.fields.push(field("", [Code(expressions::check_validating)]));
-    let count = column("Validations", "integer", "The number of the policy's validations.");
+    rules
+        .fields
+        .push(field("", [Code(expressions::check_validating)]));
+    let count = column(
+        "Validations",
+        "integer",
+        "The number of the policy's validations.",
+    );
     let condition = vec![
         field("type", [Format(qualified_name)]),
         field("status", [one_of(&["False", "True", "Unknown"])]),
@@ -39,12 +49,23 @@ pub(super) fn validating() -> Rules {
     Rules {
         initial_status: Some(json!({})),
         status_fields: vec![
-            field("status.typeChecking.expressionWarnings[].warning", [Required]),
-            field("status.typeChecking.expressionWarnings[].fieldRef", [Required]),
+            field(
+                "status.typeChecking.expressionWarnings[].warning",
+                [Required],
+            ),
+            field(
+                "status.typeChecking.expressionWarnings[].fieldRef",
+                [Required],
+            ),
             field("status.conditions", [Unique("type")]),
             field("status.conditions[]", [Fields(condition)]),
         ],
-        columns: vec![NAME, count.showing(Cell::Count("spec.validations")), PARAM_KIND, AGE],
+        columns: vec![
+            NAME,
+            count.showing(Cell::Count("spec.validations")),
+            PARAM_KIND,
+            AGE,
+        ],
         ..rules
     }
 }
@@ -52,21 +73,46 @@ pub(super) fn validating() -> Rules {
 pub(super) fn mutating() -> Rules {
     let mut rules = policy(MUTATING_ADMISSION_POLICIES);
     rules.fields.extend([
-        field("spec.matchConstraints.resourceRules", [Code(check_no_deletion)]),
+        field(
+            "spec.matchConstraints.resourceRules",
+            [Code(check_no_deletion)],
+        ),
         field("spec", [Code(expressions::check_mutating)]),
-        field("spec.reinvocationPolicy", [Required, one_of(&["IfNeeded", "Never"])]),
+        field(
+            "spec.reinvocationPolicy",
+            [Required, one_of(&["IfNeeded", "Never"])],
+        ),
     ]);
-    let count = column("Mutations", "integer", "The number of the policy's mutations.");
-    Rules { columns: vec![NAME, count.showing(Cell::Count("spec.mutations")), PARAM_KIND, AGE], ..rules }
+    let count = column(
+        "Mutations",
+        "integer",
+        "The number of the policy's mutations.",
+    );
+    Rules {
+        columns: vec![
+            NAME,
+            count.showing(Cell::Count("spec.mutations")),
+            PARAM_KIND,
+            AGE,
+        ],
+        ..rules
+    }
 }
 
 pub(super) fn validating_binding() -> Rules {
     let mut rules = binding(VALIDATING_ADMISSION_POLICIES);
     rules.fields.extend([
-        field("spec.validationActions[]", [one_of(&["Audit", "Deny", "Warn"])]),
+        field(
+            "spec.validationActions[]",
+            [one_of(&["Audit", "Deny", "Warn"])],
+        ),
         field(
             "spec.validationActions",
-            [RequiredBecause("at least one validation action is required"), Unique(""), Code(check_actions)],
+            [
+                RequiredBecause("at least one validation action is required"),
+                Unique(""),
+                Code(check_actions),
+            ],
         ),
     ]);
     rules
@@ -74,7 +120,10 @@ pub(super) fn validating_binding() -> Rules {
 
 pub(super) fn mutating_binding() -> Rules {
     let mut rules = binding(MUTATING_ADMISSION_POLICIES);
-    rules.fields.push(field("spec.matchResources.resourceRules", [Code(check_no_deletion)]));
+    rules.fields.push(field(
+        "spec.matchResources.resourceRules",
+        [Code(check_no_deletion)],
+    ));
     rules
 }
 
@@ -100,9 +149,18 @@ fn policy(policies: GroupResource) -> Rules {
     rules.defaults.push(default("spec.failurePolicy", "Fail"));
     rules.fields = vec![
         field("spec.failurePolicy", [one_of(&["Fail", "Ignore"])]),
-        field("spec.paramKind.apiVersion", [Required, Code(check_api_version)]),
-        field("spec.paramKind.kind", [Required, Format(|kind| Vec::from_iter(kind_error(kind)))]),
-        field("spec.matchConstraints", [Required, Fields(match_resources())]),
+        field(
+            "spec.paramKind.apiVersion",
+            [Required, Code(check_api_version)],
+        ),
+        field(
+            "spec.paramKind.kind",
+            [Required, Format(|kind| Vec::from_iter(kind_error(kind)))],
+        ),
+        field(
+            "spec.matchConstraints",
+            [Required, Fields(match_resources())],
+        ),
         field("spec.matchConstraints.resourceRules", [Required]),
     ];
     rules
@@ -115,13 +173,24 @@ fn binding(policies: GroupResource) -> Rules {
             field("spec.paramRef.name", [Format(path_segment_name)]),
             field("spec.paramRef.selector", [Code(check_selector)]),
             field("spec.paramRef", [Code(check_name_or_selector)]),
-            field("spec.paramRef.parameterNotFoundAction", [Required, one_of(&["Deny", "Allow"])]),
+            field(
+                "spec.paramRef.parameterNotFoundAction",
+                [Required, one_of(&["Deny", "Allow"])],
+            ),
             field("spec.matchResources", [Fields(match_resources())]),
         ],
         columns: vec![
             NAME,
-            text_column("PolicyName", "The policy that the binding applies.", Cell::Field("spec.policyName")),
-            text_column("ParamRef", "The parameters that the binding gives the policy.", Cell::Computed(param_ref)),
+            text_column(
+                "PolicyName",
+                "The policy that the binding applies.",
+                Cell::Field("spec.policyName"),
+            ),
+            text_column(
+                "ParamRef",
+                "The parameters that the binding gives the policy.",
+                Cell::Computed(param_ref),
+            ),
             AGE,
         ],
         ..common(policies, "spec.matchResources")
@@ -129,7 +198,10 @@ fn binding(policies: GroupResource) -> Rules {
 }
 
 fn match_resources() -> Vec<FieldRule> {
-    let names = vec![field("resourceNames[]", [Format(path_segment_name)]), field("resourceNames", [Unique("")])];
+    let names = vec![
+        field("resourceNames[]", [Format(path_segment_name)]),
+        field("resourceNames", [Unique("")]),
+    ];
     let rule = [Fields(names), Code(check_rule)];
     vec![
         field("matchPolicy", [one_of(&["Equivalent", "Exact"])]),
@@ -147,15 +219,28 @@ struct PolicyStrategy {
 }
 
 impl Strategy for PolicyStrategy {
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         params::authorize(context, &self.policies, object, &Value::Null)
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
-        // The status controller leaves the type check to its request, because a controller runs on the brain's thread.
-        let observes = |policy: &Value| policy["status"]["observedGeneration"] == old["metadata"]["generation"];
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
+        // The status controller leaves the type check to its request, because a controller runs on
+        // the brain's thread.
+        let observes = |policy: &Value| {
+            policy["status"]["observedGeneration"] == old["metadata"]["generation"]
+        };
         if observes(object) && !observes(old) && object["status"]["typeChecking"].is_null() {
-            object["status"]["typeChecking"] = type_checking::check(&context.view.registry(), &old["spec"]);
+            object["status"]["typeChecking"] =
+                type_checking::check(&context.view.registry(), &old["spec"]);
         }
         params::authorize(context, &self.policies, object, old)
     }
@@ -165,9 +250,17 @@ fn check_api_version(value: &Value, path: &FieldPath, causes: &mut Causes) {
     let whole = value.as_str().unwrap_or_default();
     let (group, version) = whole.split_once('/').unwrap_or(("", whole));
     if version.contains('/') {
-        return causes.invalid(path, whole, format!("unexpected GroupVersion string: {whole}"));
+        return causes.invalid(
+            path,
+            whole,
+            format!("unexpected GroupVersion string: {whole}"),
+        );
     }
-    let of_group = if group.is_empty() { Vec::new() } else { dns_subdomain(group) };
+    let of_group = if group.is_empty() {
+        Vec::new()
+    } else {
+        dns_subdomain(group)
+    };
     for (part, errors) in [(group, of_group), (version, dns_1035_label(version))] {
         if !errors.is_empty() {
             causes.invalid(path, part, errors.join(","));
@@ -177,18 +270,31 @@ fn check_api_version(value: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_no_deletion(rules: &Value, path: &FieldPath, causes: &mut Causes) {
     const OPERATIONS: [&str; 4] = ["*", "CONNECT", "CREATE", "UPDATE"];
-    let operations = rules.as_array().into_iter().flatten().flat_map(|rule| items(rule, "operations"));
-    for operation in operations.filter_map(Value::as_str).filter(|operation| !OPERATIONS.contains(operation)) {
+    let operations = rules
+        .as_array()
+        .into_iter()
+        .flatten()
+        .flat_map(|rule| items(rule, "operations"));
+    for operation in operations
+        .filter_map(Value::as_str)
+        .filter(|operation| !OPERATIONS.contains(operation))
+    {
         causes.not_supported(&path.child("operations"), operation, &OPERATIONS);
     }
 }
 
 fn check_name_or_selector(reference: &Value, path: &FieldPath, causes: &mut Causes) {
-    match (text(reference, "name").is_empty(), reference["selector"].is_null()) {
+    match (
+        text(reference, "name").is_empty(),
+        reference["selector"].is_null(),
+    ) {
         (true, true) => causes.required(path, "one of name or selector must be specified"),
         (false, false) => {
             for field in ["name", "selector"] {
-                causes.forbidden(&path.child(field), "name and selector are mutually exclusive");
+                causes.forbidden(
+                    &path.child(field),
+                    "name and selector are mutually exclusive",
+                );
             }
         }
         _ => {}
@@ -196,7 +302,13 @@ fn check_name_or_selector(reference: &Value, path: &FieldPath, causes: &mut Caus
 }
 
 fn check_actions(actions: &Value, path: &FieldPath, causes: &mut Causes) {
-    if ["Deny", "Warn"].iter().all(|action| actions.as_array().into_iter().flatten().any(|given| given == action)) {
+    if ["Deny", "Warn"].iter().all(|action| {
+        actions
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|given| given == action)
+    }) {
         let why = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
                    response and headers serves no purpose)";
         causes.invalid(path, actions.clone(), why);
@@ -215,7 +327,14 @@ fn param_ref(binding: &Value, _: Now) -> Value {
     let reference = &binding["spec"]["paramRef"];
     let selector = match &reference["selector"] {
         _ if reference.is_null() => return "<unset>".into(),
-        Value::Null => return format!("{}/{}", or(text(reference, "namespace"), "*"), text(reference, "name")).into(),
+        Value::Null => {
+            return format!(
+                "{}/{}",
+                or(text(reference, "namespace"), "*"),
+                text(reference, "name")
+            )
+            .into();
+        }
         selector => selector,
     };
     let mut cell = "&LabelSelector{MatchLabels:map[string]string{".to_owned();
@@ -226,8 +345,15 @@ fn param_ref(binding: &Value, _: Now) -> Value {
     for one in items(selector, "matchExpressions") {
         let key = text(one, "key");
         let operator = text(one, "operator");
-        let values = items(one, "values").iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" ");
-        let _ = write!(cell, "LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{values}],}},");
+        let values = items(one, "values")
+            .iter()
+            .filter_map(Value::as_str)
+            .collect::<Vec<_>>()
+            .join(" ");
+        let _ = write!(
+            cell,
+            "LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{values}],}},"
+        );
     }
     (cell + "},}").into()
 }

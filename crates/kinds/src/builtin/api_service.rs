@@ -32,19 +32,39 @@ pub(super) fn rules() -> Rules {
         ],
         fields: vec![
             field("", [Code(check_names)]),
-            field("spec.groupPriorityMinimum", [Minimum(1, GROUP_PRIORITY), Maximum(20_000, GROUP_PRIORITY)]),
-            field("spec.versionPriority", [Minimum(1, VERSION_PRIORITY), Maximum(1000, VERSION_PRIORITY)]),
+            field(
+                "spec.groupPriorityMinimum",
+                [Minimum(1, GROUP_PRIORITY), Maximum(20_000, GROUP_PRIORITY)],
+            ),
+            field(
+                "spec.versionPriority",
+                [
+                    Minimum(1, VERSION_PRIORITY),
+                    Maximum(1000, VERSION_PRIORITY),
+                ],
+            ),
             field("spec.service.namespace", [Required]),
             field("spec.service.name", [Required]),
-            field("spec.service.port", [Minimum(1, PORT), Maximum(65_535, PORT)]),
+            field(
+                "spec.service.port",
+                [Minimum(1, PORT), Maximum(65_535, PORT)],
+            ),
             field("spec", [Code(check_trust)]),
         ],
-        status_fields: vec![field("status.conditions[].status", [one_of(&["True", "False", "Unknown"])])],
+        status_fields: vec![field(
+            "status.conditions[].status",
+            [one_of(&["True", "False", "Unknown"])],
+        )],
         columns: vec![
             NAME,
-            column("Service", "string", "The reference to the service that hosts this API endpoint.")
-                .showing(Cell::Computed(service)),
-            column("Available", "string", "Whether this service is available.").showing(Cell::Computed(availability)),
+            column(
+                "Service",
+                "string",
+                "The reference to the service that hosts this API endpoint.",
+            )
+            .showing(Cell::Computed(service)),
+            column("Available", "string", "Whether this service is available.")
+                .showing(Cell::Computed(availability)),
             AGE,
         ],
         ..Rules::with(ApiServiceStrategy)
@@ -55,14 +75,23 @@ pub(super) fn rules() -> Rules {
 struct ApiServiceStrategy;
 
 impl Strategy for ApiServiceStrategy {
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         if object["spec"]["service"].is_null() {
             set(object, "status", local_status(context.now.wall));
         }
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if context.subresource == "status" {
             restore_metadata(object, old);
         }
@@ -83,7 +112,10 @@ fn check_names(object: &Value, root: &FieldPath, causes: &mut Causes) {
     if !group.is_empty() {
         causes.invalid_each(&spec.child("group"), group, dns_subdomain(group));
     } else if version != "v1" {
-        causes.required(&spec.child("group"), "only v1 may have an empty group and it better be legacy kube");
+        causes.required(
+            &spec.child("group"),
+            "only v1 may have an empty group and it better be legacy kube",
+        );
     }
     causes.invalid_each(&spec.child("version"), version, dns_1035_label(version));
 }
@@ -93,7 +125,11 @@ fn check_trust(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let bundle = text(spec, "caBundle");
     if is_local && !bundle.is_empty() {
         let size = format!("{} bytes", bundle.trim_end_matches('=').len() * 3 / 4);
-        causes.invalid(&path.child("caBundle"), size, "local APIServices may not have a caBundle");
+        causes.invalid(
+            &path.child("caBundle"),
+            size,
+            "local APIServices may not have a caBundle",
+        );
     }
     if spec["insecureSkipTLSVerify"] == true && (is_local || !bundle.is_empty()) {
         let why = if is_local {
@@ -113,7 +149,10 @@ fn service(object: &Value, _: Now) -> Value {
 }
 
 fn availability(object: &Value, _: Now) -> Value {
-    match (text(condition(object, "Available"), "status"), text(condition(object, "Available"), "reason")) {
+    match (
+        text(condition(object, "Available"), "status"),
+        text(condition(object, "Available"), "reason"),
+    ) {
         ("", _) => "Unknown".into(),
         (status @ "True", _) | (status, "") => status.into(),
         (status, reason) => format!("{status} ({reason})").into(),

@@ -19,17 +19,27 @@ struct ConfigMapStrategy;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Data", "string", descriptions::CONFIG_DATA)
-        .showing(Cell::Computed(|map, _| (entries(map, "data").count() + entries(map, "binaryData").count()).into())),
+    table::column("Data", "string", descriptions::CONFIG_DATA).showing(Cell::Computed(|map, _| {
+        (entries(map, "data").count() + entries(map, "binaryData").count()).into()
+    })),
     table::AGE,
 ];
 
 pub(super) fn rules() -> Rules {
-    Rules { columns: COLUMNS.to_vec(), ..Rules::with(ConfigMapStrategy) }
+    Rules {
+        columns: COLUMNS.to_vec(),
+        ..Rules::with(ConfigMapStrategy)
+    }
 }
 
 impl Strategy for ConfigMapStrategy {
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        _subresource: &str,
+        causes: &mut Causes,
+    ) {
         if let Some(old) = old {
             check_immutable(object, old, &["data", "binaryData"], causes);
         }
@@ -38,16 +48,25 @@ impl Strategy for ConfigMapStrategy {
             let path = FieldPath::new("data").key(key);
             causes.invalid_each(&path, key.as_str(), config_key(key));
             if object["binaryData"].get(key).is_some() {
-                causes.invalid(&path, key.as_str(), "duplicate of key present in binaryData");
+                causes.invalid(
+                    &path,
+                    key.as_str(),
+                    "duplicate of key present in binaryData",
+                );
             }
             size += value.as_str().map_or(0, str::len);
         }
         for (key, value) in entries(object, "binaryData") {
-            causes.invalid_each(&FieldPath::new("binaryData").key(key), key.as_str(), config_key(key));
+            causes.invalid_each(
+                &FieldPath::new("binaryData").key(key),
+                key.as_str(),
+                config_key(key),
+            );
             size += decoded_len(value);
         }
         if size > DATA_MAX {
-            // The sum belongs to no field, and Kubernetes prints the path without a name like this: `[]`.
+            // The sum belongs to no field, and Kubernetes prints the path without a name like this:
+            // `[]`.
             causes.too_long(&FieldPath::default().key(""), DATA_MAX);
         }
     }
@@ -71,7 +90,13 @@ pub(crate) fn check_immutable(object: &Value, old: &Value, fields: &[&str], caus
 /// How many bytes a base64 text stands for.
 pub(crate) fn decoded_len(value: &Value) -> usize {
     let text = value.as_str().unwrap_or_default();
-    text.len() / 4 * 3 - text.bytes().rev().take_while(|b| *b == b'=').count().min(text.len() / 4 * 3)
+    text.len() / 4 * 3
+        - text
+            .bytes()
+            .rev()
+            .take_while(|b| *b == b'=')
+            .count()
+            .min(text.len() / 4 * 3)
 }
 
 #[cfg(test)]
@@ -85,8 +110,15 @@ mod tests {
     fn keys_and_sizes_are_checked() {
         let object = json!({"data": {"a b": "", "x": ""}, "binaryData": {"x": "eHg="}});
         let wrong = texts(rules().validate(&object, None, ""));
-        assert!(wrong[0].starts_with("data[a b]: Invalid value: \"a b\": a valid config key must consist of"));
-        assert_eq!(wrong[1], "data[x]: Invalid value: \"x\": duplicate of key present in binaryData");
+        assert!(
+            wrong[0].starts_with(
+                "data[a b]: Invalid value: \"a b\": a valid config key must consist of"
+            )
+        );
+        assert_eq!(
+            wrong[1],
+            "data[x]: Invalid value: \"x\": duplicate of key present in binaryData"
+        );
         let large = json!({"data": {"x": "x".repeat(DATA_MAX + 1)}});
         let wrong = texts(rules().validate(&large, None, ""));
         assert_eq!(wrong, ["[]: Too long: may not be more than 1048576 bytes"]);
@@ -108,7 +140,8 @@ mod tests {
 
     #[test]
     fn the_row_counts_the_keys() {
-        let object = json!({"metadata": {"name": "c"}, "data": {"a": "1"}, "binaryData": {"b": ""}});
+        let object =
+            json!({"metadata": {"name": "c"}, "data": {"a": "1"}, "binaryData": {"b": ""}});
         assert_eq!(cells(&rules(), &object), json!(["c", 2, "<unknown>"]));
     }
 }

@@ -11,9 +11,11 @@ use crate::{descriptions, table};
 
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Controller", "string", "Controller of the object").showing(Cell::Computed(controller)),
-    table::column("Revision", "string", descriptions::REVISION)
-        .showing(Cell::Computed(|object, _| table::number(&object["revision"]))),
+    table::column("Controller", "string", "Controller of the object")
+        .showing(Cell::Computed(controller)),
+    table::column("Revision", "string", descriptions::REVISION).showing(Cell::Computed(
+        |object, _| table::number(&object["revision"]),
+    )),
     table::AGE,
 ];
 
@@ -29,7 +31,13 @@ pub(super) fn rules() -> Rules {
             field("revision", [Nonnegative]),
             field(
                 "data",
-                [Immutable, OnCreate(vec![field("", [RequiredBecause("data is mandatory"), Code(check_data)])])],
+                [
+                    Immutable,
+                    OnCreate(vec![field(
+                        "",
+                        [RequiredBecause("data is mandatory"), Code(check_data)],
+                    )]),
+                ],
             ),
         ],
         columns: COLUMNS.to_vec(),
@@ -42,7 +50,9 @@ fn controller(object: &Value, _now: Now) -> Value {
     let controller = metadata.controller().map_or_else(
         || "<none>".to_owned(),
         |owner| {
-            let group = GroupVersion::parse(&owner.api_version).map(|gv| gv.group.into_owned()).unwrap_or_default();
+            let group = GroupVersion::parse(&owner.api_version)
+                .map(|gv| gv.group.into_owned())
+                .unwrap_or_default();
             let dot = if group.is_empty() { "" } else { "." };
             format!("{}{dot}{group}/{}", owner.kind.to_lowercase(), owner.name)
         },
@@ -60,11 +70,20 @@ mod tests {
     #[test]
     fn the_data_is_an_object_for_ever() {
         let check = |object: Value, old: Option<&Value>| texts(rules().validate(&object, old, ""));
-        assert_eq!(check(json!({}), None), ["data: Required value: data is mandatory"]);
-        assert_eq!(check(json!({"data": 1}), None), ["data: Required value: data must be a valid JSON object"]);
+        assert_eq!(
+            check(json!({}), None),
+            ["data: Required value: data is mandatory"]
+        );
+        assert_eq!(
+            check(json!({"data": 1}), None),
+            ["data: Required value: data must be a valid JSON object"]
+        );
         let old = json!({"data": {"a": 1}});
         let changed = check(json!({"data": {"a": 2}}), Some(&old));
-        assert_eq!(changed, ["data: Invalid value: {\"a\":2}: field is immutable"]);
+        assert_eq!(
+            changed,
+            ["data: Invalid value: {\"a\":2}: field is immutable"]
+        );
     }
 
     #[test]

@@ -16,11 +16,19 @@ use crate::validation::label::LABEL_SELECTOR;
 
 /// A Job's name has eleven more characters, and must fit into a label.
 const NAME_MAX: usize = 52;
-/// The controller parses the schedule at each reconcile. A list of all values of all fields has under 500 bytes.
+/// The controller parses the schedule at each reconcile. A list of all values of all fields has
+/// under 500 bytes.
 const SCHEDULE_BYTES_MAX: usize = 4096;
 
 pub(super) fn rules() -> Rules {
-    let suspend = Cell::Computed(|object, _| if object["spec"]["suspend"] == true { "True" } else { "False" }.into());
+    let suspend = Cell::Computed(|object, _| {
+        if object["spec"]["suspend"] == true {
+            "True"
+        } else {
+            "False"
+        }
+        .into()
+    });
     Rules {
         generation: Generation::SPEC,
         initial_status: Some(json!({})),
@@ -30,25 +38,51 @@ pub(super) fn rules() -> Rules {
             default("spec.suspend", false),
             default("spec.successfulJobsHistoryLimit", 3),
             default("spec.failedJobsHistoryLimit", 1),
-            default_zero("spec.jobTemplate.spec.podFailurePolicy.rules[].onPodConditions[].status", "True"),
+            default_zero(
+                "spec.jobTemplate.spec.podFailurePolicy.rules[].onPodConditions[].status",
+                "True",
+            ),
         ],
         fields: vec![
-            field("spec.schedule", [Required, MaxBytes(SCHEDULE_BYTES_MAX), Format(schedule)]),
+            field(
+                "spec.schedule",
+                [Required, MaxBytes(SCHEDULE_BYTES_MAX), Format(schedule)],
+            ),
             field("spec.startingDeadlineSeconds", [Nonnegative]),
             field("spec.timeZone", [Format(time_zone)]),
-            field("spec.concurrencyPolicy", [one_of(&["Allow", "Forbid", "Replace"])]),
-            field("spec.jobTemplate.spec", [Fields(job::template_fields()), Code(check_no_selector)]),
+            field(
+                "spec.concurrencyPolicy",
+                [one_of(&["Allow", "Forbid", "Replace"])],
+            ),
+            field(
+                "spec.jobTemplate.spec",
+                [Fields(job::template_fields()), Code(check_no_selector)],
+            ),
             field("spec.successfulJobsHistoryLimit", [Nonnegative]),
             field("spec.failedJobsHistoryLimit", [Nonnegative]),
             field("metadata.name", [Format(name)]),
         ],
         columns: vec![
             table::NAME,
-            text_column("Schedule", "The schedule in cron format.", Cell::Field("spec.schedule")),
-            text_column("Timezone", "The time zone of the schedule.", Cell::FieldOr("spec.timeZone", "<none>")),
-            table::column("Suspend", "boolean", "Whether further runs are suspended.").showing(suspend),
-            table::column("Active", "integer", "The number of running jobs.").showing(Cell::Count("status.active")),
-            text_column("Last Schedule", "The time since the last run.", Cell::Computed(last_schedule)),
+            text_column(
+                "Schedule",
+                "The schedule in cron format.",
+                Cell::Field("spec.schedule"),
+            ),
+            text_column(
+                "Timezone",
+                "The time zone of the schedule.",
+                Cell::FieldOr("spec.timeZone", "<none>"),
+            ),
+            table::column("Suspend", "boolean", "Whether further runs are suspended.")
+                .showing(suspend),
+            table::column("Active", "integer", "The number of running jobs.")
+                .showing(Cell::Count("status.active")),
+            text_column(
+                "Last Schedule",
+                "The time since the last run.",
+                Cell::Computed(last_schedule),
+            ),
             table::AGE,
             table::CONTAINERS.showing(Cell::Computed(|object, _| containers(object, "name"))),
             table::IMAGES.showing(Cell::Computed(|object, _| containers(object, "image"))),
@@ -65,7 +99,9 @@ fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
 }
 
 fn name(name: &str) -> Vec<String> {
-    Vec::from_iter((name.len() > NAME_MAX).then(|| format!("must be no more than {NAME_MAX} characters")))
+    Vec::from_iter(
+        (name.len() > NAME_MAX).then(|| format!("must be no more than {NAME_MAX} characters")),
+    )
 }
 
 fn schedule(text: &str) -> Vec<String> {
@@ -80,9 +116,16 @@ fn time_zone(name: &str) -> Vec<String> {
         return vec!["timeZone must be nil or non-empty string".into()];
     }
     if name.eq_ignore_ascii_case("Local") {
-        return vec!["timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones".into()];
+        return vec![
+            "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones"
+                .into(),
+        ];
     }
-    Vec::from_iter(Zone::named(name).is_none().then(|| format!("unknown time zone {name}")))
+    Vec::from_iter(
+        Zone::named(name)
+            .is_none()
+            .then(|| format!("unknown time zone {name}")),
+    )
 }
 
 fn check_no_selector(spec: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -100,9 +143,18 @@ fn check_no_selector(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn last_schedule(object: &Value, now: Now) -> Value {
     let time = &object["status"]["lastScheduleTime"];
-    if time.is_null() { "<none>".into() } else { table::since(time, now).into() }
+    if time.is_null() {
+        "<none>".into()
+    } else {
+        table::since(time, now).into()
+    }
 }
 
 fn containers(object: &Value, field: &str) -> Value {
-    table::joined(&object["spec"]["jobTemplate"]["spec"]["template"]["spec"], "containers", field).into()
+    table::joined(
+        &object["spec"]["jobTemplate"]["spec"]["template"]["spec"],
+        "containers",
+        field,
+    )
+    .into()
 }

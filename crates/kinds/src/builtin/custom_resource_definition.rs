@@ -49,7 +49,9 @@ struct DefinitionStrategy;
 
 impl Strategy for DefinitionStrategy {
     fn default(&self, object: &mut Value) {
-        let Some(spec) = present_mut(object, "spec") else { return };
+        let Some(spec) = present_mut(object, "spec") else {
+            return;
+        };
         let kind = text(&spec["names"], "kind").to_owned();
         if !kind.is_empty() {
             default_zero(&mut spec["names"], "singular", kind.to_lowercase());
@@ -64,12 +66,21 @@ impl Strategy for DefinitionStrategy {
         }
     }
 
-    fn prepare_create(&self, _: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        _: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         record_storage_version(object);
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if context.subresource == "status" {
             restore_metadata(object, old);
         } else {
@@ -78,9 +89,19 @@ impl Strategy for DefinitionStrategy {
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        subresource: &str,
+        causes: &mut Causes,
+    ) {
         if subresource == "status" {
-            check_names(&object["status"]["acceptedNames"], &FieldPath::new("status.acceptedNames"), causes);
+            check_names(
+                &object["status"]["acceptedNames"],
+                &FieldPath::new("status.acceptedNames"),
+                causes,
+            );
             for field in ["conditions", "storedVersions"] {
                 bounded(&object["status"], field, &FieldPath::new("status"), causes);
             }
@@ -88,8 +109,14 @@ impl Strategy for DefinitionStrategy {
         }
         let name = text(&object["metadata"], "name");
         let spec = &object["spec"];
-        if old.is_none() && name != format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group")) {
-            causes.invalid(&FieldPath::new("metadata.name"), name, r#"must be spec.names.plural+"."+spec.group"#);
+        if old.is_none()
+            && name != format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group"))
+        {
+            causes.invalid(
+                &FieldPath::new("metadata.name"),
+                name,
+                r#"must be spec.names.plural+"."+spec.group"#,
+            );
         }
         check_spec(spec, old.map_or(&Value::Null, |old| &old["spec"]), causes);
         if let Some(old) = old {
@@ -111,12 +138,19 @@ fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
     if subresource == "status" {
         return Vec::new();
     }
-    let known = old.map(|old| schema::unknown_formats(&old["spec"])).unwrap_or_default();
+    let known = old
+        .map(|old| schema::unknown_formats(&old["spec"]))
+        .unwrap_or_default();
     let formats = schema::unknown_formats(&object["spec"]);
-    formats.difference(&known).take(WARNINGS_MAX).map(|name| format!("unrecognized format \"{name:.64}\"")).collect()
+    formats
+        .difference(&known)
+        .take(WARNINGS_MAX)
+        .map(|name| format!("unrecognized format \"{name:.64}\""))
+        .collect()
 }
 
-/// Marks a definition as terminating. Its finalizer holds it until the controller has deleted its objects.
+/// Marks a definition as terminating. Its finalizer holds it until the controller has deleted its
+/// objects.
 pub fn begin_deletion(object: &mut Value, now: Now) {
     let time = now.wall.rfc3339();
     object["metadata"]["deletionTimestamp"] = time.as_str().into();
@@ -134,7 +168,9 @@ pub fn begin_deletion(object: &mut Value, now: Now) {
 }
 
 fn record_storage_version(object: &mut Value) {
-    let storage = items(&object["spec"], "versions").iter().find(|version| version["storage"] == true);
+    let storage = items(&object["spec"], "versions")
+        .iter()
+        .find(|version| version["storage"] == true);
     if let Some(name) = storage.map(|version| version["name"].clone())
         && let Some(status) = object_mut(object, "status")
     {
@@ -143,7 +179,12 @@ fn record_storage_version(object: &mut Value) {
 }
 
 /// The items of a list; none, and an error, beyond [`ITEMS_MAX`].
-fn bounded<'a>(parent: &'a Value, field: &str, path: &FieldPath, causes: &mut Causes) -> &'a [Value] {
+fn bounded<'a>(
+    parent: &'a Value,
+    field: &str,
+    path: &FieldPath,
+    causes: &mut Causes,
+) -> &'a [Value] {
     let list = items(parent, field);
     if list.len() > ITEMS_MAX {
         causes.too_many(&path.child(field), list.len(), ITEMS_MAX);
@@ -167,11 +208,19 @@ fn check_spec(spec: &Value, old: &Value, causes: &mut Causes) {
     match dns_subdomain(group) {
         _ if group.is_empty() => causes.required(&at, ""),
         errors if !errors.is_empty() => causes.invalid(&at, group, errors.join(",")),
-        _ if !group.contains('.') => causes.invalid(&at, group, "should be a domain with at least one dot"),
-        _ if Registry::builtin().is_reserved(group) => causes.invalid(&at, group, "is a group of the server itself"),
+        _ if !group.contains('.') => {
+            causes.invalid(&at, group, "should be a domain with at least one dot")
+        }
+        _ if Registry::builtin().is_reserved(group) => {
+            causes.invalid(&at, group, "is a group of the server itself")
+        }
         _ => {}
     }
-    causes.one_of(&path.child("scope"), text(spec, "scope"), &["Cluster", "Namespaced"]);
+    causes.one_of(
+        &path.child("scope"),
+        text(spec, "scope"),
+        &["Cluster", "Namespaced"],
+    );
     version::check_all(spec, old, causes);
     for field in ["plural", "singular", "kind", "listKind"] {
         if text(&spec["names"], field).is_empty() {
@@ -193,7 +242,11 @@ fn check_names(names: &Value, path: &FieldPath, causes: &mut Causes) {
         }
     }
     if is_set(&"kind") && names["kind"] == names["listKind"] {
-        causes.invalid(&path.child("listKind"), text(names, "listKind"), "kind and listKind may not be the same");
+        causes.invalid(
+            &path.child("listKind"),
+            text(names, "listKind"),
+            "kind and listKind may not be the same",
+        );
     }
     for field in ["shortNames", "categories"] {
         for (index, name) in bounded(names, field, path, causes).iter().enumerate() {
@@ -204,16 +257,29 @@ fn check_names(names: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// The paths are those of Kubernetes' internal type, which has no `webhook`.
 fn check_conversion(conversion: &Value, path: &FieldPath, causes: &mut Causes) {
-    causes.one_of(&path.child("strategy"), text(conversion, "strategy"), &["None", "Webhook"]);
+    causes.one_of(
+        &path.child("strategy"),
+        text(conversion, "strategy"),
+        &["None", "Webhook"],
+    );
     let config = &conversion["webhook"]["clientConfig"];
     let config_path = path.child("webhookClientConfig");
-    let versions = bounded(&conversion["webhook"], "conversionReviewVersions", path, causes);
+    let versions = bounded(
+        &conversion["webhook"],
+        "conversionReviewVersions",
+        path,
+        causes,
+    );
     let path = path.child("conversionReviewVersions");
     if conversion["strategy"] != "Webhook" {
-        for (path, _) in
-            [(config_path, config.is_null()), (path, versions.is_empty())].iter().filter(|(_, unset)| !unset)
+        for (path, _) in [(config_path, config.is_null()), (path, versions.is_empty())]
+            .iter()
+            .filter(|(_, unset)| !unset)
         {
-            causes.forbidden(path, "should not be set when strategy is not set to Webhook");
+            causes.forbidden(
+                path,
+                "should not be set when strategy is not set to Webhook",
+            );
         }
         return;
     }
@@ -230,30 +296,50 @@ fn check_conversion(conversion: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     if versions.is_empty() {
         causes.required(&path, "");
-    } else if !versions.iter().any(|version| version == "v1" || version == "v1beta1") {
+    } else if !versions
+        .iter()
+        .any(|version| version == "v1" || version == "v1beta1")
+    {
         causes.invalid(&path, versions, "must include at least one of v1, v1beta1");
     }
 }
 
 fn is_established(object: &Value) -> bool {
-    AnyObject(object).conditions().of_type("Established").is_true()
+    AnyObject(object)
+        .conditions()
+        .of_type("Established")
+        .is_true()
 }
 
-/// An update may not break the conversion of a CRD that works. Any other CRD may have a placeholder for its CA.
+/// An update may not break the conversion of a CRD that works. Any other CRD may have a placeholder
+/// for its CA.
 fn check_ca_bundle(object: &Value, old: &Value, causes: &mut Causes) {
     if let Err(error) = Definition::check_ca_bundle(object)
         && is_established(old)
         && Definition::check_ca_bundle(old).is_ok()
     {
-        let bundle = text(&object["spec"]["conversion"]["webhook"]["clientConfig"], "caBundle");
+        let bundle = text(
+            &object["spec"]["conversion"]["webhook"]["clientConfig"],
+            "caBundle",
+        );
         let path = FieldPath::new("spec.conversion.webhookClientConfig.caBundle");
-        causes.invalid(&path, bundle, format!("unable to load root certificates: {error}"));
+        causes.invalid(
+            &path,
+            bundle,
+            format!("unable to load root certificates: {error}"),
+        );
     }
 }
 
-/// Scope and kind may change until the definition is established, so that a user can resolve a conflict of names.
+/// Scope and kind may change until the definition is established, so that a user can resolve a
+/// conflict of names.
 fn check_immutable(object: &Value, old: &Value, causes: &mut Causes) {
-    let paths = ["spec.scope", "spec.names.kind", "spec.group", "spec.names.plural"];
+    let paths = [
+        "spec.scope",
+        "spec.names.kind",
+        "spec.group",
+        "spec.names.plural",
+    ];
     for path in &paths[if is_established(old) { 0 } else { 2 }..] {
         let [is, was] = [object, old].map(|one| coracle_api::json::at(one, path));
         causes.immutable(&FieldPath::new(path), is, was);
@@ -269,11 +355,18 @@ fn check_stored_versions(object: &Value, causes: &mut Causes) {
     let mut unmatched: BTreeSet<&str> = stored.iter().filter_map(Value::as_str).collect();
     for version in items(&object["spec"], "versions").iter().take(ITEMS_MAX) {
         if !unmatched.remove(text(version, "name")) && version["storage"] == true {
-            causes.invalid(&path, stored, format!("must have the storage version {}", text(version, "name")));
+            causes.invalid(
+                &path,
+                stored,
+                format!("must have the storage version {}", text(version, "name")),
+            );
         }
     }
-    for (index, name) in
-        stored.iter().filter_map(Value::as_str).enumerate().filter(|(_, name)| unmatched.contains(name))
+    for (index, name) in stored
+        .iter()
+        .filter_map(Value::as_str)
+        .enumerate()
+        .filter(|(_, name)| unmatched.contains(name))
     {
         let why = format!(
             "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until \
@@ -293,11 +386,17 @@ fn check_approval(object: &Value, causes: &mut Causes) {
         let link = "https://github.com/kubernetes/enhancements/pull/1111";
         format!("protected groups must have approval annotation {name:?}{form}, see {link}")
     };
-    let is_url =
-        |text: &str| text.split_once("://").is_some_and(|(scheme, rest)| !scheme.is_empty() && !rest.is_empty());
+    let is_url = |text: &str| {
+        text.split_once("://")
+            .is_some_and(|(scheme, rest)| !scheme.is_empty() && !rest.is_empty())
+    };
     match text(&object["metadata"]["annotations"], Definition::APPROVAL) {
         "" => causes.required(&path, &why("")),
         approval if approval.starts_with("unapproved") || is_url(approval) => {}
-        other => causes.invalid(&path, other, why(r#" with either a URL or a reason starting with "unapproved""#)),
+        other => causes.invalid(
+            &path,
+            other,
+            why(r#" with either a URL or a reason starting with "unapproved""#),
+        ),
     }
 }

@@ -31,8 +31,11 @@ pub(super) fn rules() -> Rules {
         "collisionCount",
     ];
     let counts = counts.map(|name| field(name, [Nonnegative]));
-    let nodes = |name, about, path| table::column(name, "integer", about).showing(Cell::Field(path));
-    let node_selector = Cell::Computed(|set, _| table::labels(&set["spec"]["template"]["spec"], "nodeSelector").into());
+    let nodes =
+        |name, about, path| table::column(name, "integer", about).showing(Cell::Field(path));
+    let node_selector = Cell::Computed(|set, _| {
+        table::labels(&set["spec"]["template"]["spec"], "nodeSelector").into()
+    });
     Rules {
         generation: Generation::SPEC,
         initial_status: Some(json!({
@@ -50,19 +53,43 @@ pub(super) fn rules() -> Rules {
             field("spec.updateStrategy", [Code(check_strategy)]),
             field("spec.revisionHistoryLimit", [Nonnegative]),
         ],
-        status_fields: vec![field("status", [Fields(counts.into()), Change(check_collisions)])],
+        status_fields: vec![field(
+            "status",
+            [Fields(counts.into()), Change(check_collisions)],
+        )],
         columns: vec![
             table::NAME,
-            nodes("Desired", "The nodes that should run the pod.", "status.desiredNumberScheduled"),
-            nodes("Current", "The nodes that should run the pod and have it.", "status.currentNumberScheduled"),
+            nodes(
+                "Desired",
+                "The nodes that should run the pod.",
+                "status.desiredNumberScheduled",
+            ),
+            nodes(
+                "Current",
+                "The nodes that should run the pod and have it.",
+                "status.currentNumberScheduled",
+            ),
             nodes("Ready", "The nodes with a ready pod.", "status.numberReady"),
-            nodes("Up-to-date", "The nodes with a pod of the current template.", "status.updatedNumberScheduled"),
-            nodes("Available", "The nodes with an available pod.", "status.numberAvailable"),
-            table::text_column("Node Selector", "The labels that a node must have.", node_selector),
+            nodes(
+                "Up-to-date",
+                "The nodes with a pod of the current template.",
+                "status.updatedNumberScheduled",
+            ),
+            nodes(
+                "Available",
+                "The nodes with an available pod.",
+                "status.numberAvailable",
+            ),
+            table::text_column(
+                "Node Selector",
+                "The labels that a node must have.",
+                node_selector,
+            ),
             table::AGE,
             table::CONTAINERS,
             table::IMAGES,
-            table::wide("Selector", "The label query over the set's pods.").showing(table::SELECTOR),
+            table::wide("Selector", "The label query over the set's pods.")
+                .showing(table::SELECTOR),
         ],
         warnings: warn,
         ..Rules::with(DaemonSetStrategy)
@@ -77,7 +104,8 @@ impl Strategy for DaemonSetStrategy {
         // The annotation is a default, so the creator of the set manages it.
         set_template_generation(object, template_generation(object));
         if object["spec"]["updateStrategy"]["type"] == "RollingUpdate"
-            && let Some(rolling) = object_mut(&mut object["spec"]["updateStrategy"], "rollingUpdate")
+            && let Some(rolling) =
+                object_mut(&mut object["spec"]["updateStrategy"], "rollingUpdate")
         {
             coracle_api::json::default(rolling, "maxUnavailable", 1);
             coracle_api::json::default(rolling, "maxSurge", 0);
@@ -91,7 +119,10 @@ impl Strategy for DaemonSetStrategy {
         old: &Value,
     ) -> Result<(), Status> {
         let has_changed = !same(&object["spec"]["template"], &old["spec"]["template"]);
-        set_template_generation(object, template_generation(old).saturating_add(has_changed.into()));
+        set_template_generation(
+            object,
+            template_generation(old).saturating_add(has_changed.into()),
+        );
         Ok(())
     }
 }
@@ -105,11 +136,16 @@ fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
 }
 
 fn template_generation(object: &Value) -> i64 {
-    text(&object["metadata"]["annotations"], TEMPLATE_GENERATION).parse::<i64>().unwrap_or(1).max(1)
+    text(&object["metadata"]["annotations"], TEMPLATE_GENERATION)
+        .parse::<i64>()
+        .unwrap_or(1)
+        .max(1)
 }
 
 fn set_template_generation(object: &mut Value, generation: i64) {
-    if let Some(annotations) = object_mut(object, "metadata").and_then(|metadata| object_mut(metadata, "annotations")) {
+    if let Some(annotations) =
+        object_mut(object, "metadata").and_then(|metadata| object_mut(metadata, "annotations"))
+    {
         set(annotations, TEMPLATE_GENERATION, generation.to_string());
     }
 }
@@ -124,7 +160,11 @@ fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
     match text(strategy, "type") {
         "OnDelete" => {}
-        "RollingUpdate" => check_rolling(&strategy["rollingUpdate"], &path.child("rollingUpdate"), causes),
+        "RollingUpdate" => check_rolling(
+            &strategy["rollingUpdate"],
+            &path.child("rollingUpdate"),
+            causes,
+        ),
         _ => causes.not_supported(
             path,
             shown("apps.v1.DaemonSetUpdateStrategy", strategy),
@@ -138,8 +178,14 @@ fn check_rolling(rolling: &Value, path: &FieldPath, causes: &mut Causes) {
         check_count_or_percent(&rolling[name], &path.child(name), causes);
         check_at_most_all(&rolling[name], &path.child(name), causes);
     }
-    match (amount(&rolling["maxUnavailable"]), amount(&rolling["maxSurge"])) {
-        (0, 0) => causes.required(&path.child("maxUnavailable"), "cannot be 0 when maxSurge is 0"),
+    match (
+        amount(&rolling["maxUnavailable"]),
+        amount(&rolling["maxSurge"]),
+    ) {
+        (0, 0) => causes.required(
+            &path.child("maxUnavailable"),
+            "cannot be 0 when maxSurge is 0",
+        ),
         (0, _) | (_, 0) => {}
         _ => causes.invalid(
             &path.child("maxSurge"),

@@ -18,16 +18,19 @@ use crate::{descriptions, table};
 #[derive(Debug)]
 struct DeploymentStrategy;
 
-pub(super) const READY: Column = table::column("Ready", "string", "Number of the pod with ready state")
-    .showing(Cell::Computed(|object, _| ready(object)));
+pub(super) const READY: Column =
+    table::column("Ready", "string", "Number of the pod with ready state")
+        .showing(Cell::Computed(|object, _| ready(object)));
 
 const COLUMNS: &[Column] = &[
     table::NAME,
     READY,
-    table::column("Up-to-date", "string", descriptions::UP_TO_DATE)
-        .showing(Cell::Computed(|object, _| table::number(&object["status"]["updatedReplicas"]))),
-    table::column("Available", "string", descriptions::AVAILABLE)
-        .showing(Cell::Computed(|object, _| table::number(&object["status"]["availableReplicas"]))),
+    table::column("Up-to-date", "string", descriptions::UP_TO_DATE).showing(Cell::Computed(
+        |object, _| table::number(&object["status"]["updatedReplicas"]),
+    )),
+    table::column("Available", "string", descriptions::AVAILABLE).showing(Cell::Computed(
+        |object, _| table::number(&object["status"]["availableReplicas"]),
+    )),
     table::AGE,
     table::CONTAINERS,
     table::IMAGES,
@@ -60,7 +63,10 @@ pub(super) fn rules() -> Rules {
             field("spec", [Code(check_deadline)]),
             field("spec.selector", [ImmutableAs(LABEL_SELECTOR)]),
         ],
-        status_fields: vec![field("status", [Code(check_status), Change(check_collisions)])],
+        status_fields: vec![field(
+            "status",
+            [Code(check_status), Change(check_collisions)],
+        )],
         columns: COLUMNS.to_vec(),
         warnings: warnings::of_owner,
         ..Rules::with(DeploymentStrategy)
@@ -69,8 +75,9 @@ pub(super) fn rules() -> Rules {
 
 impl Strategy for DeploymentStrategy {
     fn default(&self, object: &mut Value) {
-        if let Some(strategy) =
-            object.pointer_mut("/spec/strategy").filter(|strategy| strategy["type"] == "RollingUpdate")
+        if let Some(strategy) = object
+            .pointer_mut("/spec/strategy")
+            .filter(|strategy| strategy["type"] == "RollingUpdate")
             && let Some(rolling) = object_mut(strategy, "rollingUpdate")
         {
             for name in ["maxUnavailable", "maxSurge"] {
@@ -79,7 +86,12 @@ impl Strategy for DeploymentStrategy {
         }
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if context.subresource == "status" {
             restore(&mut object["metadata"], &old["metadata"], "labels");
         }
@@ -88,8 +100,12 @@ impl Strategy for DeploymentStrategy {
 }
 
 fn ready(object: &Value) -> Value {
-    format!("{}/{}", table::number(&object["status"]["readyReplicas"]), table::number(&object["spec"]["replicas"]))
-        .into()
+    format!(
+        "{}/{}",
+        table::number(&object["status"]["readyReplicas"]),
+        table::number(&object["spec"]["replicas"])
+    )
+    .into()
 }
 
 fn check_idle_time(annotations: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -103,11 +119,16 @@ fn check_deadline(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if let Some(deadline) = spec["progressDeadlineSeconds"].as_i64()
         && deadline <= spec["minReadySeconds"].as_i64().unwrap_or(0)
     {
-        causes.invalid(&path.child("progressDeadlineSeconds"), deadline, "must be greater than minReadySeconds");
+        causes.invalid(
+            &path.child("progressDeadlineSeconds"),
+            deadline,
+            "must be greater than minReadySeconds",
+        );
     }
 }
 
-/// Checks the selector and the template of a Deployment or a ReplicaSet, and that the one selects the other.
+/// Checks the selector and the template of a Deployment or a ReplicaSet, and that the one selects
+/// the other.
 pub(super) fn check_selector_and_template(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let selector = &spec["selector"];
     let at = path.child("selector");
@@ -115,7 +136,11 @@ pub(super) fn check_selector_and_template(spec: &Value, path: &FieldPath, causes
         causes.required(&at, "");
     }
     if !check_selector(spec, "deployment", path, causes) {
-        return causes.invalid(&at, shown(LABEL_SELECTOR, selector), "invalid label selector");
+        return causes.invalid(
+            &at,
+            shown(LABEL_SELECTOR, selector),
+            "invalid label selector",
+        );
     }
     check_selects(spec, path, causes);
     check_lasting(&spec["template"], "ReplicaSet", path, causes);
@@ -126,7 +151,10 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
     let at = path.child("rollingUpdate");
     match text(strategy, "type") {
         "Recreate" if !rolling.is_null() => {
-            causes.forbidden(&at, "may not be specified when strategy `type` is 'Recreate'");
+            causes.forbidden(
+                &at,
+                "may not be specified when strategy `type` is 'Recreate'",
+            );
         }
         "Recreate" => {}
         "RollingUpdate" => {
@@ -140,7 +168,11 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
             }
             check_at_most_all(unavailable, &at.child("maxUnavailable"), causes);
         }
-        _ => causes.not_supported(path, shown("apps.v1.DeploymentStrategy", strategy), &["Recreate", "RollingUpdate"]),
+        _ => causes.not_supported(
+            path,
+            shown("apps.v1.DeploymentStrategy", strategy),
+            &["Recreate", "RollingUpdate"],
+        ),
     }
 }
 
@@ -157,11 +189,17 @@ pub(super) fn check_count_or_percent(value: &Value, path: &FieldPath, causes: &m
 
 pub(super) fn percent(value: &Value) -> Option<u64> {
     let digits = value.as_str()?.strip_suffix('%')?;
-    if digits.bytes().all(|b| b.is_ascii_digit()) { digits.parse().ok() } else { None }
+    if digits.bytes().all(|b| b.is_ascii_digit()) {
+        digits.parse().ok()
+    } else {
+        None
+    }
 }
 
 pub(super) fn amount(value: &Value) -> i64 {
-    value.as_i64().unwrap_or_else(|| percent(value).map_or(0, |percent| percent as i64))
+    value
+        .as_i64()
+        .unwrap_or_else(|| percent(value).map_or(0, |percent| percent as i64))
 }
 
 pub(super) fn check_at_most_all(value: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -181,30 +219,54 @@ fn check_status(status: &Value, path: &FieldPath, causes: &mut Causes) {
         "terminatingReplicas",
         "collisionCount",
     ];
-    check_counts(status, path, &fields, &["updatedReplicas", "readyReplicas", "availableReplicas"], causes);
+    check_counts(
+        status,
+        path,
+        &fields,
+        &["updatedReplicas", "readyReplicas", "availableReplicas"],
+        causes,
+    );
 }
 
 pub(super) fn check_collisions(status: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let collisions = |status: &Value| status["collisionCount"].as_i64().unwrap_or(0);
     if collisions(status) < collisions(old) {
-        causes.invalid(&path.child("collisionCount"), collisions(status), "cannot be decremented");
+        causes.invalid(
+            &path.child("collisionCount"),
+            collisions(status),
+            "cannot be decremented",
+        );
     }
 }
 
 /// Counts are not negative, and the parts not more than the whole.
-pub(super) fn check_counts(status: &Value, path: &FieldPath, fields: &[&str], parts: &[&str], causes: &mut Causes) {
+pub(super) fn check_counts(
+    status: &Value,
+    path: &FieldPath,
+    fields: &[&str],
+    parts: &[&str],
+    causes: &mut Causes,
+) {
     for field in fields {
         causes.nonnegative(&path.child(field), &status[*field]);
     }
     let count = |field: &str| status[field].as_i64().unwrap_or(0);
     for part in parts {
         if count(part) > count("replicas") {
-            causes.invalid(&path.child(part), count(part), "cannot be greater than status.replicas");
+            causes.invalid(
+                &path.child(part),
+                count(part),
+                "cannot be greater than status.replicas",
+            );
         }
     }
     if count("availableReplicas") > count("readyReplicas") {
         let why = "cannot be greater than readyReplicas";
-        causes.invalid(&path.child("availableReplicas"), count("availableReplicas"), why);
+        causes.invalid(
+            &path.child("availableReplicas"),
+            count("availableReplicas"),
+            why,
+        );
     }
 }
 
@@ -260,7 +322,9 @@ mod tests {
         rules().default(&mut new);
         assert_eq!(
             texts(rules().validate(&new, Some(&old), "")),
-            ["spec.selector: Invalid value: {\"matchLabels\":{\"app\":\"d2\"}}: field is immutable"]
+            [
+                "spec.selector: Invalid value: {\"matchLabels\":{\"app\":\"d2\"}}: field is immutable"
+            ]
         );
     }
 
@@ -293,12 +357,19 @@ mod tests {
         };
         assert_eq!(
             strategy(json!({"type": "Recreate", "rollingUpdate": {}})),
-            ["spec.strategy.rollingUpdate: Forbidden: may not be specified when strategy `type` is 'Recreate'"]
+            [
+                "spec.strategy.rollingUpdate: Forbidden: may not be specified when strategy `type` is 'Recreate'"
+            ]
         );
-        assert!(strategy(json!({"rollingUpdate": {"maxSurge": "x"}}))[0].contains("a valid percent string must be"));
+        assert!(
+            strategy(json!({"rollingUpdate": {"maxSurge": "x"}}))[0]
+                .contains("a valid percent string must be")
+        );
         assert_eq!(
             strategy(json!({"rollingUpdate": {"maxUnavailable": "101%"}})),
-            ["spec.strategy.rollingUpdate.maxUnavailable: Invalid value: \"101%\": must not be greater than 100%"]
+            [
+                "spec.strategy.rollingUpdate.maxUnavailable: Invalid value: \"101%\": must not be greater than 100%"
+            ]
         );
         assert_eq!(
             strategy(json!({"type": "Blue"})),
@@ -338,6 +409,9 @@ mod tests {
         object["spec"]["replicas"] = 3.into();
         object["status"]["updatedReplicas"] = 3.into();
         object["metadata"]["creationTimestamp"] = "2026-11-22T10:31:23Z".into();
-        assert_eq!(cells(&rules(), &object), json!(["d1", "0/3", 3, 0, "11s", "c", "nginx:1", "app=d1"]));
+        assert_eq!(
+            cells(&rules(), &object),
+            json!(["d1", "0/3", 3, 0, "11s", "c", "nginx:1", "app=d1"])
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! The kinds of `resource.k8s.io`, as objects: DeviceClasses here, with the checks that claims and slices share.
+//! The kinds of `resource.k8s.io`, as objects: DeviceClasses here, with the checks that claims and
+//! slices share.
 //!
-//! The scheduler allocates no device, so the server compiles the selectors and never evaluates them.
+//! The scheduler allocates no device, so the server compiles the selectors and never evaluates
+//! them.
 
 pub(super) mod claim;
 pub(super) mod slice;
@@ -38,7 +40,11 @@ pub(super) fn class() -> Rules {
 }
 
 fn extended_resource(name: &str) -> Vec<String> {
-    if is_native(name) { vec!["must be a valid extended resource name".into()] } else { qualified_name(name) }
+    if is_native(name) {
+        vec!["must be a valid extended resource name".into()]
+    } else {
+        qualified_name(name)
+    }
 }
 
 fn driver() -> FieldRule {
@@ -63,21 +69,41 @@ fn check_expression(expression: &Value, path: &FieldPath, causes: &mut Causes) {
             ("capacity", by_domain(Type::QUANTITY)),
         ];
         let device = Type::object("kubernetes.DRADevice", fields);
-        Env::new().with_bind().deferring_costly_patterns().variable("device", device)
+        Env::new()
+            .with_bind()
+            .deferring_costly_patterns()
+            .variable("device", device)
     });
     let source = expression.as_str().unwrap_or_default();
     if source.len() > TEXT_MAX {
         return causes.too_long(path, TEXT_MAX);
     }
-    match ENV.compile(source).as_ref().map(coracle_cel::Program::result_type) {
+    match ENV
+        .compile(source)
+        .as_ref()
+        .map(coracle_cel::Program::result_type)
+    {
         Ok(result) if result.is_bool() || *result == Type::DYN => {}
-        Ok(result) => causes.invalid(path, source, format!("must evaluate to bool or the unknown type, not {result}")),
+        Ok(result) => causes.invalid(
+            path,
+            source,
+            format!("must evaluate to bool or the unknown type, not {result}"),
+        ),
         Err(error) => causes.invalid(path, source, error.to_string()),
     }
 }
 
 fn configuration() -> Vec<FieldRule> {
-    vec![field("opaque", [Required, Fields(vec![driver(), field("parameters", [Required, Code(check_opaque)])])])]
+    vec![field(
+        "opaque",
+        [
+            Required,
+            Fields(vec![
+                driver(),
+                field("parameters", [Required, Code(check_opaque)]),
+            ]),
+        ],
+    )]
 }
 
 fn check_opaque(data: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -90,18 +116,28 @@ fn check_opaque(data: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// Subdomains parted by slashes.
 fn pool_name(name: &str) -> Vec<String> {
-    name.split('/').map(dns_subdomain).find(|errors| !errors.is_empty()).unwrap_or_default()
+    name.split('/')
+        .map(dns_subdomain)
+        .find(|errors| !errors.is_empty())
+        .unwrap_or_default()
 }
 
 /// The name of an attribute or a capacity: a C identifier, with or without a domain before it.
 fn attribute_name(name: &str) -> Vec<String> {
-    let (mut errors, identifier) =
-        name.split_once('/').map_or((Vec::new(), name), |(domain, rest)| (driver_name(domain), rest));
+    let (mut errors, identifier) = name
+        .split_once('/')
+        .map_or((Vec::new(), name), |(domain, rest)| {
+            (driver_name(domain), rest)
+        });
     let begins_well = identifier.starts_with(|first: char| !first.is_ascii_digit());
     if identifier.len() > 32 {
         errors.push("the identifier must be no more than 32 bytes".into());
     }
-    if !begins_well || !identifier.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
+    if !begins_well
+        || !identifier
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+    {
         errors.push(
             "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric \
              characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is \

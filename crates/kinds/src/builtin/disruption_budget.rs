@@ -11,7 +11,12 @@ use crate::validation::go_value::shown;
 use crate::validation::label::check_selector;
 use crate::validation::name::NameRule;
 
-const COUNTS: [&str; 4] = ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"];
+const COUNTS: [&str; 4] = [
+    "disruptionsAllowed",
+    "currentHealthy",
+    "desiredHealthy",
+    "expectedPods",
+];
 
 pub(super) fn rules() -> Rules {
     let least = Cell::Computed(|budget, _| cell(&budget["spec"]["minAvailable"]));
@@ -26,15 +31,32 @@ pub(super) fn rules() -> Rules {
             field("spec.minAvailable", [Code(check_bound)]),
             field("spec.maxUnavailable", [Code(check_bound)]),
             field("spec.selector", [Code(check_selector)]),
-            field("spec.unhealthyPodEvictionPolicy", [one_of(&["AlwaysAllow", "IfHealthyBudget"])]),
+            field(
+                "spec.unhealthyPodEvictionPolicy",
+                [one_of(&["AlwaysAllow", "IfHealthyBudget"])],
+            ),
         ],
-        status_fields: COUNTS.map(|name| field(format!("status.{name}"), [Nonnegative])).into(),
+        status_fields: COUNTS
+            .map(|name| field(format!("status.{name}"), [Nonnegative]))
+            .into(),
         columns: vec![
             NAME,
-            text_column("Min Available", "The fewest pods that must be available.", least),
-            text_column("Max Unavailable", "The most pods that may be unavailable.", most),
-            column("Allowed Disruptions", "integer", "The pods that may be evicted now.")
-                .showing(Cell::Field("status.disruptionsAllowed")),
+            text_column(
+                "Min Available",
+                "The fewest pods that must be available.",
+                least,
+            ),
+            text_column(
+                "Max Unavailable",
+                "The most pods that may be unavailable.",
+                most,
+            ),
+            column(
+                "Allowed Disruptions",
+                "integer",
+                "The pods that may be evicted now.",
+            )
+            .showing(Cell::Field("status.disruptionsAllowed")),
             AGE,
         ],
         ..Rules::plain()

@@ -50,7 +50,11 @@ pub(super) fn rules() -> Rules {
 }
 
 impl Strategy for EndpointSliceStrategy {
-    fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        _context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         // Drops a leftover field of an earlier API version.
         for endpoint in items_mut(object, "endpoints") {
             set(endpoint, "deprecatedTopology", Value::Null);
@@ -58,13 +62,23 @@ impl Strategy for EndpointSliceStrategy {
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        _subresource: &str,
+        causes: &mut Causes,
+    ) {
         check_ports(items(object, "ports"), &FieldPath::new("ports"), causes);
         if old.is_none_or(|old| old["endpoints"] != object["endpoints"]) {
             check_endpoints(object, &FieldPath::new("endpoints"), causes);
         }
         if let Some(old) = old {
-            causes.immutable(&FieldPath::new("addressType"), &object["addressType"], &old["addressType"]);
+            causes.immutable(
+                &FieldPath::new("addressType"),
+                &object["addressType"],
+                &old["addressType"],
+            );
         }
     }
 
@@ -74,8 +88,12 @@ impl Strategy for EndpointSliceStrategy {
             None => port["name"].as_str().unwrap_or("*").to_owned(),
         };
         let ports: Vec<String> = items(object, "ports").iter().map(port).collect();
-        let addresses = items(object, "endpoints").iter().flat_map(|endpoint| items(endpoint, "addresses"));
-        let addresses: Vec<String> = addresses.filter_map(|a| a.as_str().map(str::to_owned)).collect();
+        let addresses = items(object, "endpoints")
+            .iter()
+            .flat_map(|endpoint| items(endpoint, "addresses"));
+        let addresses: Vec<String> = addresses
+            .filter_map(|a| a.as_str().map(str::to_owned))
+            .collect();
         table::row([
             table::name(object),
             text(object, "addressType").into(),
@@ -88,7 +106,10 @@ impl Strategy for EndpointSliceStrategy {
 
 fn warn(object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<String> {
     let is_old = text(object, "addressType") == "FQDN";
-    is_old.then(|| "spec.addressType: FQDN endpoints are deprecated".to_owned()).into_iter().collect()
+    is_old
+        .then(|| "spec.addressType: FQDN endpoints are deprecated".to_owned())
+        .into_iter()
+        .collect()
 }
 
 fn check_ports(ports: &[Value], path: &FieldPath, causes: &mut Causes) {
@@ -99,8 +120,14 @@ fn check_ports(ports: &[Value], path: &FieldPath, causes: &mut Causes) {
     for (index, port) in ports.iter().enumerate() {
         let at = path.index(index);
         let name = text(port, "name");
-        causes.text(port, &at, "name").unless_empty().format(dns_label);
-        if ports[..index].iter().any(|other| text(other, "name") == name) {
+        causes
+            .text(port, &at, "name")
+            .unless_empty()
+            .format(dns_label);
+        if ports[..index]
+            .iter()
+            .any(|other| text(other, "name") == name)
+        {
             causes.duplicate(&at.child("name"), name);
         }
         let protocol = text(port, "protocol");
@@ -127,8 +154,13 @@ fn check_endpoints(object: &Value, path: &FieldPath, causes: &mut Causes) {
         for (index, address) in addresses.iter().enumerate() {
             check_address(address, text(object, "addressType"), &at, index, causes);
         }
-        causes.text(endpoint, &path, "nodeName").format(dns_subdomain);
-        for (list, name_of) in [("forZones", label_value as fn(&str) -> Vec<String>), ("forNodes", dns_subdomain)] {
+        causes
+            .text(endpoint, &path, "nodeName")
+            .format(dns_subdomain);
+        for (list, name_of) in [
+            ("forZones", label_value as fn(&str) -> Vec<String>),
+            ("forNodes", dns_subdomain),
+        ] {
             for (index, hint) in items(&endpoint["hints"], list).iter().enumerate() {
                 let name = text(hint, "name");
                 let at = path.child("hints").child(list).index(index).child("name");
@@ -146,14 +178,24 @@ fn check_address(address: &Value, kind: &str, list: &FieldPath, index: usize, ca
         let name = text.strip_suffix('.').unwrap_or(text);
         let wrong = dns_subdomain(name);
         if wrong.is_empty() && !name.contains('.') {
-            causes.invalid(&at, text, "should be a domain with at least two segments separated by dots");
+            causes.invalid(
+                &at,
+                text,
+                "should be a domain with at least two segments separated by dots",
+            );
         }
         causes.invalid_each(&at, text, wrong);
         return;
     }
     let before = causes.len();
     check_ip(address, &at, causes);
-    let Some(ip) = text.parse::<IpAddr>().ok().filter(|_| causes.len() == before) else { return };
+    let Some(ip) = text
+        .parse::<IpAddr>()
+        .ok()
+        .filter(|_| causes.len() == before)
+    else {
+        return;
+    };
     if (kind == "IPv4" && !ip.is_ipv4()) || (kind == "IPv6" && !ip.is_ipv6()) {
         causes.invalid(list, text, format!("must be an {kind} address"));
     }
@@ -193,7 +235,10 @@ mod tests {
         let object = json!({"metadata": {"name": "s"}, "addressType": "IPv4", "ports": [{"port": 80}, {"name": "x"}],
             "endpoints": [{"addresses": ["10.42.0.1"]}, {"addresses": ["10.42.0.2"]}]});
         let row = cells(&rules(), &object);
-        assert_eq!(row, json!(["s", "IPv4", "80,x", "10.42.0.1,10.42.0.2", "<unknown>"]));
+        assert_eq!(
+            row,
+            json!(["s", "IPv4", "80,x", "10.42.0.1,10.42.0.2", "<unknown>"])
+        );
         let empty = json!({"metadata": {"name": "s"}, "addressType": "IPv4"});
         assert_eq!(cells(&rules(), &empty)[2], "<unset>");
     }

@@ -18,11 +18,17 @@ use crate::{descriptions, table};
 #[derive(Debug)]
 struct EndpointsStrategy;
 
-const COLUMNS: &[Column] = &[table::NAME, table::column("Endpoints", "string", descriptions::ENDPOINTS), table::AGE];
+const COLUMNS: &[Column] = &[
+    table::NAME,
+    table::column("Endpoints", "string", descriptions::ENDPOINTS),
+    table::AGE,
+];
 
 pub(super) fn rules() -> Rules {
     Rules {
-        deprecation: Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice".into()),
+        deprecation: Some(
+            "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice".into(),
+        ),
         defaults: vec![default_zero("subsets[].ports[].protocol", "TCP")],
         columns: COLUMNS.to_vec(),
         ..Rules::with(EndpointsStrategy)
@@ -30,7 +36,13 @@ pub(super) fn rules() -> Rules {
 }
 
 impl Strategy for EndpointsStrategy {
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        _subresource: &str,
+        causes: &mut Causes,
+    ) {
         // Unchanged subsets are not validated again.
         if old.is_none_or(|old| old["subsets"] != object["subsets"]) {
             for (index, subset) in items(object, "subsets").iter().enumerate() {
@@ -51,7 +63,9 @@ impl Strategy for EndpointsStrategy {
 fn addresses(object: &Value) -> Vec<String> {
     let mut list = Vec::new();
     for subset in items(object, "subsets") {
-        let ips = items(subset, "addresses").iter().map(|address| text(address, "ip"));
+        let ips = items(subset, "addresses")
+            .iter()
+            .map(|address| text(address, "ip"));
         let ports = items(subset, "ports");
         if ports.is_empty() {
             list.extend(ips.map(str::to_owned));
@@ -59,9 +73,13 @@ fn addresses(object: &Value) -> Vec<String> {
         }
         for port in ports {
             let port = port["port"].as_i64().unwrap_or(0);
-            list.extend(
-                ips.clone().map(|ip| if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }),
-            );
+            list.extend(ips.clone().map(|ip| {
+                if ip.contains(':') {
+                    format!("[{ip}]:{port}")
+                } else {
+                    format!("{ip}:{port}")
+                }
+            }));
         }
     }
     list
@@ -88,15 +106,24 @@ fn check_subset(subset: &Value, path: &FieldPath, causes: &mut Causes) {
         }
         let number = port["port"].as_i64().unwrap_or(0);
         causes.invalid_each(&path.child("port"), number, port_number(number));
-        causes.one_of(&path.child("protocol"), text(port, "protocol"), &["SCTP", "TCP", "UDP"]);
-        causes.text(port, &path, "appProtocol").format(qualified_name);
+        causes.one_of(
+            &path.child("protocol"),
+            text(port, "protocol"),
+            &["SCTP", "TCP", "UDP"],
+        );
+        causes
+            .text(port, &path, "appProtocol")
+            .format(qualified_name);
     }
 }
 
 fn check_address(address: &Value, path: &FieldPath, causes: &mut Causes) {
     let at = path.child("ip");
     check_ip(&address["ip"], &at, causes);
-    causes.text(address, path, "hostname").unless_empty().format(dns_label);
+    causes
+        .text(address, path, "hostname")
+        .unless_empty()
+        .format(dns_label);
     causes.text(address, path, "nodeName").format(dns_subdomain);
     check_endpoint_ip(text(address, "ip"), &at, causes);
 }
@@ -113,17 +140,32 @@ pub(super) fn check_endpoint_ip(address: &str, path: &FieldPath, causes: &mut Ca
         causes.invalid(path, address, format!("may not be unspecified ({address})"));
     }
     if ip.is_loopback() {
-        causes.invalid(path, address, "may not be in the loopback range (127.0.0.0/8, ::1/128)");
+        causes.invalid(
+            path,
+            address,
+            "may not be in the loopback range (127.0.0.0/8, ::1/128)",
+        );
     }
     let (link_local, multicast) = match ip {
         IpAddr::V4(ip) => (ip.is_link_local(), ip.octets()[..3] == [224, 0, 0]),
-        IpAddr::V6(ip) => (ip.is_unicast_link_local(), ip.segments()[0] & 0xff0f == 0xff02),
+        IpAddr::V6(ip) => (
+            ip.is_unicast_link_local(),
+            ip.segments()[0] & 0xff0f == 0xff02,
+        ),
     };
     if link_local {
-        causes.invalid(path, address, "may not be in the link-local range (169.254.0.0/16, fe80::/10)");
+        causes.invalid(
+            path,
+            address,
+            "may not be in the link-local range (169.254.0.0/16, fe80::/10)",
+        );
     }
     if multicast {
-        causes.invalid(path, address, "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)");
+        causes.invalid(
+            path,
+            address,
+            "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)",
+        );
     }
 }
 
@@ -153,9 +195,17 @@ mod tests {
             ]
         );
         assert!(rules().validate(&object, Some(&object), "").is_empty());
-        for own in ["::ffff:127.0.0.1", "::ffff:169.254.169.254", "::ffff:0.0.0.0"] {
-            let object = json!({"subsets": [{"addresses": [{"ip": own}], "ports": [{"port": 80}]}]});
-            assert!(!rules().validate(&object, None, "").is_empty(), "{own} leads to the machine itself");
+        for own in [
+            "::ffff:127.0.0.1",
+            "::ffff:169.254.169.254",
+            "::ffff:0.0.0.0",
+        ] {
+            let object =
+                json!({"subsets": [{"addresses": [{"ip": own}], "ports": [{"port": 80}]}]});
+            assert!(
+                !rules().validate(&object, None, "").is_empty(),
+                "{own} leads to the machine itself"
+            );
         }
     }
 
@@ -165,6 +215,9 @@ mod tests {
             "ports": [{"port": 80}, {"port": 443}]}]});
         let shown = "10.42.0.1:80,10.42.0.2:80,10.42.0.1:443 + 1 more...";
         assert_eq!(cells(&rules(), &object), json!(["e", shown, "<unknown>"]));
-        assert_eq!(cells(&rules(), &json!({"metadata": {"name": "e"}}))[1], "<none>");
+        assert_eq!(
+            cells(&rules(), &json!({"metadata": {"name": "e"}}))[1],
+            "<none>"
+        );
     }
 }

@@ -1,14 +1,17 @@
-//! Prevents privilege escalation. The writer of a role must hold its rules, and the writer of a binding those of its role.
+//! Prevents privilege escalation. The writer of a role must hold its rules, and the writer of a
+//! binding those of its role.
 //!
-//! The verbs `escalate` on the role and `bind` on the role that is bound lift that. Source: Kubernetes' policy-based storage of
-//! roles and bindings.
+//! The verbs `escalate` on the role and `bind` on the role that is bound lift that. Source:
+//! Kubernetes' policy-based storage of roles and bindings.
 
 use coracle_api::json::text;
 use coracle_api::resources::{CLUSTER_ROLES, ROLES};
 use coracle_api::{GroupResource, Status};
 use serde_json::Value;
 
-use crate::authorize::{Attributes, PolicyRule, ResourceAttributes, compact, quoted, role_key, uncovered};
+use crate::authorize::{
+    Attributes, PolicyRule, ResourceAttributes, compact, quoted, role_key, uncovered,
+};
 use crate::strategy::StrategyContext;
 
 /// The bytes of the single permissions that a role's rules multiply out to.
@@ -21,14 +24,22 @@ const COMPARISONS_MAX: usize = 50_000_000;
 const MISSING_SHOWN_MAX: usize = 1_000;
 
 /// Checks a Role or ClusterRole that is written; `old` is there on an update.
-pub(crate) fn check_role(context: &StrategyContext<'_>, role: &Value, old: Option<&Value>) -> Result<(), Status> {
+pub(crate) fn check_role(
+    context: &StrategyContext<'_>,
+    role: &Value,
+    old: Option<&Value>,
+) -> Result<(), Status> {
     let user = &context.request.user;
     if user.is_master() || old.is_some_and(|old| same_but_for_collection(role, old)) {
         return Ok(());
     }
     let name = text(&role["metadata"], "name");
     let namespace = text(&role["metadata"], "namespace");
-    let resource = if role["kind"] == "Role" { &ROLES } else { &CLUSTER_ROLES };
+    let resource = if role["kind"] == "Role" {
+        &ROLES
+    } else {
+        &CLUSTER_ROLES
+    };
     let access = context.access;
     let escalate = ResourceAttributes {
         verb: "escalate",
@@ -42,7 +53,8 @@ pub(crate) fn check_role(context: &StrategyContext<'_>, role: &Value, old: Optio
     if access.decide(user, &Attributes::Resource(escalate)).allowed {
         return Ok(());
     }
-    check_held(context, namespace, &PolicyRule::all_of(role)).map_err(|why| Status::forbidden(resource, name, why))?;
+    check_held(context, namespace, &PolicyRule::all_of(role))
+        .map_err(|why| Status::forbidden(resource, name, why))?;
     let aggregates = |role: &Value| role["aggregationRule"].is_object();
     if (aggregates(role) || old.is_some_and(aggregates))
         && check_held(context, namespace, &PolicyRule::everything()).is_err()
@@ -68,7 +80,9 @@ pub(crate) fn check_binding(
     let namespace = text(&binding["metadata"], "namespace");
     let reference = &binding["roleRef"];
     // A reference to nothing that could be there is for validation to refuse.
-    let Some(key) = role_key(reference, namespace) else { return Ok(()) };
+    let Some(key) = role_key(reference, namespace) else {
+        return Ok(());
+    };
     let bind = ResourceAttributes {
         verb: "bind",
         group: &key.resource.group,
@@ -77,16 +91,26 @@ pub(crate) fn check_binding(
         name: &key.name,
         ..ResourceAttributes::default()
     };
-    if context.access.decide(user, &Attributes::Resource(bind)).allowed {
+    if context
+        .access
+        .decide(user, &Attributes::Resource(bind))
+        .allowed
+    {
         return Ok(());
     }
-    let Some(role) = context.view.object(&key) else { return Err(Status::not_found(&key.resource, &key.name)) };
+    let Some(role) = context.view.object(&key) else {
+        return Err(Status::not_found(&key.resource, &key.name));
+    };
     check_held(context, namespace, &PolicyRule::all_of(&role.value(None)))
         .map_err(|why| Status::forbidden(resource, name, why))
 }
 
 /// Checks that the user holds these rules. The error has Kubernetes' message.
-fn check_held(context: &StrategyContext<'_>, namespace: &str, rules: &[PolicyRule]) -> Result<(), String> {
+fn check_held(
+    context: &StrategyContext<'_>,
+    namespace: &str,
+    rules: &[PolicyRule],
+) -> Result<(), String> {
     let user = &context.request.user;
     let (held, errors) = context.access.rules_for(user, namespace);
     if is_too_costly(&held, rules) {
@@ -100,8 +124,11 @@ fn check_held(context: &StrategyContext<'_>, namespace: &str, rules: &[PolicyRul
     let mut missing: Vec<String> = compact(missing).iter().map(ToString::to_string).collect();
     missing.sort();
     missing.dedup();
-    let unresolved =
-        if errors.is_empty() { String::new() } else { format!("; resolution errors: [{}]", errors.join(" ")) };
+    let unresolved = if errors.is_empty() {
+        String::new()
+    } else {
+        format!("; resolution errors: [{}]", errors.join(" "))
+    };
     Err(format!(
         "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}{unresolved}",
         user.name,
@@ -110,12 +137,18 @@ fn check_held(context: &StrategyContext<'_>, namespace: &str, rules: &[PolicyRul
     ))
 }
 
-/// Whether an update changes only the fields that garbage collection needs: finalizers and owner references.
+/// Whether an update changes only the fields that garbage collection needs: finalizers and owner
+/// references.
 fn same_but_for_collection(new: &Value, old: &Value) -> bool {
     let without = |object: &Value| {
         let mut object = object.clone();
         if let Some(metadata) = object["metadata"].as_object_mut() {
-            for field in ["finalizers", "ownerReferences", "managedFields", "resourceVersion"] {
+            for field in [
+                "finalizers",
+                "ownerReferences",
+                "managedFields",
+                "resourceVersion",
+            ] {
                 metadata.remove(field);
             }
         }
@@ -124,16 +157,29 @@ fn same_but_for_collection(new: &Value, old: &Value) -> bool {
     without(new) == without(old)
 }
 
-/// Whether `uncovered` would take too much memory or time: a rule stands for the product of its lists.
+/// Whether `uncovered` would take too much memory or time: a rule stands for the product of its
+/// lists.
 fn is_too_costly(held: &[PolicyRule], wanted: &[PolicyRule]) -> bool {
     fn lists(rule: &PolicyRule) -> [&[String]; 5] {
-        [&rule.verbs, &rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls]
+        [
+            &rule.verbs,
+            &rule.api_groups,
+            &rule.resources,
+            &rule.resource_names,
+            &rule.non_resource_urls,
+        ]
     }
     let mut permissions = 0_usize;
     let mut bytes = 0_usize;
     for lists in wanted.iter().map(lists) {
-        let count = lists.iter().map(|list| list.len().max(1)).fold(1, usize::saturating_mul);
-        let longest: usize = lists.iter().filter_map(|list| list.iter().map(String::len).max()).sum();
+        let count = lists
+            .iter()
+            .map(|list| list.len().max(1))
+            .fold(1, usize::saturating_mul);
+        let longest: usize = lists
+            .iter()
+            .filter_map(|list| list.iter().map(String::len).max())
+            .sum();
         permissions = permissions.saturating_add(count);
         bytes = bytes.saturating_add(count.saturating_mul(PERMISSION_BYTES + longest));
     }

@@ -50,8 +50,16 @@ const SELECTABLE: &[&str] = &[
 
 pub(super) fn rules(kind: EventStrategy) -> Rules {
     Rules {
-        name_rule: if matches!(kind, EventStrategy::Core) { NameRule::PathSegment } else { NameRule::Subdomain },
-        finalizers: if matches!(kind, EventStrategy::Core) { Finalizers::Any } else { Finalizers::Qualified },
+        name_rule: if matches!(kind, EventStrategy::Core) {
+            NameRule::PathSegment
+        } else {
+            NameRule::Subdomain
+        },
+        finalizers: if matches!(kind, EventStrategy::Core) {
+            Finalizers::Any
+        } else {
+            Finalizers::Qualified
+        },
         defaults: vec![
             default("involvedObject", json!({})),
             default("source", json!({})),
@@ -69,7 +77,13 @@ pub(super) fn rules(kind: EventStrategy) -> Rules {
 }
 
 impl Strategy for EventStrategy {
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        _subresource: &str,
+        causes: &mut Causes,
+    ) {
         let namespace = text(&object["metadata"], "namespace");
         let involved = text(&object["involvedObject"], "namespace");
         let path = FieldPath::new("involvedObject").child("namespace");
@@ -87,7 +101,11 @@ impl Strategy for EventStrategy {
         if timed {
             check_new_style(object, causes);
         }
-        causes.invalid_each(&FieldPath::new("namespace"), namespace, dns_subdomain(namespace));
+        causes.invalid_each(
+            &FieldPath::new("namespace"),
+            namespace,
+            dns_subdomain(namespace),
+        );
         if matches!(self, Self::Events) {
             match old {
                 None => check_created(object, causes),
@@ -97,15 +115,29 @@ impl Strategy for EventStrategy {
     }
 
     fn attributes(&self, object: &Value) -> Attributes {
-        let source = table::or(text(&object["source"], "component"), text(object, "reportingComponent"));
+        let source = table::or(
+            text(&object["source"], "component"),
+            text(object, "reportingComponent"),
+        );
         Attributes::from([("source".into(), source.into())])
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
         let since = |field: &str| table::since(&object[field], now);
-        let first = if object["firstTimestamp"].is_null() { since("eventTime") } else { since("firstTimestamp") };
-        let mut last = if object["lastTimestamp"].is_null() { first.clone() } else { since("lastTimestamp") };
-        let mut count = object["count"].as_i64().filter(|count| *count != 0).unwrap_or(1);
+        let first = if object["firstTimestamp"].is_null() {
+            since("eventTime")
+        } else {
+            since("firstTimestamp")
+        };
+        let mut last = if object["lastTimestamp"].is_null() {
+            first.clone()
+        } else {
+            since("lastTimestamp")
+        };
+        let mut count = object["count"]
+            .as_i64()
+            .filter(|count| *count != 0)
+            .unwrap_or(1);
         let series = &object["series"];
         if !series.is_null() {
             last = table::since(&series["lastObservedTime"], now);
@@ -118,9 +150,16 @@ impl Strategy for EventStrategy {
             name => format!("{kind}/{name}"),
         };
         let source = &object["source"];
-        let component = table::or(text(source, "component"), text(object, "reportingComponent"));
+        let component = table::or(
+            text(source, "component"),
+            text(object, "reportingComponent"),
+        );
         let host = table::or(text(source, "host"), text(object, "reportingInstance"));
-        let source = if host.is_empty() { component.to_owned() } else { format!("{component}, {host}") };
+        let source = if host.is_empty() {
+            component.to_owned()
+        } else {
+            format!("{component}, {host}")
+        };
         table::row([
             last.into(),
             text(object, "type").into(),
@@ -144,9 +183,12 @@ fn check_new_style(object: &Value, causes: &mut Causes) {
         causes.required(&path, "");
     }
     causes.invalid_each(&path, reporter, qualified_name(reporter));
-    for (field, limit, needed) in
-        [("reportingInstance", 128, true), ("action", 128, true), ("reason", 128, true), ("message", 1024, false)]
-    {
+    for (field, limit, needed) in [
+        ("reportingInstance", 128, true),
+        ("action", 128, true),
+        ("reason", 128, true),
+        ("message", 1024, false),
+    ] {
         let value = text(object, field);
         let path = FieldPath::new(field);
         if needed && value.is_empty() {
@@ -167,9 +209,16 @@ fn check_created(object: &Value, causes: &mut Causes) {
     }
     let kind = text(object, "type");
     if !matches!(kind, "Normal" | "Warning") {
-        causes.invalid(&FieldPath::new("type"), "", format!("has invalid value: {kind}"));
+        causes.invalid(
+            &FieldPath::new("type"),
+            "",
+            format!("has invalid value: {kind}"),
+        );
     }
-    for field in ["firstTimestamp", "lastTimestamp"].into_iter().filter(|field| !object[*field].is_null()) {
+    for field in ["firstTimestamp", "lastTimestamp"]
+        .into_iter()
+        .filter(|field| !object[*field].is_null())
+    {
         causes.invalid(&FieldPath::new(field), "", OLD);
     }
     if object["count"].as_i64().unwrap_or(0) != 0 {
@@ -195,12 +244,32 @@ fn check_changed(object: &Value, old: &Value, causes: &mut Causes) {
     for field in ["reason", "message"] {
         causes.immutable(&FieldPath::new(field), &object[field], &old[field]);
     }
-    causes.immutable_as(&FieldPath::new("source"), "core.v1.EventSource", &object["source"], &old["source"]);
-    for field in ["firstTimestamp", "lastTimestamp", "count", "type", "eventTime", "action"] {
+    causes.immutable_as(
+        &FieldPath::new("source"),
+        "core.v1.EventSource",
+        &object["source"],
+        &old["source"],
+    );
+    for field in [
+        "firstTimestamp",
+        "lastTimestamp",
+        "count",
+        "type",
+        "eventTime",
+        "action",
+    ] {
         causes.immutable(&FieldPath::new(field), &object[field], &old[field]);
     }
-    causes.immutable_as(&FieldPath::new("related"), REFERENCE, &object["related"], &old["related"]);
-    for (field, shown) in [("reportingComponent", "reportingController"), ("reportingInstance", "reportingInstance")] {
+    causes.immutable_as(
+        &FieldPath::new("related"),
+        REFERENCE,
+        &object["related"],
+        &old["related"],
+    );
+    for (field, shown) in [
+        ("reportingComponent", "reportingController"),
+        ("reportingInstance", "reportingInstance"),
+    ] {
         causes.immutable(&FieldPath::new(shown), &object[field], &old[field]);
     }
 }
@@ -227,13 +296,16 @@ mod tests {
 
     #[test]
     fn an_event_is_about_an_object_of_its_namespace() {
-        let event =
-            |namespace: &str| json!({"metadata": {"namespace": "a"}, "involvedObject": {"namespace": namespace}});
+        let event = |namespace: &str| json!({"metadata": {"namespace": "a"}, "involvedObject": {"namespace": namespace}});
         assert_eq!(
             texts(rules(EventStrategy::Core).validate(&event("b"), None, "")),
             ["involvedObject.namespace: Invalid value: \"b\": does not match event.namespace"]
         );
-        assert!(rules(EventStrategy::Core).validate(&event("a"), None, "").is_empty());
+        assert!(
+            rules(EventStrategy::Core)
+                .validate(&event("a"), None, "")
+                .is_empty()
+        );
     }
 
     #[test]
@@ -252,19 +324,39 @@ mod tests {
             "firstTimestamp": "2026-11-22T10:30:34Z", "lastTimestamp": "2026-11-22T10:31:24Z"});
         assert_eq!(
             cells(&rules(EventStrategy::Core), &event),
-            json!(["10s", "Normal", "Created", "pod/p", "spec.containers{a}", "kubelet, n", "done", "60s", 2, "e"])
+            json!([
+                "10s",
+                "Normal",
+                "Created",
+                "pod/p",
+                "spec.containers{a}",
+                "kubelet, n",
+                "done",
+                "60s",
+                2,
+                "e"
+            ])
         );
         let series = json!({"series": {"count": 5, "lastObservedTime": "2026-11-22T10:31:33.000000Z"},
             "eventTime": "2026-11-22T10:31:04.000000Z", "reportingComponent": "c"});
         let row = cells(&rules(EventStrategy::Core), &series);
-        assert_eq!((&row[0], &row[5], &row[7], &row[8]), (&json!("1s"), &json!("c"), &json!("30s"), &json!(5)));
+        assert_eq!(
+            (&row[0], &row[5], &row[7], &row[8]),
+            (&json!("1s"), &json!("c"), &json!("30s"), &json!(5))
+        );
     }
 
     #[test]
     fn fields_of_the_object_can_be_selected() {
         let attributes = rules(EventStrategy::Core)
             .attributes(&json!({"involvedObject": {"kind": "Pod"}, "source": {"component": "c"}}));
-        assert_eq!((&*attributes["involvedObject.kind"], &*attributes["source"]), ("Pod", "c"));
-        assert_eq!(attributes.len(), rules(EventStrategy::Core).selectable.len());
+        assert_eq!(
+            (&*attributes["involvedObject.kind"], &*attributes["source"]),
+            ("Pod", "c")
+        );
+        assert_eq!(
+            attributes.len(),
+            rules(EventStrategy::Core).selectable.len()
+        );
     }
 }

@@ -17,7 +17,9 @@ use crate::rules::{Column, Generation, Row, Rules};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::table;
 use crate::validation::field::{Causes, FieldPath};
-use crate::validation::name::{dns_label, dns_subdomain, port_name, port_number, wildcard_subdomain};
+use crate::validation::name::{
+    dns_label, dns_subdomain, port_name, port_number, wildcard_subdomain,
+};
 
 #[derive(Debug)]
 struct IngressStrategy;
@@ -32,8 +34,16 @@ const COLUMNS: &[Column] = &[
         "string",
         "The name of the IngressClass resource that should be used for additional configuration",
     ),
-    table::column("Hosts", "string", "Hosts that incoming requests are matched against before the ingress rule"),
-    table::column("Address", "string", "Address is a list containing ingress points for the load-balancer"),
+    table::column(
+        "Hosts",
+        "string",
+        "Hosts that incoming requests are matched against before the ingress rule",
+    ),
+    table::column(
+        "Address",
+        "string",
+        "Address is a list containing ingress points for the load-balancer",
+    ),
     table::column("Ports", "string", "Ports of TLS configurations that open"),
     table::AGE,
 ];
@@ -50,22 +60,43 @@ pub(super) fn rules() -> Rules {
 impl Strategy for IngressStrategy {
     fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
         let annotated = object["metadata"]["annotations"][CLASS_ANNOTATION].is_string();
-        let Some(spec) = object_mut(object, "spec") else { return Ok(()) };
+        let Some(spec) = object_mut(object, "spec") else {
+            return Ok(());
+        };
         if spec["ingressClassName"].is_null() && !annotated {
             set(spec, "ingressClassName", default_class(context));
         }
         Ok(())
     }
 
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         check_hosts(context, object, &Value::Null)
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
-        if context.subresource.is_empty() { check_hosts(context, object, old) } else { Ok(()) }
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
+        if context.subresource.is_empty() {
+            check_hosts(context, object, old)
+        } else {
+            Ok(())
+        }
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        subresource: &str,
+        causes: &mut Causes,
+    ) {
         if subresource == "status" {
             return;
         }
@@ -76,7 +107,11 @@ impl Strategy for IngressStrategy {
         let class = &spec["ingressClassName"];
         if old.is_none() && annotation.is_string() && class.is_string() && annotation != class {
             let at = FieldPath::new("annotations").child(CLASS_ANNOTATION);
-            causes.invalid(&at, annotation.clone(), "must match `ingressClassName` when both are specified");
+            causes.invalid(
+                &at,
+                annotation.clone(),
+                "must match `ingressClassName` when both are specified",
+            );
         }
     }
 
@@ -94,25 +129,47 @@ impl Strategy for IngressStrategy {
     }
 }
 
-/// Refuses a newly claimed host of another namespace. The controller prefers the older Ingress, so an update of an old one would take the host.
+/// Refuses a newly claimed host of another namespace. The controller prefers the older Ingress, so
+/// an update of an old one would take the host.
 fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Result<(), Status> {
     let view = context.view;
-    let (hosts, served) =
-        Hosts::of(view.list(&INGRESS_CLASSES, None), view.list(&INGRESSES, None), |one| view.decode(one));
+    let (hosts, served) = Hosts::of(
+        view.list(&INGRESS_CLASSES, None),
+        view.list(&INGRESSES, None),
+        |one| view.decode(one),
+    );
     let [new, old] = [object, old].map(|value| Claim::deserialize(value).unwrap_or_default());
     let metadata = &object["metadata"];
     let added = &hosts.claimed_by(&new) - &hosts.claimed_by(&old);
     let namespace = text(metadata, "namespace");
     // A new wildcard would keep another namespace from its own domain.
-    let is_new_wildcard = |host: &&str| host.starts_with('*') && hosts.owner(host) != Some(namespace);
+    let is_new_wildcard =
+        |host: &&str| host.starts_with('*') && hosts.owner(host) != Some(namespace);
     let wildcards: BTreeSet<&str> = added.iter().copied().filter(is_new_wildcard).collect();
     let covering = |claim: Arc<Claim>| {
-        let foreign = hosts.claimed_by(&claim).into_iter().filter(|host| !hosts.allows(host, namespace));
-        foreign.filter_map(wildcard_of).find_map(|wildcard| wildcards.get(&*wildcard).copied())
+        let foreign = hosts
+            .claimed_by(&claim)
+            .into_iter()
+            .filter(|host| !hosts.allows(host, namespace));
+        foreign
+            .filter_map(wildcard_of)
+            .find_map(|wildcard| wildcards.get(&*wildcard).copied())
     };
-    let taken = added.iter().copied().find(|host| !hosts.allows(host, namespace));
-    match taken.or_else(|| served.into_iter().filter_map(|one| view.decode(one)).find_map(covering)) {
-        Some(host) => Err(Status::forbidden(&INGRESSES, text(metadata, "name"), host_is_taken(host))),
+    let taken = added
+        .iter()
+        .copied()
+        .find(|host| !hosts.allows(host, namespace));
+    match taken.or_else(|| {
+        served
+            .into_iter()
+            .filter_map(|one| view.decode(one))
+            .find_map(covering)
+    }) {
+        Some(host) => Err(Status::forbidden(
+            &INGRESSES,
+            text(metadata, "name"),
+            host_is_taken(host),
+        )),
         None => Ok(()),
     }
 }
@@ -120,15 +177,24 @@ fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Re
 /// The newest of the classes that are the default, as admission chooses it.
 fn default_class(context: &StrategyContext<'_>) -> Value {
     let classes = context.view.list(&INGRESS_CLASSES, None);
-    let defaults = classes.filter(|class| class.value(None)["metadata"]["annotations"][IS_DEFAULT] == "true");
-    let newest = defaults
-        .min_by_key(|class| (std::cmp::Reverse(class.metadata().creation_timestamp), class.key().name.to_string()));
+    let defaults =
+        classes.filter(|class| class.value(None)["metadata"]["annotations"][IS_DEFAULT] == "true");
+    let newest = defaults.min_by_key(|class| {
+        (
+            std::cmp::Reverse(class.metadata().creation_timestamp),
+            class.key().name.to_string(),
+        )
+    });
     newest.map_or(Value::Null, |class| (*class.key().name).into())
 }
 
 fn hosts(spec: &Value) -> String {
     let mut hosts: Vec<&str> = Vec::new();
-    for host in items(spec, "rules").iter().map(|rule| text(rule, "host")).filter(|host| !host.is_empty()) {
+    for host in items(spec, "rules")
+        .iter()
+        .map(|rule| text(rule, "host"))
+        .filter(|host| !host.is_empty())
+    {
         if !hosts.contains(&host) {
             hosts.push(host);
         }
@@ -139,14 +205,20 @@ fn hosts(spec: &Value) -> String {
 fn addresses(object: &Value) -> String {
     let ingress = items(&object["status"]["loadBalancer"], "ingress").iter();
     let all = ingress.map(|entry| table::or(text(entry, "ip"), text(entry, "hostname")).to_owned());
-    all.filter(|address| !address.is_empty()).collect::<Vec<_>>().join(",")
+    all.filter(|address| !address.is_empty())
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 fn check_spec(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let rules = items(spec, "rules");
     let backend = &spec["defaultBackend"];
     if rules.is_empty() && backend.is_null() {
-        causes.invalid(path, spec["rules"].clone(), "either `defaultBackend` or `rules` must be specified");
+        causes.invalid(
+            path,
+            spec["rules"].clone(),
+            "either `defaultBackend` or `rules` must be specified",
+        );
     }
     if !backend.is_null() {
         check_backend(backend, &path.child("defaultBackend"), causes);
@@ -156,21 +228,42 @@ fn check_spec(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     for (tls, at) in path.items(spec, "tls") {
         for (index, host) in items(tls, "hosts").iter().enumerate() {
-            check_host(host.as_str().unwrap_or_default(), &at.child("hosts").index(index), causes);
+            check_host(
+                host.as_str().unwrap_or_default(),
+                &at.child("hosts").index(index),
+                causes,
+            );
         }
-        causes.text(tls, &at, "secretName").unless_empty().format(dns_subdomain);
+        causes
+            .text(tls, &at, "secretName")
+            .unless_empty()
+            .format(dns_subdomain);
     }
-    causes.text(spec, path, "ingressClassName").format(dns_subdomain);
+    causes
+        .text(spec, path, "ingressClassName")
+        .format(dns_subdomain);
 }
 
 fn check_host(host: &str, path: &FieldPath, causes: &mut Causes) {
-    causes.invalid_each(path, host, if host.contains('*') { wildcard_subdomain(host) } else { dns_subdomain(host) });
+    causes.invalid_each(
+        path,
+        host,
+        if host.contains('*') {
+            wildcard_subdomain(host)
+        } else {
+            dns_subdomain(host)
+        },
+    );
 }
 
 fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
     let host = text(rule, "host");
     if host.parse::<IpAddr>().is_ok() {
-        causes.invalid(&path.child("host"), host, "must be a DNS name, not an IP address");
+        causes.invalid(
+            &path.child("host"),
+            host,
+            "must be a DNS name, not an IP address",
+        );
     } else if !host.is_empty() {
         check_host(host, &path.child("host"), causes);
     }
@@ -201,10 +294,16 @@ fn check_path(one: &Value, path: &FieldPath, causes: &mut Causes) {
             if value.is_empty() {
                 return;
             }
-            for sequence in ["//", "/./", "/../", "%2f", "%2F"].into_iter().filter(|s| value.contains(s)) {
+            for sequence in ["//", "/./", "/../", "%2f", "%2F"]
+                .into_iter()
+                .filter(|s| value.contains(s))
+            {
                 causes.invalid(&at, value, format!("must not contain '{sequence}'"));
             }
-            for suffix in ["/..", "/."].into_iter().filter(|suffix| value.ends_with(suffix)) {
+            for suffix in ["/..", "/."]
+                .into_iter()
+                .filter(|suffix| value.ends_with(suffix))
+            {
                 causes.invalid(&at, value, format!("cannot end with '{suffix}'"));
             }
         }
@@ -214,7 +313,11 @@ fn check_path(one: &Value, path: &FieldPath, causes: &mut Causes) {
             }
         }
         Some(other) => {
-            causes.not_supported(&path.child("pathType"), other, &["Exact", "ImplementationSpecific", "Prefix"]);
+            causes.not_supported(
+                &path.child("pathType"),
+                other,
+                &["Exact", "ImplementationSpecific", "Prefix"],
+            );
         }
     }
 }
@@ -228,12 +331,17 @@ fn check_backend(backend: &Value, path: &FieldPath, causes: &mut Causes) {
         (true, false) => check_reference(resource, &path.child("resource"), causes),
         (false, true) => {
             let at = path.child("service");
-            causes.text(service, &at, "name").required().format(dns_label);
+            causes
+                .text(service, &at, "name")
+                .required()
+                .format(dns_label);
             let port = &service["port"];
             let at = at.child("port");
             match (text(port, "name"), port["number"].as_i64().unwrap_or(0)) {
                 ("", 0) => causes.required(path, "port name or number is required"),
-                ("", number) => causes.invalid_each(&at.child("number"), number, port_number(number)),
+                ("", number) => {
+                    causes.invalid_each(&at.child("number"), number, port_number(number))
+                }
                 (name, 0) => causes.invalid_each(&at.child("name"), name, port_name(name)),
                 _ => causes.invalid(path, "", "cannot set both port name & port number"),
             }
@@ -266,7 +374,14 @@ mod tests {
     #[test]
     fn a_sound_ingress_is_taken_and_shown() {
         assert_eq!(texts(rules().validate(&ingress(), None, "")), [""; 0]);
-        let row = json!(["i", "coracle", "shop.example", "192.0.2.1", "80, 443", "<unknown>"]);
+        let row = json!([
+            "i",
+            "coracle",
+            "shop.example",
+            "192.0.2.1",
+            "80, 443",
+            "<unknown>"
+        ]);
         assert_eq!(cells(&rules(), &ingress()), row);
     }
 
@@ -280,27 +395,39 @@ mod tests {
         );
         assert_eq!(
             wrong("/spec/rules/0/host", json!("192.0.2.1")),
-            ["spec.rules[0].host: Invalid value: \"192.0.2.1\": must be a DNS name, not an IP address"]
+            [
+                "spec.rules[0].host: Invalid value: \"192.0.2.1\": must be a DNS name, not an IP address"
+            ]
         );
         assert_eq!(
             wrong(&format!("{at}/pathType"), Value::Null),
-            [format!("{path}.pathType: Required value: pathType must be specified")]
+            [format!(
+                "{path}.pathType: Required value: pathType must be specified"
+            )]
         );
         assert_eq!(
             wrong(&format!("{at}/path"), json!("api")),
-            [format!("{path}.path: Invalid value: \"api\": must be an absolute path")]
+            [format!(
+                "{path}.path: Invalid value: \"api\": must be an absolute path"
+            )]
         );
         assert_eq!(
             wrong(&format!("{at}/path"), json!("/a//b")),
-            [format!("{path}.path: Invalid value: \"/a//b\": must not contain '//'")]
+            [format!(
+                "{path}.path: Invalid value: \"/a//b\": must not contain '//'"
+            )]
         );
         assert_eq!(
             wrong(&format!("{at}/backend"), json!({})),
-            [format!("{path}.backend: Invalid value: \"\": resource or service backend is required")]
+            [format!(
+                "{path}.backend: Invalid value: \"\": resource or service backend is required"
+            )]
         );
         assert_eq!(
             wrong(&format!("{at}/backend/service/port"), json!({})),
-            [format!("{path}.backend: Required value: port name or number is required")]
+            [format!(
+                "{path}.backend: Required value: port name or number is required"
+            )]
         );
     }
 

@@ -15,10 +15,18 @@ const CONTROLLER_MAX: usize = 250;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Controller", "string", "Controller that is responsible for handling this class")
-        .showing(Cell::Field("spec.controller")),
-    table::column("Parameters", "string", "A reference to a resource with additional parameters")
-        .showing(Cell::Computed(parameters)),
+    table::column(
+        "Controller",
+        "string",
+        "Controller that is responsible for handling this class",
+    )
+    .showing(Cell::Field("spec.controller")),
+    table::column(
+        "Parameters",
+        "string",
+        "A reference to a resource with additional parameters",
+    )
+    .showing(Cell::Computed(parameters)),
     table::AGE,
 ];
 
@@ -26,7 +34,15 @@ pub(super) fn rules() -> Rules {
     Rules {
         generation: Generation::SPEC,
         fields: vec![
-            field("spec.controller", [Immutable, Required, MaxBytes(CONTROLLER_MAX), Format(domain_prefixed_path)]),
+            field(
+                "spec.controller",
+                [
+                    Immutable,
+                    Required,
+                    MaxBytes(CONTROLLER_MAX),
+                    Format(domain_prefixed_path),
+                ],
+            ),
             field("spec.parameters", [Code(check_parameters)]),
         ],
         columns: COLUMNS.to_vec(),
@@ -36,9 +52,14 @@ pub(super) fn rules() -> Rules {
 
 /// Checks a reference to an object by its group, kind and name.
 pub(super) fn check_reference(reference: &Value, path: &FieldPath, causes: &mut Causes) {
-    causes.text(reference, path, "apiGroup").format(dns_subdomain);
+    causes
+        .text(reference, path, "apiGroup")
+        .format(dns_subdomain);
     for field in ["kind", "name"] {
-        causes.text(reference, path, field).required().format(path_segment_name);
+        causes
+            .text(reference, path, field)
+            .required()
+            .format(path_segment_name);
     }
 }
 
@@ -47,10 +68,16 @@ fn check_parameters(parameters: &Value, path: &FieldPath, causes: &mut Causes) {
     let namespace = &parameters["namespace"];
     match parameters["scope"].as_str() {
         None | Some("Cluster") if !namespace.is_null() => {
-            causes.forbidden(&path.child("namespace"), "`parameters.scope` is set to 'Cluster'");
+            causes.forbidden(
+                &path.child("namespace"),
+                "`parameters.scope` is set to 'Cluster'",
+            );
         }
         Some("Namespace") if namespace.is_null() => {
-            causes.required(&path.child("namespace"), "`parameters.scope` is set to 'Namespace'");
+            causes.required(
+                &path.child("namespace"),
+                "`parameters.scope` is set to 'Namespace'",
+            );
         }
         Some("Namespace") => causes.text(parameters, path, "namespace").format(dns_label),
         None | Some("Cluster") => {}
@@ -61,8 +88,13 @@ fn check_parameters(parameters: &Value, path: &FieldPath, causes: &mut Causes) {
 fn parameters(class: &Value, _now: Now) -> Value {
     let parameters = &class["spec"]["parameters"];
     let group = text(parameters, "apiGroup");
-    let kind = text(parameters, "kind").to_owned() + if group.is_empty() { "" } else { "." } + group;
-    if parameters.is_null() { "<none>".into() } else { format!("{kind}/{}", text(parameters, "name")).into() }
+    let kind =
+        text(parameters, "kind").to_owned() + if group.is_empty() { "" } else { "." } + group;
+    if parameters.is_null() {
+        "<none>".into()
+    } else {
+        format!("{kind}/{}", text(parameters, "name")).into()
+    }
 }
 
 #[cfg(test)]
@@ -75,10 +107,22 @@ mod tests {
     #[test]
     fn a_controller_is_a_path_below_a_domain_and_stays() {
         let class = |controller: &str| json!({"metadata": {"name": "c"}, "spec": {"controller": controller}});
-        assert_eq!(texts(rules().validate(&class("coracle.dev/ingress"), None, "")), [""; 0]);
-        assert_eq!(texts(rules().validate(&class(""), None, "")), ["spec.controller: Required value"]);
+        assert_eq!(
+            texts(rules().validate(&class("coracle.dev/ingress"), None, "")),
+            [""; 0]
+        );
+        assert_eq!(
+            texts(rules().validate(&class(""), None, "")),
+            ["spec.controller: Required value"]
+        );
         let wrong = texts(rules().validate(&class("a.b/d"), Some(&class("a.b/c")), ""));
-        assert_eq!(wrong, ["spec.controller: Invalid value: \"a.b/d\": field is immutable"]);
-        assert_eq!(cells(&rules(), &class("a.b/c")), json!(["c", "a.b/c", "<none>", "<unknown>"]));
+        assert_eq!(
+            wrong,
+            ["spec.controller: Invalid value: \"a.b/d\": field is immutable"]
+        );
+        assert_eq!(
+            cells(&rules(), &class("a.b/c")),
+            json!(["c", "a.b/c", "<none>", "<unknown>"])
+        );
     }
 }

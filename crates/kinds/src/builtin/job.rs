@@ -17,9 +17,14 @@ use crate::table;
 use crate::table::{AGE, NAME, text_column};
 
 const UID_LABEL: &str = "batch.kubernetes.io/controller-uid";
-/// The labels that the server gives the pod template, each with the field of the Job's metadata that it repeats.
-const LABELS: [(&str, &str); 4] =
-    [("controller-uid", "uid"), ("job-name", "name"), (UID_LABEL, "uid"), ("batch.kubernetes.io/job-name", "name")];
+/// The labels that the server gives the pod template, each with the field of the Job's metadata
+/// that it repeats.
+const LABELS: [(&str, &str); 4] = [
+    ("controller-uid", "uid"),
+    ("job-name", "name"),
+    (UID_LABEL, "uid"),
+    ("batch.kubernetes.io/job-name", "name"),
+];
 
 pub(super) fn rules() -> Rules {
     Rules {
@@ -31,21 +36,41 @@ pub(super) fn rules() -> Rules {
             default("spec.completionMode", "NonIndexed"),
             default("spec.suspend", false),
             default("spec.manualSelector", false),
-            default_zero("spec.podFailurePolicy.rules[].onPodConditions[].status", "True"),
+            default_zero(
+                "spec.podFailurePolicy.rules[].onPodConditions[].status",
+                "True",
+            ),
         ],
         fields: spec::fields(),
         status_fields: status::fields(),
-        selectable: vec![Selectable { name: "status.successful".into(), path: "status.succeeded".into(), absent: "0" }],
+        selectable: vec![Selectable {
+            name: "status.successful".into(),
+            path: "status.succeeded".into(),
+            absent: "0",
+        }],
         not_selectable: r#"field label "{}" not supported for Job"#,
         columns: vec![
             NAME,
             text_column("Status", "Status of the job.", Cell::Computed(state)),
-            text_column("Completions", "The succeeded and the desired number of pods.", Cell::Computed(completions)),
-            text_column("Duration", "Time required to complete the job.", Cell::Computed(duration)),
+            text_column(
+                "Completions",
+                "The succeeded and the desired number of pods.",
+                Cell::Computed(completions),
+            ),
+            text_column(
+                "Duration",
+                "Time required to complete the job.",
+                Cell::Computed(duration),
+            ),
             AGE,
             table::CONTAINERS,
             table::IMAGES,
-            text_column("Selector", "The label query over the job's pods.", table::SELECTOR).wide(),
+            text_column(
+                "Selector",
+                "The label query over the job's pods.",
+                table::SELECTOR,
+            )
+            .wide(),
         ],
         warnings: warnings::of_owner,
         ..Rules::with(JobStrategy)
@@ -57,22 +82,39 @@ struct JobStrategy;
 
 impl Strategy for JobStrategy {
     fn default(&self, object: &mut Value) {
-        let Some(spec) = object_mut(object, "spec") else { return };
+        let Some(spec) = object_mut(object, "spec") else {
+            return;
+        };
         if spec["parallelism"].is_null() {
             coracle_api::json::default(spec, "completions", 1);
             set(spec, "parallelism", 1);
         }
-        let limit = if spec["backoffLimitPerIndex"].is_null() { 6 } else { i32::MAX };
+        let limit = if spec["backoffLimitPerIndex"].is_null() {
+            6
+        } else {
+            i32::MAX
+        };
         coracle_api::json::default(spec, "backoffLimit", limit);
-        let policy = if spec["podFailurePolicy"].is_null() { "TerminatingOrFailed" } else { "Failed" };
+        let policy = if spec["podFailurePolicy"].is_null() {
+            "TerminatingOrFailed"
+        } else {
+            "Failed"
+        };
         coracle_api::json::default(spec, "podReplacementPolicy", policy);
     }
 
-    fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        _context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         if object["spec"]["manualSelector"] != true {
             let mut label = |within: &[&str], name: &str, source: &str| {
                 let to = object["metadata"][source].clone();
-                if let Some(labels) = within.iter().try_fold(&mut *object, |parent, name| object_mut(parent, name)) {
+                if let Some(labels) = within
+                    .iter()
+                    .try_fold(&mut *object, |parent, name| object_mut(parent, name))
+                {
                     coracle_api::json::default(labels, name, to);
                 }
             };
@@ -85,7 +127,12 @@ impl Strategy for JobStrategy {
         Ok(())
     }
 
-    fn prepare_update(&self, _context: &mut StrategyContext<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        _context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         inherit_labels(object, "metadata", "labels");
         Ok(())
     }
@@ -93,7 +140,9 @@ impl Strategy for JobStrategy {
 
 /// Whether the Job has a true condition of this type.
 fn holds(job: &Value, name: &str) -> bool {
-    items(&job["status"], "conditions").iter().any(|one| one["type"] == name && one["status"] == "True")
+    items(&job["status"], "conditions")
+        .iter()
+        .any(|one| one["type"] == name && one["status"] == "True")
 }
 
 fn time(job: &Value, name: &str) -> Option<Timestamp> {
@@ -102,14 +151,33 @@ fn time(job: &Value, name: &str) -> Option<Timestamp> {
 
 fn state(job: &Value, _now: Now) -> Value {
     let is_going = job["metadata"]["deletionTimestamp"].is_string();
-    let mut states =
-        ["Complete", "Failed", "Terminating", "Suspended", "FailureTarget", "SuccessCriteriaMet"].into_iter();
-    states.find(|state| if *state == "Terminating" { is_going } else { holds(job, state) }).unwrap_or("Running").into()
+    let mut states = [
+        "Complete",
+        "Failed",
+        "Terminating",
+        "Suspended",
+        "FailureTarget",
+        "SuccessCriteriaMet",
+    ]
+    .into_iter();
+    states
+        .find(|state| {
+            if *state == "Terminating" {
+                is_going
+            } else {
+                holds(job, state)
+            }
+        })
+        .unwrap_or("Running")
+        .into()
 }
 
 fn completions(job: &Value, _now: Now) -> Value {
     let succeeded = number(&job["status"], "succeeded");
-    match (job["spec"]["completions"].as_i64(), number(&job["spec"], "parallelism")) {
+    match (
+        job["spec"]["completions"].as_i64(),
+        number(&job["spec"], "parallelism"),
+    ) {
         (None, parallelism @ 2..) => format!("{succeeded}/1 of {parallelism}").into(),
         (completions, _) => format!("{succeeded}/{}", completions.unwrap_or(1)).into(),
     }
@@ -117,5 +185,8 @@ fn completions(job: &Value, _now: Now) -> Value {
 
 fn duration(job: &Value, now: Now) -> Value {
     let end = time(job, "completionTime").unwrap_or(now.wall);
-    time(job, "startTime").map(|start| human_duration(end.saturating_since(start))).unwrap_or_default().into()
+    time(job, "startTime")
+        .map(|start| human_duration(end.saturating_since(start)))
+        .unwrap_or_default()
+        .into()
 }

@@ -14,12 +14,16 @@ pub(super) fn rules() -> Rules {
         unconditional_update: false,
         defaults: vec![default("spec", json!({}))],
         fields: vec![
-            field("spec.leaseDurationSeconds", [Minimum(1, "must be greater than 0")]),
+            field(
+                "spec.leaseDurationSeconds",
+                [Minimum(1, "must be greater than 0")],
+            ),
             field("spec.leaseTransitions", [Nonnegative]),
         ],
         columns: vec![
             NAME,
-            column("Holder", "string", descriptions::HOLDER).showing(Cell::Field("spec.holderIdentity")),
+            column("Holder", "string", descriptions::HOLDER)
+                .showing(Cell::Field("spec.holderIdentity")),
             AGE,
         ],
         ..Rules::plain()

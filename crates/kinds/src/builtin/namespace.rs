@@ -21,7 +21,8 @@ struct NamespaceStrategy;
 
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Status", "string", "The status of the namespace").showing(Cell::Field("status.phase")),
+    table::column("Status", "string", "The status of the namespace")
+        .showing(Cell::Field("status.phase")),
     table::AGE,
 ];
 
@@ -29,7 +30,13 @@ pub(super) fn rules() -> Rules {
     Rules {
         name_rule: NameRule::Label,
         returns_deleted: true,
-        selectable: vec![Selectable { name: "name".into(), ..selectable("metadata.name") }, selectable("status.phase")],
+        selectable: vec![
+            Selectable {
+                name: "name".into(),
+                ..selectable("metadata.name")
+            },
+            selectable("status.phase"),
+        ],
         columns: COLUMNS.to_vec(),
         ..Rules::with(NamespaceStrategy)
     }
@@ -40,7 +47,8 @@ impl Strategy for NamespaceStrategy {
         let name = text(&object["metadata"], "name").to_owned();
         // A generated name is not known yet when defaults are set for the first time.
         if !name.is_empty()
-            && let Some(labels) = object_mut(object, "metadata").and_then(|metadata| object_mut(metadata, "labels"))
+            && let Some(labels) =
+                object_mut(object, "metadata").and_then(|metadata| object_mut(metadata, "labels"))
         {
             set(labels, "kubernetes.io/metadata.name", name);
         }
@@ -50,14 +58,23 @@ impl Strategy for NamespaceStrategy {
         }
     }
 
-    fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        _context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         self.default(object);
         set(object, "status", json!({"phase": "Active"}));
         include(&mut object["spec"], "finalizers", KUBERNETES);
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         match context.subresource {
             "status" => restore(object, old, "spec"),
             "finalize" => restore(object, old, "status"),
@@ -69,7 +86,13 @@ impl Strategy for NamespaceStrategy {
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        subresource: &str,
+        causes: &mut Causes,
+    ) {
         if subresource == "status" {
             check_phase(object, causes);
             return;
@@ -77,17 +100,29 @@ impl Strategy for NamespaceStrategy {
         let path = FieldPath::new("spec").child("finalizers");
         for (index, finalizer) in items(&object["spec"], "finalizers").iter().enumerate() {
             // Only `/finalize` says which finalizer it is.
-            let path = if old.is_some() && subresource == "finalize" { path.index(index) } else { path.clone() };
+            let path = if old.is_some() && subresource == "finalize" {
+                path.index(index)
+            } else {
+                path.clone()
+            };
             let name = finalizer.as_str().unwrap_or_default();
             causes.invalid_each(&path, name, qualified_name(name));
             check_known_finalizer(name, &path, causes);
         }
     }
 
-    fn validate_delete(&self, _context: &mut StrategyContext<'_>, object: &Value) -> Result<(), Status> {
+    fn validate_delete(
+        &self,
+        _context: &mut StrategyContext<'_>,
+        object: &Value,
+    ) -> Result<(), Status> {
         let name = text(&object["metadata"], "name");
         if PROTECTED.contains(&name) {
-            return Err(Status::forbidden(&resources::NAMESPACES, name, "this namespace may not be deleted"));
+            return Err(Status::forbidden(
+                &resources::NAMESPACES,
+                name,
+                "this namespace may not be deleted",
+            ));
         }
         Ok(())
     }
@@ -98,10 +133,18 @@ fn check_phase(object: &Value, causes: &mut Causes) {
     let path = FieldPath::new("status").child("Phase");
     if object["metadata"]["deletionTimestamp"].is_null() {
         if phase != "Active" {
-            causes.invalid(&path, phase, "may only be 'Active' if `deletionTimestamp` is empty");
+            causes.invalid(
+                &path,
+                phase,
+                "may only be 'Active' if `deletionTimestamp` is empty",
+            );
         }
     } else if phase != "Terminating" {
-        causes.invalid(&path, phase, "may only be 'Terminating' if `deletionTimestamp` is not empty");
+        causes.invalid(
+            &path,
+            phase,
+            "may only be 'Terminating' if `deletionTimestamp` is not empty",
+        );
     }
 }
 
@@ -117,35 +160,52 @@ mod tests {
         let ready = json!({"metadata": {"name": "a", "labels": {"kubernetes.io/metadata.name": "a"}},
             "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
         assert_eq!(object, ready);
-        assert_eq!(cells(&rules(), &object), json!(["a", "Active", "<unknown>"]));
+        assert_eq!(
+            cells(&rules(), &object),
+            json!(["a", "Active", "<unknown>"])
+        );
     }
 
     #[test]
     fn only_the_subresources_change_finalizers_and_phase() {
-        let old =
-            json!({"metadata": {"name": "a"}, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
-        let change = json!({"metadata": {"name": "a"}, "spec": {}, "status": {"phase": "Terminating"}});
+        let old = json!({"metadata": {"name": "a"}, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
+        let change =
+            json!({"metadata": {"name": "a"}, "spec": {}, "status": {"phase": "Terminating"}});
         let after = |subresource: &'static str| {
             let mut object = change.clone();
-            World::new().update(&rules(), subresource, &mut object, &old).unwrap();
+            World::new()
+                .update(&rules(), subresource, &mut object, &old)
+                .unwrap();
             object
         };
-        assert_eq!((&after("")["spec"], &after("")["status"]), (&old["spec"], &old["status"]));
+        assert_eq!(
+            (&after("")["spec"], &after("")["status"]),
+            (&old["spec"], &old["status"])
+        );
         assert_eq!(after("finalize")["spec"], json!({}));
         assert_eq!(after("status")["status"]["phase"], "Terminating");
         let wrong = texts(rules().validate(&after("status"), Some(&old), "status"));
         assert_eq!(
             wrong,
-            ["status.Phase: Invalid value: \"Terminating\": may only be 'Active' if `deletionTimestamp` is empty"]
+            [
+                "status.Phase: Invalid value: \"Terminating\": may only be 'Active' if `deletionTimestamp` is empty"
+            ]
         );
     }
 
     #[test]
     fn the_namespaces_of_the_cluster_stay() {
-        let refused = World::new().delete(&rules(), &json!({"metadata": {"name": "default"}})).unwrap_err();
-        assert_eq!(refused.message, "namespaces \"default\" is forbidden: this namespace may not be deleted");
+        let refused = World::new()
+            .delete(&rules(), &json!({"metadata": {"name": "default"}}))
+            .unwrap_err();
+        assert_eq!(
+            refused.message,
+            "namespaces \"default\" is forbidden: this namespace may not be deleted"
+        );
         assert_eq!(refused.code, 403);
-        World::new().delete(&rules(), &json!({"metadata": {"name": "mine"}})).unwrap();
+        World::new()
+            .delete(&rules(), &json!({"metadata": {"name": "mine"}}))
+            .unwrap();
     }
 
     #[test]

@@ -22,7 +22,9 @@ const COLUMNS: &[Column] = &[
         "string",
         "The pods that the policy is about; an empty selector means all of the namespace.",
     )
-    .showing(Cell::Computed(|policy, _| table::or(&table::selector(&policy["spec"]["podSelector"]), "<none>").into())),
+    .showing(Cell::Computed(|policy, _| {
+        table::or(&table::selector(&policy["spec"]["podSelector"]), "<none>").into()
+    })),
     table::AGE,
 ];
 
@@ -39,11 +41,17 @@ pub(super) fn rules() -> Rules {
             field("spec.podSelector", [Code(check_selector)]),
             field(
                 "spec.ingress[]",
-                [Fields(vec![field("ports[]", [Code(check_port)]), field("from[]", [Code(check_peer)])])],
+                [Fields(vec![
+                    field("ports[]", [Code(check_port)]),
+                    field("from[]", [Code(check_peer)]),
+                ])],
             ),
             field(
                 "spec.egress[]",
-                [Fields(vec![field("ports[]", [Code(check_port)]), field("to[]", [Code(check_peer)])])],
+                [Fields(vec![
+                    field("ports[]", [Code(check_port)]),
+                    field("to[]", [Code(check_peer)]),
+                ])],
             ),
         ],
         columns: COLUMNS.to_vec(),
@@ -53,21 +61,36 @@ pub(super) fn rules() -> Rules {
 
 impl Strategy for NetworkPolicyStrategy {
     fn default(&self, object: &mut Value) {
-        let Some(spec) = object_mut(object, "spec") else { return };
+        let Some(spec) = object_mut(object, "spec") else {
+            return;
+        };
         if items(spec, "policyTypes").is_empty() {
-            let types =
-                if items(spec, "egress").is_empty() { json!(["Ingress"]) } else { json!(["Ingress", "Egress"]) };
+            let types = if items(spec, "egress").is_empty() {
+                json!(["Ingress"])
+            } else {
+                json!(["Ingress", "Egress"])
+            };
             coracle_api::json::set(spec, "policyTypes", types);
         }
     }
 
-    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        _old: Option<&Value>,
+        _subresource: &str,
+        causes: &mut Causes,
+    ) {
         let spec = &object["spec"];
         let path = FieldPath::new("spec");
         let types = items(spec, "policyTypes");
         let at = path.child("policyTypes");
         if types.len() > 2 {
-            causes.invalid(&at, spec["policyTypes"].clone(), "may not specify more than two policyTypes");
+            causes.invalid(
+                &at,
+                spec["policyTypes"].clone(),
+                "may not specify more than two policyTypes",
+            );
         } else {
             for (index, kind) in types.iter().enumerate() {
                 if !matches!(kind.as_str(), Some("Ingress" | "Egress")) {
@@ -79,16 +102,26 @@ impl Strategy for NetworkPolicyStrategy {
 }
 
 fn check_port(port: &Value, path: &FieldPath, causes: &mut Causes) {
-    causes.text(port, path, "protocol").one_of(&["TCP", "UDP", "SCTP"]);
+    causes
+        .text(port, path, "protocol")
+        .one_of(&["TCP", "UDP", "SCTP"]);
     let at = path.child("port");
     let at_end = path.child("endPort");
     let end = port["endPort"].as_i64();
     match (&port["port"], end) {
-        (Value::Null, Some(end)) => causes.invalid(&at_end, end, "may not be specified when `port` is not specified"),
+        (Value::Null, Some(end)) => causes.invalid(
+            &at_end,
+            end,
+            "may not be specified when `port` is not specified",
+        ),
         (Value::Null, None) => {}
         (Value::String(name), end) => {
             if let Some(end) = end {
-                causes.invalid(&at_end, end, "may not be specified when `port` is non-numeric");
+                causes.invalid(
+                    &at_end,
+                    end,
+                    "may not be specified when `port` is non-numeric",
+                );
             }
             causes.invalid_each(&at, name.as_str(), port_name(name));
         }
@@ -107,7 +140,10 @@ fn check_port(port: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_peer(peer: &Value, path: &FieldPath, causes: &mut Causes) {
     let mut others = 0;
-    for field in ["podSelector", "namespaceSelector"].into_iter().filter(|field| !peer[*field].is_null()) {
+    for field in ["podSelector", "namespaceSelector"]
+        .into_iter()
+        .filter(|field| !peer[*field].is_null())
+    {
         others += 1;
         check_selector(&peer[field], &path.child(field), causes);
     }
@@ -127,7 +163,9 @@ fn check_block(block: &Value, path: &FieldPath, causes: &mut Causes) {
         return causes.required(&at, "");
     }
     check_range(cidr, &at, causes);
-    let Some(whole) = Range::parse(cidr) else { return };
+    let Some(whole) = Range::parse(cidr) else {
+        return;
+    };
     for (index, except) in items(block, "except").iter().enumerate() {
         let text = except.as_str().unwrap_or_default();
         let at = path.child("except").index(index);
@@ -145,7 +183,8 @@ mod tests {
 
     #[track_caller]
     fn check(rule: Value, expected: &[&str]) {
-        let mut object = json!({"metadata": {"name": "p"}, "spec": {"podSelector": {}, "ingress": [rule]}});
+        let mut object =
+            json!({"metadata": {"name": "p"}, "spec": {"podSelector": {}, "ingress": [rule]}});
         rules().default(&mut object);
         assert_eq!(texts(rules().validate(&object, None, "")), expected);
     }
@@ -158,19 +197,32 @@ mod tests {
             object["spec"]["policyTypes"].clone()
         };
         assert_eq!(types(json!({"podSelector": {}})), json!(["Ingress"]));
-        assert_eq!(types(json!({"podSelector": {}, "egress": [{}]})), json!(["Ingress", "Egress"]));
-        assert_eq!(types(json!({"podSelector": {}, "policyTypes": ["Egress"]})), json!(["Egress"]));
+        assert_eq!(
+            types(json!({"podSelector": {}, "egress": [{}]})),
+            json!(["Ingress", "Egress"])
+        );
+        assert_eq!(
+            types(json!({"podSelector": {}, "policyTypes": ["Egress"]})),
+            json!(["Egress"])
+        );
     }
 
     #[test]
     fn ports_and_their_ranges_are_checked() {
         let at = "spec.ingress[0].ports[0]";
-        check(json!({"ports": [{"port": 80, "endPort": 90}, {"port": "http", "protocol": "UDP"}, {}]}), &[]);
+        check(
+            json!({"ports": [{"port": 80, "endPort": 90}, {"port": "http", "protocol": "UDP"}, {}]}),
+            &[],
+        );
         let wrong = |why: &str| format!("{at}.endPort: Invalid value: 70: {why}");
         // The message shows the value of `port`, as Kubernetes' message does.
-        let shown = format!("{at}.endPort: Invalid value: 80: must be greater than or equal to `port`");
+        let shown =
+            format!("{at}.endPort: Invalid value: 80: must be greater than or equal to `port`");
         check(json!({"ports": [{"port": 80, "endPort": 70}]}), &[&shown]);
-        check(json!({"ports": [{"endPort": 70}]}), &[&wrong("may not be specified when `port` is not specified")]);
+        check(
+            json!({"ports": [{"endPort": 70}]}),
+            &[&wrong("may not be specified when `port` is not specified")],
+        );
         check(
             json!({"ports": [{"port": "http", "endPort": 70}]}),
             &[&wrong("may not be specified when `port` is non-numeric")],
@@ -184,16 +236,25 @@ mod tests {
             json!({"from": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}}, {"podSelector": {}}]}),
             &[],
         );
-        check(json!({"from": [{}]}), &[&format!("{at}: Required value: must specify a peer")]);
+        check(
+            json!({"from": [{}]}),
+            &[&format!("{at}: Required value: must specify a peer")],
+        );
         check(
             json!({"from": [{"podSelector": {}, "ipBlock": {"cidr": "10.0.0.0/8"}}]}),
-            &[&format!("{at}: Forbidden: may not specify both ipBlock and another peer")],
+            &[&format!(
+                "{at}: Forbidden: may not specify both ipBlock and another peer"
+            )],
         );
         check(
             json!({"from": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.0.0.0/8", "11.0.0.0/16"]}}]}),
             &[
-                &format!("{at}.ipBlock.except[0]: Invalid value: \"10.0.0.0/8\": must be a strict subset of `cidr`"),
-                &format!("{at}.ipBlock.except[1]: Invalid value: \"11.0.0.0/16\": must be a strict subset of `cidr`"),
+                &format!(
+                    "{at}.ipBlock.except[0]: Invalid value: \"10.0.0.0/8\": must be a strict subset of `cidr`"
+                ),
+                &format!(
+                    "{at}.ipBlock.except[1]: Invalid value: \"11.0.0.0/16\": must be a strict subset of `cidr`"
+                ),
             ],
         );
         check(
@@ -206,9 +267,13 @@ mod tests {
 
     #[test]
     fn the_row_shows_the_selector() {
-        let object = |selector: Value| json!({"metadata": {"name": "p"}, "spec": {"podSelector": selector}});
+        let object =
+            |selector: Value| json!({"metadata": {"name": "p"}, "spec": {"podSelector": selector}});
         let shown = |selector: Value| cells(&rules(), &object(selector));
         assert_eq!(shown(json!({})), json!(["p", "<none>", "<unknown>"]));
-        assert_eq!(shown(json!({"matchLabels": {"app": "web"}})), json!(["p", "app=web", "<unknown>"]));
+        assert_eq!(
+            shown(json!({"matchLabels": {"app": "web"}})),
+            json!(["p", "app=web", "<unknown>"])
+        );
     }
 }

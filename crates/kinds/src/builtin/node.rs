@@ -28,7 +28,8 @@ struct NodeStrategy;
 pub(crate) const POD_RANGES: &str = "pod-ranges";
 /// How many bits of a node's pod range are fixed.
 const POD_RANGE_PREFIX: u8 = 24;
-/// In a cluster of more nodes, a new fake Node gets its range from [`fake_ranges`], and leaves the cluster's range to real nodes.
+/// In a cluster of more nodes, a new fake Node gets its range from [`fake_ranges`], and leaves the
+/// cluster's range to real nodes.
 const FEW_NODES: usize = 64;
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 
@@ -47,7 +48,10 @@ const COLUMNS: &[Column] = &[
 
 pub(super) fn rules() -> Rules {
     Rules {
-        selectable: vec![Selectable { absent: "false", ..selectable("spec.unschedulable") }],
+        selectable: vec![Selectable {
+            absent: "false",
+            ..selectable("spec.unschedulable")
+        }],
         columns: COLUMNS.to_vec(),
         ..Rules::with(NodeStrategy)
     }
@@ -56,7 +60,9 @@ pub(super) fn rules() -> Rules {
 impl Strategy for NodeStrategy {
     fn default(&self, object: &mut Value) {
         object_mut(object, "spec");
-        let Some(status) = object_mut(object, "status") else { return };
+        let Some(status) = object_mut(object, "status") else {
+            return;
+        };
         if status["allocatable"].is_null() && !status["capacity"].is_null() {
             let capacity = status["capacity"].clone();
             set(status, "allocatable", capacity);
@@ -66,8 +72,8 @@ impl Strategy for NodeStrategy {
                 round_list(list);
             }
         }
-        if let Some(endpoint) =
-            object_mut(status, "daemonEndpoints").and_then(|endpoints| object_mut(endpoints, "kubeletEndpoint"))
+        if let Some(endpoint) = object_mut(status, "daemonEndpoints")
+            .and_then(|endpoints| object_mut(endpoints, "kubeletEndpoint"))
         {
             coracle_api::json::default(endpoint, "Port", 0);
         }
@@ -89,26 +95,43 @@ impl Strategy for NodeStrategy {
         }
     }
 
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         check_created_node(&context.request.user, text(&object["metadata"], "name"))?;
-        let Some(spec) = object_mut(object, "spec") else { return Ok(()) };
+        let Some(spec) = object_mut(object, "spec") else {
+            return Ok(());
+        };
         if !items(spec, "taints")
             .iter()
             .any(|taint| text(taint, "key") == NOT_READY && text(taint, "effect") == "NoSchedule")
         {
-            push(spec, "taints", json!({"key": NOT_READY, "effect": "NoSchedule"}));
+            push(
+                spec,
+                "taints",
+                json!({"key": NOT_READY, "effect": "NoSchedule"}),
+            );
         }
         mirror_pod_ranges(spec);
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if context.subresource == "status" {
             restore(object, old, "spec");
             return Ok(());
         }
         restore(object, old, "status");
-        let Some(spec) = object_mut(object, "spec") else { return Ok(()) };
+        let Some(spec) = object_mut(object, "spec") else {
+            return Ok(());
+        };
         // A client that replaces a node need not know its assigned range.
         if text(spec, "podCIDR").is_empty() && items(spec, "podCIDRs").is_empty() {
             for field in ["podCIDR", "podCIDRs"] {
@@ -119,13 +142,23 @@ impl Strategy for NodeStrategy {
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        subresource: &str,
+        causes: &mut Causes,
+    ) {
         let spec = &object["spec"];
         let status = &object["status"];
         let at_spec = FieldPath::new("spec");
         let taints = |causes: &mut Causes| {
             // Kubernetes reports taints as if they were metadata.
-            check_taints(items(spec, "taints"), &FieldPath::new("metadata").child("taints"), causes);
+            check_taints(
+                items(spec, "taints"),
+                &FieldPath::new("metadata").child("taints"),
+                causes,
+            );
         };
         if subresource != "status" {
             taints(causes);
@@ -135,7 +168,11 @@ impl Strategy for NodeStrategy {
         if let Some(old) = old {
             check_resources(status, causes);
             let addresses = items(status, "addresses");
-            for (index, address) in addresses.iter().enumerate().filter(|(i, a)| addresses[..*i].contains(a)) {
+            for (index, address) in addresses
+                .iter()
+                .enumerate()
+                .filter(|(i, a)| addresses[..*i].contains(a))
+            {
                 let at = FieldPath::new("status").child("addresses").index(index);
                 causes.duplicate(&at, shown("core.v1.NodeAddress", address));
             }
@@ -144,27 +181,49 @@ impl Strategy for NodeStrategy {
         }
     }
 
-    fn deferred_ops(&self, context: &mut StrategyContext<'_>, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
+    fn deferred_ops(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &Value,
+        old: Option<&Value>,
+    ) -> Vec<DeferredOp> {
         // In Kubernetes a controller gives out the ranges.
         if !context.components.controllers {
             return Vec::new();
         }
         let spec = &object["spec"];
-        let given = items(spec, "podCIDRs").first().and_then(Value::as_str).unwrap_or_default();
-        // A range that is not the cluster's to give is the user's own business, and so is one that is smaller than those it gives.
+        let given = items(spec, "podCIDRs")
+            .first()
+            .and_then(Value::as_str)
+            .unwrap_or_default();
+        // A range that is not the cluster's to give is the user's own business, and so is one that
+        // is smaller than those it gives.
         let wants = match parse_range(given) {
             None => vec![Want::Any],
-            Some(range) if old.is_none() => parts(context.ranges, range).map(Want::Exactly).collect(),
+            Some(range) if old.is_none() => {
+                parts(context.ranges, range).map(Want::Exactly).collect()
+            }
             Some(_) => Vec::new(),
         };
-        let pointers =
-            if given.is_empty() { vec!["/spec/podCIDR".into(), "/spec/podCIDRs/-".into()] } else { Vec::new() };
+        let pointers = if given.is_empty() {
+            vec!["/spec/podCIDR".into(), "/spec/podCIDRs/-".into()]
+        } else {
+            Vec::new()
+        };
         let owner = ObjectKey::new(resources::NODES, "", text(&object["metadata"], "name"));
         let is_apart = given.is_empty()
             && object["metadata"]["annotations"]["kwok.x-k8s.io/node"] == "fake"
-            && context.view.list(&resources::NODES, None).nth(few_nodes(context.ranges)).is_some();
+            && context
+                .view
+                .list(&resources::NODES, None)
+                .nth(few_nodes(context.ranges))
+                .is_some();
         let allocate = |want| DeferredOp::Allocate {
-            pool: if is_apart { fake_ranges() } else { pod_ranges(context.ranges) },
+            pool: if is_apart {
+                fake_ranges()
+            } else {
+                pod_ranges(context.ranges)
+            },
             owner: owner.clone(),
             want,
             write: 0,
@@ -179,7 +238,9 @@ impl Strategy for NodeStrategy {
         let info = &object["status"]["nodeInfo"];
         let address = |kind: &str| {
             let mut addresses = items(&object["status"], "addresses").iter();
-            addresses.find(|a| text(a, "type") == kind).map_or("<none>", |address| text(address, "address"))
+            addresses
+                .find(|a| text(a, "type") == kind)
+                .map_or("<none>", |address| text(address, "address"))
         };
         let mut kernel = table::or(text(info, "kernelVersion"), "<unknown>").to_owned();
         if !text(info, "architecture").is_empty() {
@@ -206,7 +267,11 @@ fn state(object: &Value) -> String {
         Some(_) => "NotReady",
         None => "Unknown",
     };
-    if object["spec"]["unschedulable"] == true { format!("{ready},SchedulingDisabled") } else { ready.to_owned() }
+    if object["spec"]["unschedulable"] == true {
+        format!("{ready},SchedulingDisabled")
+    } else {
+        ready.to_owned()
+    }
 }
 
 fn roles(object: &Value) -> String {
@@ -226,10 +291,22 @@ fn roles(object: &Value) -> String {
 
 /// `podCIDR` is an old name of the first of `podCIDRs`: where they differ, the old name wins.
 fn mirror_pod_ranges(spec: &mut Value) {
-    let first = items(spec, "podCIDRs").first().and_then(Value::as_str).unwrap_or_default().to_owned();
+    let first = items(spec, "podCIDRs")
+        .first()
+        .and_then(Value::as_str)
+        .unwrap_or_default()
+        .to_owned();
     let range = text(spec, "podCIDR").to_owned();
     if range.is_empty() {
-        set(spec, "podCIDR", if first.is_empty() { Value::Null } else { first.into() });
+        set(
+            spec,
+            "podCIDR",
+            if first.is_empty() {
+                Value::Null
+            } else {
+                first.into()
+            },
+        );
     } else if range != first {
         set(spec, "podCIDRs", vec![range]);
     }
@@ -238,7 +315,12 @@ fn mirror_pod_ranges(spec: &mut Value) {
 fn check_resources(status: &Value, causes: &mut Causes) {
     for list in ["capacity", "allocatable"] {
         for (name, amount) in entries(status, list) {
-            check_amount(name, amount, &FieldPath::new("status").child(list).key(name), causes);
+            check_amount(
+                name,
+                amount,
+                &FieldPath::new("status").child(list).key(name),
+                causes,
+            );
         }
     }
 }
@@ -246,11 +328,19 @@ fn check_resources(status: &Value, causes: &mut Causes) {
 /// A node has a range of each family at the most.
 fn check_pod_ranges(ranges: &[Value], path: &FieldPath, causes: &mut Causes) {
     for (index, range) in ranges.iter().enumerate() {
-        check_range(range.as_str().unwrap_or_default(), &path.index(index), causes);
+        check_range(
+            range.as_str().unwrap_or_default(),
+            &path.index(index),
+            causes,
+        );
     }
     let of_v6 = |range: &Value| range.as_str().is_some_and(|range| range.contains(':'));
     if ranges.len() > 2 || (ranges.len() == 2 && of_v6(&ranges[0]) == of_v6(&ranges[1])) {
-        causes.invalid(path, ranges.to_vec(), "may specify no more than one CIDR for each IP family");
+        causes.invalid(
+            path,
+            ranges.to_vec(),
+            "may specify no more than one CIDR for each IP family",
+        );
     }
 }
 
@@ -269,7 +359,11 @@ fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
 fn pod_ranges(ranges: &Ranges) -> Pool {
     let first = u64::from(u32::from(ranges.pod_network));
     let size = 1u64 << (32 - ranges.pod_prefix.min(POD_RANGE_PREFIX));
-    Pool { name: POD_RANGES.into(), low: first, high: first + size - 1 }
+    Pool {
+        name: POD_RANGES.into(),
+        low: first,
+        high: first + size - 1,
+    }
 }
 
 /// [`FEW_NODES`], or a quarter of the ranges where the cluster has less room.
@@ -277,23 +371,33 @@ fn few_nodes(ranges: &Ranges) -> usize {
     FEW_NODES.min((1_usize << POD_RANGE_PREFIX.saturating_sub(ranges.pod_prefix)) / 4)
 }
 
-/// The pool of 240.0.0.0/8. RFC 1112 reserves these addresses, so a fake pod's address names no machine.
+/// The pool of 240.0.0.0/8. RFC 1112 reserves these addresses, so a fake pod's address names no
+/// machine.
 fn fake_ranges() -> Pool {
-    Pool { name: "fake-pod-ranges".into(), low: 0xf000_0000, high: 0xf0ff_ffff }
+    Pool {
+        name: "fake-pod-ranges".into(),
+        low: 0xf000_0000,
+        high: 0xf0ff_ffff,
+    }
 }
 
-/// The values of the pool that make up a range of the cluster's: one, or more for a wider one; none for any other range.
+/// The values of the pool that make up a range of the cluster's: one, or more for a wider one; none
+/// for any other range.
 fn parts(ranges: &Ranges, (first, prefix): (Ipv4Addr, u8)) -> impl Iterator<Item = u64> + use<> {
     let pool = pod_ranges(ranges);
     let value = u64::from(u32::from(first));
-    let is_own = (ranges.pod_prefix..=POD_RANGE_PREFIX).contains(&prefix) && (pool.low..=pool.high).contains(&value);
+    let is_own = (ranges.pod_prefix..=POD_RANGE_PREFIX).contains(&prefix)
+        && (pool.low..=pool.high).contains(&value);
     let size = if is_own { 1_u64 << (32 - prefix) } else { 0 };
     (value..value + size).step_by(1 << (32 - POD_RANGE_PREFIX))
 }
 
 fn parse_range(text: &str) -> Option<(Ipv4Addr, u8)> {
     let (address, prefix) = text.split_once('/')?;
-    Some((address.parse().ok()?, prefix.parse().ok().filter(|prefix| *prefix <= 32)?))
+    Some((
+        address.parse().ok()?,
+        prefix.parse().ok().filter(|prefix| *prefix <= 32)?,
+    ))
 }
 
 #[cfg(test)]
@@ -313,17 +417,39 @@ mod tests {
         let mut object = node();
         let mut world = World::new();
         world.create(&rules(), &mut object).unwrap();
-        assert_eq!(object["spec"]["taints"], json!([{"key": NOT_READY, "effect": "NoSchedule"}]));
+        assert_eq!(
+            object["spec"]["taints"],
+            json!([{"key": NOT_READY, "effect": "NoSchedule"}])
+        );
         assert_eq!(object["status"]["allocatable"], json!({"cpu": "2"}));
         let deferred_ops = world.deferred_ops(&rules(), &object, None);
-        let [DeferredOp::Allocate { pool, want: Want::Any, pointers, render, .. }] = &deferred_ops[..] else {
+        let [
+            DeferredOp::Allocate {
+                pool,
+                want: Want::Any,
+                pointers,
+                render,
+                ..
+            },
+        ] = &deferred_ops[..]
+        else {
             panic!("{deferred_ops:?}")
         };
         let first = u64::from(u32::from(Ipv4Addr::new(10, 42, 0, 0)));
         assert_eq!((pool.low, pool.high), (first, first + 65_535));
-        assert_eq!((pointers.join(" "), *render), ("/spec/podCIDR /spec/podCIDRs/-".to_owned(), Render::Ipv4Range(24)));
+        assert_eq!(
+            (pointers.join(" "), *render),
+            (
+                "/spec/podCIDR /spec/podCIDRs/-".to_owned(),
+                Render::Ipv4Range(24)
+            )
+        );
         object["spec"]["podCIDRs"] = json!(["10.42.3.0/24"]);
-        assert!(world.deferred_ops(&rules(), &object, Some(&object)).is_empty());
+        assert!(
+            world
+                .deferred_ops(&rules(), &object, Some(&object))
+                .is_empty()
+        );
     }
 
     #[test]
@@ -334,14 +460,21 @@ mod tests {
             object["spec"] = json!({"podCIDR": range, "podCIDRs": [range]});
             let deferred_ops = world.deferred_ops(&rules(), &object, None);
             let exact = deferred_ops.iter().map(|deferred_op| match deferred_op {
-                DeferredOp::Allocate { want: Want::Exactly(value), pointers, .. } if pointers.is_empty() => *value,
+                DeferredOp::Allocate {
+                    want: Want::Exactly(value),
+                    pointers,
+                    ..
+                } if pointers.is_empty() => *value,
                 other => panic!("{other:?}"),
             });
             exact.collect()
         };
         let first = u64::from(u32::from(Ipv4Addr::new(10, 42, 4, 0)));
         assert_eq!(held("10.42.4.0/24"), [first]);
-        assert_eq!(held("10.42.4.0/22"), [first, first + 256, first + 512, first + 768]);
+        assert_eq!(
+            held("10.42.4.0/22"),
+            [first, first + 256, first + 512, first + 768]
+        );
         // The last is wider than the cluster's own range, and part of it.
         for foreign in ["192.0.2.0/24", "10.42.4.0/25", "10.42.0.0/15"] {
             assert!(held(foreign).is_empty(), "{foreign}");
@@ -351,7 +484,8 @@ mod tests {
     #[test]
     fn a_pod_range_stays_and_is_carried_over() {
         let mut old = node();
-        old["spec"] = json!({"podCIDR": "10.42.3.0/24", "podCIDRs": ["10.42.3.0/24"], "providerID": "p"});
+        old["spec"] =
+            json!({"podCIDR": "10.42.3.0/24", "podCIDRs": ["10.42.3.0/24"], "providerID": "p"});
         let mut new = node();
         World::new().update(&rules(), "", &mut new, &old).unwrap();
         assert_eq!(new["spec"]["podCIDRs"], old["spec"]["podCIDRs"]);
@@ -367,8 +501,7 @@ mod tests {
 
     #[test]
     fn taints_resources_and_ranges_are_checked() {
-        let object =
-            json!({"spec": {"taints": [{"key": "a"}], "podCIDRs": ["x"]}, "status": {"capacity": {"pods": "0.5"}}});
+        let object = json!({"spec": {"taints": [{"key": "a"}], "podCIDRs": ["x"]}, "status": {"capacity": {"pods": "0.5"}}});
         assert_eq!(
             texts(rules().validate(&object, None, "")),
             [

@@ -57,17 +57,27 @@ pub(super) const ATTRIBUTES_CLASS: Column = text_column(
     "The VolumeAttributesClass.",
     Cell::FieldOr("spec.volumeAttributesClassName", "<unset>"),
 );
-pub(super) const MODE: Column =
-    text_column("VolumeMode", "File system or block device.", Cell::FieldOr("spec.volumeMode", "<unset>")).wide();
+pub(super) const MODE: Column = text_column(
+    "VolumeMode",
+    "File system or block device.",
+    Cell::FieldOr("spec.volumeMode", "<unset>"),
+)
+.wide();
 
 pub(super) fn rules() -> Rules {
     let spec = vec![
         field("accessModes", [Required, Code(check_access_modes)]),
         field("", [Code(check_capacity)]),
-        field("persistentVolumeReclaimPolicy", [one_of(&["Delete", "Recycle", "Retain"])]),
+        field(
+            "persistentVolumeReclaimPolicy",
+            [one_of(&["Delete", "Recycle", "Retain"])],
+        ),
         field(
             "nodeAffinity.required",
-            [RequiredBecause("must specify required node constraints"), Code(check_node_selector)],
+            [
+                RequiredBecause("must specify required node constraints"),
+                Code(check_node_selector),
+            ],
         ),
         field("", [Code(check_sources)]),
         field("local.path", [Required]),
@@ -86,10 +96,17 @@ pub(super) fn rules() -> Rules {
             default_zero("status.phase", "Pending"),
         ],
         // Kubernetes reports each cause of an update twice.
-        fields: vec![field("spec", [Fields(spec.clone()), OnUpdate(spec), Change(check_change)])],
+        fields: vec![field(
+            "spec",
+            [Fields(spec.clone()), OnUpdate(spec), Change(check_change)],
+        )],
         columns: vec![
             NAME,
-            text_column("Capacity", "The size.", Cell::Field("spec.capacity.storage")),
+            text_column(
+                "Capacity",
+                "The size.",
+                Cell::Field("spec.capacity.storage"),
+            ),
             text_column(
                 "Access Modes",
                 "The ways to mount it.",
@@ -101,10 +118,18 @@ pub(super) fn rules() -> Rules {
                 Cell::Field("spec.persistentVolumeReclaimPolicy"),
             ),
             STATUS,
-            text_column("Claim", "The bound claim.", Cell::Computed(|volume, _| claim(volume).into())),
+            text_column(
+                "Claim",
+                "The bound claim.",
+                Cell::Computed(|volume, _| claim(volume).into()),
+            ),
             CLASS,
             ATTRIBUTES_CLASS,
-            text_column("Reason", "The reason of a failure.", Cell::Field("status.reason")),
+            text_column(
+                "Reason",
+                "The reason of a failure.",
+                Cell::Field("status.reason"),
+            ),
             AGE,
             MODE,
         ],
@@ -123,13 +148,26 @@ impl Strategy for VolumeStrategy {
         }
     }
 
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         include(&mut object["metadata"], "finalizers", VOLUME_PROTECTION);
-        set(&mut object["status"], "lastPhaseTransitionTime", context.now.wall.rfc3339());
+        set(
+            &mut object["status"],
+            "lastPhaseTransitionTime",
+            context.now.wall.rfc3339(),
+        );
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         const TIME: &str = "lastPhaseTransitionTime";
         let status = &mut object["status"];
         let old = &old["status"];
@@ -144,32 +182,52 @@ impl Strategy for VolumeStrategy {
 
     fn attributes(&self, object: &Value) -> Attributes {
         let node = PersistentVolume(object).local_node().unwrap_or_default();
-        Attributes::from([(attribute::CLAIM.into(), claim(object)), (attribute::NODE.into(), node.into())])
+        Attributes::from([
+            (attribute::CLAIM.into(), claim(object)),
+            (attribute::NODE.into(), node.into()),
+        ])
     }
 }
 
 fn warn(object: &Value, _old: Option<&Value>, subresource: &str) -> Vec<String> {
     let warning = "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. \
                        Instead, the recommended approach is to use dynamic provisioning.";
-    let recycles = subresource.is_empty() && object["spec"]["persistentVolumeReclaimPolicy"] == "Recycle";
+    let recycles =
+        subresource.is_empty() && object["spec"]["persistentVolumeReclaimPolicy"] == "Recycle";
     Vec::from_iter(recycles.then(|| warning.to_owned()))
 }
 
 fn claim(volume: &Value) -> String {
     let reference = volume["spec"].get("claimRef");
-    reference.map(|claim| format!("{}/{}", text(claim, "namespace"), text(claim, "name"))).unwrap_or_default()
+    reference
+        .map(|claim| format!("{}/{}", text(claim, "namespace"), text(claim, "name")))
+        .unwrap_or_default()
 }
 
 fn phase(object: &Value, _now: Now) -> Value {
     let is_going = object["metadata"]["deletionTimestamp"].is_string();
-    Value::from(if is_going { "Terminating" } else { text(&object["status"], "phase") })
+    Value::from(if is_going {
+        "Terminating"
+    } else {
+        text(&object["status"], "phase")
+    })
 }
 
 pub(super) fn short_modes(parent: &Value) -> Value {
-    let all =
-        [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
-    let stated = all.into_iter().filter(|(mode, _)| items(parent, "accessModes").iter().any(|one| one == mode));
-    stated.map(|(_, short)| short).collect::<Vec<_>>().join(",").into()
+    let all = [
+        ("ReadWriteOnce", "RWO"),
+        ("ReadOnlyMany", "ROX"),
+        ("ReadWriteMany", "RWX"),
+        ("ReadWriteOncePod", "RWOP"),
+    ];
+    let stated = all
+        .into_iter()
+        .filter(|(mode, _)| items(parent, "accessModes").iter().any(|one| one == mode));
+    stated
+        .map(|(_, short)| short)
+        .collect::<Vec<_>>()
+        .join(",")
+        .into()
 }
 
 fn check_capacity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -181,17 +239,33 @@ fn check_capacity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if count > 1 || spec["capacity"]["storage"].is_null() {
         causes.not_supported(&path, spec["capacity"].clone(), &["storage"]);
     }
-    for (name, amount) in entries(spec, "capacity").filter(|(_, amount)| Quantity::of(amount) <= Some(Quantity::ZERO)) {
-        causes.invalid(&path.key(name), quantity_text(amount), "must be greater than zero");
+    for (name, amount) in
+        entries(spec, "capacity").filter(|(_, amount)| Quantity::of(amount) <= Some(Quantity::ZERO))
+    {
+        causes.invalid(
+            &path.key(name),
+            quantity_text(amount),
+            "must be greater than zero",
+        );
     }
 }
 
 fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     check_source(spec, &SOURCES, path, causes);
-    causes.text(&spec["csi"], &path.child("csi"), "driver").unless_empty().format(driver_name);
-    check_no_backsteps(text(&spec["local"], "path"), &path.child("local.path"), causes);
+    causes
+        .text(&spec["csi"], &path.child("csi"), "driver")
+        .unless_empty()
+        .format(driver_name);
+    check_no_backsteps(
+        text(&spec["local"], "path"),
+        &path.child("local.path"),
+        causes,
+    );
     if spec["local"].is_object() && spec["nodeAffinity"].is_null() {
-        causes.required(&path.child("nodeAffinity"), "Local volume requires node affinity");
+        causes.required(
+            &path.child("nodeAffinity"),
+            "Local volume requires node affinity",
+        );
     }
     if spec["hostPath"]["path"] == "/" && spec["persistentVolumeReclaimPolicy"] == "Recycle" {
         causes.forbidden(
@@ -201,7 +275,8 @@ fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// The old spec of a local volume with the new spec's node. Such a volume may change its node together with its affinity.
+/// The old spec of a local volume with the new spec's node. Such a volume may change its node
+/// together with its affinity.
 fn after_move(spec: &Value, old: &Value) -> Option<Value> {
     let node = spec["csi"]["volumeAttributes"]["node"].as_str()?;
     let before = &old["csi"]["volumeAttributes"]["node"];
@@ -216,13 +291,20 @@ fn after_move(spec: &Value, old: &Value) -> Option<Value> {
 fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let moved = after_move(spec, old);
     let old = moved.as_ref().unwrap_or(old);
-    if SOURCES.iter().any(|source| !same(&spec[source], &old[source])) {
+    if SOURCES
+        .iter()
+        .any(|source| !same(&spec[source], &old[source]))
+    {
         causes.forbidden(
             &path.child("persistentvolumesource"),
             "spec.persistentvolumesource is immutable after creation",
         );
     }
-    causes.immutable(&FieldPath::new("volumeMode"), &spec["volumeMode"], &old["volumeMode"]);
+    causes.immutable(
+        &FieldPath::new("volumeMode"),
+        &spec["volumeMode"],
+        &old["volumeMode"],
+    );
     if !old["nodeAffinity"].is_null() && spec["nodeAffinity"] != old["nodeAffinity"] {
         let why = "field is immutable, except for updating from beta label to GA";
         causes.invalid(

@@ -1,4 +1,5 @@
-//! PersistentVolumeClaims, with the admission that gives them the default class and guards their expansion.
+//! PersistentVolumeClaims, with the admission that gives them the default class and guards their
+//! expansion.
 
 use coracle_api::json::{include, restore, set, text};
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, STORAGE_CLASSES};
@@ -21,8 +22,14 @@ pub(super) fn rules() -> Rules {
     Rules {
         returns_deleted: true,
         initial_status: Some(json!({"phase": "Pending"})),
-        defaults: vec![default("spec.volumeMode", "Filesystem"), default_zero("status.phase", "Pending")],
-        fields: vec![field("spec", [Code(claim::check)]), field("", [Change(check_change)])],
+        defaults: vec![
+            default("spec.volumeMode", "Filesystem"),
+            default_zero("status.phase", "Pending"),
+        ],
+        fields: vec![
+            field("spec", [Code(claim::check)]),
+            field("", [Change(check_change)]),
+        ],
         status_fields: vec![
             field("status.capacity", [Code(check_amounts)]),
             field("status.allocatedResources", [Code(check_amounts)]),
@@ -30,8 +37,16 @@ pub(super) fn rules() -> Rules {
         columns: vec![
             NAME,
             STATUS,
-            text_column("Volume", "The bound volume.", Cell::Field("spec.volumeName")),
-            text_column("Capacity", "The size of the volume.", Cell::Computed(capacity)),
+            text_column(
+                "Volume",
+                "The bound volume.",
+                Cell::Field("spec.volumeName"),
+            ),
+            text_column(
+                "Capacity",
+                "The size of the volume.",
+                Cell::Computed(capacity),
+            ),
             text_column(
                 "Access Modes",
                 "The ways to mount it.",
@@ -62,12 +77,21 @@ impl Strategy for ClaimStrategy {
         Ok(())
     }
 
-    fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        _context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         align_sources(&mut object["spec"]);
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         align_sources(&mut object["spec"]);
         if old["status"]["phase"] != "Bound"
             || PersistentVolumeClaim(object).requested() <= PersistentVolumeClaim(old).requested()
@@ -82,11 +106,18 @@ impl Strategy for ClaimStrategy {
             return Ok(());
         }
         let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
-        Err(Status::forbidden(&PERSISTENT_VOLUME_CLAIMS, text(&old["metadata"], "name"), why))
+        Err(Status::forbidden(
+            &PERSISTENT_VOLUME_CLAIMS,
+            text(&old["metadata"], "name"),
+            why,
+        ))
     }
 
     fn attributes(&self, object: &Value) -> Attributes {
-        Attributes::from([(attribute::VOLUME.into(), text(&object["spec"], "volumeName").into())])
+        Attributes::from([(
+            attribute::VOLUME.into(),
+            text(&object["spec"], "volumeName").into(),
+        )])
     }
 }
 
@@ -110,40 +141,63 @@ fn align_sources(spec: &mut Value) {
 fn capacity(claim: &Value, _now: Now) -> Value {
     PersistentVolumeClaim(claim)
         .volume_key()
-        .map_or("", |_| or(text(&claim["status"]["capacity"], "storage"), "0"))
+        .map_or("", |_| {
+            or(text(&claim["status"]["capacity"], "storage"), "0")
+        })
         .into()
 }
 
 fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Causes) {
     let mut spec = claim["spec"].clone();
     let before = &old["spec"];
-    for settable in ["volumeName", "storageClassName"].into_iter().filter(|name| before[name].is_null()) {
+    for settable in ["volumeName", "storageClassName"]
+        .into_iter()
+        .filter(|name| before[name].is_null())
+    {
         restore(&mut spec, before, settable);
     }
     let is_bound = old["status"]["phase"] == "Bound";
     if is_bound {
         restore(&mut spec, before, "volumeAttributesClassName");
     }
-    if is_bound || PersistentVolumeClaim(claim).requested() == PersistentVolumeClaim(old).requested() {
-        restore(&mut spec["resources"]["requests"], &before["resources"]["requests"], "storage");
+    if is_bound
+        || PersistentVolumeClaim(claim).requested() == PersistentVolumeClaim(old).requested()
+    {
+        restore(
+            &mut spec["resources"]["requests"],
+            &before["resources"]["requests"],
+            "storage",
+        );
     }
-    let mut names = [&spec, before].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
+    let mut names = [&spec, before]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flat_map(serde_json::Map::keys);
     if let Some(name) = names.find(|name| !same(&spec[name], &before[name])) {
-        let why =
-            "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
-        causes
-            .forbidden(&FieldPath::new("spec"), &format!("{why}\n@@ {name} @@\n-{}\n+{}\n", before[name], spec[name]));
-    } else if storage::class_name(old).is_some_and(|class| storage::class_name(claim) != Some(class)) {
-        let path = FieldPath::new("metadata.annotations").key("volume.beta.kubernetes.io/storage-class");
+        let why = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
+        causes.forbidden(
+            &FieldPath::new("spec"),
+            &format!("{why}\n@@ {name} @@\n-{}\n+{}\n", before[name], spec[name]),
+        );
+    } else if storage::class_name(old)
+        .is_some_and(|class| storage::class_name(claim) != Some(class))
+    {
+        let path =
+            FieldPath::new("metadata.annotations").key("volume.beta.kubernetes.io/storage-class");
         causes.invalid(&path, storage::class_name(claim), "field is immutable");
     }
     if PersistentVolumeClaim(claim).requested() < PersistentVolumeClaim(old).requested()
-        && Some(PersistentVolumeClaim(claim).requested()) <= Quantity::of(&old["status"]["capacity"]["storage"])
+        && Some(PersistentVolumeClaim(claim).requested())
+            <= Quantity::of(&old["status"]["capacity"]["storage"])
     {
         causes.forbidden(
             &FieldPath::new("spec.resources.requests.storage"),
             "field can not be less than status.capacity",
         );
     }
-    causes.immutable(&FieldPath::new("volumeMode"), &spec["volumeMode"], &before["volumeMode"]);
+    causes.immutable(
+        &FieldPath::new("volumeMode"),
+        &spec["volumeMode"],
+        &before["volumeMode"],
+    );
 }

@@ -46,7 +46,8 @@ const SELECTABLE: &[&str] = &[
 /// Binding a pod to a node does not count as a change of its spec.
 fn spec_changed(new: &Value, old: &Value) -> bool {
     let asked = |pod| entries(pod, "spec").filter(|(name, _)| *name != "nodeName");
-    asked(new).count() != asked(old).count() || asked(new).any(|(name, value)| old["spec"].get(name) != Some(value))
+    asked(new).count() != asked(old).count()
+        || asked(new).any(|(name, value)| old["spec"].get(name) != Some(value))
 }
 
 pub(super) fn rules() -> Rules {
@@ -74,10 +75,18 @@ impl Strategy for PodStrategy {
         admission::admit(context, object)
     }
 
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         match_labels::resolve(object);
         pod_defaults::default_admitted(&mut object["spec"]);
-        set(object, "status", json!({"phase": "Pending", "qosClass": qos::class_of(&object["spec"])}));
+        set(
+            object,
+            "status",
+            json!({"phase": "Pending", "qosClass": qos::class_of(&object["spec"])}),
+        );
         if !items(&object["spec"], "schedulingGates").is_empty() {
             let gated = json!([{"type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
                 "message": "Scheduling is blocked due to non-empty scheduling gates",
@@ -87,7 +96,12 @@ impl Strategy for PodStrategy {
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         match context.subresource {
             "status" => {
                 check_pod_status(&context.request.user, object, old)?;
@@ -120,16 +134,26 @@ impl Strategy for PodStrategy {
         Ok(())
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        subresource: &str,
+        causes: &mut Causes,
+    ) {
         let path = FieldPath::new("spec");
         let owner = Owner::Pod(text(&object["metadata"], "name"));
         let annotations = &object["metadata"]["annotations"];
         let at = || FieldPath::new("metadata").child("annotations");
         if let Some(old) = old {
-            // The right to label a pod or to write its status must not give it a Secret, or further hosts.
+            // The right to label a pod or to write its status must not give it a Secret, or further
+            // hosts.
             for name in outgoing::ANNOTATIONS {
                 if annotations[name] != old["metadata"]["annotations"][name] {
-                    causes.forbidden(&at().key(name), "may not be added, changed or removed after the pod's creation");
+                    causes.forbidden(
+                        &at().key(name),
+                        "may not be added, changed or removed after the pod's creation",
+                    );
                 }
             }
         } else {
@@ -142,7 +166,9 @@ impl Strategy for PodStrategy {
                 pod_spec::check(&object["spec"], owner, &path, causes);
                 match subresource {
                     "" => update::check_spec(&object["spec"], &old["spec"], &path, causes),
-                    "ephemeralcontainers" => update::check_ephemeral(&object["spec"], &old["spec"], &path, causes),
+                    "ephemeralcontainers" => {
+                        update::check_ephemeral(&object["spec"], &old["spec"], &path, causes)
+                    }
                     "resize" => resize::check(&object["spec"], &old["spec"], &path, causes),
                     _ => {}
                 }
@@ -152,9 +178,13 @@ impl Strategy for PodStrategy {
                 pod_spec::check(spec, owner, &path, causes);
                 check_images(spec, &path, causes);
                 if !items(spec, "ephemeralContainers").is_empty() {
-                    causes.forbidden(&path.child("ephemeralContainers"), "cannot be set on create");
+                    causes.forbidden(
+                        &path.child("ephemeralContainers"),
+                        "cannot be set on create",
+                    );
                 }
-                if !text(spec, "nodeName").is_empty() && !items(spec, "schedulingGates").is_empty() {
+                if !text(spec, "nodeName").is_empty() && !items(spec, "schedulingGates").is_empty()
+                {
                     let why = "cannot be set until all schedulingGates have been cleared";
                     causes.forbidden(&path.child("nodeName"), why);
                 }
@@ -164,14 +194,19 @@ impl Strategy for PodStrategy {
 
     fn attributes(&self, object: &Value) -> Attributes {
         let mut attributes = Attributes::from([
-            ("spec.hostNetwork".into(), (object["spec"]["hostNetwork"] == true).to_string()),
+            (
+                "spec.hostNetwork".into(),
+                (object["spec"]["hostNetwork"] == true).to_string(),
+            ),
             ("status.podIP".into(), pod_ip(object).into()),
             ("status.podIPs".into(), pod_ip(object).into()),
         ]);
         let name = text(&object["metadata"], "name");
         let volumes = items(&object["spec"], "volumes");
-        let claims: Vec<String> =
-            volumes.iter().filter_map(|volume| storage::claim_name(name, Volume(volume))).collect();
+        let claims: Vec<String> = volumes
+            .iter()
+            .filter_map(|volume| storage::claim_name(name, Volume(volume)))
+            .collect();
         if !claims.is_empty() {
             attributes.insert(storage::attribute::CLAIMS.into(), claims.join(","));
         }
@@ -185,7 +220,11 @@ impl Strategy for PodStrategy {
 
 fn warn(object: &Value, old: Option<&Value>, _subresource: &str) -> Vec<String> {
     // People seldom change pods; programs do all the time.
-    if old.is_none() { warnings::of_pod(object) } else { Vec::new() }
+    if old.is_none() {
+        warnings::of_pod(object)
+    } else {
+        Vec::new()
+    }
 }
 
 /// The images of a pod's own containers and volumes; a template's may still be completed.
@@ -198,7 +237,11 @@ fn check_images(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     each_container(spec, path, |container, path| {
         let image = text(container, "image");
         if image.trim() != image {
-            causes.invalid(&path.child("image"), image, "must not have leading or trailing whitespace");
+            causes.invalid(
+                &path.child("image"),
+                image,
+                "must not have leading or trailing whitespace",
+            );
         }
     });
 }
@@ -206,7 +249,9 @@ fn check_images(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 /// A pod's first address, empty where it has none yet.
 fn pod_ip(object: &Value) -> &str {
     let status = &object["status"];
-    items(status, "podIPs").first().map_or_else(|| text(status, "podIP"), |address| text(address, "ip"))
+    items(status, "podIPs")
+        .first()
+        .map_or_else(|| text(status, "podIP"), |address| text(address, "ip"))
 }
 
 #[cfg(test)]

@@ -19,17 +19,27 @@ struct PriorityClassStrategy;
 /// The highest priority that users may give.
 const USER_MAX: i64 = 1_000_000_000;
 /// The classes of the cluster's own pods, which are there without an object.
-const BUILT_IN: [(&str, i64); 2] =
-    [("system-node-critical", 2 * USER_MAX + 1000), ("system-cluster-critical", 2 * USER_MAX)];
+const BUILT_IN: [(&str, i64); 2] = [
+    ("system-node-critical", 2 * USER_MAX + 1000),
+    ("system-cluster-critical", 2 * USER_MAX),
+];
 
 const COLUMNS: &[Column] = &[
     table::NAME,
     table::column("Value", "integer", descriptions::PRIORITY_VALUE).showing(Cell::Field("value")),
-    table::column("Global-Default", "boolean", descriptions::PRIORITY_GLOBAL_DEFAULT)
-        .showing(Cell::Field("globalDefault")),
+    table::column(
+        "Global-Default",
+        "boolean",
+        descriptions::PRIORITY_GLOBAL_DEFAULT,
+    )
+    .showing(Cell::Field("globalDefault")),
     table::AGE,
-    table::column("PreemptionPolicy", "string", descriptions::PRIORITY_PREEMPTION)
-        .showing(Cell::Field("preemptionPolicy")),
+    table::column(
+        "PreemptionPolicy",
+        "string",
+        descriptions::PRIORITY_PREEMPTION,
+    )
+    .showing(Cell::Field("preemptionPolicy")),
 ];
 
 fn check_value(class: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -48,7 +58,10 @@ fn check_value(class: &Value, path: &FieldPath, causes: &mut Causes) {
 pub(super) fn rules() -> Rules {
     Rules {
         generation: Generation::SPEC,
-        defaults: vec![default("preemptionPolicy", "PreemptLowerPriority"), default("value", 0)],
+        defaults: vec![
+            default("preemptionPolicy", "PreemptLowerPriority"),
+            default("value", 0),
+        ],
         fields: vec![
             field("value", [Frozen("may not be changed in an update.")]),
             field("preemptionPolicy", [Immutable]),
@@ -56,7 +69,10 @@ pub(super) fn rules() -> Rules {
                 "",
                 [OnCreate(vec![
                     field("", [Code(check_value)]),
-                    field("preemptionPolicy", [Required, one_of(&["PreemptLowerPriority", "Never"])]),
+                    field(
+                        "preemptionPolicy",
+                        [Required, one_of(&["PreemptLowerPriority", "Never"])],
+                    ),
                 ])],
             ),
         ],
@@ -66,18 +82,29 @@ pub(super) fn rules() -> Rules {
 }
 
 impl Strategy for PriorityClassStrategy {
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         check_single_default(context, object)
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         check_single_default(context, object)
     }
 }
 
 /// The class of pods that name none: the least of those marked as default.
 pub(super) fn default_class(view: &View) -> Option<Arc<Value>> {
-    let classes = view.list(&resources::PRIORITY_CLASSES, None).filter_map(|class| view.decode::<Value>(class));
+    let classes = view
+        .list(&resources::PRIORITY_CLASSES, None)
+        .filter_map(|class| view.decode::<Value>(class));
     let defaults = classes.filter(|class| class["globalDefault"] == true);
     defaults.min_by_key(|class| class["value"].as_i64().unwrap_or(0))
 }
@@ -85,7 +112,9 @@ pub(super) fn default_class(view: &View) -> Option<Arc<Value>> {
 /// A class that needs no object.
 pub(super) fn built_in(name: &str) -> Option<Value> {
     let (name, value) = BUILT_IN.into_iter().find(|(class, _)| *class == name)?;
-    Some(json!({"metadata": {"name": name}, "value": value, "preemptionPolicy": "PreemptLowerPriority"}))
+    Some(
+        json!({"metadata": {"name": name}, "value": value, "preemptionPolicy": "PreemptLowerPriority"}),
+    )
 }
 
 fn check_single_default(context: &StrategyContext<'_>, object: &Value) -> Result<(), Status> {
@@ -96,7 +125,9 @@ fn check_single_default(context: &StrategyContext<'_>, object: &Value) -> Result
     match default_class(context.view) {
         Some(class) if text(&class["metadata"], "name") != name => {
             let other = text(&class["metadata"], "name");
-            let why = format!("PriorityClass {other} is already marked as default. Only one default can exist");
+            let why = format!(
+                "PriorityClass {other} is already marked as default. Only one default can exist"
+            );
             Err(Status::forbidden(&resources::PRIORITY_CLASSES, name, why))
         }
         _ => Ok(()),
@@ -106,12 +137,18 @@ fn check_single_default(context: &StrategyContext<'_>, object: &Value) -> Result
 fn check_system_class(object: &Value, name: &str, value: i64, causes: &mut Causes) {
     let why = match BUILT_IN.into_iter().find(|(class, _)| *class == name) {
         None => format!("{name} is not a known system priority class"),
-        Some((_, known)) if known != value => format!("value of {name} PriorityClass must be {known}"),
-        Some(_) if object["globalDefault"] == true => format!("globalDefault of {name} PriorityClass must be false"),
+        Some((_, known)) if known != value => {
+            format!("value of {name} PriorityClass must be {known}")
+        }
+        Some(_) if object["globalDefault"] == true => {
+            format!("globalDefault of {name} PriorityClass must be false")
+        }
         Some(_) => return,
     };
     let path = FieldPath::new("metadata").child("name");
-    let why = format!("priority class names with 'system-' prefix are reserved for system use only. error: {why}");
+    let why = format!(
+        "priority class names with 'system-' prefix are reserved for system use only. error: {why}"
+    );
     causes.forbidden(&path, &why);
 }
 
@@ -144,7 +181,10 @@ mod tests {
     #[test]
     fn a_value_never_changes() {
         let wrong = rules().validate(&class("a", 1), Some(&class("a", 2)), "");
-        assert_eq!(texts(wrong), ["value: Forbidden: may not be changed in an update."]);
+        assert_eq!(
+            texts(wrong),
+            ["value: Forbidden: may not be changed in an update."]
+        );
     }
 
     #[test]
@@ -162,6 +202,9 @@ mod tests {
 
     #[test]
     fn the_row_shows_value_and_policy() {
-        assert_eq!(cells(&rules(), &class("a", 1)), json!(["a", 1, false, "<unknown>", "Never"]));
+        assert_eq!(
+            cells(&rules(), &class("a", 1)),
+            json!(["a", 1, false, "<unknown>", "Never"])
+        );
     }
 }

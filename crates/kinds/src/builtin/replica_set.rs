@@ -12,9 +12,12 @@ use crate::{descriptions, table};
 
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::column("Desired", "integer", descriptions::REPLICA_SET_DESIRED).showing(Cell::Field("spec.replicas")),
-    table::column("Current", "integer", descriptions::REPLICA_SET_CURRENT).showing(Cell::Field("status.replicas")),
-    table::column("Ready", "integer", descriptions::REPLICA_SET_READY).showing(Cell::Field("status.readyReplicas")),
+    table::column("Desired", "integer", descriptions::REPLICA_SET_DESIRED)
+        .showing(Cell::Field("spec.replicas")),
+    table::column("Current", "integer", descriptions::REPLICA_SET_CURRENT)
+        .showing(Cell::Field("status.replicas")),
+    table::column("Ready", "integer", descriptions::REPLICA_SET_READY)
+        .showing(Cell::Field("status.readyReplicas")),
     table::AGE,
     table::CONTAINERS,
     table::IMAGES,
@@ -23,7 +26,12 @@ const COLUMNS: &[Column] = &[
 
 fn check_status(status: &Value, path: &FieldPath, causes: &mut Causes) {
     let parts = ["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
-    let counts = [&["replicas"][..], &parts, &["observedGeneration", "terminatingReplicas"]].concat();
+    let counts = [
+        &["replicas"][..],
+        &parts,
+        &["observedGeneration", "terminatingReplicas"],
+    ]
+    .concat();
     check_counts(status, path, &counts, &parts, causes);
 }
 
@@ -67,9 +75,15 @@ mod tests {
     fn a_new_one_wants_one_pod_and_has_none() {
         let mut object = replica_set();
         World::new().create(&rules(), &mut object).unwrap();
-        assert_eq!((&object["spec"]["replicas"], &object["status"]), (&json!(1), &json!({"replicas": 0})));
+        assert_eq!(
+            (&object["spec"]["replicas"], &object["status"]),
+            (&json!(1), &json!({"replicas": 0}))
+        );
         assert!(rules().validate(&object, None, "").is_empty());
-        assert_eq!(cells(&rules(), &object), json!(["r", 1, 0, 0, "<unknown>", "c", "i:1", "app=r"]));
+        assert_eq!(
+            cells(&rules(), &object),
+            json!(["r", 1, 0, 0, "<unknown>", "c", "i:1", "app=r"])
+        );
     }
 
     #[test]

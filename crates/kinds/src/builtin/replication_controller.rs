@@ -12,7 +12,11 @@ use crate::validation::field::{Causes, FieldPath};
 
 pub(super) fn rules() -> Rules {
     let mut shared = replica_set::rules();
-    for column in shared.columns.iter_mut().filter(|column| column.name == "Selector") {
+    for column in shared
+        .columns
+        .iter_mut()
+        .filter(|column| column.name == "Selector")
+    {
         column.cell = Cell::Computed(|object, _| table::labels(&object["spec"], "selector").into());
     }
     Rules {

@@ -11,7 +11,15 @@ use crate::validation::field::{Causes, FieldPath, Shown};
 use crate::validation::go_value::shown;
 use crate::validation::resources::{check_amount, check_resource_name};
 
-const OF_PODS: &[&str] = &["pods", "cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
+const OF_PODS: &[&str] = &[
+    "pods",
+    "cpu",
+    "memory",
+    "requests.cpu",
+    "requests.memory",
+    "limits.cpu",
+    "limits.memory",
+];
 /// Each scope, with the standard names that a quota of that scope may limit.
 const SCOPES: [(&str, &[&str]); 7] = [
     ("BestEffort", &["pods"]),
@@ -20,7 +28,10 @@ const SCOPES: [(&str, &[&str]); 7] = [
     ("NotTerminating", OF_PODS),
     ("CrossNamespacePodAffinity", OF_PODS),
     ("PriorityClass", OF_PODS),
-    ("VolumeAttributesClass", &["persistentvolumeclaims", "requests.storage"]),
+    (
+        "VolumeAttributesClass",
+        &["persistentvolumeclaims", "requests.storage"],
+    ),
 ];
 
 pub(super) fn rules() -> Rules {
@@ -32,7 +43,10 @@ pub(super) fn rules() -> Rules {
             field("spec", [Code(check_scopes), Code(check_scope_selector)]),
             field("spec.scopes", [Immutable]),
         ],
-        status_fields: vec![field("status.hard", [Code(check_list)]), field("status.used", [Code(check_list)])],
+        status_fields: vec![
+            field("status.hard", [Code(check_list)]),
+            field("status.used", [Code(check_list)]),
+        ],
         columns: vec![
             NAME,
             text_column(
@@ -40,7 +54,11 @@ pub(super) fn rules() -> Rules {
                 "Use and bound of counts and requests.",
                 Cell::Computed(|quota, _| cell(quota, false)),
             ),
-            text_column("Limit", "Use and bound of limits.", Cell::Computed(|quota, _| cell(quota, true))),
+            text_column(
+                "Limit",
+                "Use and bound of limits.",
+                Cell::Computed(|quota, _| cell(quota, true)),
+            ),
             AGE,
         ],
         ..Rules::plain()
@@ -49,9 +67,16 @@ pub(super) fn rules() -> Rules {
 
 fn cell(quota: &Value, of_limits: bool) -> Value {
     let status = &quota["status"];
-    let names = entries(status, "hard").map(|(name, _)| name).filter(|name| name.starts_with("limits.") == of_limits);
-    let parts =
-        names.map(|name| format!("{name}: {}/{}", or(text(&status["used"], name), "0"), text(&status["hard"], name)));
+    let names = entries(status, "hard")
+        .map(|(name, _)| name)
+        .filter(|name| name.starts_with("limits.") == of_limits);
+    let parts = names.map(|name| {
+        format!(
+            "{name}: {}/{}",
+            or(text(&status["used"], name), "0"),
+            text(&status["hard"], name)
+        )
+    });
     parts.collect::<Vec<_>>().join(", ").into()
 }
 
@@ -60,27 +85,45 @@ fn check_list(list: &Value, path: &FieldPath, causes: &mut Causes) {
         let path = path.key(name);
         check_resource_name(name, &path, causes);
         if !name.contains('/') && resource_of(name).is_none() {
-            causes.invalid(&path, name.as_str(), "must be a standard resource for quota");
+            causes.invalid(
+                &path,
+                name.as_str(),
+                "must be a standard resource for quota",
+            );
         }
         check_amount(name, amount, &path, causes);
     }
 }
 
 fn limitable(scope: &str) -> Option<&'static [&'static str]> {
-    SCOPES.into_iter().find_map(|(known, names)| (known == scope).then_some(names))
+    SCOPES
+        .into_iter()
+        .find_map(|(known, names)| (known == scope).then_some(names))
 }
 
 /// Checks that the scopes suit the limited names and each other.
-fn check_together(spec: &Value, scopes: &[&str], value: &Shown, path: &FieldPath, causes: &mut Causes) {
+fn check_together(
+    spec: &Value,
+    scopes: &[&str],
+    value: &Shown,
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     // Each cause repeats the whole value.
     const SHOWN_MAX: usize = 8;
-    let standard = || entries(spec, "hard").filter(|(name, _)| !name.contains('/') && resource_of(name).is_some());
+    let standard = || {
+        entries(spec, "hard").filter(|(name, _)| !name.contains('/') && resource_of(name).is_some())
+    };
     let allowed = scopes.iter().copied().filter_map(limitable);
-    let unsuited = allowed.flat_map(|allowed| standard().filter(move |(name, _)| !allowed.contains(&name.as_str())));
+    let unsuited = allowed
+        .flat_map(|allowed| standard().filter(move |(name, _)| !allowed.contains(&name.as_str())));
     for _ in unsuited.take(SHOWN_MAX) {
         causes.invalid(path, value.clone(), "unsupported scope applied to resource");
     }
-    for pair in [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]] {
+    for pair in [
+        ["BestEffort", "NotBestEffort"],
+        ["Terminating", "NotTerminating"],
+    ] {
         if pair.iter().all(|scope| scopes.contains(scope)) {
             causes.invalid(path, value.clone(), "conflicting scopes");
         }
@@ -88,7 +131,10 @@ fn check_together(spec: &Value, scopes: &[&str], value: &Shown, path: &FieldPath
 }
 
 fn check_scopes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let scopes: Vec<&str> = items(spec, "scopes").iter().filter_map(Value::as_str).collect();
+    let scopes: Vec<&str> = items(spec, "scopes")
+        .iter()
+        .filter_map(Value::as_str)
+        .collect();
     let path = path.child("scopes");
     let value = Shown::from(spec["scopes"].clone());
     if scopes.iter().any(|scope| limitable(scope).is_none()) {
@@ -122,8 +168,18 @@ fn check_scope_selector(spec: &Value, path: &FieldPath, causes: &mut Causes) {
                 let why = "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector";
                 causes.invalid(&path.child("values"), values, why);
             }
-            _ => causes.invalid(&path.child("operator"), operator, "not a valid selector operator"),
+            _ => causes.invalid(
+                &path.child("operator"),
+                operator,
+                "not a valid selector operator",
+            ),
         }
     }
-    check_together(spec, &scopes, &shown("core.v1.ScopeSelector", selector), &path, causes);
+    check_together(
+        spec,
+        &scopes,
+        &shown("core.v1.ScopeSelector", selector),
+        &path,
+        causes,
+    );
 }

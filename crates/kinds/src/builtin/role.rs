@@ -23,28 +23,53 @@ pub(crate) enum RoleStrategy {
 }
 
 pub(super) fn rules(kind: RoleStrategy) -> Rules {
-    Rules { name_rule: NameRule::PathSegment, ..Rules::with(kind) }
+    Rules {
+        name_rule: NameRule::PathSegment,
+        ..Rules::with(kind)
+    }
 }
 
 impl Strategy for RoleStrategy {
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         escalation::check_role(context, object, None)
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         escalation::check_role(context, object, Some(old))
     }
 
-    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        _old: Option<&Value>,
+        _subresource: &str,
+        causes: &mut Causes,
+    ) {
         for (index, rule) in items(object, "rules").iter().enumerate() {
             self.check_rule(rule, &FieldPath::new("rules").index(index), causes);
         }
-        if let (Self::ClusterRole, Some(aggregation)) = (self, object["aggregationRule"].as_object()) {
+        if let (Self::ClusterRole, Some(aggregation)) =
+            (self, object["aggregationRule"].as_object())
+        {
             let path = FieldPath::new("aggregationRule").child("clusterRoleSelectors");
-            let selectors = aggregation.get("clusterRoleSelectors").and_then(Value::as_array);
+            let selectors = aggregation
+                .get("clusterRoleSelectors")
+                .and_then(Value::as_array);
             let selectors = selectors.map_or(&[][..], Vec::as_slice);
             if selectors.is_empty() {
-                causes.required(&path, "at least one clusterRoleSelector required if aggregationRule is non-nil");
+                causes.required(
+                    &path,
+                    "at least one clusterRoleSelector required if aggregationRule is non-nil",
+                );
             }
             for (index, selector) in selectors.iter().enumerate() {
                 let before = causes.len();
@@ -60,14 +85,21 @@ impl Strategy for RoleStrategy {
 impl RoleStrategy {
     fn check_rule(&self, rule: &Value, path: &FieldPath, causes: &mut Causes) {
         if items(rule, "verbs").is_empty() {
-            causes.required(&path.child("verbs"), "verbs must contain at least one value");
+            causes.required(
+                &path.child("verbs"),
+                "verbs must contain at least one value",
+            );
         }
         let filled = |field: &str| !items(rule, field).is_empty();
         if filled("nonResourceURLs") {
             let path = path.child("nonResourceURLs");
             let urls = &rule["nonResourceURLs"];
             if matches!(self, Self::Role) {
-                causes.invalid(&path, urls.clone(), "namespaced rules cannot apply to non-resource URLs");
+                causes.invalid(
+                    &path,
+                    urls.clone(),
+                    "namespaced rules cannot apply to non-resource URLs",
+                );
             }
             if filled("apiGroups") || filled("resources") || filled("resourceNames") {
                 let why = "rules cannot apply to both regular resources and non-resource URLs";
@@ -76,10 +108,16 @@ impl RoleStrategy {
             return;
         }
         if !filled("apiGroups") {
-            causes.required(&path.child("apiGroups"), "resource rules must supply at least one api group");
+            causes.required(
+                &path.child("apiGroups"),
+                "resource rules must supply at least one api group",
+            );
         }
         if !filled("resources") {
-            causes.required(&path.child("resources"), "resource rules must supply at least one resource");
+            causes.required(
+                &path.child("resources"),
+                "resource rules must supply at least one resource",
+            );
         }
     }
 }
@@ -122,14 +160,20 @@ mod tests {
         let role = json!({"aggregationRule": {"clusterRoleSelectors": []}});
         assert_eq!(
             texts(super::rules(RoleStrategy::ClusterRole).validate(&role, None, "")),
-            ["aggregationRule.clusterRoleSelectors: Required value: at least one clusterRoleSelector required if \
-              aggregationRule is non-nil"]
+            [
+                "aggregationRule.clusterRoleSelectors: Required value: at least one clusterRoleSelector required if \
+              aggregationRule is non-nil"
+            ]
         );
     }
 
     #[test]
     fn the_row_shows_when_the_role_was_made() {
-        let role = json!({"metadata": {"name": "view", "creationTimestamp": "2026-11-22T10:31:08Z"}});
-        assert_eq!(cells(&super::rules(RoleStrategy::ClusterRole), &role), json!(["view", "2026-11-22T10:31:08Z"]));
+        let role =
+            json!({"metadata": {"name": "view", "creationTimestamp": "2026-11-22T10:31:08Z"}});
+        assert_eq!(
+            cells(&super::rules(RoleStrategy::ClusterRole), &role),
+            json!(["view", "2026-11-22T10:31:08Z"])
+        );
     }
 }

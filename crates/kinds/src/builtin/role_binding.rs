@@ -52,13 +52,21 @@ const CLUSTER_COLUMNS: &[Column] = &[
     table::AGE,
     table::wide("Users", "Users in the clusterRoleBinding"),
     table::wide("Groups", "Groups in the clusterRoleBinding"),
-    table::wide("ServiceAccounts", "ServiceAccounts in the clusterRoleBinding"),
+    table::wide(
+        "ServiceAccounts",
+        "ServiceAccounts in the clusterRoleBinding",
+    ),
 ];
 
 pub(super) fn rules(kind: RoleBindingStrategy) -> Rules {
     Rules {
         name_rule: NameRule::PathSegment,
-        columns: if matches!(kind, RoleBindingStrategy::RoleBinding) { COLUMNS } else { CLUSTER_COLUMNS }.to_vec(),
+        columns: if matches!(kind, RoleBindingStrategy::RoleBinding) {
+            COLUMNS
+        } else {
+            CLUSTER_COLUMNS
+        }
+        .to_vec(),
         ..Rules::with(kind)
     }
 }
@@ -75,15 +83,30 @@ impl Strategy for RoleBindingStrategy {
         }
     }
 
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         escalation::check_binding(context, &self.resource(), object, None)
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         escalation::check_binding(context, &self.resource(), object, Some(old))
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        _subresource: &str,
+        causes: &mut Causes,
+    ) {
         self.check_reference(&object["roleRef"], causes);
         for (index, subject) in items(object, "subjects").iter().enumerate() {
             self.check_subject(subject, &FieldPath::new("subjects").index(index), causes);
@@ -92,15 +115,22 @@ impl Strategy for RoleBindingStrategy {
             && object["roleRef"] != old["roleRef"]
         {
             let part = |field| text(&object["roleRef"], field);
-            let shown = json!({"APIGroup": part("apiGroup"), "Kind": part("kind"), "Name": part("name")});
+            let shown =
+                json!({"APIGroup": part("apiGroup"), "Kind": part("kind"), "Name": part("name")});
             causes.invalid(&FieldPath::new("roleRef"), shown, "cannot change roleRef");
         }
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
-        let role = format!("{}/{}", text(&object["roleRef"], "kind"), text(&object["roleRef"], "name"));
+        let role = format!(
+            "{}/{}",
+            text(&object["roleRef"], "kind"),
+            text(&object["roleRef"], "name")
+        );
         let subjects = |kind: &str| {
-            let of_kind = items(object, "subjects").iter().filter(|subject| text(subject, "kind") == kind);
+            let of_kind = items(object, "subjects")
+                .iter()
+                .filter(|subject| text(subject, "kind") == kind);
             let names = of_kind.map(|subject| match text(subject, "namespace") {
                 namespace if kind == "ServiceAccount" && !namespace.is_empty() => {
                     format!("{namespace}/{}", text(subject, "name"))
@@ -110,7 +140,14 @@ impl Strategy for RoleBindingStrategy {
             names.collect::<Vec<_>>().join(", ").into()
         };
         let [users, groups, accounts] = ["User", "Group", "ServiceAccount"].map(subjects);
-        table::row([table::name(object), role.into(), table::age(object, now), users, groups, accounts])
+        table::row([
+            table::name(object),
+            role.into(),
+            table::age(object, now),
+            users,
+            groups,
+            accounts,
+        ])
     }
 }
 
@@ -124,13 +161,20 @@ impl RoleBindingStrategy {
 
     fn check_reference(&self, reference: &Value, causes: &mut Causes) {
         let path = FieldPath::new("roleRef");
-        causes.supported(&path.child("apiGroup"), text(reference, "apiGroup"), &[GROUP]);
+        causes.supported(
+            &path.child("apiGroup"),
+            text(reference, "apiGroup"),
+            &[GROUP],
+        );
         let kinds: &[&str] = match self {
             Self::RoleBinding => &["Role", "ClusterRole"],
             Self::ClusterRoleBinding => &["ClusterRole"],
         };
         causes.supported(&path.child("kind"), text(reference, "kind"), kinds);
-        causes.text(reference, &path, "name").required().format(|name| NameRule::PathSegment.check(name, Prefix::No));
+        causes
+            .text(reference, &path, "name")
+            .required()
+            .format(|name| NameRule::PathSegment.check(name, Prefix::No));
     }
 
     fn check_subject(&self, subject: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -139,14 +183,21 @@ impl RoleBindingStrategy {
         causes.text(subject, path, "name").required();
         match kind {
             "ServiceAccount" => {
-                causes.text(subject, path, "name").unless_empty().format(dns_subdomain);
+                causes
+                    .text(subject, path, "name")
+                    .unless_empty()
+                    .format(dns_subdomain);
                 causes.supported(&path.child("apiGroup"), group, &[""]);
                 if matches!(self, Self::ClusterRoleBinding) {
                     causes.text(subject, path, "namespace").required();
                 }
             }
             "User" | "Group" => causes.supported(&path.child("apiGroup"), group, &[GROUP]),
-            _ => causes.not_supported(&path.child("kind"), kind, &["ServiceAccount", "User", "Group"]),
+            _ => causes.not_supported(
+                &path.child("kind"),
+                kind,
+                &["ServiceAccount", "User", "Group"],
+            ),
         }
     }
 }
@@ -178,14 +229,19 @@ mod tests {
         assert_eq!(binding["roleRef"]["apiGroup"], GROUP);
         assert_eq!(binding["subjects"][2]["apiGroup"], GROUP);
         assert_eq!(binding["subjects"][3].get("apiGroup"), None);
-        assert!(rules(RoleBindingStrategy::ClusterRoleBinding).validate(&binding, None, "").is_empty());
+        assert!(
+            rules(RoleBindingStrategy::ClusterRoleBinding)
+                .validate(&binding, None, "")
+                .is_empty()
+        );
     }
 
     #[test]
     fn what_is_bound_is_a_role_and_to_whom_a_known_kind() {
         let mut binding = defaulted(binding());
         binding["roleRef"] = json!({"apiGroup": GROUP, "kind": "Role", "name": "a/b"});
-        binding["subjects"] = json!([{"kind": "Robot", "name": "r"}, {"kind": "ServiceAccount", "name": "app"}]);
+        binding["subjects"] =
+            json!([{"kind": "Robot", "name": "r"}, {"kind": "ServiceAccount", "name": "app"}]);
         assert_eq!(
             texts(rules(RoleBindingStrategy::ClusterRoleBinding).validate(&binding, None, "")),
             [
@@ -215,7 +271,14 @@ mod tests {
     fn the_row_shows_the_role_and_the_subjects() {
         assert_eq!(
             cells(&rules(RoleBindingStrategy::RoleBinding), &binding()),
-            json!(["b", "ClusterRole/view", "<unknown>", "ann, bob", "dev", "shop/app"])
+            json!([
+                "b",
+                "ClusterRole/view",
+                "<unknown>",
+                "ann, bob",
+                "dev",
+                "shop/app"
+            ])
         );
     }
 }

@@ -17,8 +17,11 @@ use crate::validation::placement::check_tolerations;
 use crate::validation::resources::check_overhead;
 
 // Kubernetes looks for the description of the second column where there is none.
-const COLUMNS: &[Column] =
-    &[table::NAME, table::column("Handler", "string", "").showing(Cell::Field("handler")), table::AGE];
+const COLUMNS: &[Column] = &[
+    table::NAME,
+    table::column("Handler", "string", "").showing(Cell::Field("handler")),
+    table::AGE,
+];
 
 fn check_scheduling(scheduling: &Value, path: &FieldPath, causes: &mut Causes) {
     let tolerations = items(scheduling, "tolerations");
@@ -38,7 +41,12 @@ pub(super) fn rules() -> Rules {
         unconditional_update: false,
         fields: vec![
             field("handler", [Required, Format(dns_label)]),
-            field("overhead", [Code(|overhead, at, causes| check_overhead(&overhead["podFixed"], at, causes))]),
+            field(
+                "overhead",
+                [Code(|overhead, at, causes| {
+                    check_overhead(&overhead["podFixed"], at, causes)
+                })],
+            ),
             field("scheduling.nodeSelector", [Code(check_labels)]),
             field("scheduling", [Code(check_scheduling)]),
             field("handler", [Immutable]),
@@ -57,7 +65,10 @@ mod tests {
 
     #[test]
     fn a_handler_is_needed_and_stays() {
-        assert_eq!(texts(rules().validate(&json!({}), None, "")), ["handler: Required value"]);
+        assert_eq!(
+            texts(rules().validate(&json!({}), None, "")),
+            ["handler: Required value"]
+        );
         let new = json!({"handler": "b"});
         let old = json!({"handler": "a"});
         let wrong = texts(rules().validate(&new, Some(&old), ""));
@@ -66,8 +77,7 @@ mod tests {
 
     #[test]
     fn tolerations_are_there_once() {
-        let twice =
-            json!({"handler": "a", "scheduling": {"tolerations": [{"operator": "Exists"}, {"operator": "Exists"}]}});
+        let twice = json!({"handler": "a", "scheduling": {"tolerations": [{"operator": "Exists"}, {"operator": "Exists"}]}});
         assert_eq!(
             texts(rules().validate(&twice, None, "")),
             [
@@ -80,6 +90,9 @@ mod tests {
     #[test]
     fn the_row_shows_the_handler() {
         let object = json!({"metadata": {"name": "r"}, "handler": "wasmtime"});
-        assert_eq!(cells(&rules(), &object), json!(["r", "wasmtime", "<unknown>"]));
+        assert_eq!(
+            cells(&rules(), &object),
+            json!(["r", "wasmtime", "<unknown>"])
+        );
     }
 }

@@ -14,14 +14,20 @@ use crate::{descriptions, table};
 
 const SCALE_COLUMNS: &[Column] = &[
     table::column("Name", "string", descriptions::NAME).showing(Cell::Field("metadata.name")),
-    table::column("Desired", "integer", descriptions::SCALE_DESIRED).showing(Cell::Field("spec.replicas")),
-    table::column("Available", "integer", descriptions::SCALE_AVAILABLE).showing(Cell::Field("status.replicas")),
+    table::column("Desired", "integer", descriptions::SCALE_DESIRED)
+        .showing(Cell::Field("spec.replicas")),
+    table::column("Available", "integer", descriptions::SCALE_AVAILABLE)
+        .showing(Cell::Field("status.replicas")),
     table::AGE,
 ];
 
 pub(super) fn rules() -> Rules {
     Rules {
-        defaults: vec![default("spec", json!({})), default("status", json!({})), default("status.replicas", 0)],
+        defaults: vec![
+            default("spec", json!({})),
+            default("status", json!({})),
+            default("status.replicas", 0),
+        ],
         fields: vec![field("spec.replicas", [Nonnegative])],
         columns: SCALE_COLUMNS.to_vec(),
         ..Rules::plain()
@@ -32,11 +38,20 @@ pub(super) fn rules() -> Rules {
 struct BindingStrategy;
 
 pub(super) fn binding_rules() -> Rules {
-    Rules { columns: vec![table::NAME, table::AGE], ..Rules::with(BindingStrategy) }
+    Rules {
+        columns: vec![table::NAME, table::AGE],
+        ..Rules::with(BindingStrategy)
+    }
 }
 
 impl Strategy for BindingStrategy {
-    fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        _old: Option<&Value>,
+        _subresource: &str,
+        causes: &mut Causes,
+    ) {
         let target = &object["target"];
         let path = FieldPath::new("target");
         let kind = text(target, "kind");
@@ -49,8 +64,14 @@ impl Strategy for BindingStrategy {
         check_labels(&metadata["labels"], &at.child("labels"), causes);
         check_annotations(&metadata["annotations"], &at.child("annotations"), causes);
         // The pod gets the annotations of its binding, and these are fixed at its creation.
-        for name in outgoing::ANNOTATIONS.into_iter().filter(|name| !metadata["annotations"][name].is_null()) {
-            causes.forbidden(&at.child("annotations").key(name), "may not be set by a binding");
+        for name in outgoing::ANNOTATIONS
+            .into_iter()
+            .filter(|name| !metadata["annotations"][name].is_null())
+        {
+            causes.forbidden(
+                &at.child("annotations").key(name),
+                "may not be set by a binding",
+            );
         }
     }
 }

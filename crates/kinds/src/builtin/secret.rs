@@ -20,8 +20,9 @@ struct SecretStrategy;
 const COLUMNS: &[Column] = &[
     table::NAME,
     table::column("Type", "string", descriptions::SECRET_TYPE).showing(Cell::Field("type")),
-    table::column("Data", "string", descriptions::SECRET_DATA)
-        .showing(Cell::Computed(|secret, _| entries(secret, "data").count().into())),
+    table::column("Data", "string", descriptions::SECRET_DATA).showing(Cell::Computed(
+        |secret, _| entries(secret, "data").count().into(),
+    )),
     table::AGE,
 ];
 
@@ -41,17 +42,28 @@ pub(super) fn rules() -> Rules {
 impl Strategy for SecretStrategy {
     fn default(&self, object: &mut Value) {
         default_zero(object, "type", "Opaque");
-        let Some(Value::Object(clear)) = object.as_object_mut().and_then(|map| map.remove("stringData")) else {
+        let Some(Value::Object(clear)) = object
+            .as_object_mut()
+            .and_then(|map| map.remove("stringData"))
+        else {
             return;
         };
         if let Some(data) = object_mut(object, "data").filter(|_| !clear.is_empty()) {
             for (key, value) in clear {
-                data[key] = BASE64_STANDARD.encode(value.as_str().unwrap_or_default()).into();
+                data[key] = BASE64_STANDARD
+                    .encode(value.as_str().unwrap_or_default())
+                    .into();
             }
         }
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        _subresource: &str,
+        causes: &mut Causes,
+    ) {
         if let Some(old) = old {
             check_immutable(object, old, &["data"], causes);
         }
@@ -70,7 +82,11 @@ impl Strategy for SecretStrategy {
 
 fn warn(object: &Value, _old: Option<&Value>, _subresource: &str) -> Vec<String> {
     let is_tls = text(object, "type") == "kubernetes.io/tls";
-    if is_tls { tls_warning(object).into_iter().collect() } else { Vec::new() }
+    if is_tls {
+        tls_warning(object).into_iter().collect()
+    } else {
+        Vec::new()
+    }
 }
 
 /// Secrets of a known type have keys that they need.
@@ -80,7 +96,9 @@ fn check_type(object: &Value, path: &FieldPath, causes: &mut Causes) {
         "kubernetes.io/service-account-token"
             if text(&object["metadata"]["annotations"], SERVICE_ACCOUNT_NAME).is_empty() =>
         {
-            let path = FieldPath::new("metadata").child("annotations").key(SERVICE_ACCOUNT_NAME);
+            let path = FieldPath::new("metadata")
+                .child("annotations")
+                .key(SERVICE_ACCOUNT_NAME);
             causes.required(&path, "");
         }
         "kubernetes.io/dockercfg" => check_json(object, ".dockercfg", path, causes),
@@ -115,10 +133,17 @@ fn check_json(object: &Value, key: &str, path: &FieldPath, causes: &mut Causes) 
 /// A defect of the certificate and the key of a TLS Secret, as far as their PEM blocks show it.
 fn tls_warning(object: &Value) -> Option<String> {
     let types = |key: &str| {
-        let bytes = BASE64_STANDARD.decode(text(&object["data"], key)).unwrap_or_default();
+        let bytes = BASE64_STANDARD
+            .decode(text(&object["data"], key))
+            .unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes).into_owned();
-        let begins = text.split("-----BEGIN ").skip(1).filter(|block| block.contains("-----END "));
-        begins.filter_map(|block| block.split_once("-----").map(|(kind, _)| kind.to_owned())).collect::<Vec<_>>()
+        let begins = text
+            .split("-----BEGIN ")
+            .skip(1)
+            .filter(|block| block.contains("-----END "));
+        begins
+            .filter_map(|block| block.split_once("-----").map(|(kind, _)| kind.to_owned()))
+            .collect::<Vec<_>>()
     };
     let certificate = types("tls.crt");
     let key = types("tls.key");
@@ -171,14 +196,33 @@ mod tests {
 
     #[test]
     fn a_typed_secret_needs_its_keys() {
-        let check = |kind: &str, data: Value| texts(rules().validate(&json!({"type": kind, "data": data}), None, ""));
+        let check = |kind: &str, data: Value| {
+            texts(rules().validate(&json!({"type": kind, "data": data}), None, ""))
+        };
         let tls = check("kubernetes.io/tls", json!({}));
-        assert_eq!(tls, ["data[tls.crt]: Required value", "data[tls.key]: Required value"]);
+        assert_eq!(
+            tls,
+            [
+                "data[tls.crt]: Required value",
+                "data[tls.key]: Required value"
+            ]
+        );
         assert_eq!(check("kubernetes.io/basic-auth", json!({})).len(), 2);
-        assert_eq!(check("kubernetes.io/ssh-auth", json!({})), ["data[ssh-privatekey]: Required value"]);
-        assert_eq!(check("kubernetes.io/dockercfg", json!({})), ["data[.dockercfg]: Required value"]);
-        let wrong = check("kubernetes.io/dockerconfigjson", json!({".dockerconfigjson": "eA=="}));
-        assert!(wrong[0].starts_with("data[.dockerconfigjson]: Invalid value: \"<secret contents redacted>\": "));
+        assert_eq!(
+            check("kubernetes.io/ssh-auth", json!({})),
+            ["data[ssh-privatekey]: Required value"]
+        );
+        assert_eq!(
+            check("kubernetes.io/dockercfg", json!({})),
+            ["data[.dockercfg]: Required value"]
+        );
+        let wrong = check(
+            "kubernetes.io/dockerconfigjson",
+            json!({".dockerconfigjson": "eA=="}),
+        );
+        assert!(wrong[0].starts_with(
+            "data[.dockerconfigjson]: Invalid value: \"<secret contents redacted>\": "
+        ));
         assert_eq!(
             check("kubernetes.io/service-account-token", json!({})),
             ["metadata.annotations[kubernetes.io/service-account.name]: Required value"]
@@ -196,6 +240,9 @@ mod tests {
     #[test]
     fn the_row_shows_the_type_and_counts_the_keys() {
         let object = json!({"metadata": {"name": "s"}, "type": "Opaque", "data": {"a": ""}});
-        assert_eq!(cells(&rules(), &object), json!(["s", "Opaque", 1, "<unknown>"]));
+        assert_eq!(
+            cells(&rules(), &object),
+            json!(["s", "Opaque", 1, "<unknown>"])
+        );
     }
 }

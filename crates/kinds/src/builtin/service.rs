@@ -48,12 +48,18 @@ pub(super) fn rules() -> Rules {
 
 impl Strategy for ServiceStrategy {
     fn default(&self, object: &mut Value) {
-        let Some(spec) = object_mut(object, "spec") else { return };
+        let Some(spec) = object_mut(object, "spec") else {
+            return;
+        };
         default_zero(spec, "sessionAffinity", "None");
         match text(spec, "sessionAffinity") {
             "None" => set(spec, "sessionAffinityConfig", Value::Null),
             "ClientIP" if spec["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"].is_null() => {
-                set(spec, "sessionAffinityConfig", json!({"clientIP": {"timeoutSeconds": AFFINITY_SECONDS}}));
+                set(
+                    spec,
+                    "sessionAffinityConfig",
+                    json!({"clientIP": {"timeoutSeconds": AFFINITY_SECONDS}}),
+                );
             }
             _ => {}
         }
@@ -77,8 +83,14 @@ impl Strategy for ServiceStrategy {
         }
     }
 
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        let Some(spec) = object_mut(object, "spec") else { return Ok(()) };
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
+        let Some(spec) = object_mut(object, "spec") else {
+            return Ok(());
+        };
         if !text(spec, "clusterIP").is_empty() && items(spec, "clusterIPs").is_empty() {
             let address = spec["clusterIP"].clone();
             set(spec, "clusterIPs", vec![address]);
@@ -87,11 +99,18 @@ impl Strategy for ServiceStrategy {
         allocation::check(context, object, None)
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if context.subresource == "status" {
             return Ok(());
         }
-        let (Some(spec), was) = (object_mut(object, "spec"), &old["spec"]) else { return Ok(()) };
+        let (Some(spec), was) = (object_mut(object, "spec"), &old["spec"]) else {
+            return Ok(());
+        };
         carry_over(spec, was);
         normalize_cluster_ips(spec, was);
         drop_what_no_longer_applies(spec, was);
@@ -102,19 +121,33 @@ impl Strategy for ServiceStrategy {
         allocation::check(context, object, Some(old))
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        subresource: &str,
+        causes: &mut Causes,
+    ) {
         if subresource != "status" {
             validation::check(object, old, causes);
         }
     }
 
-    fn deferred_ops(&self, context: &mut StrategyContext<'_>, object: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
+    fn deferred_ops(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &Value,
+        old: Option<&Value>,
+    ) -> Vec<DeferredOp> {
         allocation::deferred_ops(context.ranges, object, old)
     }
 
     fn row(&self, object: &Value, now: Now) -> Row {
         let spec = &object["spec"];
-        let cluster_ip = items(spec, "clusterIPs").first().and_then(Value::as_str).unwrap_or("<none>");
+        let cluster_ip = items(spec, "clusterIPs")
+            .first()
+            .and_then(Value::as_str)
+            .unwrap_or("<none>");
         table::row([
             table::name(object),
             text(spec, "type").into(),
@@ -128,7 +161,11 @@ impl Strategy for ServiceStrategy {
 }
 
 fn warn(object: &Value, _old: Option<&Value>, subresource: &str) -> Vec<String> {
-    if subresource.is_empty() { warnings::of(object) } else { Vec::new() }
+    if subresource.is_empty() {
+        warnings::of(object)
+    } else {
+        Vec::new()
+    }
 }
 
 fn needs_cluster_ip(spec: &Value) -> bool {
@@ -144,7 +181,8 @@ fn needs_health_check(spec: &Value) -> bool {
 }
 
 fn is_externally_accessible(spec: &Value) -> bool {
-    needs_node_port(spec) || (text(spec, "type") == "ClusterIP" && !items(spec, "externalIPs").is_empty())
+    needs_node_port(spec)
+        || (text(spec, "type") == "ClusterIP" && !items(spec, "externalIPs").is_empty())
 }
 
 fn is_headless(spec: &Value) -> bool {
@@ -167,9 +205,17 @@ fn carry_over(spec: &mut Value, old: &Value) {
         }
     }
     if needs_node_port(old) && needs_node_port(spec) {
-        let mut used: Vec<Value> = items(spec, "ports").iter().map(|port| port["nodePort"].clone()).collect();
-        for port in items_mut(spec, "ports").iter_mut().filter(|port| port["nodePort"].as_i64().unwrap_or(0) == 0) {
-            let mut named = items(old, "ports").iter().filter(|was| text(was, "name") == text(port, "name"));
+        let mut used: Vec<Value> = items(spec, "ports")
+            .iter()
+            .map(|port| port["nodePort"].clone())
+            .collect();
+        for port in items_mut(spec, "ports")
+            .iter_mut()
+            .filter(|port| port["nodePort"].as_i64().unwrap_or(0) == 0)
+        {
+            let mut named = items(old, "ports")
+                .iter()
+                .filter(|was| text(was, "name") == text(port, "name"));
             if let Some(was) = named.next_back().map(|was| &was["nodePort"])
                 && !was.is_null()
                 && !used.contains(was)
@@ -179,7 +225,10 @@ fn carry_over(spec: &mut Value, old: &Value) {
             }
         }
     }
-    if needs_health_check(old) && needs_health_check(spec) && spec["healthCheckNodePort"].as_i64().unwrap_or(0) == 0 {
+    if needs_health_check(old)
+        && needs_health_check(spec)
+        && spec["healthCheckNodePort"].as_i64().unwrap_or(0) == 0
+    {
         restore(spec, old, "healthCheckNodePort");
     }
 }
@@ -190,7 +239,15 @@ fn normalize_cluster_ips(spec: &mut Value, old: &Value) {
     let same_list = same(&spec["clusterIPs"], &old["clusterIPs"]);
     if !same_one && (same_list || items(spec, "clusterIPs").is_empty()) {
         let address = spec["clusterIP"].clone();
-        set(spec, "clusterIPs", if address.is_null() { Value::Null } else { json!([address]) });
+        set(
+            spec,
+            "clusterIPs",
+            if address.is_null() {
+                Value::Null
+            } else {
+                json!([address])
+            },
+        );
     } else if same_one && !same_list && items(spec, "clusterIPs").is_empty() {
         set(spec, "clusterIP", Value::Null);
     }
@@ -211,10 +268,18 @@ fn drop_what_no_longer_applies(spec: &mut Value, old: &Value) {
         drop_unchanged(spec, &["ipFamilyPolicy"]);
         drop_unchanged(spec, &["internalTrafficPolicy"]);
     }
-    // Ports may come and go in the same change, but none may ask for a node port that was not there.
-    let had = |port: &Value| items(old, "ports").iter().any(|old| old["nodePort"] == port["nodePort"]);
+    // Ports may come and go in the same change, but none may ask for a node port that was not
+    // there.
+    let had = |port: &Value| {
+        items(old, "ports")
+            .iter()
+            .any(|old| old["nodePort"] == port["nodePort"])
+    };
     let asks = |port: &&Value| port["nodePort"].as_i64().unwrap_or(0) != 0;
-    if needs_node_port(old) && !needs_node_port(spec) && items(spec, "ports").iter().filter(asks).all(had) {
+    if needs_node_port(old)
+        && !needs_node_port(spec)
+        && items(spec, "ports").iter().filter(asks).all(had)
+    {
         for port in items_mut(spec, "ports") {
             set(port, "nodePort", Value::Null);
         }
@@ -233,13 +298,21 @@ fn drop_what_no_longer_applies(spec: &mut Value, old: &Value) {
 
 fn external_ip(object: &Value) -> String {
     let spec = &object["spec"];
-    let given = items(spec, "externalIPs").iter().filter_map(|ip| ip.as_str().map(str::to_owned));
+    let given = items(spec, "externalIPs")
+        .iter()
+        .filter_map(|ip| ip.as_str().map(str::to_owned));
     match text(spec, "type") {
-        "ClusterIP" | "NodePort" => table::or(&given.collect::<Vec<_>>().join(","), "<none>").to_owned(),
+        "ClusterIP" | "NodePort" => {
+            table::or(&given.collect::<Vec<_>>().join(","), "<none>").to_owned()
+        }
         "LoadBalancer" => {
             let ingress = items(&object["status"]["loadBalancer"], "ingress").iter();
-            let address = |entry: &Value| table::or(text(entry, "ip"), text(entry, "hostname")).to_owned();
-            let mut all: Vec<String> = ingress.map(address).filter(|address| !address.is_empty()).collect();
+            let address =
+                |entry: &Value| table::or(text(entry, "ip"), text(entry, "hostname")).to_owned();
+            let mut all: Vec<String> = ingress
+                .map(address)
+                .filter(|address| !address.is_empty())
+                .collect();
             all.sort();
             all.dedup();
             all.extend(given);
@@ -259,7 +332,11 @@ fn ports(spec: &Value) -> String {
             node => format!("{number}:{node}/{protocol}"),
         }
     };
-    items(spec, "ports").iter().map(port).collect::<Vec<_>>().join(",")
+    items(spec, "ports")
+        .iter()
+        .map(port)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 #[cfg(test)]

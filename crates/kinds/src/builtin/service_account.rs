@@ -12,11 +12,19 @@ use crate::table;
 struct ServiceAccountStrategy;
 
 pub(super) fn rules() -> Rules {
-    Rules { returns_deleted: true, columns: vec![table::NAME, table::AGE], ..Rules::with(ServiceAccountStrategy) }
+    Rules {
+        returns_deleted: true,
+        columns: vec![table::NAME, table::AGE],
+        ..Rules::with(ServiceAccountStrategy)
+    }
 }
 
 impl Strategy for ServiceAccountStrategy {
-    fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        _context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         for secret in items_mut(object, "secrets") {
             *secret = match text(secret, "name") {
                 "" => json!({}),
@@ -26,7 +34,12 @@ impl Strategy for ServiceAccountStrategy {
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         self.prepare_create(context, object)
     }
 }

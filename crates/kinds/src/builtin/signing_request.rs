@@ -1,4 +1,5 @@
-//! CertificateSigningRequests: the requesting user, the approval, and the rights to approve and to sign. The driver signs.
+//! CertificateSigningRequests: the requesting user, the approval, and the rights to approve and to
+//! sign. The driver signs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,9 @@ use coracle_base::{Now, human_duration};
 use serde_json::{Value, json};
 
 use crate::authorize::{Attributes, ResourceAttributes};
-use crate::rules::Check::{Change, Code, Fields, Format, MaxBytes, Minimum, Required, Unique, UniqueField};
+use crate::rules::Check::{
+    Change, Code, Fields, Format, MaxBytes, Minimum, Required, Unique, UniqueField,
+};
 use crate::rules::{Cell, Rules, field, one_of, selectable};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::table::{AGE, NAME, text_column};
@@ -60,7 +63,10 @@ pub(super) fn rules() -> Rules {
     ];
     let duration = Cell::Computed(|request, _| {
         let seconds = request["spec"]["expirationSeconds"].as_u64();
-        seconds.map_or_else(|| "<none>".into(), |seconds| human_duration(Duration::from_secs(seconds)).into())
+        seconds.map_or_else(
+            || "<none>".into(),
+            |seconds| human_duration(Duration::from_secs(seconds)).into(),
+        )
     });
     Rules {
         name_rule: NameRule::PathSegment,
@@ -69,10 +75,16 @@ pub(super) fn rules() -> Rules {
             field("", [Code(check_request)]),
             field("spec.usages[]", [one_of(&USAGES)]),
             field("spec.usages", [Required, Unique("")]),
-            field("spec.signerName", [Required, MaxBytes(571), Format(signer_name)]),
+            field(
+                "spec.signerName",
+                [Required, MaxBytes(571), Format(signer_name)],
+            ),
             field(
                 "spec.expirationSeconds",
-                [Minimum(600, "may not specify a duration less than 600 seconds (10 minutes)")],
+                [Minimum(
+                    600,
+                    "may not specify a duration less than 600 seconds (10 minutes)",
+                )],
             ),
             field("", [Fields(status_fields.clone())]),
         ],
@@ -81,10 +93,22 @@ pub(super) fn rules() -> Rules {
         columns: vec![
             NAME,
             AGE,
-            text_column("SignerName", "The requested signer.", Cell::Field("spec.signerName")),
-            text_column("Requestor", "The user that created the request.", Cell::Field("spec.username")),
+            text_column(
+                "SignerName",
+                "The requested signer.",
+                Cell::Field("spec.signerName"),
+            ),
+            text_column(
+                "Requestor",
+                "The user that created the request.",
+                Cell::Field("spec.username"),
+            ),
             text_column("RequestedDuration", "The requested validity.", duration),
-            text_column("Condition", "The state of the request.", Cell::Computed(state)),
+            text_column(
+                "Condition",
+                "The state of the request.",
+                Cell::Computed(state),
+            ),
         ],
         ..Rules::with(SigningRequestStrategy)
     }
@@ -94,24 +118,56 @@ pub(super) fn rules() -> Rules {
 struct SigningRequestStrategy;
 
 impl Strategy for SigningRequestStrategy {
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
         let user = &context.request.user;
         let spec = &mut object["spec"];
         set(spec, "username", user.name.as_str());
-        set(spec, "uid", (!user.uid.is_empty()).then_some(user.uid.as_str()));
-        set(spec, "groups", (!user.groups.is_empty()).then(|| json!(user.groups)));
-        set(spec, "extra", (!user.extra.is_empty()).then(|| json!(user.extra)));
-        let (Some(x509), Some(der)) = (context.x509, request_der(object)) else { return Ok(()) };
-        let is_master = (x509.request_names)(&der, "system:masters")
-            .map_err(|why| invalid(object, "spec.request", text(&object["spec"], "request"), &why))?;
+        set(
+            spec,
+            "uid",
+            (!user.uid.is_empty()).then_some(user.uid.as_str()),
+        );
+        set(
+            spec,
+            "groups",
+            (!user.groups.is_empty()).then(|| json!(user.groups)),
+        );
+        set(
+            spec,
+            "extra",
+            (!user.extra.is_empty()).then(|| json!(user.extra)),
+        );
+        let (Some(x509), Some(der)) = (context.x509, request_der(object)) else {
+            return Ok(());
+        };
+        let is_master = (x509.request_names)(&der, "system:masters").map_err(|why| {
+            invalid(
+                object,
+                "spec.request",
+                text(&object["spec"], "request"),
+                &why,
+            )
+        })?;
         let signer = text(&object["spec"], "signerName");
         if is_master && signer == "kubernetes.io/kube-apiserver-client" {
-            return Err(forbidden(object, &format!("use of {signer} signer with system:masters group is not allowed")));
+            return Err(forbidden(
+                object,
+                &format!("use of {signer} signer with system:masters group is not allowed"),
+            ));
         }
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         restore(object, old, "spec");
         let status = &mut object["status"];
         let before = &old["status"];
@@ -120,14 +176,21 @@ impl Strategy for SigningRequestStrategy {
             "status" => keep_decisions(status, before),
             _ => return Ok(()),
         }
-        let known: BTreeMap<_, _> = items(before, "conditions").iter().map(|one| (text(one, "type"), one)).collect();
+        let known: BTreeMap<_, _> = items(before, "conditions")
+            .iter()
+            .map(|one| (text(one, "type"), one))
+            .collect();
         let now = Value::from(context.now.wall.rfc3339());
         for one in items_mut(status, "conditions") {
-            let unchanged = known.get(text(one, "type")).filter(|old| old["status"] == one["status"]);
+            let unchanged = known
+                .get(text(one, "type"))
+                .filter(|old| old["status"] == one["status"]);
             coracle_api::json::default(
                 one,
                 "lastTransitionTime",
-                unchanged.map_or(&now, |old| &old["lastTransitionTime"]).clone(),
+                unchanged
+                    .map_or(&now, |old| &old["lastTransitionTime"])
+                    .clone(),
             );
             coracle_api::json::default(one, "lastUpdateTime", now.clone());
         }
@@ -138,14 +201,22 @@ impl Strategy for SigningRequestStrategy {
             return Ok(());
         }
         check_right(context, "sign", old)?;
-        let Some(x509) = context.x509 else { return Ok(()) };
+        let Some(x509) = context.x509 else {
+            return Ok(());
+        };
         pem::blocks(&status["certificate"])
             .iter()
             .try_for_each(|block| (x509.check_certificate)(&block.der))
             .map_err(|why| invalid(old, "status.certificate", "<certificate data>", &why))
     }
 
-    fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
+    fn validate(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        subresource: &str,
+        causes: &mut Causes,
+    ) {
         for name in DECISIONS {
             if subresource != "approval"
                 && has(&object["status"], name)
@@ -162,8 +233,14 @@ impl Strategy for SigningRequestStrategy {
 
 /// A signer cannot reword a decision.
 fn keep_decisions(status: &mut Value, before: &Value) {
-    for decision in items(before, "conditions").iter().filter(|one| DECISIONS.contains(&text(one, "type"))) {
-        if let Some(one) = items_mut(status, "conditions").iter_mut().find(|one| one["type"] == decision["type"]) {
+    for decision in items(before, "conditions")
+        .iter()
+        .filter(|one| DECISIONS.contains(&text(one, "type")))
+    {
+        if let Some(one) = items_mut(status, "conditions")
+            .iter_mut()
+            .find(|one| one["type"] == decision["type"])
+        {
             one.clone_from(decision);
         }
     }
@@ -173,28 +250,55 @@ fn keep_decisions(status: &mut Value, before: &Value) {
 fn check_right(context: &StrategyContext<'_>, verb: &str, request: &Value) -> Result<(), Status> {
     let signer = text(&request["spec"], "signerName");
     let allows = |name: &str| {
-        let asked =
-            ResourceAttributes { verb, group: GROUP, resource: "signers", name, ..ResourceAttributes::default() };
-        context.access.decide(&context.request.user, &Attributes::Resource(asked)).allowed
+        let asked = ResourceAttributes {
+            verb,
+            group: GROUP,
+            resource: "signers",
+            name,
+            ..ResourceAttributes::default()
+        };
+        context
+            .access
+            .decide(&context.request.user, &Attributes::Resource(asked))
+            .allowed
     };
-    if allows(signer) || signer.split_once('/').is_some_and(|(domain, _)| allows(&format!("{domain}/*"))) {
+    if allows(signer)
+        || signer
+            .split_once('/')
+            .is_some_and(|(domain, _)| allows(&format!("{domain}/*")))
+    {
         return Ok(());
     }
-    Err(forbidden(request, &format!("user not permitted to {verb} requests with signerName {signer:?}")))
+    Err(forbidden(
+        request,
+        &format!("user not permitted to {verb} requests with signerName {signer:?}"),
+    ))
 }
 
 fn forbidden(request: &Value, why: &str) -> Status {
-    Status::forbidden(&CERTIFICATE_SIGNING_REQUESTS, text(&request["metadata"], "name"), why)
+    Status::forbidden(
+        &CERTIFICATE_SIGNING_REQUESTS,
+        text(&request["metadata"], "name"),
+        why,
+    )
 }
 
 fn invalid(request: &Value, path: &str, value: &str, why: &str) -> Status {
     let cause = crate::validation::field::invalid_cause(path, &value.into(), why);
-    Status::invalid(GROUP, "CertificateSigningRequest", text(&request["metadata"], "name"), vec![cause])
+    Status::invalid(
+        GROUP,
+        "CertificateSigningRequest",
+        text(&request["metadata"], "name"),
+        vec![cause],
+    )
 }
 
-/// The DER in `spec.request` of a CertificateSigningRequest. A signer must read it with this function, to sign the bytes that were checked.
+/// The DER in `spec.request` of a CertificateSigningRequest. A signer must read it with this
+/// function, to sign the bytes that were checked.
 pub fn request_der(request: &Value) -> Option<Vec<u8>> {
-    let Block { label, der } = pem::blocks(&request["spec"]["request"]).into_iter().next()?;
+    let Block { label, der } = pem::blocks(&request["spec"]["request"])
+        .into_iter()
+        .next()?;
     (label == "CERTIFICATE REQUEST").then_some(der)
 }
 
@@ -211,8 +315,12 @@ fn check_request(request: &Value, path: &FieldPath, causes: &mut Causes) {
 fn signer_name(name: &str) -> Vec<String> {
     let why = match name.split_once('/').filter(|(_, path)| !path.contains('/')) {
         None => "must be a fully qualified domain and path of the form 'example.com/signer-name'",
-        Some(("kubernetes.io", "legacy-unknown")) => "the legacy signerName is not allowed via this API version",
-        Some((domain, _)) if !domain.contains('.') => "should be a domain with at least two segments separated by dots",
+        Some(("kubernetes.io", "legacy-unknown")) => {
+            "the legacy signerName is not allowed via this API version"
+        }
+        Some((domain, _)) if !domain.contains('.') => {
+            "should be a domain with at least two segments separated by dots"
+        }
         Some((domain, path)) => {
             return path
                 .split('.')
@@ -226,22 +334,37 @@ fn signer_name(name: &str) -> Vec<String> {
 }
 
 fn has(status: &Value, name: &str) -> bool {
-    items(status, "conditions").iter().any(|one| one["type"] == name)
+    items(status, "conditions")
+        .iter()
+        .any(|one| one["type"] == name)
 }
 
 fn check_condition(condition: &Value, path: &FieldPath, causes: &mut Causes) {
-    let supported: &[&str] =
-        if FINAL.contains(&text(condition, "type")) { &["True"] } else { &["False", "True", "Unknown"] };
+    let supported: &[&str] = if FINAL.contains(&text(condition, "type")) {
+        &["True"]
+    } else {
+        &["False", "True", "Unknown"]
+    };
     causes.one_of(&path.child("status"), text(condition, "status"), supported);
 }
 
 fn check_status(status: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let at = path.child("conditions");
     if DECISIONS.iter().all(|name| has(status, name)) {
-        causes.invalid(&at, "Denied", "Approved and Denied conditions are mutually exclusive");
+        causes.invalid(
+            &at,
+            "Denied",
+            "Approved and Denied conditions are mutually exclusive",
+        );
     }
-    for name in FINAL.into_iter().filter(|name| has(old, name) && !has(status, name)) {
-        causes.forbidden(&at, &format!("updates may not remove a condition of type {name:?}"));
+    for name in FINAL
+        .into_iter()
+        .filter(|name| has(old, name) && !has(status, name))
+    {
+        causes.forbidden(
+            &at,
+            &format!("updates may not remove a condition of type {name:?}"),
+        );
     }
     if text(status, "certificate") == text(old, "certificate") {
         return;
@@ -251,15 +374,30 @@ fn check_status(status: &Value, old: &Value, path: &FieldPath, causes: &mut Caus
     if !text(old, "certificate").is_empty() {
         causes.forbidden(&at, "updates may not modify existing certificate content");
     } else if blocks.is_empty() {
-        causes.invalid(&at, "<certificate data>", "must contain at least one CERTIFICATE PEM block");
-    } else if let Some(Block { label, .. }) = blocks.iter().find(|block| block.label != "CERTIFICATE") {
-        causes.invalid(&at, "<certificate data>", format!("only CERTIFICATE PEM blocks are allowed, found {label:?}"));
+        causes.invalid(
+            &at,
+            "<certificate data>",
+            "must contain at least one CERTIFICATE PEM block",
+        );
+    } else if let Some(Block { label, .. }) =
+        blocks.iter().find(|block| block.label != "CERTIFICATE")
+    {
+        causes.invalid(
+            &at,
+            "<certificate data>",
+            format!("only CERTIFICATE PEM blocks are allowed, found {label:?}"),
+        );
     }
 }
 
 fn state(request: &Value, _now: Now) -> Value {
     let status = &request["status"];
-    let mut words = vec![DECISIONS.into_iter().find(|name| has(status, name)).unwrap_or("Pending")];
+    let mut words = vec![
+        DECISIONS
+            .into_iter()
+            .find(|name| has(status, name))
+            .unwrap_or("Pending"),
+    ];
     words.extend(has(status, "Failed").then_some("Failed"));
     words.extend(status["certificate"].is_string().then_some("Issued"));
     words.join(",").into()

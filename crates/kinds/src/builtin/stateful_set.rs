@@ -30,16 +30,28 @@ pub(super) fn rules() -> Rules {
             default("spec.revisionHistoryLimit", 10),
             default_zero("spec.podManagementPolicy", "OrderedReady"),
             default("spec.persistentVolumeClaimRetentionPolicy", json!({})),
-            default_zero("spec.persistentVolumeClaimRetentionPolicy.whenDeleted", "Retain"),
-            default_zero("spec.persistentVolumeClaimRetentionPolicy.whenScaled", "Retain"),
+            default_zero(
+                "spec.persistentVolumeClaimRetentionPolicy.whenDeleted",
+                "Retain",
+            ),
+            default_zero(
+                "spec.persistentVolumeClaimRetentionPolicy.whenScaled",
+                "Retain",
+            ),
             default("spec.volumeClaimTemplates[].spec.volumeMode", "Filesystem"),
             default_zero("spec.volumeClaimTemplates[].status.phase", "Pending"),
         ],
         fields: vec![
             field("spec.podManagementPolicy", [Code(check_management)]),
             field("spec.updateStrategy", [Code(check_strategy)]),
-            field("spec.persistentVolumeClaimRetentionPolicy.whenDeleted", [one_of(&["Retain", "Delete"])]),
-            field("spec.persistentVolumeClaimRetentionPolicy.whenScaled", [one_of(&["Retain", "Delete"])]),
+            field(
+                "spec.persistentVolumeClaimRetentionPolicy.whenDeleted",
+                [one_of(&["Retain", "Delete"])],
+            ),
+            field(
+                "spec.persistentVolumeClaimRetentionPolicy.whenScaled",
+                [one_of(&["Retain", "Delete"])],
+            ),
             field("spec.volumeClaimTemplates", [MaxItems(CLAIM_TEMPLATES_MAX)]),
             field("spec.volumeClaimTemplates[].spec", [Code(claim::check)]),
             field("spec.replicas", [Nonnegative]),
@@ -47,13 +59,27 @@ pub(super) fn rules() -> Rules {
             field("spec.ordinals.start", [Nonnegative]),
             field(
                 "spec",
-                [Code(|spec, path, causes| causes.text(spec, path, "serviceName").unless_empty().format(dns_label))],
+                [Code(|spec, path, causes| {
+                    causes
+                        .text(spec, path, "serviceName")
+                        .unless_empty()
+                        .format(dns_label)
+                })],
             ),
             field("spec.selector", [Required]),
             field("spec", [Code(check_pods), Change(check_change)]),
         ],
-        status_fields: vec![field("status", [Code(check_status), Change(check_collisions)])],
-        columns: vec![table::NAME, READY, table::AGE, table::CONTAINERS, table::IMAGES],
+        status_fields: vec![field(
+            "status",
+            [Code(check_status), Change(check_collisions)],
+        )],
+        columns: vec![
+            table::NAME,
+            READY,
+            table::AGE,
+            table::CONTAINERS,
+            table::IMAGES,
+        ],
         warnings: warnings::of_owner,
         ..Rules::with(StatefulSetStrategy)
     }
@@ -64,12 +90,16 @@ struct StatefulSetStrategy;
 
 impl Strategy for StatefulSetStrategy {
     fn default(&self, object: &mut Value) {
-        let Some(spec) = object_mut(object, "spec") else { return };
+        let Some(spec) = object_mut(object, "spec") else {
+            return;
+        };
         for template in items_mut(spec, "volumeClaimTemplates") {
             set(template, "apiVersion", "v1");
             set(template, "kind", "PersistentVolumeClaim");
         }
-        let Some(strategy) = object_mut(spec, "updateStrategy") else { return };
+        let Some(strategy) = object_mut(spec, "updateStrategy") else {
+            return;
+        };
         // A client that names the type gets no `rollingUpdate`.
         if text(strategy, "type").is_empty() {
             set(strategy, "type", "RollingUpdate");
@@ -99,7 +129,11 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
         "OnDelete" if rolling.is_null() => {}
         "OnDelete" => {
             let rolling = shown("apps.v1.RollingUpdateStatefulSetStrategy", rolling);
-            causes.invalid(&at, rolling, "only allowed for updateStrategy 'RollingUpdate'");
+            causes.invalid(
+                &at,
+                rolling,
+                "only allowed for updateStrategy 'RollingUpdate'",
+            );
         }
         _ => causes.invalid(
             path,
@@ -112,15 +146,27 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
 /// Checks the template as the controller completes it: containers may mount the claim templates.
 fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if !check_selector(spec, "statefulset", path, causes) {
-        return causes.invalid(&path.child("selector"), shown(LABEL_SELECTOR, &spec["selector"]), "");
+        return causes.invalid(
+            &path.child("selector"),
+            shown(LABEL_SELECTOR, &spec["selector"]),
+            "",
+        );
     }
     check_selects(spec, path, causes);
-    let claims = items(spec, "volumeClaimTemplates").iter().take(CLAIM_TEMPLATES_MAX);
-    let names: Vec<&str> = claims.map(|claim| text(&claim["metadata"], "name")).collect();
+    let claims = items(spec, "volumeClaimTemplates")
+        .iter()
+        .take(CLAIM_TEMPLATES_MAX);
+    let names: Vec<&str> = claims
+        .map(|claim| text(&claim["metadata"], "name"))
+        .collect();
     let mut template = spec["template"].clone();
     if let Some(pod) = object_mut(&mut template, "spec") {
-        let claimed = names.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
-        let others = items(pod, "volumes").iter().filter(|volume| !names.contains(&text(volume, "name")));
+        let claimed = names
+            .iter()
+            .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        let others = items(pod, "volumes")
+            .iter()
+            .filter(|volume| !names.contains(&text(volume, "name")));
         let volumes: Value = claimed.chain(others.cloned()).collect();
         set(pod, "volumes", volumes);
         set(pod, "hostname", Value::Null);
@@ -130,7 +176,12 @@ fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let fixed = ["selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates"];
+    let fixed = [
+        "selector",
+        "serviceName",
+        "podManagementPolicy",
+        "volumeClaimTemplates",
+    ];
     if fixed.into_iter().any(|name| !same(&spec[name], &old[name])) {
         let why = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', \
             'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
@@ -139,7 +190,17 @@ fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
 }
 
 fn check_status(status: &Value, path: &FieldPath, causes: &mut Causes) {
-    let parts = ["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];
-    let counts = [&["replicas"][..], &parts, &["observedGeneration", "collisionCount"]].concat();
+    let parts = [
+        "readyReplicas",
+        "currentReplicas",
+        "updatedReplicas",
+        "availableReplicas",
+    ];
+    let counts = [
+        &["replicas"][..],
+        &parts,
+        &["observedGeneration", "collisionCount"],
+    ]
+    .concat();
     check_counts(status, path, &counts, &parts, causes);
 }

@@ -7,7 +7,9 @@ use coracle_api::json::{include, items, text};
 use coracle_base::Now;
 use serde_json::Value;
 
-use crate::rules::Check::{Code, Fields, Format, Frozen, Immutable, Required, RequiredBecause, Unique, UniqueField};
+use crate::rules::Check::{
+    Code, Fields, Format, Frozen, Immutable, Required, RequiredBecause, Unique, UniqueField,
+};
 use crate::rules::{Cell, Rules, default, field, one_of};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::table::{AGE, NAME, text_column};
@@ -19,26 +21,60 @@ const PARAMETERS_MAX: usize = 512;
 const PARAMETER_BYTES_MAX: usize = 256 << 10;
 
 pub(super) fn rules() -> Rules {
-    let expression = vec![field("values", [Required, Unique("")]), field("key", [Format(qualified_name)])];
+    let expression = vec![
+        field("values", [Required, Unique("")]),
+        field("key", [Format(qualified_name)]),
+    ];
     let expands = Cell::Computed(|class, _| (class["allowVolumeExpansion"] == true).into());
     Rules {
         returns_deleted: true,
-        defaults: vec![default("reclaimPolicy", "Delete"), default("volumeBindingMode", "Immediate")],
+        defaults: vec![
+            default("reclaimPolicy", "Delete"),
+            default("volumeBindingMode", "Immediate"),
+        ],
         fields: vec![
-            field("provisioner", [Required, Code(check_provisioner), Immutable]),
+            field(
+                "provisioner",
+                [Required, Code(check_provisioner), Immutable],
+            ),
             field("parameters", [Code(check_parameters), Immutable]),
             field("reclaimPolicy", [one_of(&["Delete", "Retain"]), Immutable]),
-            field("volumeBindingMode", [one_of(&["Immediate", "WaitForFirstConsumer"]), Immutable]),
-            field("allowedTopologies[].matchLabelExpressions[]", [Fields(expression)]),
-            field("allowedTopologies[].matchLabelExpressions", [UniqueField("key")]),
+            field(
+                "volumeBindingMode",
+                [one_of(&["Immediate", "WaitForFirstConsumer"]), Immutable],
+            ),
+            field(
+                "allowedTopologies[].matchLabelExpressions[]",
+                [Fields(expression)],
+            ),
+            field(
+                "allowedTopologies[].matchLabelExpressions",
+                [UniqueField("key")],
+            ),
             field("allowedTopologies", [Code(check_topologies)]),
         ],
         columns: vec![
             NAME.showing(Cell::Computed(name_cell)),
-            text_column("Provisioner", "The driver that makes the volumes.", Cell::Field("provisioner")),
-            text_column("ReclaimPolicy", "The fate of a released volume.", Cell::Field("reclaimPolicy")),
-            text_column("VolumeBindingMode", "When a claim is bound.", Cell::Field("volumeBindingMode")),
-            text_column("AllowVolumeExpansion", "Whether a volume may grow.", expands),
+            text_column(
+                "Provisioner",
+                "The driver that makes the volumes.",
+                Cell::Field("provisioner"),
+            ),
+            text_column(
+                "ReclaimPolicy",
+                "The fate of a released volume.",
+                Cell::Field("reclaimPolicy"),
+            ),
+            text_column(
+                "VolumeBindingMode",
+                "When a claim is bound.",
+                Cell::Field("volumeBindingMode"),
+            ),
+            text_column(
+                "AllowVolumeExpansion",
+                "Whether a volume may grow.",
+                expands,
+            ),
             AGE,
         ],
         ..Rules::plain()
@@ -47,7 +83,12 @@ pub(super) fn rules() -> Rules {
 
 fn name_cell(class: &Value, _now: Now) -> Value {
     let is_default = coracle_api::storage::is_default(class);
-    format!("{}{}", text(&class["metadata"], "name"), if is_default { " (default)" } else { "" }).into()
+    format!(
+        "{}{}",
+        text(&class["metadata"], "name"),
+        if is_default { " (default)" } else { "" }
+    )
+    .into()
 }
 
 fn check_provisioner(name: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -56,14 +97,19 @@ fn check_provisioner(name: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_parameters(parameters: &Value, path: &FieldPath, causes: &mut Causes) {
-    let Some(parameters) = parameters.as_object() else { return };
+    let Some(parameters) = parameters.as_object() else {
+        return;
+    };
     if parameters.len() > PARAMETERS_MAX {
         return causes.too_long(path, PARAMETERS_MAX);
     }
     if parameters.contains_key("") {
         causes.invalid(path, "", "field can not be empty.");
     }
-    let bytes: usize = parameters.iter().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum();
+    let bytes: usize = parameters
+        .iter()
+        .map(|(key, value)| key.len() + value.as_str().map_or(0, str::len))
+        .sum();
     if bytes > PARAMETER_BYTES_MAX {
         causes.too_long(path, PARAMETER_BYTES_MAX);
     }
@@ -75,10 +121,19 @@ fn check_topologies(terms: &Value, path: &FieldPath, causes: &mut Causes) {
     for (index, term) in terms.iter().enumerate() {
         let labels: BTreeMap<&str, BTreeSet<_>> = items(term, "matchLabelExpressions")
             .iter()
-            .map(|one| (text(one, "key"), items(one, "values").iter().map(Value::as_str).collect()))
+            .map(|one| {
+                (
+                    text(one, "key"),
+                    items(one, "values").iter().map(Value::as_str).collect(),
+                )
+            })
             .collect();
         // Kubernetes also calls an empty term a duplicate, of itself and of the next term.
-        let repeats = if labels.is_empty() { terms.len() - index } else { usize::from(!seen.insert(labels)) };
+        let repeats = if labels.is_empty() {
+            terms.len() - index
+        } else {
+            usize::from(!seen.insert(labels))
+        };
         for _ in 0..repeats.min(2) {
             causes.duplicate(&path.index(index).child("matchLabelExpressions"), "");
         }
@@ -89,7 +144,14 @@ pub(super) fn volume_attributes_class() -> Rules {
     Rules {
         returns_deleted: true,
         fields: vec![
-            field("driverName", [Required, Code(check_provisioner), Frozen("updates to driverName are forbidden.")]),
+            field(
+                "driverName",
+                [
+                    Required,
+                    Code(check_provisioner),
+                    Frozen("updates to driverName are forbidden."),
+                ],
+            ),
             field(
                 "parameters",
                 [
@@ -99,7 +161,11 @@ pub(super) fn volume_attributes_class() -> Rules {
                 ],
             ),
         ],
-        columns: vec![NAME, text_column("DriverName", "The CSI driver.", Cell::Field("driverName")), AGE],
+        columns: vec![
+            NAME,
+            text_column("DriverName", "The CSI driver.", Cell::Field("driverName")),
+            AGE,
+        ],
         ..Rules::with(Protected)
     }
 }
@@ -109,8 +175,16 @@ pub(super) fn volume_attributes_class() -> Rules {
 struct Protected;
 
 impl Strategy for Protected {
-    fn prepare_create(&self, _context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        include(&mut object["metadata"], "finalizers", "kubernetes.io/vac-protection");
+    fn prepare_create(
+        &self,
+        _context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
+        include(
+            &mut object["metadata"],
+            "finalizers",
+            "kubernetes.io/vac-protection",
+        );
         Ok(())
     }
 }

@@ -28,13 +28,27 @@ pub(super) fn validating() -> Rules {
         field("matchPolicy", [one_of(&["Equivalent", "Exact"])]),
         field("", [Code(require_side_effects)]),
         field("sideEffects", [one_of(&["None", "NoneOnDryRun"])]),
-        field("timeoutSeconds", [Minimum(1, TIMEOUT), Maximum(30, TIMEOUT)]),
+        field(
+            "timeoutSeconds",
+            [Minimum(1, TIMEOUT), Maximum(30, TIMEOUT)],
+        ),
         field("namespaceSelector", [Code(check_selector)]),
         field("objectSelector", [Code(check_selector)]),
         field("reinvocationPolicy", [one_of(&["IfNeeded", "Never"])]),
         field("clientConfig", [Code(check_client_config)]),
-        field("matchConditions", [Code(|list, path, causes| Conditions::check(&Env::admission(), list, path, causes))]),
-        field("admissionReviewVersions", [RequiredBecause("must specify one of v1, v1beta1"), Code(check_versions)]),
+        field(
+            "matchConditions",
+            [Code(|list, path, causes| {
+                Conditions::check(&Env::admission(), list, path, causes)
+            })],
+        ),
+        field(
+            "admissionReviewVersions",
+            [
+                RequiredBecause("must specify one of v1, v1beta1"),
+                Code(check_versions),
+            ],
+        ),
     ];
     Rules {
         finalizers: Finalizers::Any,
@@ -50,15 +64,24 @@ pub(super) fn validating() -> Rules {
             default("webhooks[].clientConfig", json!({})),
             default("webhooks[].clientConfig.service.port", 443),
         ],
-        fields: vec![field("webhooks[]", [Fields(webhook)]), field("webhooks", [Code(check_unique)])],
-        columns: vec![NAME, column("Webhooks", "integer", WEBHOOKS).showing(Cell::Count("webhooks")), AGE],
+        fields: vec![
+            field("webhooks[]", [Fields(webhook)]),
+            field("webhooks", [Code(check_unique)]),
+        ],
+        columns: vec![
+            NAME,
+            column("Webhooks", "integer", WEBHOOKS).showing(Cell::Count("webhooks")),
+            AGE,
+        ],
         ..Rules::plain()
     }
 }
 
 pub(super) fn mutating() -> Rules {
     let mut rules = validating();
-    rules.defaults.push(default("webhooks[].reinvocationPolicy", "Never"));
+    rules
+        .defaults
+        .push(default("webhooks[].reinvocationPolicy", "Never"));
     rules
 }
 
@@ -73,24 +96,47 @@ fn fully_qualified(name: &str) -> Vec<String> {
 /// An empty text is not missing here but unsupported.
 fn require_side_effects(webhook: &Value, path: &FieldPath, causes: &mut Causes) {
     if webhook["sideEffects"].is_null() {
-        causes.required(&path.child("sideEffects"), "must specify one of None, NoneOnDryRun");
+        causes.required(
+            &path.child("sideEffects"),
+            "must specify one of None, NoneOnDryRun",
+        );
     }
 }
 
 fn check_versions(versions: &Value, path: &FieldPath, causes: &mut Causes) {
     let mut seen = BTreeSet::new();
-    for (index, version) in versions.as_array().into_iter().flatten().filter_map(Value::as_str).enumerate() {
-        let errors = if seen.insert(version) { dns_1035_label(version) } else { vec!["duplicate version".into()] };
+    for (index, version) in versions
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .enumerate()
+    {
+        let errors = if seen.insert(version) {
+            dns_1035_label(version)
+        } else {
+            vec!["duplicate version".into()]
+        };
         causes.invalid_each(&path.index(index), version, errors);
     }
     if !REVIEW_VERSIONS.iter().any(|known| seen.contains(known)) {
-        causes.invalid(path, versions.clone(), "must include at least one of v1, v1beta1");
+        causes.invalid(
+            path,
+            versions.clone(),
+            "must include at least one of v1, v1beta1",
+        );
     }
 }
 
 fn check_unique(webhooks: &Value, path: &FieldPath, causes: &mut Causes) {
     let mut seen = BTreeSet::new();
-    for (index, name) in webhooks.as_array().into_iter().flatten().map(|webhook| text(webhook, "name")).enumerate() {
+    for (index, name) in webhooks
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|webhook| text(webhook, "name"))
+        .enumerate()
+    {
         if !name.is_empty() && !seen.insert(name) {
             causes.duplicate(&path.index(index).child("name"), name);
         }

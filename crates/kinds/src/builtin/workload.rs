@@ -1,4 +1,5 @@
-//! The checks that all kinds with a selector and long-running pods share. Their messages name the kind.
+//! The checks that all kinds with a selector and long-running pods share. Their messages name the
+//! kind.
 
 use coracle_api::json::{entries, set, text};
 use coracle_api::{LabelSelector, Metadata};
@@ -12,14 +13,23 @@ use crate::validation::label::{
 use crate::validation::pod_spec::check_template;
 
 /// Checks `spec.selector`, which may not be empty. Returns whether it is well formed.
-pub(super) fn check_selector(spec: &Value, kind: &str, path: &FieldPath, causes: &mut Causes) -> bool {
+pub(super) fn check_selector(
+    spec: &Value,
+    kind: &str,
+    path: &FieldPath,
+    causes: &mut Causes,
+) -> bool {
     let selector = &spec["selector"];
     let at = path.child("selector");
     let before = causes.len();
     label::check_selector(selector, &at, causes);
     let is_well_formed = causes.len() == before;
     if !selector.is_null() && is_empty_selector(selector) {
-        causes.invalid(&at, shown(LABEL_SELECTOR, selector), format!("empty selector is invalid for {kind}"));
+        causes.invalid(
+            &at,
+            shown(LABEL_SELECTOR, selector),
+            format!("empty selector is invalid for {kind}"),
+        );
     }
     is_well_formed
 }
@@ -27,10 +37,15 @@ pub(super) fn check_selector(spec: &Value, kind: &str, path: &FieldPath, causes:
 /// Checks that the selector selects the template. An absent selector selects nothing.
 pub(super) fn check_selects(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let template = &spec["template"];
-    if LabelSelector::of_workload(&spec["selector"]).is_ok_and(|parsed| !parsed.matches(&Metadata::of(template).labels))
+    if LabelSelector::of_workload(&spec["selector"])
+        .is_ok_and(|parsed| !parsed.matches(&Metadata::of(template).labels))
     {
         let why = "`selector` does not match template `labels`";
-        causes.invalid(&path.child("template.metadata.labels"), template["metadata"]["labels"].clone(), why);
+        causes.invalid(
+            &path.child("template.metadata.labels"),
+            template["metadata"]["labels"].clone(),
+            why,
+        );
     }
 }
 

@@ -32,8 +32,10 @@ pub(crate) fn named(name: &str) -> Option<Format> {
         "datetime" => is_date_time,
         "duration" => coracle_cel::is_duration,
         "email" => |text| {
-            let address =
-                text.strip_suffix('>').and_then(|rest| rest.rsplit_once('<')).map_or(text, |(_, inner)| inner);
+            let address = text
+                .strip_suffix('>')
+                .and_then(|rest| rest.rsplit_once('<'))
+                .map_or(text, |(_, inner)| inner);
             is!(address, r#"("[^"]+"|[^\s@<>(),:;"]+)@[^\s@<>(),;"]+"#) && !address.contains("..")
         },
         "hexcolor" => |text| is!(text, "#?([0-9a-fA-F]{3}){1,2}"),
@@ -48,9 +50,14 @@ pub(crate) fn named(name: &str) -> Option<Format> {
         "mac" => is_mac,
         "password" => |_| true,
         "rgbcolor" => |text| {
-            let parts =
-                text.strip_prefix("rgb(").and_then(|rest| rest.strip_suffix(')')).unwrap_or_default().split(',');
-            parts.map(|part| part.trim().parse::<u8>().is_ok()).eq([true; 3])
+            let parts = text
+                .strip_prefix("rgb(")
+                .and_then(|rest| rest.strip_suffix(')'))
+                .unwrap_or_default()
+                .split(',');
+            parts
+                .map(|part| part.trim().parse::<u8>().is_ok())
+                .eq([true; 3])
         },
         "ssn" => |text| is!(text, r"\d{3}[- ]?\d{2}[- ]?\d{4}"),
         "uri" => coracle_cel::is_uri,
@@ -72,29 +79,39 @@ fn number(digits: &str) -> Option<u32> {
 
 /// Kubernetes accepts leading zeros here.
 fn is_ipv4(text: &str) -> bool {
-    text.split('.').map(|part| number(part).is_some_and(|part| part < 256)).eq([true; 4])
+    text.split('.')
+        .map(|part| number(part).is_some_and(|part| part < 256))
+        .eq([true; 4])
 }
 
 fn is_cidr(text: &str) -> bool {
-    let Some((address, Some(bits))) = text.split_once('/').map(|(address, bits)| (address, number(bits))) else {
+    let Some((address, Some(bits))) = text
+        .split_once('/')
+        .map(|(address, bits)| (address, number(bits)))
+    else {
         return false;
     };
     (is_ipv4(address) && bits <= 32) || (address.parse::<Ipv6Addr>().is_ok() && bits <= 128)
 }
 
 fn is_mac(text: &str) -> bool {
-    [(':', 2), ('-', 2), ('.', 4)].into_iter().any(|(separator, width)| {
-        let mut groups = text.split(separator);
-        matches!(groups.clone().count() * width, 12 | 16 | 40) && groups.all(|group| is_hex(group, width))
-    })
+    [(':', 2), ('-', 2), ('.', 4)]
+        .into_iter()
+        .any(|(separator, width)| {
+            let mut groups = text.split(separator);
+            matches!(groups.clone().count() * width, 12 | 16 | 40)
+                && groups.all(|group| is_hex(group, width))
+        })
 }
 
-/// A name with dots ends in two letters or more. A name without dots may have a dash only as its second character.
+/// A name with dots ends in two letters or more. A name without dots may have a dash only as its
+/// second character.
 fn is_hostname(text: &str) -> bool {
     if text.len() > 255 || text.split('.').any(|label| label.len() > 63) {
         return false;
     }
-    let is_label = |label: &str| label.trim_matches('-') == label && is!(label, r"[-0-9\p{S}\p{L}]+");
+    let is_label =
+        |label: &str| label.trim_matches('-') == label && is!(label, r"[-0-9\p{S}\p{L}]+");
     if let Some((labels, last)) = text.rsplit_once('.') {
         labels.split('.').all(is_label) && is!(last, r"\p{L}\p{L}+")
     } else {
@@ -104,8 +121,14 @@ fn is_hostname(text: &str) -> bool {
 
 fn is_date(text: &str) -> bool {
     let mut parts = text.split('-');
-    let mut part = |width| parts.next().filter(|part| part.len() == width).and_then(number);
-    let (Some(year), Some(month @ 1..=12), Some(day), 10) = (part(4), part(2), part(2), text.len()) else {
+    let mut part = |width| {
+        parts
+            .next()
+            .filter(|part| part.len() == width)
+            .and_then(number)
+    };
+    let (Some(year), Some(month @ 1..=12), Some(day), 10) = (part(4), part(2), part(2), text.len())
+    else {
         return false;
     };
     let days = match month {
@@ -118,7 +141,11 @@ fn is_date(text: &str) -> bool {
 
 fn is_date_time(text: &str) -> bool {
     text.split_once(['T', 't']).is_some_and(|(date, time)| {
-        is_date(date) && is!(time, r"([01]\d|2[0-3]):[0-5]\d:[0-5]\d(\.\d+)?([zZ]|[-+]\d\d:\d\d)")
+        is_date(date)
+            && is!(
+                time,
+                r"([01]\d|2[0-3]):[0-5]\d:[0-5]\d(\.\d+)?([zZ]|[-+]\d\d:\d\d)"
+            )
     })
 }
 
@@ -132,17 +159,31 @@ fn is_uuid(text: &str, version: Option<u8>) -> bool {
 
 fn is_isbn(text: &str, length: usize) -> bool {
     let signs = text.chars().filter(|c| !matches!(c, ' ' | '-')).enumerate();
-    let digit = |(at, c): (usize, char)| c.to_digit(10).or(((length, at, c) == (10, 9, 'X')).then_some(10));
+    let digit = |(at, c): (usize, char)| {
+        c.to_digit(10)
+            .or(((length, at, c) == (10, 9, 'X')).then_some(10))
+    };
     let digits: Vec<u32> = signs.map(digit).collect::<Option<_>>().unwrap_or_default();
-    let weighted = (0..).zip(&digits).map(|(at, digit)| digit * if length == 10 { at + 1 } else { 1 + at % 2 * 2 });
-    digits.len() == length && weighted.sum::<u32>().is_multiple_of(if length == 10 { 11 } else { 10 })
+    let weighted = (0..)
+        .zip(&digits)
+        .map(|(at, digit)| digit * if length == 10 { at + 1 } else { 1 + at % 2 * 2 });
+    digits.len() == length
+        && weighted
+            .sum::<u32>()
+            .is_multiple_of(if length == 10 { 11 } else { 10 })
 }
 
 /// The length of a card number, and Luhn's check digit.
 fn is_credit_card(text: &str) -> bool {
     let digits: Vec<u32> = text.chars().rev().filter_map(|c| c.to_digit(10)).collect();
-    let doubled = (0..).zip(&digits).map(|(at, digit): (u32, _)| digit << (at % 2));
-    (13..=16).contains(&digits.len()) && doubled.map(|value| value / 10 + value % 10).sum::<u32>().is_multiple_of(10)
+    let doubled = (0..)
+        .zip(&digits)
+        .map(|(at, digit): (u32, _)| digit << (at % 2));
+    (13..=16).contains(&digits.len())
+        && doubled
+            .map(|value| value / 10 + value % 10)
+            .sum::<u32>()
+            .is_multiple_of(10)
 }
 
 #[cfg(test)]
@@ -152,13 +193,21 @@ mod tests {
     #[test]
     fn each_format_accepts_its_example_and_refuses_a_near_miss() {
         for (name, valid, invalid) in [
-            ("bsonobjectid", "507f1f77bcf86cd799439011", "507f1f77bcf86cd79943901"),
+            (
+                "bsonobjectid",
+                "507f1f77bcf86cd799439011",
+                "507f1f77bcf86cd79943901",
+            ),
             ("byte", "YQ==", "YQ"),
             ("byte", "YR==", ""),
             ("cidr", "10.0.0.0/8", "10.0.0.0/33"),
             ("creditcard", "4111-1111-1111-1111", "4111-1111-1111-1112"),
             ("date", "2024-02-29", "2100-02-29"),
-            ("date-time", "2014-12-15T19:30:20.000+01:00", "2014-12-15T19:30:20"),
+            (
+                "date-time",
+                "2014-12-15T19:30:20.000+01:00",
+                "2014-12-15T19:30:20",
+            ),
             ("duration", "1h30.5m", "90"),
             ("duration", "3 days", "3 years"),
             ("duration", "PT1H", "P1Y"),
@@ -180,7 +229,11 @@ mod tests {
             ("uri", "https://example.com/a", "example.com/a"),
             ("uri", "https://example.com/a b", "https://example .com/a"),
             ("uri", "/a%20", "/a%2"),
-            ("uuid4", "025b0d74-00a2-4048-bf57-227c5111bb34", "025b0d74-00a2-3048-bf57-227c5111bb34"),
+            (
+                "uuid4",
+                "025b0d74-00a2-4048-bf57-227c5111bb34",
+                "025b0d74-00a2-3048-bf57-227c5111bb34",
+            ),
         ] {
             let check = named(name).unwrap();
             assert_eq!((check(valid), check(invalid)), (true, false), "{name}");

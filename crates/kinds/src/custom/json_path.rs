@@ -58,9 +58,19 @@ impl JsonPath {
                 continue;
             } else {
                 let name = rest.strip_prefix('.')?;
-                let end = name.match_indices(['.', '[', ' ']).map(|(at, _)| at).find(|at| !name[..*at].ends_with('\\'));
+                let end = name
+                    .match_indices(['.', '[', ' '])
+                    .map(|(at, _)| at)
+                    .find(|at| !name[..*at].ends_with('\\'));
                 let (name, after) = name.split_at(end.unwrap_or(name.len()));
-                (if name == "*" { Step::Children } else { Step::Field(name.replace('\\', "")) }, after)
+                (
+                    if name == "*" {
+                        Step::Children
+                    } else {
+                        Step::Field(name.replace('\\', ""))
+                    },
+                    after,
+                )
             };
             steps.push(step);
             rest = after.trim_start();
@@ -78,7 +88,13 @@ fn unquoted(text: &str) -> Option<&str> {
 }
 
 fn subscript(inside: &str) -> Option<Step> {
-    let bound = |text: &str, absent| if text.is_empty() { Some(absent) } else { text.parse().ok() };
+    let bound = |text: &str, absent| {
+        if text.is_empty() {
+            Some(absent)
+        } else {
+            text.parse().ok()
+        }
+    };
     Some(match (unquoted(inside), inside.split_once(':')) {
         _ if inside == "*" => Step::Children,
         (Some(name), _) => Step::Field(name.replace('\\', "")),
@@ -91,14 +107,21 @@ fn subscript(inside: &str) -> Option<Step> {
 }
 
 fn filter(condition: &str) -> Option<Step> {
-    let (path, comparison) = condition.split_at(condition.find(['=', '!', '<', '>']).unwrap_or(condition.len()));
+    let (path, comparison) = condition.split_at(
+        condition
+            .find(['=', '!', '<', '>'])
+            .unwrap_or(condition.len()),
+    );
     let path = JsonPath::parse(path.trim().strip_prefix('@')?)?;
     if comparison.is_empty() {
         return Some(Step::Filter(path, None));
     }
-    let (wanted, literal) =
-        OPERATORS.iter().find_map(|(sign, wanted)| Some((*wanted, comparison.strip_prefix(sign)?.trim())))?;
-    let literal = unquoted(literal).map(Value::from).or_else(|| serde_json::from_str(literal).ok())?;
+    let (wanted, literal) = OPERATORS
+        .iter()
+        .find_map(|(sign, wanted)| Some((*wanted, comparison.strip_prefix(sign)?.trim())))?;
+    let literal = unquoted(literal)
+        .map(Value::from)
+        .or_else(|| serde_json::from_str(literal).ok())?;
     Some(Step::Filter(path, Some((wanted, literal))))
 }
 
@@ -111,17 +134,31 @@ fn compare(left: &Value, right: &Value) -> Option<Ordering> {
 }
 
 fn first<'a>(steps: &[Step], value: &'a Value) -> Option<&'a Value> {
-    let Some((step, rest)) = steps.split_first() else { return Some(value) };
+    let Some((step, rest)) = steps.split_first() else {
+        return Some(value);
+    };
     let items = value.as_array().map_or(&[][..], Vec::as_slice);
-    let mut children = items.iter().chain(value.as_object().into_iter().flat_map(serde_json::Map::values));
+    let mut children = items.iter().chain(
+        value
+            .as_object()
+            .into_iter()
+            .flat_map(serde_json::Map::values),
+    );
     match step {
         Step::Field(name) => first(rest, value.get(name)?),
         Step::Children => children.find_map(|child| first(rest, child)),
-        Step::Descendants => first(rest, value).or_else(|| children.find_map(|child| first(steps, child))),
+        Step::Descendants => {
+            first(rest, value).or_else(|| children.find_map(|child| first(steps, child)))
+        }
         Step::Slice(from, to) => {
             let length = items.len() as i64;
-            let place = |bound: i64| (if bound < 0 { bound + length } else { bound }).clamp(0, length) as usize;
-            items.get(place(*from)..place(*to))?.iter().find_map(|item| first(rest, item))
+            let place = |bound: i64| {
+                (if bound < 0 { bound + length } else { bound }).clamp(0, length) as usize
+            };
+            items
+                .get(place(*from)..place(*to))?
+                .iter()
+                .find_map(|item| first(rest, item))
         }
         Step::Filter(path, comparison) => items.iter().find_map(|item| {
             let found = path.first(item)?;
@@ -156,8 +193,19 @@ mod tests {
             (".list[2].n", None),
             (".list[1:0].n", None),
         ] {
-            assert_eq!(JsonPath::parse(path).unwrap().first(&object).and_then(Value::as_i64), wanted, "{path}");
+            assert_eq!(
+                JsonPath::parse(path)
+                    .unwrap()
+                    .first(&object)
+                    .and_then(Value::as_i64),
+                wanted,
+                "{path}"
+            );
         }
-        assert!([".a[", ".a[?(b)]", "..a..b", "a"].into_iter().all(|path| JsonPath::parse(path).is_none()));
+        assert!(
+            [".a[", ".a[?(b)]", "..a..b", "a"]
+                .into_iter()
+                .all(|path| JsonPath::parse(path).is_none())
+        );
     }
 }

@@ -16,7 +16,8 @@ use crate::validation::field::FieldPath;
 /// Defaulting stops when it has added this many bytes. The object is then too large to be stored.
 const DEFAULTS_BYTES_MAX: usize = 4 << 20;
 
-/// How much of a map's key the path of an error shows, in bytes. Each error below the key repeats it.
+/// How much of a map's key the path of an error shows, in bytes. Each error below the key repeats
+/// it.
 const KEY_BYTES_MAX: usize = 512;
 
 /// The values of `type`.
@@ -107,24 +108,38 @@ impl Keyword {
             "not" => Self::Not(Box::new(Node::of(value))),
             "maxLength" => Self::MaxLength(size),
             "minLength" => Self::MinLength(size),
-            "pattern" => Self::Pattern(value.as_str()?.to_owned(), Box::new(Pattern::new(value.as_str()?).ok()?)),
+            "pattern" => Self::Pattern(
+                value.as_str()?.to_owned(),
+                Box::new(Pattern::new(value.as_str()?).ok()?),
+            ),
             "format" => match (text(schema, "type"), value.as_str()?) {
                 ("integer", "int32") => Self::Int32,
                 ("number", "float") => Self::Float,
                 (_, format) => Self::Format(format.to_owned(), formats::named(format)?),
             },
             "multipleOf" => Self::MultipleOf(value.as_number()?.clone()),
-            "minimum" => Self::Minimum(value.as_number()?.clone(), schema["exclusiveMinimum"] == true),
-            "maximum" => Self::Maximum(value.as_number()?.clone(), schema["exclusiveMaximum"] == true),
+            "minimum" => Self::Minimum(
+                value.as_number()?.clone(),
+                schema["exclusiveMinimum"] == true,
+            ),
+            "maximum" => Self::Maximum(
+                value.as_number()?.clone(),
+                schema["exclusiveMaximum"] == true,
+            ),
             "minItems" => Self::MinItems(size),
             "maxItems" => Self::MaxItems(size),
             "enum" => Self::Enum(value.as_array()?.iter().map(as_decoded).collect()),
             "minProperties" => Self::MinProperties(size),
             "maxProperties" => Self::MaxProperties(size),
             "additionalProperties" if *value == false => Self::NoProperties,
-            "required" => {
-                Self::Required(value.as_array()?.iter().filter_map(Value::as_str).map(str::to_owned).collect())
-            }
+            "required" => Self::Required(
+                value
+                    .as_array()?
+                    .iter()
+                    .filter_map(Value::as_str)
+                    .map(str::to_owned)
+                    .collect(),
+            ),
             "x-kubernetes-embedded-resource" => Self::EmbeddedResource,
             _ => return None,
         })
@@ -134,33 +149,54 @@ impl Keyword {
 /// A value of a schema as the decoder would leave it in an object: `1.0` is the integer 1.
 fn as_decoded(value: &Value) -> Value {
     match value {
-        Value::Number(number) if number.is_f64() => {
-            number.as_f64().map_or(Value::Null, coracle_api::codec::decode::float)
-        }
+        Value::Number(number) if number.is_f64() => number
+            .as_f64()
+            .map_or(Value::Null, coracle_api::codec::decode::float),
         Value::Array(list) => list.iter().map(as_decoded).collect(),
-        Value::Object(map) => map.iter().map(|(name, value)| (name, as_decoded(value))).collect(),
+        Value::Object(map) => map
+            .iter()
+            .map(|(name, value)| (name, as_decoded(value)))
+            .collect(),
         other => other.clone(),
     }
 }
 
 /// The keyword and the schema of a list's items or of a map's values.
 pub(crate) fn element_of(schema: &Value) -> Option<(&'static str, &Value)> {
-    let is_list = schema["type"] == "array" || (schema["type"] != "object" && schema.get("items").is_some());
-    let keyword = if is_list { "items" } else { "additionalProperties" };
-    schema.get(keyword).filter(|element| element.is_object()).map(|element| (keyword, element))
+    let is_list =
+        schema["type"] == "array" || (schema["type"] != "object" && schema.get("items").is_some());
+    let keyword = if is_list {
+        "items"
+    } else {
+        "additionalProperties"
+    };
+    schema
+        .get(keyword)
+        .filter(|element| element.is_object())
+        .map(|element| (keyword, element))
 }
 
 impl Node {
     /// Reads a schema without its CEL rules; [`super::rule::Compiler`] adds them.
     pub(super) fn of(schema: &Value) -> Self {
-        let properties: BTreeMap<String, Self> =
-            entries(schema, "properties").map(|(name, property)| (name.clone(), Self::of(property))).collect();
+        let properties: BTreeMap<String, Self> = entries(schema, "properties")
+            .map(|(name, property)| (name.clone(), Self::of(property)))
+            .collect();
         let kind = text(schema, "type");
-        let kind = TYPES.into_iter().find(|known| *known == kind).unwrap_or_default();
+        let kind = TYPES
+            .into_iter()
+            .find(|known| *known == kind)
+            .unwrap_or_default();
         Self {
-            kind: if schema["x-kubernetes-int-or-string"] == true { INT_OR_STRING } else { kind },
+            kind: if schema["x-kubernetes-int-or-string"] == true {
+                INT_OR_STRING
+            } else {
+                kind
+            },
             nullable: schema["nullable"] == true,
-            default: schema.get("default").map(|default| (as_decoded(default), default.to_string().len())),
+            default: schema
+                .get("default")
+                .map(|default| (as_decoded(default), default.to_string().len())),
             defaulted: properties
                 .iter()
                 .filter(|(_, node)| node.default.is_some())
@@ -169,7 +205,10 @@ impl Node {
             properties,
             element: element_of(schema).map(|(_, element)| Box::new(Self::of(element))),
             list_type: ListType::of(schema),
-            keywords: KEYWORDS.into_iter().filter_map(|name| Keyword::of(schema, name)).collect(),
+            keywords: KEYWORDS
+                .into_iter()
+                .filter_map(|name| Keyword::of(schema, name))
+                .collect(),
             ..Self::default()
         }
     }
@@ -179,7 +218,8 @@ impl Node {
         self.properties.get(name).or(self.element.as_deref())
     }
 
-    /// Drops each null that the schema does not allow, then fills in the defaults, from the top down.
+    /// Drops each null that the schema does not allow, then fills in the defaults, from the top
+    /// down.
     pub(super) fn apply_defaults(&self, value: &mut Value) {
         self.fill(value, true, &mut 0);
     }
@@ -193,7 +233,9 @@ impl Node {
         if *added > DEFAULTS_BYTES_MAX {
             return;
         }
-        if let (Value::Null, false, Some((default, bytes))) = (&*value, self.nullable, &self.default) {
+        if let (Value::Null, false, Some((default, bytes))) =
+            (&*value, self.nullable, &self.default)
+        {
             value.clone_from(default);
             *added += bytes.saturating_sub("null".len());
         }
@@ -205,15 +247,20 @@ impl Node {
             }
             (Value::Object(map), _) => {
                 for name in &self.defaulted {
-                    if let (false, Some((default, bytes))) = (map.contains_key(name), &self.properties[name].default) {
+                    if let (false, Some((default, bytes))) =
+                        (map.contains_key(name), &self.properties[name].default)
+                    {
                         map.insert(name.clone(), default.clone());
                         *added += name.len() + bytes;
                     }
                 }
                 map.retain(|name, value| {
-                    let Some(child) = self.child(name) else { return true };
+                    let Some(child) = self.child(name) else {
+                        return true;
+                    };
                     child.fill(value, drops_nulls, added);
-                    // Validation passes a null without a type, and Kubernetes drops it at each read.
+                    // Validation passes a null without a type, and Kubernetes drops it at each
+                    // read.
                     !(drops_nulls || child.kind.is_empty()) || child.nullable || !value.is_null()
                 });
             }
@@ -238,24 +285,35 @@ impl Node {
 
     /// Visits each child of a value that has a schema, with its counterpart in the old value.
     ///
-    /// Only the items of a map list have counterparts: Kubernetes does not correlate the items of other lists.
-    pub(super) fn each_child(&self, value: &Value, old: Option<&Value>, at: &LazyPath<'_>, visit: &mut Visit<'_>) {
+    /// Only the items of a map list have counterparts: Kubernetes does not correlate the items of
+    /// other lists.
+    pub(super) fn each_child(
+        &self,
+        value: &Value,
+        old: Option<&Value>,
+        at: &LazyPath<'_>,
+        visit: &mut Visit<'_>,
+    ) {
         match (value, &self.element) {
             (Value::Object(map), _) => {
                 for (name, value) in map {
                     let (child, at) = match (self.properties.get(name), &self.element) {
                         (Some(property), _) => (property, LazyPath::Field(at, name)),
-                        (None, Some(element)) => {
-                            (&**element, LazyPath::Key(at, &name[..name.floor_char_boundary(KEY_BYTES_MAX)]))
-                        }
+                        (None, Some(element)) => (
+                            &**element,
+                            LazyPath::Key(at, &name[..name.floor_char_boundary(KEY_BYTES_MAX)]),
+                        ),
                         (None, None) => continue,
                     };
                     visit(child, value, old.and_then(|old| old.get(name)), &at);
                 }
             }
             (Value::Array(list), Some(element)) => {
-                let old = old.and_then(Value::as_array).filter(|_| matches!(self.list_type, ListType::Map(_)));
-                // An old item is the counterpart of one new item only, or each repetition of its key would read it again.
+                let old = old
+                    .and_then(Value::as_array)
+                    .filter(|_| matches!(self.list_type, ListType::Map(_)));
+                // An old item is the counterpart of one new item only, or each repetition of its
+                // key would read it again.
                 let mut unpaired: BTreeMap<Vec<u8>, Vec<&Value>> = BTreeMap::new();
                 for item in old.into_iter().flatten().rev() {
                     unpaired.entry(self.identity(item)).or_default().push(item);
@@ -302,7 +360,9 @@ impl LazyPath<'_> {
         match self {
             Self::Root => String::new(),
             Self::Field(Self::Root, name) | Self::Key(Self::Root, name) => (*name).to_owned(),
-            Self::Field(parent, name) | Self::Key(parent, name) => format!("{}.{name}", parent.dotted()),
+            Self::Field(parent, name) | Self::Key(parent, name) => {
+                format!("{}.{name}", parent.dotted())
+            }
             Self::Index(parent, index) => format!("{}[{index}]", parent.dotted()),
         }
     }

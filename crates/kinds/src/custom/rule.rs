@@ -1,4 +1,5 @@
-//! `x-kubernetes-validations`: the CEL rules of a schema, their cost estimate, and their evaluation on an object.
+//! `x-kubernetes-validations`: the CEL rules of a schema, their cost estimate, and their evaluation
+//! on an object.
 //!
 //! Source of limits and messages: `k8s.io/apiextensions-apiserver`.
 
@@ -12,7 +13,9 @@ use serde_json::Value;
 
 use super::node::{LazyPath, Node, element_of};
 use super::validate::CAUSES_MAX;
-use crate::validation::field::{Causes, FieldPath, Shown, field_cause, forbidden_cause, invalid_cause, required_cause};
+use crate::validation::field::{
+    Causes, FieldPath, Shown, field_cause, forbidden_cause, invalid_cause, required_cause,
+};
 
 /// The keyword of the rules.
 pub(crate) const VALIDATIONS: &str = "x-kubernetes-validations";
@@ -64,24 +67,41 @@ impl Compiler {
     pub(crate) fn root(&mut self, schema: &Value, path: &FieldPath) -> Node {
         let mut node = Node::of(schema);
         self.root = path.clone();
-        self.walk(&mut node, schema, Scope { at: &LazyPath::Root, of: None, cardinality: Some(1), uncorrelated: None });
+        self.walk(
+            &mut node,
+            schema,
+            Scope {
+                at: &LazyPath::Root,
+                of: None,
+                cardinality: Some(1),
+                uncorrelated: None,
+            },
+        );
         if self.total > SCHEMA_COST_MAX {
             self.expensive.sort_by_key(|(cost, _)| Reverse(*cost));
             for (_, path) in self.expensive.iter().take(4) {
                 let why = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
                 self.causes.forbidden(path, why);
             }
-            let subject = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
-            self.causes.forbidden(path, &over_budget(subject, self.total, SCHEMA_COST_MAX));
+            let subject =
+                "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
+            self.causes
+                .forbidden(path, &over_budget(subject, self.total, SCHEMA_COST_MAX));
         }
         node
     }
 
     fn walk(&mut self, node: &mut Node, schema: &Value, scope: Scope<'_>) {
         let declared = items(schema, VALIDATIONS);
-        let is_resource = matches!(scope.at, LazyPath::Root) || schema["x-kubernetes-embedded-resource"] == true;
-        let own = (scope.of.is_none() && !declared.is_empty()).then(|| Type::of_schema(schema, is_resource)).flatten();
-        let scope = Scope { of: scope.of.or(own.as_ref()), ..scope };
+        let is_resource =
+            matches!(scope.at, LazyPath::Root) || schema["x-kubernetes-embedded-resource"] == true;
+        let own = (scope.of.is_none() && !declared.is_empty())
+            .then(|| Type::of_schema(schema, is_resource))
+            .flatten();
+        let scope = Scope {
+            of: scope.of.or(own.as_ref()),
+            ..scope
+        };
         for (index, rule) in declared.iter().enumerate() {
             if self.causes.len() < CAUSES_MAX {
                 let path = scope.at.below(&self.root).child(VALIDATIONS).index(index);
@@ -92,16 +112,32 @@ impl Compiler {
         let properties = LazyPath::Field(scope.at, "properties");
         for (name, child) in &mut node.properties {
             let of = scope.of.and_then(|of| of.property(name));
-            self.walk(child, &schema["properties"][name], Scope { at: &LazyPath::Key(&properties, name), of, ..scope });
+            self.walk(
+                child,
+                &schema["properties"][name],
+                Scope {
+                    at: &LazyPath::Key(&properties, name),
+                    of,
+                    ..scope
+                },
+            );
             node.has_rules |= child.has_rules;
         }
         if let (Some(child), Some((keyword, element))) = (&mut node.element, element_of(schema)) {
-            let most = schema[if keyword == "items" { "maxItems" } else { "maxProperties" }].as_u64();
+            let most = schema[if keyword == "items" {
+                "maxItems"
+            } else {
+                "maxProperties"
+            }]
+            .as_u64();
             let correlates = keyword != "items" || matches!(node.list_type, ListType::Map(_));
             let inner = Scope {
                 at: &LazyPath::Field(scope.at, keyword),
                 of: scope.of.and_then(Type::element),
-                cardinality: scope.cardinality.zip(most).map(|(outer, most)| outer.saturating_mul(most)),
+                cardinality: scope
+                    .cardinality
+                    .zip(most)
+                    .map(|(outer, most)| outer.saturating_mul(most)),
                 uncorrelated: scope.uncorrelated.or((!correlates).then_some(scope.at)),
             };
             self.walk(child, element, inner);
@@ -109,46 +145,101 @@ impl Compiler {
         }
     }
 
-    fn rule(&mut self, declared: &Value, schema: &Value, scope: Scope<'_>, path: &FieldPath) -> Rule {
+    fn rule(
+        &mut self,
+        declared: &Value,
+        schema: &Value,
+        scope: Scope<'_>,
+        path: &FieldPath,
+    ) -> Rule {
         let optional_old_self = declared["optionalOldSelf"] == true;
         let mut compile = |field: &str, prefix: &str, fits: fn(&Type) -> bool, misfit: &str| {
-            let compiled =
-                scope.of.ok_or_else(|| "rule declared on schema that does not support validation rules".to_owned());
+            let compiled = scope.of.ok_or_else(|| {
+                "rule declared on schema that does not support validation rules".to_owned()
+            });
             let compiled = compiled.and_then(|of| {
-                let old = if optional_old_self { of.clone().optional() } else { of.clone() };
-                let env = Env::new().variable("self", of.clone()).variable("oldSelf", old);
-                let program = env.compile(text(declared, field)).map_err(|error| format!("{prefix}{error}"))?;
+                let old = if optional_old_self {
+                    of.clone().optional()
+                } else {
+                    of.clone()
+                };
+                let env = Env::new()
+                    .variable("self", of.clone())
+                    .variable("oldSelf", old);
+                let program = env
+                    .compile(text(declared, field))
+                    .map_err(|error| format!("{prefix}{error}"))?;
                 if !fits(program.result_type()) {
                     return Err(misfit.to_owned());
                 }
-                let times = if field == "rule" { scope.cardinality.unwrap_or_else(|| of.cardinality_max()) } else { 1 };
+                let times = if field == "rule" {
+                    scope.cardinality.unwrap_or_else(|| of.cardinality_max())
+                } else {
+                    1
+                };
                 self.charge(field, program.cost_max().saturating_mul(times), path);
                 Ok(program)
             });
-            compiled.inspect_err(|why| self.causes.invalid(&path.child(field), shown(declared), why))
+            compiled.inspect_err(|why| {
+                self.causes
+                    .invalid(&path.child(field), shown(declared), why)
+            })
         };
-        let program = compile("rule", "", Type::is_bool, "cel expression must evaluate to a bool");
-        let message = declared.get("messageExpression").filter(|_| program.is_ok()).and_then(|_| {
-            let misfit = "messageExpression must evaluate to a string";
-            compile("messageExpression", "messageExpression ", Type::is_string, misfit).ok()
-        });
-        let is_transition = program.as_ref().is_ok_and(|program| program.uses("oldSelf"));
+        let program = compile(
+            "rule",
+            "",
+            Type::is_bool,
+            "cel expression must evaluate to a bool",
+        );
+        let message = declared
+            .get("messageExpression")
+            .filter(|_| program.is_ok())
+            .and_then(|_| {
+                let misfit = "messageExpression must evaluate to a string";
+                compile(
+                    "messageExpression",
+                    "messageExpression ",
+                    Type::is_string,
+                    misfit,
+                )
+                .ok()
+            });
+        let is_transition = program
+            .as_ref()
+            .is_ok_and(|program| program.uses("oldSelf"));
         if let Some(list) = scope.uncorrelated.filter(|_| is_transition) {
             let list = list.below(&self.root);
-            let why = format!("oldSelf cannot be used on the uncorrelatable portion of the schema within {list}");
-            self.causes.invalid(&path.child("rule"), text(declared, "rule"), why);
+            let why = format!(
+                "oldSelf cannot be used on the uncorrelatable portion of the schema within {list}"
+            );
+            self.causes
+                .invalid(&path.child("rule"), text(declared, "rule"), why);
         }
         if !is_transition && declared.get("optionalOldSelf").is_some() {
             let why = "may not be set if oldSelf is not used in rule";
-            self.causes.invalid(&path.child("optionalOldSelf"), optional_old_self, why);
+            self.causes
+                .invalid(&path.child("optionalOldSelf"), optional_old_self, why);
         }
-        let field = resolve(schema, text(declared, "fieldPath")).map(|(field, _)| field).unwrap_or_default();
-        Rule { program, message, is_transition, optional_old_self, field, declared: declared.clone() }
+        let field = resolve(schema, text(declared, "fieldPath"))
+            .map(|(field, _)| field)
+            .unwrap_or_default();
+        Rule {
+            program,
+            message,
+            is_transition,
+            optional_old_self,
+            field,
+            declared: declared.clone(),
+        }
     }
 
     fn charge(&mut self, field: &str, cost: u64, rule: &FieldPath) {
         if cost > EXPRESSION_COST_MAX {
-            let why = over_budget(&format!("estimated {field} cost"), cost, EXPRESSION_COST_MAX);
+            let why = over_budget(
+                &format!("estimated {field} cost"),
+                cost,
+                EXPRESSION_COST_MAX,
+            );
             self.causes.forbidden(&rule.child(field), &why);
         }
         self.total = self.total.saturating_add(cost);
@@ -173,25 +264,35 @@ fn over_budget(subject: &str, cost: u64, limit: u64) -> String {
 /// A rule as Kubernetes prints its Go struct.
 fn shown(rule: &Value) -> Shown {
     let [source, message, expression, field] =
-        ["rule", "message", "messageExpression", "fieldPath"].map(|field| Value::from(text(rule, field)));
+        ["rule", "message", "messageExpression", "fieldPath"]
+            .map(|field| Value::from(text(rule, field)));
     Shown::text(format!(
         r#"{{"Rule":{source},"Message":{message},"MessageExpression":{expression},"Reason":{},"FieldPath":{field},"OptionalOldSelf":{}}}"#,
         rule["reason"], rule["optionalOldSelf"]
     ))
 }
 
-/// Follows a path such as `.a['b.c']` through a schema. Returns the path as errors show it, and the schema at its end.
-pub(crate) fn resolve<'a>(mut schema: &'a Value, mut rest: &str) -> Result<(FieldPath, &'a Value), String> {
+/// Follows a path such as `.a['b.c']` through a schema. Returns the path as errors show it, and the
+/// schema at its end.
+pub(crate) fn resolve<'a>(
+    mut schema: &'a Value,
+    mut rest: &str,
+) -> Result<(FieldPath, &'a Value), String> {
     let mut path = FieldPath::default();
     while !rest.is_empty() {
         let token = |text: &str| text.find(['.', '[', ']']).unwrap_or(text.len());
         let (name, after) = match (rest.strip_prefix('.'), rest.strip_prefix("['")) {
             (Some(name), _) => name.split_at(token(name)),
-            (_, Some(quoted)) => quoted.split_once("']").ok_or("unexpected end of JSON path")?,
+            (_, Some(quoted)) => quoted
+                .split_once("']")
+                .ok_or("unexpected end of JSON path")?,
             _ => return Err(format!("expected [ or . but got: {}", &rest[..token(rest)])),
         };
         let name = name.replace("\\'", "'");
-        (path, schema) = match (schema["properties"].get(&name), &schema["additionalProperties"]) {
+        (path, schema) = match (
+            schema["properties"].get(&name),
+            &schema["additionalProperties"],
+        ) {
             (Some(property), _) => (path.child(&name), property),
             (None, values @ Value::Object(_)) => (path.key(&name), values),
             _ => return Err("does not refer to a valid field".to_owned()),
@@ -202,8 +303,17 @@ pub(crate) fn resolve<'a>(mut schema: &'a Value, mut rest: &str) -> Result<(Fiel
 }
 
 /// The errors of all rules at and below a node. Subtracts their cost from `budget`.
-pub(crate) fn evaluate(node: &Node, value: &Value, old: Option<&Value>, budget: &mut u64) -> Vec<Cause> {
-    let mut evaluation = Evaluation { causes: Vec::new(), budget, stopped: false };
+pub(crate) fn evaluate(
+    node: &Node,
+    value: &Value,
+    old: Option<&Value>,
+    budget: &mut u64,
+) -> Vec<Cause> {
+    let mut evaluation = Evaluation {
+        causes: Vec::new(),
+        budget,
+        stopped: false,
+    };
     evaluation.walk(node, value, old, &LazyPath::Root, false);
     evaluation.causes
 }
@@ -215,28 +325,46 @@ struct Evaluation<'a> {
 }
 
 impl Evaluation<'_> {
-    fn walk(&mut self, node: &Node, value: &Value, old: Option<&Value>, at: &LazyPath<'_>, unchanged: bool) {
+    fn walk(
+        &mut self,
+        node: &Node,
+        value: &Value,
+        old: Option<&Value>,
+        at: &LazyPath<'_>,
+        unchanged: bool,
+    ) {
         if !node.has_rules || value.is_null() || self.stopped {
             return;
         }
-        let (old, unchanged) = (old.filter(|old| !old.is_null()), unchanged || old == Some(value));
+        let (old, unchanged) = (
+            old.filter(|old| !old.is_null()),
+            unchanged || old == Some(value),
+        );
         let inputs = [Input::Json(value), old.map_or(Input::Absent, Input::Json)];
         for rule in &node.rules {
             // A transition rule never ratchets.
-            let applies = if rule.is_transition { old.is_some() || rule.optional_old_self } else { !unchanged };
+            let applies = if rule.is_transition {
+                old.is_some() || rule.optional_old_self
+            } else {
+                !unchanged
+            };
             if applies && !self.stopped {
                 let cause = self.run(rule, node, value, &inputs, at);
                 self.causes.extend(cause);
                 self.stopped |= self.causes.len() >= CAUSES_MAX;
             }
         }
-        node.each_child(value, old, at, &mut |child, value, old, at| self.walk(child, value, old, at, unchanged));
+        node.each_child(value, old, at, &mut |child, value, old, at| {
+            self.walk(child, value, old, at, unchanged)
+        });
     }
 
     fn eval(&mut self, program: &Program, inputs: &[Input<'_>]) -> Result<Value, Error> {
         // A constant costs nothing in CEL, but many constant rules over a long list must end too.
         let most = self.budget.checked_sub(1);
-        let result = most.ok_or(Error::OutOfBudget).and_then(|_| program.eval(inputs, self.budget));
+        let result = most
+            .ok_or(Error::OutOfBudget)
+            .and_then(|_| program.eval(inputs, self.budget));
         *self.budget = most.unwrap_or(0).min(*self.budget);
         self.stopped |= matches!(result, Err(Error::CostLimit | Error::OutOfBudget));
         result
@@ -250,8 +378,17 @@ impl Evaluation<'_> {
         inputs: &[Input<'_>],
         at: &LazyPath<'_>,
     ) -> Option<Cause> {
-        let name = || rule.declared["message"].as_str().unwrap_or(text(&rule.declared, "rule")).trim();
-        let why = match rule.program.as_ref().map(|program| self.eval(program, inputs)) {
+        let name = || {
+            rule.declared["message"]
+                .as_str()
+                .unwrap_or(text(&rule.declared, "rule"))
+                .trim()
+        };
+        let why = match rule
+            .program
+            .as_ref()
+            .map(|program| self.eval(program, inputs))
+        {
             Ok(Ok(Value::Bool(true))) => return None,
             Ok(Ok(_)) => return Some(self.violation(rule, value, inputs, at)),
             Ok(Err(error @ Error::OutOfBudget)) => error.to_string(),
@@ -266,23 +403,58 @@ impl Evaluation<'_> {
             Ok(Err(error)) => format!("{error} evaluating rule: {}", name()),
             Err(why) => format!("rule compile error: {why}"),
         };
-        Some(invalid_cause(&at.path().to_string(), &node.kind.into(), &why))
+        Some(invalid_cause(
+            &at.path().to_string(),
+            &node.kind.into(),
+            &why,
+        ))
     }
 
-    fn violation(&mut self, rule: &Rule, value: &Value, inputs: &[Input<'_>], at: &LazyPath<'_>) -> Cause {
-        let computed = rule.message.as_ref().and_then(|program| self.eval(program, inputs).ok()).unwrap_or_default();
-        let is_usable = |text: &&str| (1..=MESSAGE_BYTES_MAX).contains(&text.len()) && !text.contains('\n');
-        let why = match computed.as_str().map(str::trim).filter(is_usable).or(rule.declared["message"].as_str()) {
+    fn violation(
+        &mut self,
+        rule: &Rule,
+        value: &Value,
+        inputs: &[Input<'_>],
+        at: &LazyPath<'_>,
+    ) -> Cause {
+        let computed = rule
+            .message
+            .as_ref()
+            .and_then(|program| self.eval(program, inputs).ok())
+            .unwrap_or_default();
+        let is_usable =
+            |text: &&str| (1..=MESSAGE_BYTES_MAX).contains(&text.len()) && !text.contains('\n');
+        let why = match computed
+            .as_str()
+            .map(str::trim)
+            .filter(is_usable)
+            .or(rule.declared["message"].as_str())
+        {
             Some(message) => message.trim().to_owned(),
             None => format!("failed rule: {}", text(&rule.declared, "rule").trim()),
         };
-        let path = if rule.field.is_root() { at.path() } else { at.path().child(&rule.field.to_string()) }.to_string();
-        let shown = if value.is_object() || value.is_array() { String::new() } else { format!(": {value}") };
+        let path = if rule.field.is_root() {
+            at.path()
+        } else {
+            at.path().child(&rule.field.to_string())
+        }
+        .to_string();
+        let shown = if value.is_object() || value.is_array() {
+            String::new()
+        } else {
+            format!(": {value}")
+        };
         match text(&rule.declared, "reason") {
             "FieldValueForbidden" => forbidden_cause(&path, &why),
             "FieldValueRequired" => required_cause(&path, &why),
-            reason @ "FieldValueDuplicate" => field_cause(reason, &path, format!("Duplicate value{shown}")),
-            _ => field_cause("FieldValueInvalid", &path, format!("Invalid value{shown}: {why}")),
+            reason @ "FieldValueDuplicate" => {
+                field_cause(reason, &path, format!("Duplicate value{shown}"))
+            }
+            _ => field_cause(
+                "FieldValueInvalid",
+                &path,
+                format!("Invalid value{shown}: {why}"),
+            ),
         }
     }
 }

@@ -24,21 +24,36 @@ impl ScalePaths {
     /// The paths of an item of `spec.versions`; `None` where it has no such subresource.
     pub fn of(version: &Value) -> Option<Self> {
         let scale = version["subresources"].get("scale")?;
-        let [spec, status, selector] =
-            ["specReplicasPath", "statusReplicasPath", "labelSelectorPath"].map(|field| text(scale, field).to_owned());
-        Some(Self { spec, status, selector })
+        let [spec, status, selector] = [
+            "specReplicasPath",
+            "statusReplicasPath",
+            "labelSelectorPath",
+        ]
+        .map(|field| text(scale, field).to_owned());
+        Some(Self {
+            spec,
+            status,
+            selector,
+        })
     }
 
     /// The desired replicas, the observed replicas and the selector of an object.
     pub fn read<'a>(&self, object: &'a Value) -> (&'a Value, &'a Value, String) {
         let selector = at(object, &self.selector).as_str().unwrap_or_default();
-        (at(object, &self.spec), at(object, &self.status), selector.to_owned())
+        (
+            at(object, &self.spec),
+            at(object, &self.status),
+            selector.to_owned(),
+        )
     }
 
     /// 500 for an object without desired replicas: an autoscaler must not take that for zero.
     pub fn require_replicas(&self, object: &Value) -> Result<(), Status> {
         if at(object, &self.spec).is_null() {
-            return Err(Status::internal(format!("the spec replicas field {:?} does not exist", self.spec)));
+            return Err(Status::internal(format!(
+                "the spec replicas field {:?} does not exist",
+                self.spec
+            )));
         }
         Ok(())
     }
@@ -46,19 +61,36 @@ impl ScalePaths {
     /// Sets the desired replicas.
     pub fn write(&self, object: &mut Value, replicas: i64) -> Result<(), Status> {
         // A longer path makes an object that the server refuses as too deep.
-        let field = self.spec.split('.').skip(1).take(DEPTH_MAX + 1).try_fold(object, object_mut);
-        *field.ok_or_else(|| Status::internal(format!("a parent of {} is not an object", self.spec)))? =
-            replicas.into();
+        let field = self
+            .spec
+            .split('.')
+            .skip(1)
+            .take(DEPTH_MAX + 1)
+            .try_fold(object, object_mut);
+        *field.ok_or_else(|| {
+            Status::internal(format!("a parent of {} is not an object", self.spec))
+        })? = replicas.into();
         Ok(())
     }
 
     pub(super) fn validate(&self, object: &Value, subresource: &str) -> Vec<Cause> {
         let mut causes = Vec::new();
-        for path in [&self.spec, &self.status].into_iter().skip(usize::from(subresource == "status")) {
+        for path in [&self.spec, &self.status]
+            .into_iter()
+            .skip(usize::from(subresource == "status"))
+        {
             let value = at(object, path);
             causes.extend(match value.as_i64() {
-                Some(..0) => Some(invalid_cause(path, value, "should be a non-negative integer")),
-                Some(0x8000_0000..) => Some(invalid_cause(path, value, "should be less than or equal to 2147483647")),
+                Some(..0) => Some(invalid_cause(
+                    path,
+                    value,
+                    "should be a non-negative integer",
+                )),
+                Some(0x8000_0000..) => Some(invalid_cause(
+                    path,
+                    value,
+                    "should be less than or equal to 2147483647",
+                )),
                 None if !value.is_null() => Some(mistyped(path, value, "int64", &0.into())),
                 _ => None,
             });
@@ -73,6 +105,9 @@ impl ScalePaths {
 
 fn mistyped(path: &str, value: &Value, expected: &str, zero: &Value) -> Cause {
     let found = go_type(value);
-    let why = format!("{path} accessor error: {} is of the type {found}, expected {expected}", go_print(value));
+    let why = format!(
+        "{path} accessor error: {} is of the type {found}, expected {expected}",
+        go_print(value)
+    );
     invalid_cause(path, zero, &why)
 }

@@ -1,6 +1,7 @@
 //! Validation of a custom object against its OpenAPI schema, in the words of `k8s.io/kube-openapi`.
 //!
-//! An update ratchets: the validator skips each value that equals its counterpart in the old object.
+//! An update ratchets: the validator skips each value that equals its counterpart in the old
+//! object.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -19,12 +20,17 @@ use crate::validation::name::{NameRule, dns_1035_label};
 
 /// The validator stops after this many errors.
 pub(crate) const CAUSES_MAX: usize = 100;
-/// The work for one object: a unit for each node, keyword and listed value, and for each four bytes that a check reads or writes.
-/// Without a bound, `allOf` over a long list would be quadratic.
+/// The work for one object: a unit for each node, keyword and listed value, and for each four bytes
+/// that a check reads or writes. Without a bound, `allOf` over a long list would be quadratic.
 const WORK_MAX: usize = 20_000_000;
 
 /// The errors of a value at a place. `old` is the value before an update.
-pub(crate) fn value(node: &Node, value: &Value, old: Option<&Value>, at: &LazyPath<'_>) -> Vec<Cause> {
+pub(crate) fn value(
+    node: &Node,
+    value: &Value,
+    old: Option<&Value>,
+    at: &LazyPath<'_>,
+) -> Vec<Cause> {
     let mut validator = Validator::default();
     validator.check(node, value, old, at);
     if validator.work > WORK_MAX {
@@ -60,7 +66,11 @@ impl Validator {
 
     fn invalid(&mut self, at: &LazyPath<'_>, value: &Value, why: &str) {
         let path = at.dotted();
-        self.push(invalid_cause(&path, value, &format!("{path} in body {why}")));
+        self.push(invalid_cause(
+            &path,
+            value,
+            &format!("{path} in body {why}"),
+        ));
     }
 
     /// Kubernetes names no field for these errors.
@@ -70,19 +80,28 @@ impl Validator {
 
     fn mistyped(&mut self, at: &LazyPath<'_>, wanted: &str, found: &str) {
         let path = at.dotted();
-        let message = format!("Invalid value: {found:?}: {path} in body must be of type {wanted}: {found:?}");
+        let message =
+            format!("Invalid value: {found:?}: {path} in body must be of type {wanted}: {found:?}");
         self.push(field_cause("FieldValueTypeInvalid", &path, message));
     }
 
     fn check(&mut self, node: &Node, value: &Value, old: Option<&Value>, at: &LazyPath<'_>) {
-        let children = value.as_array().map(Vec::len).or(value.as_object().map(serde_json::Map::len));
-        self.work += 1 + children.unwrap_or(0) + node.keywords.len() * (1 + value.as_str().map_or(0, str::len) / 4);
+        let children = value
+            .as_array()
+            .map(Vec::len)
+            .or(value.as_object().map(serde_json::Map::len));
+        self.work += 1
+            + children.unwrap_or(0)
+            + node.keywords.len() * (1 + value.as_str().map_or(0, str::len) / 4);
         if self.is_done() || old == Some(value) {
             return;
         }
         let found = match value {
             Value::Null if node.nullable || node.kind.is_empty() => {
-                let enumeration = node.keywords.iter().filter(|keyword| matches!(keyword, Keyword::Enum(_)));
+                let enumeration = node
+                    .keywords
+                    .iter()
+                    .filter(|keyword| matches!(keyword, Keyword::Enum(_)));
                 return enumeration.for_each(|keyword| self.keyword(keyword, value, at));
             }
             Value::Null => "null",
@@ -94,21 +113,34 @@ impl Validator {
             Value::Object(_) => "object",
         };
         if node.kind != found
-            && !matches!((node.kind, found), ("", _) | ("number", "integer") | (INT_OR_STRING, "integer" | "string"))
+            && !matches!(
+                (node.kind, found),
+                ("", _) | ("number", "integer") | (INT_OR_STRING, "integer" | "string")
+            )
         {
             self.mistyped(at, node.kind, found);
             if (node.kind, found) == ("integer", "number") {
-                self.unplaced(&format!("Checked value must be of type integer (default format) in {}", at.dotted()));
+                self.unplaced(&format!(
+                    "Checked value must be of type integer (default format) in {}",
+                    at.dotted()
+                ));
             }
             return;
         }
-        node.each_child(value, old, at, &mut |child, value, old, at| self.check(child, value, old, at));
+        node.each_child(value, old, at, &mut |child, value, old, at| {
+            self.check(child, value, old, at)
+        });
         for keyword in &node.keywords {
-            if let Keyword::MultipleOf(bound) | Keyword::Minimum(bound, _) | Keyword::Maximum(bound, _) = keyword
+            if let Keyword::MultipleOf(bound)
+            | Keyword::Minimum(bound, _)
+            | Keyword::Maximum(bound, _) = keyword
                 && node.kind == "integer"
                 && bound.as_f64().is_some_and(|bound| bound.fract() != 0.0)
             {
-                self.unplaced(&format!("boundary value must be of type integer (default format) in {}", at.dotted()));
+                self.unplaced(&format!(
+                    "boundary value must be of type integer (default format) in {}",
+                    at.dotted()
+                ));
             }
             self.keyword(keyword, value, at);
         }
@@ -117,11 +149,18 @@ impl Validator {
         if !repeated.is_empty() && old.is_none_or(|old| duplicates(node, old).is_empty()) {
             for (index, item) in repeated {
                 let shown = match &node.list_type {
-                    ListType::Map(keys) => keys.iter().filter_map(|key| Some((key, item.get(key)?.clone()))).collect(),
+                    ListType::Map(keys) => keys
+                        .iter()
+                        .filter_map(|key| Some((key, item.get(key)?.clone())))
+                        .collect(),
                     _ => item.clone(),
                 };
                 let path = at.path().index(index).to_string();
-                self.push(field_cause("FieldValueDuplicate", &path, format!("Duplicate value: {shown}")));
+                self.push(field_cause(
+                    "FieldValueDuplicate",
+                    &path,
+                    format!("Duplicate value: {shown}"),
+                ));
             }
         }
     }
@@ -129,7 +168,10 @@ impl Validator {
     fn keyword(&mut self, keyword: &Keyword, value: &Value, at: &LazyPath<'_>) {
         let plural = |count: usize| if count == 1 { "" } else { "s" };
         let too_many = |count: usize, most: usize| {
-            let message = format!("Too many: {count}: must have at most {most} item{}", plural(most));
+            let message = format!(
+                "Too many: {count}: must have at most {most} item{}",
+                plural(most)
+            );
             field_cause("FieldValueTooMany", &at.dotted(), message)
         };
         match (keyword, value) {
@@ -138,7 +180,10 @@ impl Validator {
             }
             (Keyword::Not(node), _) => self.junctor(keyword, std::slice::from_ref(node), value, at),
             (Keyword::MaxLength(most), Value::String(text)) if text.chars().count() > *most => {
-                let message = format!("Too long: may not be more than {most} byte{}", plural(*most));
+                let message = format!(
+                    "Too long: may not be more than {most} byte{}",
+                    plural(*most)
+                );
                 self.push(field_cause("FieldValueTooLong", &at.dotted(), message));
             }
             (Keyword::MinLength(least), Value::String(text)) if text.chars().count() < *least => {
@@ -147,23 +192,45 @@ impl Validator {
             (Keyword::Pattern(source, pattern), Value::String(text)) if !pattern.is_match(text) => {
                 self.invalid(at, value, &format!("should match '{source}'"));
             }
-            (Keyword::Format(name, is_valid), Value::String(text)) if !is_valid(text) => self.mistyped(at, name, text),
-            (Keyword::Int32, _) if value.as_i64().is_some_and(|number| i32::try_from(number).is_err()) => {
-                self.unplaced(&format!("Checked value must be of type integer with format int32 in {}", at.dotted()));
+            (Keyword::Format(name, is_valid), Value::String(text)) if !is_valid(text) => {
+                self.mistyped(at, name, text)
             }
-            (Keyword::Float, _) if value.as_f64().is_some_and(|number| (number as f32).is_infinite()) => {
-                self.unplaced(&format!("Checked value must be of type number with format float in {}", at.dotted()));
+            (Keyword::Int32, _)
+                if value
+                    .as_i64()
+                    .is_some_and(|number| i32::try_from(number).is_err()) =>
+            {
+                self.unplaced(&format!(
+                    "Checked value must be of type integer with format int32 in {}",
+                    at.dotted()
+                ));
+            }
+            (Keyword::Float, _)
+                if value
+                    .as_f64()
+                    .is_some_and(|number| (number as f32).is_infinite()) =>
+            {
+                self.unplaced(&format!(
+                    "Checked value must be of type number with format float in {}",
+                    at.dotted()
+                ));
             }
             (Keyword::MultipleOf(factor), Value::Number(number)) => {
                 let factor = in_type_of(number, factor);
                 if factor.as_f64() <= Some(0.0) {
-                    let why = format!("factor MultipleOf declared for {} must be positive: {factor}", at.dotted());
+                    let why = format!(
+                        "factor MultipleOf declared for {} must be positive: {factor}",
+                        at.dotted()
+                    );
                     self.push(invalid_cause(&at.dotted(), &factor.into(), &why));
                 } else if !is_multiple(number, &factor) {
                     self.invalid(at, value, &format!("should be a multiple of {factor}"));
                 }
             }
-            (Keyword::Minimum(bound, exclusive) | Keyword::Maximum(bound, exclusive), Value::Number(number)) => {
+            (
+                Keyword::Minimum(bound, exclusive) | Keyword::Maximum(bound, exclusive),
+                Value::Number(number),
+            ) => {
                 let bound = &in_type_of(number, bound);
                 let (order, word) = match keyword {
                     Keyword::Minimum(..) => (compare(number, bound), "greater"),
@@ -175,13 +242,21 @@ impl Validator {
                 }
             }
             (Keyword::MinItems(least), Value::Array(list)) if list.len() < *least => {
-                self.invalid(at, &list.len().into(), &format!("should have at least {least} items"));
+                self.invalid(
+                    at,
+                    &list.len().into(),
+                    &format!("should have at least {least} items"),
+                );
             }
             (Keyword::MaxItems(most), Value::Array(list)) if list.len() > *most => {
                 self.push(too_many(list.len(), *most));
             }
             (Keyword::MinProperties(least), Value::Object(map)) if map.len() < *least => {
-                self.invalid(at, &map.len().into(), &format!("should have at least {least} properties"));
+                self.invalid(
+                    at,
+                    &map.len().into(),
+                    &format!("should have at least {least} properties"),
+                );
             }
             (Keyword::MaxProperties(most), Value::Object(map)) if map.len() > *most => {
                 self.push(too_many(map.len(), *most));
@@ -195,7 +270,11 @@ impl Validator {
             }
             (Keyword::Required(names), Value::Object(map)) => {
                 self.work += names.len();
-                for name in names.iter().filter(|name| !map.contains_key(*name)).take(CAUSES_MAX) {
+                for name in names
+                    .iter()
+                    .filter(|name| !map.contains_key(*name))
+                    .take(CAUSES_MAX)
+                {
                     self.push(required_cause(&LazyPath::Field(at, name).dotted(), ""));
                 }
             }
@@ -210,9 +289,17 @@ impl Validator {
         if !value.is_null() && values.contains(value) {
             return;
         }
-        let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let shown = |value: &Value| {
+            value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned)
+        };
         let texts: Vec<String> = values.iter().map(shown).collect();
-        let mut cause = not_supported_cause(&at.dotted(), "", &texts.iter().map(String::as_str).collect::<Vec<_>>());
+        let mut cause = not_supported_cause(
+            &at.dotted(),
+            "",
+            &texts.iter().map(String::as_str).collect::<Vec<_>>(),
+        );
         cause.message = cause.message.replacen("\"\"", &value.to_string(), 1);
         self.push(cause);
     }
@@ -234,13 +321,19 @@ impl Validator {
         self.causes = before;
         let why = match (keyword, valid) {
             (Keyword::AnyOf(_), 0) => "validate at least one schema (anyOf)".to_owned(),
-            (Keyword::OneOf(_), 0) => "validate one and only one schema (oneOf). Found none valid".to_owned(),
+            (Keyword::OneOf(_), 0) => {
+                "validate one and only one schema (oneOf). Found none valid".to_owned()
+            }
             (Keyword::OneOf(_), 2..) => {
                 nearest.clear();
-                format!("validate one and only one schema (oneOf). Found {valid} valid alternatives")
+                format!(
+                    "validate one and only one schema (oneOf). Found {valid} valid alternatives"
+                )
             }
             (Keyword::AllOf(_), 0) => "validate all the schemas (allOf). None validated".to_owned(),
-            (Keyword::AllOf(_), _) if valid < nodes.len() => "validate all the schemas (allOf)".to_owned(),
+            (Keyword::AllOf(_), _) if valid < nodes.len() => {
+                "validate all the schemas (allOf)".to_owned()
+            }
             (Keyword::Not(_), 1) => "not validate the schema (not)".to_owned(),
             _ => return,
         };
@@ -261,22 +354,36 @@ impl Validator {
                 (_, None) => Some("must be a string".to_owned()),
                 (_, Some("")) => Some("must not be empty".to_owned()),
                 ("kind", Some(kind)) => kind_error(kind),
-                (_, Some(version)) => {
-                    GroupVersion::parse(version).is_none().then(|| format!("unexpected GroupVersion string: {version}"))
-                }
+                (_, Some(version)) => GroupVersion::parse(version)
+                    .is_none()
+                    .then(|| format!("unexpected GroupVersion string: {version}")),
             };
             if let Some(why) = why {
                 self.push(invalid_cause(&path(field), value, &why));
             }
         }
-        let Some(metadata) = object.get("metadata").filter(|metadata| metadata.is_object()) else { return };
-        let scope = if text(metadata, "namespace").is_empty() { Scope::Cluster } else { Scope::Namespaced };
+        let Some(metadata) = object
+            .get("metadata")
+            .filter(|metadata| metadata.is_object())
+        else {
+            return;
+        };
+        let scope = if text(metadata, "namespace").is_empty() {
+            Scope::Cluster
+        } else {
+            Scope::Namespaced
+        };
         // An embedded object needs no name.
         let mut named = json!({"metadata": metadata});
         default_zero(&mut named["metadata"], "name", "embedded");
-        for cause in meta::check_new(&named, scope, NameRule::PathSegment, Finalizers::Any).into_iter().take(CAUSES_MAX)
+        for cause in meta::check_new(&named, scope, NameRule::PathSegment, Finalizers::Any)
+            .into_iter()
+            .take(CAUSES_MAX)
         {
-            self.push(Cause { field: path(&cause.field), ..cause });
+            self.push(Cause {
+                field: path(&cause.field),
+                ..cause
+            });
         }
     }
 }
@@ -284,17 +391,29 @@ impl Validator {
 /// The reason why a string is not the name of a kind.
 pub(crate) fn kind_error(kind: &str) -> Option<String> {
     let errors = dns_1035_label(&kind.to_ascii_lowercase());
-    (!errors.is_empty()).then(|| format!("may have mixed case, but should otherwise match: {}", errors.join(",")))
+    (!errors.is_empty()).then(|| {
+        format!(
+            "may have mixed case, but should otherwise match: {}",
+            errors.join(",")
+        )
+    })
 }
 
 /// The items of a set or map list that repeat an earlier item.
 fn duplicates<'a>(node: &Node, list: &'a Value) -> Vec<(usize, &'a Value)> {
-    let (Value::Array(list), ListType::Set | ListType::Map(_)) = (list, &node.list_type) else { return Vec::new() };
+    let (Value::Array(list), ListType::Set | ListType::Map(_)) = (list, &node.list_type) else {
+        return Vec::new();
+    };
     let mut seen = BTreeSet::new();
-    list.iter().enumerate().filter(|(_, item)| !seen.insert(node.identity(item))).take(CAUSES_MAX).collect()
+    list.iter()
+        .enumerate()
+        .filter(|(_, item)| !seen.insert(node.identity(item)))
+        .take(CAUSES_MAX)
+        .collect()
 }
 
-/// Kubernetes drops a bound's fraction when it checks a whole number. So `multipleOf: 0.5` refuses every whole number.
+/// Kubernetes drops a bound's fraction when it checks a whole number. So `multipleOf: 0.5` refuses
+/// every whole number.
 fn in_type_of(number: &Number, bound: &Number) -> Number {
     let fraction = bound.as_f64().filter(|_| number.is_i64() && bound.is_f64());
     fraction.map_or_else(|| bound.clone(), |bound| (bound as i64).into())
@@ -303,7 +422,10 @@ fn in_type_of(number: &Number, bound: &Number) -> Number {
 fn compare(left: &Number, right: &Number) -> Ordering {
     match (left.as_i64(), right.as_i64()) {
         (Some(left), Some(right)) => left.cmp(&right),
-        _ => left.as_f64().partial_cmp(&right.as_f64()).unwrap_or(Ordering::Equal),
+        _ => left
+            .as_f64()
+            .partial_cmp(&right.as_f64())
+            .unwrap_or(Ordering::Equal),
     }
 }
 

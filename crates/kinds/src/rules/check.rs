@@ -8,15 +8,15 @@ use serde_json::Value;
 use super::Text;
 use crate::validation::field::{Causes, FieldPath, same};
 
-/// After this many causes, list items are no longer checked. Otherwise a request of invalid items would get an answer a hundred times its
-/// size.
+/// After this many causes, list items are no longer checked. Otherwise a request of invalid items
+/// would get an answer a hundred times its size.
 const CAUSES_MAX: usize = 1000;
 
 /// The checks of one field.
 #[derive(Clone, Debug)]
 pub struct FieldRule {
-    /// Names parted by dots; `[]` after a name stands for each item. The empty path is the value itself. A field whose parent is
-    /// absent is not checked.
+    /// Names parted by dots; `[]` after a name stands for each item. The empty path is the value
+    /// itself. A field whose parent is absent is not checked.
     pub path: Text,
     /// The checks, in order.
     pub checks: Vec<Check>,
@@ -55,7 +55,8 @@ pub enum Check {
     OnCreate(Vec<FieldRule>),
     /// The same, for an update only.
     OnUpdate(Vec<FieldRule>),
-    /// No two items of the list have the same text in this field, or are the same text where the name is empty. The cause names the item.
+    /// No two items of the list have the same text in this field, or are the same text where the
+    /// name is empty. The cause names the item.
     Unique(&'static str),
     /// The same, with a cause that names the item's field.
     UniqueField(&'static str),
@@ -67,7 +68,10 @@ pub enum Check {
 
 /// The checks of the field at a path.
 pub fn field(path: impl Into<Text>, checks: impl Into<Vec<Check>>) -> FieldRule {
-    FieldRule { path: path.into(), checks: checks.into() }
+    FieldRule {
+        path: path.into(),
+        checks: checks.into(),
+    }
 }
 
 /// An enumeration, in the order in which the message lists it.
@@ -76,13 +80,26 @@ pub fn one_of(values: &[&'static str]) -> Check {
 }
 
 /// Checks a value that lies at `at`. `old` is the value before an update.
-pub fn check(rules: &[FieldRule], value: &Value, old: Option<&Value>, at: &FieldPath, causes: &mut Causes) {
+pub fn check(
+    rules: &[FieldRule],
+    value: &Value,
+    old: Option<&Value>,
+    at: &FieldPath,
+    causes: &mut Causes,
+) {
     for rule in rules {
         descend(&rule.path, &rule.checks, value, old, at, causes);
     }
 }
 
-fn descend(path: &str, checks: &[Check], value: &Value, old: Option<&Value>, at: &FieldPath, causes: &mut Causes) {
+fn descend(
+    path: &str,
+    checks: &[Check],
+    value: &Value,
+    old: Option<&Value>,
+    at: &FieldPath,
+    causes: &mut Causes,
+) {
     if path.is_empty() {
         return check_field(checks, value, old, at, causes);
     }
@@ -91,24 +108,52 @@ fn descend(path: &str, checks: &[Check], value: &Value, old: Option<&Value>, at:
     }
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     let Some(list) = name.strip_suffix("[]") else {
-        return descend(rest, checks, &value[name], old.map(|old| &old[name]), &at.child(name), causes);
+        return descend(
+            rest,
+            checks,
+            &value[name],
+            old.map(|old| &old[name]),
+            &at.child(name),
+            causes,
+        );
     };
     for (index, item) in items(value, list).iter().enumerate() {
         if causes.len() >= CAUSES_MAX {
             return;
         }
-        descend(rest, checks, item, old.and_then(|old| old[list].get(index)), &at.child(list).index(index), causes);
+        descend(
+            rest,
+            checks,
+            item,
+            old.and_then(|old| old[list].get(index)),
+            &at.child(list).index(index),
+            causes,
+        );
     }
 }
 
-fn check_field(checks: &[Check], value: &Value, old: Option<&Value>, at: &FieldPath, causes: &mut Causes) {
-    let missing = value.is_null() || value.as_str() == Some("") || value.as_array().is_some_and(Vec::is_empty);
-    let count = value.as_array().map(Vec::len).or_else(|| value.as_object().map(serde_json::Map::len)).unwrap_or(0);
+fn check_field(
+    checks: &[Check],
+    value: &Value,
+    old: Option<&Value>,
+    at: &FieldPath,
+    causes: &mut Causes,
+) {
+    let missing = value.is_null()
+        || value.as_str() == Some("")
+        || value.as_array().is_some_and(Vec::is_empty);
+    let count = value
+        .as_array()
+        .map(Vec::len)
+        .or_else(|| value.as_object().map(serde_json::Map::len))
+        .unwrap_or(0);
     for one in checks {
         match (one, value, old) {
             (Check::Required, ..) if missing => return causes.required(at, ""),
             (Check::RequiredBecause(why), ..) if missing => return causes.required(at, why),
-            (Check::OneOf(values), Value::String(text), _) if !values.iter().any(|known| known == text) => {
+            (Check::OneOf(values), Value::String(text), _)
+                if !values.iter().any(|known| known == text) =>
+            {
                 let values: Vec<&str> = values.iter().map(AsRef::as_ref).collect();
                 causes.not_supported(at, text.as_str(), &values);
             }
@@ -116,27 +161,48 @@ fn check_field(checks: &[Check], value: &Value, old: Option<&Value>, at: &FieldP
             (Check::ImmutableAs(name), _, Some(old)) => causes.immutable_as(at, name, value, old),
             (Check::Frozen(why), _, Some(old)) if !same(value, old) => causes.forbidden(at, why),
             (Check::Nonnegative, ..) => causes.nonnegative(at, value),
-            (Check::Minimum(least, why), ..) if value.as_i64().is_some_and(|number| number < *least) => {
+            (Check::Minimum(least, why), ..)
+                if value.as_i64().is_some_and(|number| number < *least) =>
+            {
                 causes.invalid(at, value.clone(), why);
             }
-            (Check::Maximum(most, why), ..) if value.as_i64().is_some_and(|number| number > *most) => {
+            (Check::Maximum(most, why), ..)
+                if value.as_i64().is_some_and(|number| number > *most) =>
+            {
                 causes.invalid(at, value.clone(), why);
             }
-            (Check::MaxItems(most), ..) if count > *most => return causes.too_many(at, count, *most),
-            (Check::MaxBytes(most), Value::String(text), _) if text.len() > *most => causes.too_long(at, *most),
-            (Check::Format(errors), Value::String(text), _) => causes.invalid_each(at, text.as_str(), errors(text)),
+            (Check::MaxItems(most), ..) if count > *most => {
+                return causes.too_many(at, count, *most);
+            }
+            (Check::MaxBytes(most), Value::String(text), _) if text.len() > *most => {
+                causes.too_long(at, *most)
+            }
+            (Check::Format(errors), Value::String(text), _) => {
+                causes.invalid_each(at, text.as_str(), errors(text))
+            }
             (Check::Unique(key) | Check::UniqueField(key), Value::Array(list), _) => {
                 let mut seen = BTreeSet::new();
                 for (index, item) in list.iter().enumerate() {
-                    let text = if key.is_empty() { item } else { &item[*key] }.as_str().unwrap_or_default();
+                    let text = if key.is_empty() { item } else { &item[*key] }
+                        .as_str()
+                        .unwrap_or_default();
                     if !seen.insert(text) && causes.len() < CAUSES_MAX {
                         let at = at.index(index);
-                        causes.duplicate(&if matches!(one, Check::Unique(_)) { at } else { at.child(key) }, text);
+                        causes.duplicate(
+                            &if matches!(one, Check::Unique(_)) {
+                                at
+                            } else {
+                                at.child(key)
+                            },
+                            text,
+                        );
                     }
                 }
             }
             (Check::Change(code), _, Some(old)) => code(value, old, at, causes),
-            (Check::Fields(rules), ..) | (Check::OnCreate(rules), _, None) | (Check::OnUpdate(rules), _, Some(_)) => {
+            (Check::Fields(rules), ..)
+            | (Check::OnCreate(rules), _, None)
+            | (Check::OnUpdate(rules), _, Some(_)) => {
                 check(rules, value, old, at, causes);
             }
             (Check::Code(code), ..) if !value.is_null() => code(value, at, causes),

@@ -1,4 +1,5 @@
-//! The paths of rules: names parted by dots, where `[]` after a name stands for each item of the list.
+//! The paths of rules: names parted by dots, where `[]` after a name stands for each item of the
+//! list.
 
 use coracle_api::json::{default, default_zero, items_mut, present_mut};
 use serde_json::Value;

@@ -12,15 +12,22 @@ const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];
 
 /// Checks a `RuleWithOperations`.
 pub(crate) fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
-    for (field, plural) in [("operations", "operations"), ("apiGroups", "API groups"), ("apiVersions", "API versions")]
-    {
+    for (field, plural) in [
+        ("operations", "operations"),
+        ("apiGroups", "API groups"),
+        ("apiVersions", "API versions"),
+    ] {
         let list = items(rule, field);
         let path = path.child(field);
         if list.is_empty() {
             causes.required(&path, "");
         }
         if list.len() > 1 && list.iter().any(|item| item == "*") {
-            causes.invalid(&path, rule[field].clone(), format!("if '*' is present, must not specify other {plural}"));
+            causes.invalid(
+                &path,
+                rule[field].clone(),
+                format!("if '*' is present, must not specify other {plural}"),
+            );
         }
         for (index, item) in list.iter().filter_map(Value::as_str).enumerate() {
             match field {
@@ -38,7 +45,10 @@ pub(crate) fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// A wildcard may not overlap the entries behind it.
 fn check_resources(rule: &Value, path: &FieldPath, causes: &mut Causes) {
-    let list: Vec<&str> = items(rule, "resources").iter().filter_map(Value::as_str).collect();
+    let list: Vec<&str> = items(rule, "resources")
+        .iter()
+        .filter_map(Value::as_str)
+        .collect();
     if list.is_empty() {
         causes.required(path, "");
     }
@@ -47,17 +57,32 @@ fn check_resources(rule: &Value, path: &FieldPath, causes: &mut Causes) {
         if entry.is_empty() {
             causes.required(&path.index(index), "");
         }
-        let Some((resource, subresource)) = entry.split_once('/') else { continue };
-        for wildcard in [(resource, "*"), ("*", subresource)].iter().filter_map(|wider| before.get(wider)) {
-            causes.invalid(&path.index(index), entry, format!("if '{wildcard}' is present, must not specify {entry}"));
+        let Some((resource, subresource)) = entry.split_once('/') else {
+            continue;
+        };
+        for wildcard in [(resource, "*"), ("*", subresource)]
+            .iter()
+            .filter_map(|wider| before.get(wider))
+        {
+            causes.invalid(
+                &path.index(index),
+                entry,
+                format!("if '{wildcard}' is present, must not specify {entry}"),
+            );
         }
         before.insert((resource, subresource), entry);
     }
     if list.len() > 1 && list.contains(&"*/*") {
-        causes.invalid(path, rule["resources"].clone(), "if '*/*' is present, must not specify other resources");
+        causes.invalid(
+            path,
+            rule["resources"].clone(),
+            "if '*/*' is present, must not specify other resources",
+        );
     }
     // Kubernetes looks only at the last entry without a subresource.
-    let last = list.iter().rfind(|entry| !entry.is_empty() && !entry.contains('/'));
+    let last = list
+        .iter()
+        .rfind(|entry| !entry.is_empty() && !entry.contains('/'));
     if list.contains(&"*") && last != Some(&"*") {
         let why = "if '*' is present, must not specify other resources without subresources";
         causes.invalid(path, rule["resources"].clone(), why);

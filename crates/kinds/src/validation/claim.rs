@@ -12,7 +12,12 @@ use super::meta::check_annotations;
 use super::name::{dns_label, dns_subdomain};
 use super::resources::{check_amount, quantity, quantity_text};
 
-const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
+const ACCESS_MODES: [&str; 4] = [
+    "ReadOnlyMany",
+    "ReadWriteMany",
+    "ReadWriteOnce",
+    "ReadWriteOncePod",
+];
 
 /// Checks the template of a claim: of its metadata only labels and annotations may be set.
 pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -23,7 +28,11 @@ pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Ca
 /// Checks that the metadata of a template has valid labels and annotations, and nothing else.
 pub(crate) fn check_template_metadata(template: &Value, path: &FieldPath, causes: &mut Causes) {
     let at = path.child("metadata");
-    check_annotations(&template["metadata"]["annotations"], &at.child("annotations"), causes);
+    check_annotations(
+        &template["metadata"]["annotations"],
+        &at.child("annotations"),
+        causes,
+    );
     check_labels(&template["metadata"]["labels"], &at.child("labels"), causes);
     for (field, value) in entries(template, "metadata") {
         if !value.is_null() && !matches!(field.as_str(), "annotations" | "labels") {
@@ -41,23 +50,39 @@ pub(crate) fn check(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     check_selector(&spec["selector"], &path.child("selector"), causes);
     check_access_modes(&spec["accessModes"], &at, causes);
-    check_storage(&spec["resources"]["requests"]["storage"], &path.child("resources").key("storage"), causes);
+    check_storage(
+        &spec["resources"]["requests"]["storage"],
+        &path.child("resources").key("storage"),
+        causes,
+    );
     for field in ["storageClassName", "volumeAttributesClassName"] {
-        causes.text(spec, path, field).unless_empty().format(dns_subdomain);
+        causes
+            .text(spec, path, field)
+            .unless_empty()
+            .format(dns_subdomain);
     }
-    causes.text(spec, path, "volumeMode").one_of(&["Block", "Filesystem"]);
+    causes
+        .text(spec, path, "volumeMode")
+        .one_of(&["Block", "Filesystem"]);
     check_sources(spec, path, causes);
 }
 
 /// Checks the access modes of a claim or a volume.
 pub(crate) fn check_access_modes(modes: &Value, path: &FieldPath, causes: &mut Causes) {
-    let Some(modes) = modes.as_array() else { return };
-    for mode in modes.iter().filter(|mode| !ACCESS_MODES.iter().any(|known| mode == known)) {
+    let Some(modes) = modes.as_array() else {
+        return;
+    };
+    for mode in modes
+        .iter()
+        .filter(|mode| !ACCESS_MODES.iter().any(|known| mode == known))
+    {
         causes.not_supported(path, mode.clone(), &ACCESS_MODES);
     }
     let is_single = |mode: &&Value| **mode == "ReadWriteOncePod";
     if modes.iter().any(|mode| is_single(&mode))
-        && modes.iter().any(|mode| !is_single(&mode) && ACCESS_MODES.iter().any(|known| mode == known))
+        && modes
+            .iter()
+            .any(|mode| !is_single(&mode) && ACCESS_MODES.iter().any(|known| mode == known))
     {
         causes.forbidden(path, "may not use ReadWriteOncePod with other access modes");
     }
@@ -88,8 +113,14 @@ fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             let why = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
             causes.invalid(&path, kind, why);
         }
-        causes.text(source, &path, "apiGroup").unless_empty().format(dns_subdomain);
-        causes.text(source, &path, "namespace").unless_empty().format(dns_label);
+        causes
+            .text(source, &path, "apiGroup")
+            .unless_empty()
+            .format(dns_subdomain);
+        causes
+            .text(source, &path, "namespace")
+            .unless_empty()
+            .format(dns_label);
     }
     let old = &spec["dataSource"];
     let new = &spec["dataSourceRef"];
@@ -98,8 +129,15 @@ fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     let at = path.child("dataSource").to_string();
     if !text(new, "namespace").is_empty() {
-        causes.invalid(path, at, "may not be specified when dataSourceRef.namespace is specified");
-    } else if ["apiGroup", "kind", "name"].iter().any(|field| old[*field] != new[*field]) {
+        causes.invalid(
+            path,
+            at,
+            "may not be specified when dataSourceRef.namespace is specified",
+        );
+    } else if ["apiGroup", "kind", "name"]
+        .iter()
+        .any(|field| old[*field] != new[*field])
+    {
         causes.invalid(path, at, "must match dataSourceRef");
     }
 }

@@ -7,7 +7,9 @@ use coracle_api::typed::Container;
 use serde_json::Value;
 
 use super::field::{Causes, FieldPath, same};
-use super::name::{NameRule, Prefix, config_key, dns_label, dns_subdomain, env_name, port_name, port_number};
+use super::name::{
+    NameRule, Prefix, config_key, dns_label, dns_subdomain, env_name, port_name, port_number,
+};
 use super::probe::{Kind, check_lifecycle, check_probe};
 use super::volume::{check_descending_path, check_field_ref, check_resource_ref};
 use super::{placement, resources};
@@ -23,11 +25,19 @@ pub(crate) struct PodContext {
     pub(crate) never_restarts: bool,
 }
 
-const PROBES: [(&str, Kind); 3] =
-    [("livenessProbe", Kind::Liveness), ("readinessProbe", Kind::Readiness), ("startupProbe", Kind::Startup)];
+const PROBES: [(&str, Kind); 3] = [
+    ("livenessProbe", Kind::Liveness),
+    ("readinessProbe", Kind::Readiness),
+    ("startupProbe", Kind::Startup),
+];
 
 /// Checks `containers`: there is at least one, and no two have a name or a host port in common.
-pub(crate) fn check_containers(containers: &[Value], pod: &PodContext, path: &FieldPath, causes: &mut Causes) {
+pub(crate) fn check_containers(
+    containers: &[Value],
+    pod: &PodContext,
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     if containers.is_empty() {
         causes.required(path, "");
         return;
@@ -40,7 +50,12 @@ pub(crate) fn check_containers(containers: &[Value], pod: &PodContext, path: &Fi
         if !names.insert(name) {
             causes.duplicate(&path.child("name"), name);
         }
-        check_lifecycle(&container["lifecycle"], pod.grace, &path.child("lifecycle"), causes);
+        check_lifecycle(
+            &container["lifecycle"],
+            pod.grace,
+            &path.child("lifecycle"),
+            causes,
+        );
         check_probes(container, pod, &path, causes);
         check_restart_policy(container, &path, causes);
     }
@@ -55,7 +70,10 @@ pub(crate) fn check_init_containers(
     path: &FieldPath,
     causes: &mut Causes,
 ) {
-    let mut names: BTreeSet<&str> = containers.iter().map(|container| text(container, "name")).collect();
+    let mut names: BTreeSet<&str> = containers
+        .iter()
+        .map(|container| text(container, "name"))
+        .collect();
     for (index, container) in init.iter().enumerate() {
         let at = path.index(index);
         check_common(container, pod, &at, causes);
@@ -66,10 +84,20 @@ pub(crate) fn check_init_containers(
         }
         check_host_ports(std::slice::from_ref(container), path, causes);
         if Container(container).is_sidecar() {
-            check_lifecycle(&container["lifecycle"], pod.grace, &at.child("lifecycle"), causes);
+            check_lifecycle(
+                &container["lifecycle"],
+                pod.grace,
+                &at.child("lifecycle"),
+                causes,
+            );
             check_probes(container, pod, &at, causes);
         } else {
-            for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
+            for field in [
+                "lifecycle",
+                "livenessProbe",
+                "readinessProbe",
+                "startupProbe",
+            ] {
                 if !container[field].is_null() {
                     let why = "may not be set for init containers without restartPolicy=Always";
                     causes.forbidden(&at.child(field), why);
@@ -79,7 +107,8 @@ pub(crate) fn check_init_containers(
     }
 }
 
-/// Checks a pod's `ephemeralContainers`: they have no ports, no probes and no resources, and their names are unique among all containers.
+/// Checks a pod's `ephemeralContainers`: they have no ports, no probes and no resources, and their
+/// names are unique among all containers.
 pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     const NOT_THEIRS: [&str; 9] = [
         "ports",
@@ -93,9 +122,20 @@ pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes:
         "restartPolicyRules",
     ];
     // What is wrong with the volumes themselves is told elsewhere.
-    let volumes = items(spec, "volumes").iter().map(|volume| text(volume, "name").to_owned()).collect();
-    let pod = PodContext { volumes, grace: spec["terminationGracePeriodSeconds"].as_i64(), never_restarts: true };
-    let others = || items(spec, "containers").iter().chain(items(spec, "initContainers"));
+    let volumes = items(spec, "volumes")
+        .iter()
+        .map(|volume| text(volume, "name").to_owned())
+        .collect();
+    let pod = PodContext {
+        volumes,
+        grace: spec["terminationGracePeriodSeconds"].as_i64(),
+        never_restarts: true,
+    };
+    let others = || {
+        items(spec, "containers")
+            .iter()
+            .chain(items(spec, "initContainers"))
+    };
     let mut names: BTreeSet<&str> = others().map(|container| text(container, "name")).collect();
     for (index, container) in items(spec, "ephemeralContainers").iter().enumerate() {
         let at = path.index(index);
@@ -108,31 +148,60 @@ pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes:
         if !target.is_empty() && !others().any(|other| text(other, "name") == target) {
             causes.not_found(&at.child("targetContainerName"), target);
         }
-        for field in NOT_THEIRS.into_iter().filter(|field| !same(&container[field], &Value::Null)) {
+        for field in NOT_THEIRS
+            .into_iter()
+            .filter(|field| !same(&container[field], &Value::Null))
+        {
             causes.forbidden(&at.child(field), "cannot be set for an Ephemeral Container");
         }
     }
 }
 
 fn check_common(container: &Value, pod: &PodContext, path: &FieldPath, causes: &mut Causes) {
-    causes.text(container, path, "name").required().format(dns_label);
+    causes
+        .text(container, path, "name")
+        .required()
+        .format(dns_label);
     causes.text(container, path, "image").required();
     let policy = text(container, "terminationMessagePolicy");
-    causes.one_of(&path.child("terminationMessagePolicy"), policy, &["File", "FallbackToLogsOnError"]);
+    causes.one_of(
+        &path.child("terminationMessagePolicy"),
+        policy,
+        &["File", "FallbackToLogsOnError"],
+    );
     check_ports(items(container, "ports"), &path.child("ports"), causes);
     check_env(items(container, "env"), &path.child("env"), causes);
     check_env_from(items(container, "envFrom"), &path.child("envFrom"), causes);
     check_mounts(container, pod, &path.child("volumeMounts"), causes);
     let policy = text(container, "imagePullPolicy");
-    causes.one_of(&path.child("imagePullPolicy"), policy, &["Always", "IfNotPresent", "Never"]);
+    causes.one_of(
+        &path.child("imagePullPolicy"),
+        policy,
+        &["Always", "IfNotPresent", "Never"],
+    );
     resources::check(&container["resources"], &path.child("resources"), causes);
-    check_resize_policy(items(container, "resizePolicy"), pod, &path.child("resizePolicy"), causes);
-    placement::check_security_context(&container["securityContext"], &path.child("securityContext"), causes);
+    check_resize_policy(
+        items(container, "resizePolicy"),
+        pod,
+        &path.child("resizePolicy"),
+        causes,
+    );
+    placement::check_security_context(
+        &container["securityContext"],
+        &path.child("securityContext"),
+        causes,
+    );
 }
 
 fn check_probes(container: &Value, pod: &PodContext, path: &FieldPath, causes: &mut Causes) {
     for (field, kind) in PROBES {
-        check_probe(&container[field], kind, pod.grace, &path.child(field), causes);
+        check_probe(
+            &container[field],
+            kind,
+            pod.grace,
+            &path.child(field),
+            causes,
+        );
     }
 }
 
@@ -141,12 +210,19 @@ fn check_restart_policy(container: &Value, path: &FieldPath, causes: &mut Causes
     let at = path.child("restartPolicy");
     match container["restartPolicy"].as_str() {
         None if !items(container, "restartPolicyRules").is_empty() => {
-            causes.required(&at, "must specify restartPolicy when restart rules are used");
+            causes.required(
+                &at,
+                "must specify restartPolicy when restart rules are used",
+            );
         }
         Some(policy) if !POLICIES.contains(&policy) => causes.not_supported(&at, policy, &POLICIES),
         _ => {}
     }
-    check_restart_rules(items(container, "restartPolicyRules"), &path.child("restartPolicyRules"), causes);
+    check_restart_rules(
+        items(container, "restartPolicyRules"),
+        &path.child("restartPolicyRules"),
+        causes,
+    );
 }
 
 fn check_restart_rules(rules: &[Value], list: &FieldPath, causes: &mut Causes) {
@@ -157,14 +233,22 @@ fn check_restart_rules(rules: &[Value], list: &FieldPath, causes: &mut Causes) {
     }
     for (index, rule) in rules.iter().enumerate() {
         let path = list.index(index);
-        causes.one_of(&path.child("action"), text(rule, "action"), &["Restart", "RestartAllContainers"]);
+        causes.one_of(
+            &path.child("action"),
+            text(rule, "action"),
+            &["Restart", "RestartAllContainers"],
+        );
         let codes = &rule["exitCodes"];
         let path = path.child("exitCodes");
         if codes.is_null() {
             causes.required(&path, "must be specified");
             continue;
         }
-        causes.one_of(&path.child("operator"), text(codes, "operator"), &["In", "NotIn"]);
+        causes.one_of(
+            &path.child("operator"),
+            text(codes, "operator"),
+            &["In", "NotIn"],
+        );
         let count = items(codes, "values").len();
         if count > CODES_MAX {
             causes.too_many(&path.child("values"), count, CODES_MAX);
@@ -172,7 +256,12 @@ fn check_restart_rules(rules: &[Value], list: &FieldPath, causes: &mut Causes) {
     }
 }
 
-fn check_resize_policy(policies: &[Value], pod: &PodContext, path: &FieldPath, causes: &mut Causes) {
+fn check_resize_policy(
+    policies: &[Value],
+    pod: &PodContext,
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     let mut names = BTreeSet::new();
     for (index, policy) in policies.iter().enumerate() {
         let name = text(policy, "resourceName");
@@ -183,7 +272,11 @@ fn check_resize_policy(policies: &[Value], pod: &PodContext, path: &FieldPath, c
         causes.one_of(path, name, &coracle_api::workload::pod::RESIZABLE);
         causes.one_of(path, restart, &["NotRequired", "RestartContainer"]);
         if pod.never_restarts && restart != "NotRequired" {
-            causes.invalid(path, restart, "must be 'NotRequired' when `restartPolicy` is 'Never'");
+            causes.invalid(
+                path,
+                restart,
+                "must be 'NotRequired' when `restartPolicy` is 'Never'",
+            );
         }
     }
 }
@@ -202,12 +295,18 @@ fn check_ports(ports: &[Value], path: &FieldPath, causes: &mut Causes) {
         }
         match port["containerPort"].as_i64().unwrap_or(0) {
             0 => causes.required(&path.child("containerPort"), ""),
-            number => causes.invalid_each(&path.child("containerPort"), number, port_number(number)),
+            number => {
+                causes.invalid_each(&path.child("containerPort"), number, port_number(number))
+            }
         }
         if let Some(number) = port["hostPort"].as_i64().filter(|number| *number != 0) {
             causes.invalid_each(&path.child("hostPort"), number, port_number(number));
         }
-        causes.one_of(&path.child("protocol"), text(port, "protocol"), &["SCTP", "TCP", "UDP"]);
+        causes.one_of(
+            &path.child("protocol"),
+            text(port, "protocol"),
+            &["SCTP", "TCP", "UDP"],
+        );
     }
 }
 
@@ -216,10 +315,20 @@ fn check_host_ports(containers: &[Value], path: &FieldPath, causes: &mut Causes)
     let mut taken = BTreeSet::new();
     for (container_index, container) in containers.iter().enumerate() {
         for (port_index, port) in items(container, "ports").iter().enumerate() {
-            let Some(number) = port["hostPort"].as_i64().filter(|number| *number != 0) else { continue };
-            let this = format!("{}/{}/{number}", text(port, "protocol"), text(port, "hostIP"));
+            let Some(number) = port["hostPort"].as_i64().filter(|number| *number != 0) else {
+                continue;
+            };
+            let this = format!(
+                "{}/{}/{number}",
+                text(port, "protocol"),
+                text(port, "hostIP")
+            );
             if !taken.insert(this.clone()) {
-                let at = path.index(container_index).child("ports").index(port_index).child("hostPort");
+                let at = path
+                    .index(container_index)
+                    .child("ports")
+                    .index(port_index)
+                    .child("hostPort");
                 causes.duplicate(&at, this);
             }
         }
@@ -229,7 +338,10 @@ fn check_host_ports(containers: &[Value], path: &FieldPath, causes: &mut Causes)
 fn check_env(variables: &[Value], path: &FieldPath, causes: &mut Causes) {
     for (index, variable) in variables.iter().enumerate() {
         let path = path.index(index);
-        causes.text(variable, &path, "name").required().format(env_name);
+        causes
+            .text(variable, &path, "name")
+            .required()
+            .format(env_name);
         if !variable["valueFrom"].is_null() {
             check_value_from(variable, &path.child("valueFrom"), causes);
         }
@@ -248,10 +360,19 @@ fn check_value_from(variable: &Value, path: &FieldPath, causes: &mut Causes) {
         "status.podIP",
         "status.podIPs",
     ];
-    const SOURCES: [&str; 5] = ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"];
+    const SOURCES: [&str; 5] = [
+        "fieldRef",
+        "resourceFieldRef",
+        "configMapKeyRef",
+        "secretKeyRef",
+        "fileKeyRef",
+    ];
     let from = &variable["valueFrom"];
     let mut count = 0;
-    for source in SOURCES.into_iter().filter(|source| !from[*source].is_null()) {
+    for source in SOURCES
+        .into_iter()
+        .filter(|source| !from[*source].is_null())
+    {
         count += 1;
         let reference = &from[source];
         let path = path.child(source);
@@ -263,27 +384,39 @@ fn check_value_from(variable: &Value, path: &FieldPath, causes: &mut Causes) {
         }
     }
     if count == 0 {
-        let why =
-            "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`";
+        let why = "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`";
         causes.invalid(path, "", why);
     } else if !text(variable, "value").is_empty() {
         causes.invalid(path, "", "may not be specified when `value` is not empty");
     } else if count > 1 {
-        causes.invalid(path, "", "may not have more than one field specified at a time");
+        causes.invalid(
+            path,
+            "",
+            "may not have more than one field specified at a time",
+        );
     }
 }
 
 fn check_key_ref(reference: &Value, path: &FieldPath, causes: &mut Causes) {
     let name = text(reference, "name");
     causes.invalid_each(&path.child("name"), name, dns_subdomain(name));
-    causes.text(reference, path, "key").required().format(config_key);
+    causes
+        .text(reference, path, "key")
+        .required()
+        .format(config_key);
 }
 
 fn check_env_from(sources: &[Value], list: &FieldPath, causes: &mut Causes) {
     for (index, source) in sources.iter().enumerate() {
         let path = list.index(index);
-        causes.text(source, &path, "prefix").unless_empty().format(env_name);
-        let given: Vec<&str> = ["configMapRef", "secretRef"].into_iter().filter(|f| !source[*f].is_null()).collect();
+        causes
+            .text(source, &path, "prefix")
+            .unless_empty()
+            .format(env_name);
+        let given: Vec<&str> = ["configMapRef", "secretRef"]
+            .into_iter()
+            .filter(|f| !source[*f].is_null())
+            .collect();
         for field in &given {
             let at = path.child(field);
             causes
@@ -292,9 +425,17 @@ fn check_env_from(sources: &[Value], list: &FieldPath, causes: &mut Causes) {
                 .format(|name| NameRule::Subdomain.check(name, Prefix::Yes));
         }
         match given.len() {
-            0 => causes.invalid(list, "", "must specify one of: `configMapRef` or `secretRef`"),
+            0 => causes.invalid(
+                list,
+                "",
+                "must specify one of: `configMapRef` or `secretRef`",
+            ),
             1 => {}
-            _ => causes.invalid(list, "", "may not have more than one field specified at a time"),
+            _ => causes.invalid(
+                list,
+                "",
+                "may not have more than one field specified at a time",
+            ),
         }
     }
 }
@@ -331,6 +472,9 @@ fn check_propagation(mode: &str, container: &Value, path: &FieldPath, causes: &m
     const MODES: [&str; 3] = ["Bidirectional", "HostToContainer", "None"];
     causes.supported(path, mode, &MODES);
     if mode == "Bidirectional" && container["securityContext"]["privileged"] != true {
-        causes.forbidden(path, "Bidirectional mount propagation is available only to privileged containers");
+        causes.forbidden(
+            path,
+            "Bidirectional mount propagation is available only to privileged containers",
+        );
     }
 }

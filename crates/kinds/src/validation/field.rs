@@ -9,7 +9,8 @@ use coracle_api::Cause;
 use coracle_api::json::{items, member};
 use serde_json::Value;
 
-/// How many bytes of a path need no allocation. Validation builds a path for every field, and prints few of them.
+/// How many bytes of a path need no allocation. Validation builds a path for every field, and
+/// prints few of them.
 const INLINE_BYTES: usize = 96;
 
 /// The path of a field, as in `spec.containers[0].ports[1].name`.
@@ -37,19 +38,27 @@ impl FieldPath {
     /// The path of a field below this one.
     #[must_use]
     pub fn child(&self, field: &str) -> Self {
-        if self.is_root() { Self::new(field) } else { self.with([".", field]) }
+        if self.is_root() {
+            Self::new(field)
+        } else {
+            self.with([".", field])
+        }
     }
 
     /// A field of a field: both names at once.
     #[must_use]
     pub fn children(&self, fields: &[&str]) -> Self {
-        fields.iter().fold(self.clone(), |path, field| path.child(field))
+        fields
+            .iter()
+            .fold(self.clone(), |path, field| path.child(field))
     }
 
     /// An item of the list that this path leads to.
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
-        "0123456789".get(index..=index).map_or_else(|| self.key(&index.to_string()), |digit| self.key(digit))
+        "0123456789"
+            .get(index..=index)
+            .map_or_else(|| self.key(&index.to_string()), |digit| self.key(digit))
     }
 
     /// An entry of the map that this path leads to.
@@ -59,8 +68,15 @@ impl FieldPath {
     }
 
     /// The items of a list field of `parent`, which lies at this path, each with its own path.
-    pub(crate) fn items<'a>(&self, parent: &'a Value, list: &str) -> impl Iterator<Item = (&'a Value, Self)> {
-        items(parent, list).iter().enumerate().map(move |(index, item)| (item, self.child(list).index(index)))
+    pub(crate) fn items<'a>(
+        &self,
+        parent: &'a Value,
+        list: &str,
+    ) -> impl Iterator<Item = (&'a Value, Self)> {
+        items(parent, list)
+            .iter()
+            .enumerate()
+            .map(move |(index, item)| (item, self.child(list).index(index)))
     }
 
     /// Whether this is the root, before any field.
@@ -85,7 +101,9 @@ impl FieldPath {
                 }
                 Self(PathText::Inline(length, bytes))
             }
-            _ => Self(PathText::Long([self.bytes(), parts.concat().as_bytes()].concat())),
+            _ => Self(PathText::Long(
+                [self.bytes(), parts.concat().as_bytes()].concat(),
+            )),
         }
     }
 }
@@ -93,7 +111,11 @@ impl FieldPath {
 impl Display for FieldPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // An error without a field is printed as one about `<nil>`.
-        if self.is_root() { f.write_str("<nil>") } else { f.write_str(&String::from_utf8_lossy(self.bytes())) }
+        if self.is_root() {
+            f.write_str("<nil>")
+        } else {
+            f.write_str(&String::from_utf8_lossy(self.bytes()))
+        }
     }
 }
 
@@ -120,7 +142,8 @@ impl Display for Shown {
     }
 }
 
-/// Further causes are only counted: a cause can have fifty times the size of the key that it is about.
+/// Further causes are only counted: a cause can have fifty times the size of the key that it is
+/// about.
 pub const KEPT_MAX: usize = 2_000;
 
 /// Collects causes in the order in which checks find them.
@@ -143,7 +166,12 @@ impl Causes {
 
     /// `Invalid value: <value>: <why>`.
     pub fn invalid(&mut self, path: &FieldPath, value: impl Into<Shown>, why: impl AsRef<str>) {
-        self.push("FieldValueInvalid", format!("Invalid value: {}", value.into()), path, why.as_ref());
+        self.push(
+            "FieldValueInvalid",
+            format!("Invalid value: {}", value.into()),
+            path,
+            why.as_ref(),
+        );
     }
 
     /// `Invalid value: <why>`, where the value would say nothing.
@@ -165,18 +193,37 @@ impl Causes {
     /// `Unsupported value: <value>: supported values: "a", "b"`.
     pub fn not_supported(&mut self, path: &FieldPath, value: impl Into<Shown>, supported: &[&str]) {
         let quoted: Vec<String> = supported.iter().map(|value| format!("{value:?}")).collect();
-        let why = if quoted.is_empty() { String::new() } else { format!("supported values: {}", quoted.join(", ")) };
-        self.push("FieldValueNotSupported", format!("Unsupported value: {}", value.into()), path, &why);
+        let why = if quoted.is_empty() {
+            String::new()
+        } else {
+            format!("supported values: {}", quoted.join(", "))
+        };
+        self.push(
+            "FieldValueNotSupported",
+            format!("Unsupported value: {}", value.into()),
+            path,
+            &why,
+        );
     }
 
     /// `Duplicate value: <value>`.
     pub fn duplicate(&mut self, path: &FieldPath, value: impl Into<Shown>) {
-        self.push("FieldValueDuplicate", format!("Duplicate value: {}", value.into()), path, "");
+        self.push(
+            "FieldValueDuplicate",
+            format!("Duplicate value: {}", value.into()),
+            path,
+            "",
+        );
     }
 
     /// `Duplicate value: <value>: <why>`.
     pub fn duplicate_because(&mut self, path: &FieldPath, value: impl Into<Shown>, why: &str) {
-        self.push("FieldValueDuplicate", format!("Duplicate value: {}", value.into()), path, why);
+        self.push(
+            "FieldValueDuplicate",
+            format!("Duplicate value: {}", value.into()),
+            path,
+            why,
+        );
     }
 
     /// `Forbidden: <why>`.
@@ -186,18 +233,36 @@ impl Causes {
 
     /// `Not found: <value>`.
     pub fn not_found(&mut self, path: &FieldPath, value: impl Into<Shown>) {
-        self.push("FieldValueNotFound", format!("Not found: {}", value.into()), path, "");
+        self.push(
+            "FieldValueNotFound",
+            format!("Not found: {}", value.into()),
+            path,
+            "",
+        );
     }
 
     /// `Too long: may not be more than <limit> bytes`.
     pub fn too_long(&mut self, path: &FieldPath, limit: usize) {
-        self.push("FieldValueTooLong", "Too long".into(), path, &format!("may not be more than {limit} bytes"));
+        self.push(
+            "FieldValueTooLong",
+            "Too long".into(),
+            path,
+            &format!("may not be more than {limit} bytes"),
+        );
     }
 
     /// `Too many: <actual>: must have at most <limit> items`.
     pub fn too_many(&mut self, path: &FieldPath, actual: usize, limit: usize) {
-        let why = format!("must have at most {limit} item{}", if limit == 1 { "" } else { "s" });
-        self.push("FieldValueTooMany", format!("Too many: {actual}"), path, &why);
+        let why = format!(
+            "must have at most {limit} item{}",
+            if limit == 1 { "" } else { "s" }
+        );
+        self.push(
+            "FieldValueTooMany",
+            format!("Too many: {actual}"),
+            path,
+            &why,
+        );
     }
 
     /// The field may not be another value than it was: `Invalid value: <new>: field is immutable`.
@@ -208,9 +273,19 @@ impl Causes {
     }
 
     /// The same for a value of a type that messages print as Go does (`meta.v1.LabelSelector`).
-    pub(crate) fn immutable_as(&mut self, path: &FieldPath, type_name: &str, new: &Value, old: &Value) {
+    pub(crate) fn immutable_as(
+        &mut self,
+        path: &FieldPath,
+        type_name: &str,
+        new: &Value,
+        old: &Value,
+    ) {
         if !same(new, old) {
-            self.invalid(path, super::go_value::shown(type_name, new), "field is immutable");
+            self.invalid(
+                path,
+                super::go_value::shown(type_name, new),
+                "field is immutable",
+            );
         }
     }
 
@@ -231,8 +306,18 @@ impl Causes {
     }
 
     /// Begins the checks of a text field of `parent`, which lies at `path`.
-    pub(crate) fn text<'a>(&'a mut self, parent: &'a Value, path: &'a FieldPath, field: &'a str) -> TextCheck<'a> {
-        TextCheck { causes: self, path, field, text: member(parent, field).as_str() }
+    pub(crate) fn text<'a>(
+        &'a mut self,
+        parent: &'a Value,
+        path: &'a FieldPath,
+        field: &'a str,
+    ) -> TextCheck<'a> {
+        TextCheck {
+            causes: self,
+            path,
+            field,
+            text: member(parent, field).as_str(),
+        }
     }
 
     /// `Unsupported value` for a text outside a set, also for an empty one.
@@ -279,7 +364,11 @@ impl Causes {
             message.push_str(": ");
             message.push_str(why);
         }
-        self.add(Cause { reason: reason.to_owned(), message, field: path.to_string() });
+        self.add(Cause {
+            reason: reason.to_owned(),
+            message,
+            field: path.to_string(),
+        });
     }
 }
 
@@ -303,25 +392,31 @@ impl TextCheck<'_> {
 
     /// An empty text counts as absent, as in a Go field that is no pointer.
     pub(crate) fn unless_empty(self) -> Self {
-        Self { text: self.text.filter(|text| !text.is_empty()), ..self }
+        Self {
+            text: self.text.filter(|text| !text.is_empty()),
+            ..self
+        }
     }
 
     /// One `Invalid value` for each error that `rule` finds.
     pub(crate) fn format(self, rule: fn(&str) -> Vec<String>) {
         if let Some(text) = self.text {
-            self.causes.invalid_each(&self.path.child(self.field), text, rule(text));
+            self.causes
+                .invalid_each(&self.path.child(self.field), text, rule(text));
         }
     }
 
     /// `Unsupported value` for a text outside a set.
     pub(crate) fn one_of(self, supported: &[&str]) {
         if let Some(text) = self.text {
-            self.causes.supported(&self.path.child(self.field), text, supported);
+            self.causes
+                .supported(&self.path.child(self.field), text, supported);
         }
     }
 }
 
-/// Whether two values mean the same: an absent field, a null, an empty list and an empty object are one.
+/// Whether two values mean the same: an absent field, a null, an empty list and an empty object are
+/// one.
 pub fn same(a: &Value, b: &Value) -> bool {
     a == b || (is_empty(a) && is_empty(b))
 }
@@ -337,7 +432,11 @@ fn is_empty(value: &Value) -> bool {
 
 /// A cause about a field; `message` is the whole text behind the field.
 pub fn field_cause(reason: &str, field: &str, message: String) -> Cause {
-    Cause { reason: reason.into(), message, field: field.into() }
+    Cause {
+        reason: reason.into(),
+        message,
+        field: field.into(),
+    }
 }
 
 /// `Forbidden: <why>`.
@@ -347,13 +446,21 @@ pub fn forbidden_cause(field: &str, why: &str) -> Cause {
 
 /// `Required value[: <why>]`.
 pub fn required_cause(field: &str, why: &str) -> Cause {
-    let message = if why.is_empty() { "Required value".into() } else { format!("Required value: {why}") };
+    let message = if why.is_empty() {
+        "Required value".into()
+    } else {
+        format!("Required value: {why}")
+    };
     field_cause("FieldValueRequired", field, message)
 }
 
 /// `Invalid value: <value>: <why>`.
 pub fn invalid_cause(field: &str, value: &Value, why: &str) -> Cause {
-    field_cause("FieldValueInvalid", field, format!("Invalid value: {value}: {why}"))
+    field_cause(
+        "FieldValueInvalid",
+        field,
+        format!("Invalid value: {value}: {why}"),
+    )
 }
 
 /// `Unsupported value: "x": supported values: "a", "b"`.
@@ -362,7 +469,10 @@ pub fn not_supported_cause(field: &str, value: &str, supported: &[&str]) -> Caus
     field_cause(
         "FieldValueNotSupported",
         field,
-        format!("Unsupported value: {value:?}: supported values: {}", list.join(", ")),
+        format!(
+            "Unsupported value: {value:?}: supported values: {}",
+            list.join(", ")
+        ),
     )
 }
 
@@ -376,7 +486,10 @@ mod tests {
     fn a_path_of_any_length_prints_whole() {
         for length in 1..2 * INLINE_BYTES {
             let name = "x".repeat(length);
-            assert_eq!(FieldPath::new(&name).index(length).child("é").to_string(), format!("{name}[{length}].é"));
+            assert_eq!(
+                FieldPath::new(&name).index(length).child("é").to_string(),
+                format!("{name}[{length}].é")
+            );
         }
     }
 
@@ -395,7 +508,11 @@ mod tests {
         causes.not_found(&path, "x");
         causes.too_long(&path, 63);
         causes.too_many(&path, 9, 8);
-        let texts: Vec<String> = causes.into_vec().into_iter().map(|c| format!("{} {}", c.reason, c.message)).collect();
+        let texts: Vec<String> = causes
+            .into_vec()
+            .into_iter()
+            .map(|c| format!("{} {}", c.reason, c.message))
+            .collect();
         assert_eq!(
             texts,
             [
@@ -427,6 +544,10 @@ mod tests {
 
     #[test]
     fn an_absent_map_is_the_same_as_an_empty_one() {
-        assert!(same(&Value::Null, &json!({})) && same(&json!([]), &Value::Null) && !same(&json!(0), &Value::Null));
+        assert!(
+            same(&Value::Null, &json!({}))
+                && same(&json!([]), &Value::Null)
+                && !same(&json!(0), &Value::Null)
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Values of Kubernetes' types as its messages print them: Go structs as JSON.
 //!
-//! Types of the meta package are printed with their published names and without the fields that `omitempty` leaves out. All
-//! others are printed as Kubernetes holds them inside: with Go's names, and with every field.
+//! Types of the meta package are printed with their published names and without the fields that
+//! `omitempty` leaves out. All others are printed as Kubernetes holds them inside: with Go's names,
+//! and with every field.
 
 use std::fmt::Write as _;
 
@@ -29,7 +30,17 @@ const ORDERS: [(&str, &[&str]); 2] = [
             "appArmorProfile",
         ],
     ),
-    ("io.k8s.api.core.v1.ServicePort", &["name", "protocol", "appProtocol", "port", "targetPort", "nodePort"]),
+    (
+        "io.k8s.api.core.v1.ServicePort",
+        &[
+            "name",
+            "protocol",
+            "appProtocol",
+            "port",
+            "targetPort",
+            "nodePort",
+        ],
+    ),
 ];
 
 /// A value of a type (`core.v1.Taint`, `meta.v1.LabelSelector`) as a message prints it.
@@ -45,7 +56,11 @@ pub fn shown(type_name: &str, value: &Value) -> Shown {
         None => out = value.to_string(),
     }
     // Go's encoder escapes the characters that could end a script in a page.
-    Shown::text(out.replace('&', "\\u0026").replace('<', "\\u003c").replace('>', "\\u003e"))
+    Shown::text(
+        out.replace('&', "\\u0026")
+            .replace('<', "\\u003c")
+            .replace('>', "\\u003e"),
+    )
 }
 
 fn write_struct(schema: &Schema, id: TypeId, value: &Value, out: &mut String) {
@@ -84,7 +99,9 @@ fn write_struct(schema: &Schema, id: TypeId, value: &Value, out: &mut String) {
 fn ordered(of: &Type) -> Vec<&Field> {
     let mut fields: Vec<&Field> = of.fields.values().collect();
     match ORDERS.iter().find(|(name, _)| *name == of.name) {
-        Some((_, order)) => fields.sort_by_key(|field| order.iter().position(|name| *name == field.name)),
+        Some((_, order)) => {
+            fields.sort_by_key(|field| order.iter().position(|name| *name == field.name))
+        }
         None => fields.sort_by_key(|field| (field.proto_number == 0, field.proto_number)),
     }
     fields
@@ -105,7 +122,9 @@ fn write_value(schema: &Schema, shape: &Shape, value: &Value, pointer: bool, out
             out.push(']');
         }
         (Shape::String, Value::Null) if !pointer => out.push_str("\"\""),
-        (Shape::Integer { .. } | Shape::IntOrString | Shape::Number, Value::Null) if !pointer => out.push('0'),
+        (Shape::Integer { .. } | Shape::IntOrString | Shape::Number, Value::Null) if !pointer => {
+            out.push('0')
+        }
         (Shape::Boolean, Value::Null) if !pointer => out.push_str("false"),
         _ => write!(out, "{value}").expect("a text is written to memory"),
     }
@@ -113,7 +132,8 @@ fn write_value(schema: &Schema, shape: &Shape, value: &Value, pointer: bool, out
 
 /// The Go name of a field of a DeviceAttribute: `int` is `IntValue`, `ints` is `IntValues`.
 fn attribute_name(name: &str) -> String {
-    name.strip_suffix('s').map_or_else(|| go_name(name) + "Value", |one| go_name(one) + "Values")
+    name.strip_suffix('s')
+        .map_or_else(|| go_name(name) + "Value", |one| go_name(one) + "Values")
 }
 
 /// The Go name of a field: `selector` is `Selector`, `apiVersion` is `APIVersion`.
@@ -129,13 +149,17 @@ fn go_name(name: &str) -> String {
         ("dns", "DNS"),
     ];
     for (start, go) in SHORT {
-        if let Some(rest) = name.strip_prefix(start).filter(|rest| !rest.starts_with(|c: char| c.is_ascii_lowercase()))
+        if let Some(rest) = name
+            .strip_prefix(start)
+            .filter(|rest| !rest.starts_with(|c: char| c.is_ascii_lowercase()))
         {
             return format!("{go}{rest}");
         }
     }
     let mut chars = name.chars();
-    chars.next().map_or_else(String::new, |first| first.to_ascii_uppercase().to_string() + chars.as_str())
+    chars.next().map_or_else(String::new, |first| {
+        first.to_ascii_uppercase().to_string() + chars.as_str()
+    })
 }
 
 #[cfg(test)]
@@ -157,7 +181,11 @@ mod tests {
             r#"{"matchLabels":{"b":"c"},"matchExpressions":[{"key":"a","operator":"In"}]}"#
         );
         assert_eq!(
-            shown("core.v1.ObjectReference", &json!({"kind": "Pod", "uid": "1"})).to_string(),
+            shown(
+                "core.v1.ObjectReference",
+                &json!({"kind": "Pod", "uid": "1"})
+            )
+            .to_string(),
             r#"{"Kind":"Pod","Namespace":"","Name":"","UID":"1","APIVersion":"","ResourceVersion":"","FieldPath":""}"#
         );
         assert_eq!(shown("core.v1.Taint", &Value::Null).to_string(), "null");

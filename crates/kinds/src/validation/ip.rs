@@ -1,6 +1,7 @@
 //! Addresses and ranges of addresses.
 //!
-//! Source of rules and texts: `k8s.io/apimachinery/pkg/util/validation` (`ip.go`), with `StrictIPCIDRValidation`.
+//! Source of rules and texts: `k8s.io/apimachinery/pkg/util/validation` (`ip.go`), with
+//! `StrictIPCIDRValidation`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -21,7 +22,9 @@ pub(crate) fn check_ip(value: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn strict_ip(text: &str) -> Result<IpAddr, &'static str> {
     match text.parse::<IpAddr>() {
-        Ok(IpAddr::V6(ip)) if ip.to_ipv4_mapped().is_some() => Err("must not be an IPv4-mapped IPv6 address"),
+        Ok(IpAddr::V6(ip)) if ip.to_ipv4_mapped().is_some() => {
+            Err("must not be an IPv4-mapped IPv6 address")
+        }
         Ok(ip) => Ok(ip),
         Err(_) if address(text).is_some() => Err("must not have leading 0s"),
         Err(_) => Err(WRONG_IP),
@@ -38,7 +41,12 @@ pub(crate) fn canonical_ip(text: &str) -> Vec<String> {
 }
 
 /// The same for a text that may stay as it was stored.
-pub(crate) fn check_changed_ip(value: &Value, stored: &[Value], path: &FieldPath, causes: &mut Causes) {
+pub(crate) fn check_changed_ip(
+    value: &Value,
+    stored: &[Value],
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     if !stored.contains(value) {
         check_ip(value, path, causes);
     }
@@ -46,14 +54,24 @@ pub(crate) fn check_changed_ip(value: &Value, stored: &[Value], path: &FieldPath
 
 /// Checks that a text is a range that every program reads alike.
 pub(crate) fn check_range(text: &str, path: &FieldPath, causes: &mut Causes) {
-    let Some(range) = Range::parse(text) else { return causes.invalid(path, text, WRONG_RANGE) };
+    let Some(range) = Range::parse(text) else {
+        return causes.invalid(path, text, WRONG_RANGE);
+    };
     let (ip, prefix) = text.split_once('/').unwrap_or_default();
     if ip.parse::<IpAddr>().is_err() || (prefix.len() > 1 && prefix.starts_with('0')) {
-        causes.invalid(path, text, "must not have leading 0s in IP or prefix length");
+        causes.invalid(
+            path,
+            text,
+            "must not have leading 0s in IP or prefix length",
+        );
     } else if matches!(range.address, IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some()) {
         causes.invalid(path, text, "must not have an IPv4-mapped IPv6 address");
     } else if range.address != range.first() {
-        causes.invalid(path, text, "must not have bits set beyond the prefix length");
+        causes.invalid(
+            path,
+            text,
+            "must not have bits set beyond the prefix length",
+        );
     }
 }
 
@@ -61,14 +79,22 @@ pub(crate) fn check_range(text: &str, path: &FieldPath, causes: &mut Causes) {
 pub(crate) fn warning_for_ip(path: &str, text: &str) -> Option<String> {
     let ip = address(text)?;
     let canonical = match ip {
-        IpAddr::V6(ip) => ip.to_ipv4_mapped().map_or_else(|| ip.to_string(), |ip| ip.to_string()),
+        IpAddr::V6(ip) => ip
+            .to_ipv4_mapped()
+            .map_or_else(|| ip.to_string(), |ip| ip.to_string()),
         IpAddr::V4(ip) => ip.to_string(),
     };
     if text.parse::<IpAddr>().is_err() || (ip.is_ipv6() && !canonical.contains(':')) {
-        return Some(format!("{path}: non-standard IP address {text:?} is invalid: use {canonical:?}"));
+        return Some(format!(
+            "{path}: non-standard IP address {text:?} is invalid: use {canonical:?}"
+        ));
     }
     let differs = ip.is_ipv6() && canonical != text;
-    differs.then(|| format!("{path}: IPv6 address {text:?} should be in RFC 5952 canonical format ({canonical:?})"))
+    differs.then(|| {
+        format!(
+            "{path}: IPv6 address {text:?} should be in RFC 5952 canonical format ({canonical:?})"
+        )
+    })
 }
 
 /// A warning about a valid but unusual range.
@@ -76,7 +102,11 @@ pub(crate) fn warning_for_range(path: &str, text: &str) -> Option<String> {
     let range = Range::parse(text)?;
     let canonical = format!("{}/{}", range.first(), range.prefix);
     if range.address != range.first() {
-        let single = format!("{}/{}", range.address, if range.address.is_ipv4() { 32 } else { 128 });
+        let single = format!(
+            "{}/{}",
+            range.address,
+            if range.address.is_ipv4() { 32 } else { 128 }
+        );
         return Some(format!(
             "{path}: CIDR value {text:?} is ambiguous in this context (should be {canonical:?} or {single:?}?)"
         ));
@@ -93,7 +123,14 @@ pub(crate) fn address(text: &str) -> Option<IpAddr> {
             "" if !part.is_empty() => "0".to_owned(),
             rest => rest.to_owned(),
         };
-        parts.iter().map(short).collect::<Vec<_>>().join(".").parse::<Ipv4Addr>().ok().map(IpAddr::V4)
+        parts
+            .iter()
+            .map(short)
+            .collect::<Vec<_>>()
+            .join(".")
+            .parse::<Ipv4Addr>()
+            .ok()
+            .map(IpAddr::V4)
     };
     text.parse().ok().or_else(without_zeros)
 }
@@ -113,7 +150,11 @@ impl Range {
         let (ip, prefix) = text.split_once('/')?;
         let address = address(ip)?;
         let is_number = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_digit());
-        let prefix = if is_number { prefix.parse().ok()? } else { return None };
+        let prefix = if is_number {
+            prefix.parse().ok()?
+        } else {
+            return None;
+        };
         (prefix <= if address.is_ipv4() { 32 } else { 128 }).then_some(Self { address, prefix })
     }
 
@@ -121,11 +162,15 @@ impl Range {
     pub(crate) fn first(self) -> IpAddr {
         match self.address {
             IpAddr::V4(ip) => {
-                let mask = u32::MAX.checked_shl(32 - u32::from(self.prefix)).unwrap_or(0);
+                let mask = u32::MAX
+                    .checked_shl(32 - u32::from(self.prefix))
+                    .unwrap_or(0);
                 Ipv4Addr::from(u32::from(ip) & mask).into()
             }
             IpAddr::V6(ip) => {
-                let mask = u128::MAX.checked_shl(128 - u32::from(self.prefix)).unwrap_or(0);
+                let mask = u128::MAX
+                    .checked_shl(128 - u32::from(self.prefix))
+                    .unwrap_or(0);
                 Ipv6Addr::from(u128::from(ip) & mask).into()
             }
         }
@@ -133,7 +178,10 @@ impl Range {
 
     /// Whether the range is a part of another one, and smaller.
     pub(crate) fn is_strictly_within(self, whole: Self) -> bool {
-        let of_whole = Self { prefix: whole.prefix, ..self };
+        let of_whole = Self {
+            prefix: whole.prefix,
+            ..self
+        };
         self.address.is_ipv4() == whole.address.is_ipv4()
             && self.prefix > whole.prefix
             && of_whole.first() == whole.first()
@@ -155,18 +203,30 @@ mod tests {
     fn an_address_has_one_meaning_only() {
         let ip = |text: &str| wrong(|path, causes| check_ip(&text.into(), path, causes));
         assert_eq!(ip("10.0.0.1") + &ip("2001:db8::1"), "");
-        assert_eq!(ip("010.0.0.1"), "x: Invalid value: \"010.0.0.1\": must not have leading 0s");
+        assert_eq!(
+            ip("010.0.0.1"),
+            "x: Invalid value: \"010.0.0.1\": must not have leading 0s"
+        );
         assert!(ip("::ffff:127.0.0.1").ends_with("must not be an IPv4-mapped IPv6 address"));
-        assert!(ip("1.2.3").ends_with(WRONG_IP) && ip("").ends_with(WRONG_IP) && ip("1.2.3.").ends_with(WRONG_IP));
+        assert!(
+            ip("1.2.3").ends_with(WRONG_IP)
+                && ip("").ends_with(WRONG_IP)
+                && ip("1.2.3.").ends_with(WRONG_IP)
+        );
     }
 
     #[test]
     fn a_range_begins_with_its_first_address() {
         let range = |text: &str| wrong(|path, causes| check_range(text, path, causes));
-        assert_eq!(range("10.0.0.0/8") + &range("::/0") + &range("0.0.0.0/0"), "");
+        assert_eq!(
+            range("10.0.0.0/8") + &range("::/0") + &range("0.0.0.0/0"),
+            ""
+        );
         assert!(range("10.0.0.0/08").ends_with("must not have leading 0s in IP or prefix length"));
         assert!(range("10.0.0.1/8").ends_with("must not have bits set beyond the prefix length"));
-        assert!(range("::ffff:10.0.0.0/104").ends_with("must not have an IPv4-mapped IPv6 address"));
+        assert!(
+            range("::ffff:10.0.0.0/104").ends_with("must not have an IPv4-mapped IPv6 address")
+        );
         for text in ["10.0.0.0", "10.0.0.0/33", "10.0.0.0/", "x/8"] {
             assert!(range(text).ends_with(WRONG_RANGE), "{text}");
         }

@@ -27,13 +27,21 @@ pub(crate) fn check_selector(selector: &Value, path: &FieldPath, causes: &mut Ca
 }
 
 /// Checks one of `matchExpressions`. `comparisons` are the further operators of a node selector.
-pub(super) fn check_requirement(requirement: &Value, comparisons: &[&str], path: &FieldPath, causes: &mut Causes) {
+pub(super) fn check_requirement(
+    requirement: &Value,
+    comparisons: &[&str],
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     let key = text(requirement, "key");
     let operator = text(requirement, "operator");
     let values = items(requirement, "values");
     match operator {
         "In" | "NotIn" if values.is_empty() => {
-            causes.required(&path.child("values"), "must be specified when `operator` is 'In' or 'NotIn'");
+            causes.required(
+                &path.child("values"),
+                "must be specified when `operator` is 'In' or 'NotIn'",
+            );
         }
         "Exists" | "DoesNotExist" if !values.is_empty() => {
             let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
@@ -42,21 +50,39 @@ pub(super) fn check_requirement(requirement: &Value, comparisons: &[&str], path:
         "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
         _ if comparisons.contains(&operator) && values.len() == 1 => {}
         _ if comparisons.contains(&operator) => {
-            causes.required(&path.child("values"), "must be specified single value when `operator` is 'Lt' or 'Gt'");
+            causes.required(
+                &path.child("values"),
+                "must be specified single value when `operator` is 'Lt' or 'Gt'",
+            );
         }
-        _ => causes.invalid(&path.child("operator"), operator, "not a valid selector operator"),
+        _ => causes.invalid(
+            &path.child("operator"),
+            operator,
+            "not a valid selector operator",
+        ),
     }
     causes.invalid_each(&path.child("key"), key, qualified_name(key));
     for (index, value) in values.iter().enumerate() {
         let value = value.as_str().unwrap_or_default();
-        causes.invalid_each(&path.child("values").index(index), value, label_value(value));
+        causes.invalid_each(
+            &path.child("values").index(index),
+            value,
+            label_value(value),
+        );
     }
 }
 
 /// Whether a selector selects by nothing at all.
 pub(crate) fn is_empty_selector(selector: &Value) -> bool {
-    let empty = |field: &str| selector[field].as_object().is_none_or(serde_json::Map::is_empty);
-    empty("matchLabels") && selector["matchExpressions"].as_array().is_none_or(Vec::is_empty)
+    let empty = |field: &str| {
+        selector[field]
+            .as_object()
+            .is_none_or(serde_json::Map::is_empty)
+    };
+    empty("matchLabels")
+        && selector["matchExpressions"]
+            .as_array()
+            .is_none_or(Vec::is_empty)
 }
 
 #[cfg(test)]
@@ -70,18 +96,35 @@ mod tests {
         let mut causes = Causes::new();
         let selector = json!({"matchLabels": {"a": "-"}, "matchExpressions": [
             {"key": "a", "operator": "In"}, {"key": "a", "operator": "Exists", "values": ["b"]}, {"key": "", "operator": "x"}]});
-        check_selector(&selector, &FieldPath::new("spec").child("selector"), &mut causes);
-        let texts: Vec<String> = causes.into_vec().iter().map(|c| format!("{}: {}", c.field, c.message)).collect();
-        assert!(texts[0].starts_with("spec.selector.matchLabels: Invalid value: \"-\": a valid label must be"));
+        check_selector(
+            &selector,
+            &FieldPath::new("spec").child("selector"),
+            &mut causes,
+        );
+        let texts: Vec<String> = causes
+            .into_vec()
+            .iter()
+            .map(|c| format!("{}: {}", c.field, c.message))
+            .collect();
+        assert!(
+            texts[0].starts_with(
+                "spec.selector.matchLabels: Invalid value: \"-\": a valid label must be"
+            )
+        );
         assert_eq!(
             texts[1],
             "spec.selector.matchExpressions[0].values: Required value: must be specified when `operator` is 'In' or 'NotIn'"
         );
-        assert!(texts[2].starts_with("spec.selector.matchExpressions[1].values: Forbidden: may not be specified"));
+        assert!(texts[2].starts_with(
+            "spec.selector.matchExpressions[1].values: Forbidden: may not be specified"
+        ));
         assert_eq!(
             texts[3],
             "spec.selector.matchExpressions[2].operator: Invalid value: \"x\": not a valid selector operator"
         );
-        assert_eq!(texts[4], "spec.selector.matchExpressions[2].key: Invalid value: \"\": name part must be non-empty");
+        assert_eq!(
+            texts[4],
+            "spec.selector.matchExpressions[2].key: Invalid value: \"\": name part must be non-empty"
+        );
     }
 }

@@ -37,14 +37,23 @@ pub enum Finalizers {
 }
 
 /// Validates the metadata of a new object, after name generation.
-pub fn check_new(object: &Value, scope: Scope, rule: NameRule, finalizers: Finalizers) -> Vec<Cause> {
+pub fn check_new(
+    object: &Value,
+    scope: Scope,
+    rule: NameRule,
+    finalizers: Finalizers,
+) -> Vec<Cause> {
     let meta = &object["metadata"];
     let path = FieldPath::new("metadata");
     let text = |field: &str| meta[field].as_str().unwrap_or_default();
     let mut causes = Causes::new();
     let generate_name = text("generateName");
     if !generate_name.is_empty() {
-        causes.invalid_each(&path.child("generateName"), generate_name, rule.check(generate_name, Prefix::Yes));
+        causes.invalid_each(
+            &path.child("generateName"),
+            generate_name,
+            rule.check(generate_name, Prefix::Yes),
+        );
     }
     let name = text("name");
     if name.is_empty() {
@@ -57,7 +66,9 @@ pub fn check_new(object: &Value, scope: Scope, rule: NameRule, finalizers: Final
     match scope {
         Scope::Namespaced if namespace.is_empty() => causes.required(&at, ""),
         Scope::Namespaced => causes.invalid_each(&at, namespace, dns_label(namespace)),
-        Scope::Cluster if !namespace.is_empty() => causes.forbidden(&at, "not allowed on this type"),
+        Scope::Cluster if !namespace.is_empty() => {
+            causes.forbidden(&at, "not allowed on this type")
+        }
         Scope::Cluster => {}
     }
     causes.nonnegative(&path.child("generation"), &meta["generation"]);
@@ -71,24 +82,62 @@ pub fn check_update(new: &Value, old: &Value, finalizers: Finalizers) -> Vec<Cau
     let path = FieldPath::new("metadata");
     let mut causes = Causes::new();
     if !was["deletionTimestamp"].is_null() {
-        check_no_new_finalizers(&meta["finalizers"], &was["finalizers"], &path.child("finalizers"), &mut causes);
+        check_no_new_finalizers(
+            &meta["finalizers"],
+            &was["finalizers"],
+            &path.child("finalizers"),
+            &mut causes,
+        );
     }
     if meta["generation"].as_i64().unwrap_or(0) < was["generation"].as_i64().unwrap_or(0) {
-        causes.invalid(&path.child("generation"), meta["generation"].clone(), "must not be decremented");
+        causes.invalid(
+            &path.child("generation"),
+            meta["generation"].clone(),
+            "must not be decremented",
+        );
     }
-    for field in ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
+    for field in [
+        "name",
+        "namespace",
+        "uid",
+        "creationTimestamp",
+        "deletionTimestamp",
+        "deletionGracePeriodSeconds",
+    ] {
         causes.immutable(&path.child(field), &meta[field], &was[field]);
     }
     check_mutable(meta, finalizers, &path, causes)
 }
 
 /// Checks the fields that an update may change, and returns all causes.
-fn check_mutable(meta: &Value, finalizers: Finalizers, path: &FieldPath, mut causes: Causes) -> Vec<Cause> {
+fn check_mutable(
+    meta: &Value,
+    finalizers: Finalizers,
+    path: &FieldPath,
+    mut causes: Causes,
+) -> Vec<Cause> {
     label::check_labels(&meta["labels"], &path.child("labels"), &mut causes);
-    check_annotations(&meta["annotations"], &path.child("annotations"), &mut causes);
-    check_owner_references(&meta["ownerReferences"], &path.child("ownerReferences"), &mut causes);
-    check_finalizers(&meta["finalizers"], finalizers, &path.child("finalizers"), &mut causes);
-    check_managed_fields(&meta["managedFields"], &path.child("managedFields"), &mut causes);
+    check_annotations(
+        &meta["annotations"],
+        &path.child("annotations"),
+        &mut causes,
+    );
+    check_owner_references(
+        &meta["ownerReferences"],
+        &path.child("ownerReferences"),
+        &mut causes,
+    );
+    check_finalizers(
+        &meta["finalizers"],
+        finalizers,
+        &path.child("finalizers"),
+        &mut causes,
+    );
+    check_managed_fields(
+        &meta["managedFields"],
+        &path.child("managedFields"),
+        &mut causes,
+    );
     causes.into_vec()
 }
 
@@ -111,7 +160,11 @@ fn check_owner_references(references: &Value, path: &FieldPath, causes: &mut Cau
         let text = |field: &str| reference[field].as_str().unwrap_or_default();
         let version = GroupVersion::parse(text("apiVersion"));
         if version.is_none() {
-            causes.invalid(&path.child("apiVersion"), text("apiVersion"), "version must not be empty");
+            causes.invalid(
+                &path.child("apiVersion"),
+                text("apiVersion"),
+                "version must not be empty",
+            );
         }
         for field in ["kind", "name", "uid"] {
             if text(field).is_empty() {
@@ -119,7 +172,11 @@ fn check_owner_references(references: &Value, path: &FieldPath, causes: &mut Cau
             }
         }
         if text("apiVersion") == "v1" && text("kind") == "Event" {
-            causes.invalid(path, reference.clone(), "/v1, Kind=Event is disallowed from being an owner");
+            causes.invalid(
+                path,
+                reference.clone(),
+                "/v1, Kind=Event is disallowed from being an owner",
+            );
         }
         if reference["controller"] == true {
             let this = format!("{}/{}", text("kind"), text("name"));
@@ -136,11 +193,20 @@ fn check_owner_references(references: &Value, path: &FieldPath, causes: &mut Cau
 }
 
 fn check_finalizers(finalizers: &Value, rule: Finalizers, path: &FieldPath, causes: &mut Causes) {
-    let names: Vec<&str> = finalizers.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let names: Vec<&str> = finalizers
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .collect();
     for name in &names {
         causes.invalid_each(path, *name, qualified_name(name));
     }
-    for (index, name) in names.iter().enumerate().filter(|_| rule == Finalizers::Qualified) {
+    for (index, name) in names
+        .iter()
+        .enumerate()
+        .filter(|_| rule == Finalizers::Qualified)
+    {
         check_known_finalizer(name, &path.index(index), causes);
     }
     if names.contains(&"orphan") && names.contains(&"foregroundDeletion") {
@@ -152,16 +218,28 @@ fn check_finalizers(finalizers: &Value, rule: Finalizers, path: &FieldPath, caus
 /// A finalizer without a domain must be one of Kubernetes' own.
 pub(crate) fn check_known_finalizer(name: &str, path: &FieldPath, causes: &mut Causes) {
     if !name.contains('/') && !matches!(name, "kubernetes" | "orphan" | "foregroundDeletion") {
-        causes.invalid(path, name, "name is neither a standard finalizer name nor is it fully qualified");
+        causes.invalid(
+            path,
+            name,
+            "name is neither a standard finalizer name nor is it fully qualified",
+        );
     }
 }
 
 fn check_no_new_finalizers(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let set = |value: &Value| -> BTreeSet<String> {
-        value.as_array().into_iter().flatten().filter_map(|v| v.as_str().map(str::to_owned)).collect()
+        value
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|v| v.as_str().map(str::to_owned))
+            .collect()
     };
     let old = set(old);
-    let extra: Vec<String> = set(new).difference(&old).map(|name| format!("{name:?}")).collect();
+    let extra: Vec<String> = set(new)
+        .difference(&old)
+        .map(|name| format!("{name:?}"))
+        .collect();
     if !extra.is_empty() {
         let why = format!(
             "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{}}}",
@@ -181,16 +259,28 @@ fn check_managed_fields(entries: &Value, path: &FieldPath, causes: &mut Causes) 
         let path = path.index(index);
         let text = |field: &str| entry[field].as_str().unwrap_or_default();
         if !matches!(text("operation"), "Apply" | "Update") {
-            causes.invalid(&path.child("operation"), text("operation"), "must be `Apply` or `Update`");
+            causes.invalid(
+                &path.child("operation"),
+                text("operation"),
+                "must be `Apply` or `Update`",
+            );
         }
         if !matches!(text("fieldsType"), "" | "FieldsV1") {
-            causes.invalid(&path.child("fieldsType"), text("fieldsType"), "must be `FieldsV1`");
+            causes.invalid(
+                &path.child("fieldsType"),
+                text("fieldsType"),
+                "must be `FieldsV1`",
+            );
         }
         if text("manager").len() > MANAGER_MAX {
             causes.too_long(&path.child("manager"), MANAGER_MAX);
         }
         if text("manager").chars().any(char::is_control) {
-            causes.invalid(&path.child("manager"), text("manager"), "should only contain printable characters");
+            causes.invalid(
+                &path.child("manager"),
+                text("manager"),
+                "should only contain printable characters",
+            );
         }
         if text("subresource").len() > SUBRESOURCE_MAX {
             causes.too_long(&path.child("subresource"), SUBRESOURCE_MAX);
@@ -205,42 +295,77 @@ mod tests {
     use super::*;
 
     fn texts(causes: Vec<Cause>) -> Vec<String> {
-        causes.into_iter().map(|c| format!("{}: {}", c.field, c.message)).collect()
+        causes
+            .into_iter()
+            .map(|c| format!("{}: {}", c.field, c.message))
+            .collect()
     }
 
     fn new(meta: Value) -> Vec<String> {
-        texts(check_new(&json!({"metadata": meta}), Scope::Namespaced, NameRule::Subdomain, Finalizers::Qualified))
+        texts(check_new(
+            &json!({"metadata": meta}),
+            Scope::Namespaced,
+            NameRule::Subdomain,
+            Finalizers::Qualified,
+        ))
     }
 
     #[test]
     fn an_object_needs_a_name_and_a_namespace() {
         assert_eq!(
             new(json!({})),
-            ["metadata.name: Required value: name or generateName is required", "metadata.namespace: Required value",]
+            [
+                "metadata.name: Required value: name or generateName is required",
+                "metadata.namespace: Required value",
+            ]
         );
         let object = json!({"metadata": {"name": "a", "namespace": "b"}});
-        let cluster = check_new(&object, Scope::Cluster, NameRule::Label, Finalizers::Qualified);
-        assert_eq!(texts(cluster), ["metadata.namespace: Forbidden: not allowed on this type"]);
+        let cluster = check_new(
+            &object,
+            Scope::Cluster,
+            NameRule::Label,
+            Finalizers::Qualified,
+        );
+        assert_eq!(
+            texts(cluster),
+            ["metadata.namespace: Forbidden: not allowed on this type"]
+        );
     }
 
     #[test]
     fn two_controllers_are_one_too_many() {
         let owner = |name: &str| json!({"apiVersion": "v1", "kind": "K", "name": name, "uid": "u", "controller": true});
-        let wrong = new(json!({"name": "a", "namespace": "b", "ownerReferences": [owner("x"), owner("y")]}));
-        assert!(wrong[0].ends_with("Found \"true\" in references for K/x and K/y"), "{wrong:?}");
+        let wrong = new(
+            json!({"name": "a", "namespace": "b", "ownerReferences": [owner("x"), owner("y")]}),
+        );
+        assert!(
+            wrong[0].ends_with("Found \"true\" in references for K/x and K/y"),
+            "{wrong:?}"
+        );
         let wrong = new(json!({"name": "a", "namespace": "b", "ownerReferences": [{}]}));
         assert_eq!(wrong.len(), 4);
-        assert_eq!(wrong[0], "metadata.ownerReferences.apiVersion: Invalid value: \"\": version must not be empty");
+        assert_eq!(
+            wrong[0],
+            "metadata.ownerReferences.apiVersion: Invalid value: \"\": version must not be empty"
+        );
     }
 
     #[test]
     fn annotations_and_finalizers_have_rules_too() {
         let large = "x".repeat(ANNOTATIONS_MAX);
-        let wrong = new(json!({"name": "a", "namespace": "b", "annotations": {"Ex.io/A": large},
-            "finalizers": ["orphan", "foregroundDeletion"], "managedFields": [{"operation": "x"}]}));
-        assert_eq!(wrong[0], "metadata.annotations: Too long: may not be more than 262144 bytes");
+        let wrong = new(
+            json!({"name": "a", "namespace": "b", "annotations": {"Ex.io/A": large},
+            "finalizers": ["orphan", "foregroundDeletion"], "managedFields": [{"operation": "x"}]}),
+        );
+        assert_eq!(
+            wrong[0],
+            "metadata.annotations: Too long: may not be more than 262144 bytes"
+        );
         assert!(wrong[1].ends_with("finalizer orphan and foregroundDeletion cannot be both set"));
-        assert_eq!(wrong[2], "metadata.managedFields[0].operation: Invalid value: \"x\": must be `Apply` or `Update`");
+        assert_eq!(
+            wrong[2],
+            "metadata.managedFields[0].operation: Invalid value: \"x\": must be `Apply` or `Update`"
+        );
     }
 
     #[test]

@@ -26,7 +26,10 @@ pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes:
             let why = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
             causes.invalid(&path.child("operator"), operator, why);
         }
-        causes.text(toleration, &path, "key").unless_empty().format(qualified_name);
+        causes
+            .text(toleration, &path, "key")
+            .unless_empty()
+            .format(qualified_name);
         if !toleration["tolerationSeconds"].is_null() && effect != "NoExecute" {
             let why = "effect must be 'NoExecute' when `tolerationSeconds` is set";
             causes.invalid(&path.child("effect"), effect, why);
@@ -40,13 +43,25 @@ pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes:
             }
             "Exists" if value.is_empty() => {}
             "Exists" => {
-                causes.invalid(&path.child("operator"), value, "value must be empty when `operator` is 'Exists'");
+                causes.invalid(
+                    &path.child("operator"),
+                    value,
+                    "value must be empty when `operator` is 'Exists'",
+                );
             }
-            // Comparisons belong to a feature that is off; Kubernetes names them only to a client that uses them.
-            "Lt" | "Gt" => causes.not_supported(&path.child("operator"), operator, &["Equal", "Exists", "Lt", "Gt"]),
+            // Comparisons belong to a feature that is off; Kubernetes names them only to a client
+            // that uses them.
+            "Lt" | "Gt" => causes.not_supported(
+                &path.child("operator"),
+                operator,
+                &["Equal", "Exists", "Lt", "Gt"],
+            ),
             _ => causes.not_supported(&path.child("operator"), operator, &["Equal", "Exists"]),
         }
-        causes.text(toleration, &path, "effect").unless_empty().one_of(&EFFECTS);
+        causes
+            .text(toleration, &path, "effect")
+            .unless_empty()
+            .one_of(&EFFECTS);
     }
 }
 
@@ -91,7 +106,11 @@ pub(crate) fn check_affinity(affinity: &Value, path: &FieldPath, causes: &mut Ca
         }
         for (term, at) in at.items(&affinity[kind], PREFERRED) {
             check_weight(term, &at, causes);
-            check_pod_term(&term["podAffinityTerm"], &at.child("podAffinityTerm"), causes);
+            check_pod_term(
+                &term["podAffinityTerm"],
+                &at.child("podAffinityTerm"),
+                causes,
+            );
         }
     }
 }
@@ -122,9 +141,14 @@ fn check_node_term(term: &Value, path: &FieldPath, causes: &mut Causes) {
         let operator = text(requirement, "operator");
         let key = text(requirement, "key");
         if !matches!(operator, "In" | "NotIn") {
-            causes.invalid(&path.child("operator"), operator, "not a valid selector operator");
+            causes.invalid(
+                &path.child("operator"),
+                operator,
+                "not a valid selector operator",
+            );
         } else if items(requirement, "values").len() != 1 {
-            let why = "must be only one value when `operator` is 'In' or 'NotIn' for node field selector";
+            let why =
+                "must be only one value when `operator` is 'In' or 'NotIn' for node field selector";
             causes.required(&path.child("values"), why);
         }
         if key != "metadata.name" {
@@ -135,7 +159,11 @@ fn check_node_term(term: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_pod_term(term: &Value, path: &FieldPath, causes: &mut Causes) {
     check_selector(&term["labelSelector"], &path.child("labelSelector"), causes);
-    check_selector(&term["namespaceSelector"], &path.child("namespaceSelector"), causes);
+    check_selector(
+        &term["namespaceSelector"],
+        &path.child("namespaceSelector"),
+        causes,
+    );
     for name in items(term, "namespaces").iter().filter_map(Value::as_str) {
         causes.invalid_each(&path.child("namespace"), name, dns_label(name));
     }
@@ -153,26 +181,47 @@ pub(crate) fn check_spread(constraints: &[Value], path: &FieldPath, causes: &mut
         let path = path.index(index);
         let key = text(constraint, "topologyKey");
         let action = text(constraint, "whenUnsatisfiable");
-        check_positive(constraint["maxSkew"].as_i64().unwrap_or(0), &path.child("maxSkew"), causes);
+        check_positive(
+            constraint["maxSkew"].as_i64().unwrap_or(0),
+            &path.child("maxSkew"),
+            causes,
+        );
         if key.is_empty() {
             causes.required(&path.child("topologyKey"), "can not be empty");
         }
-        causes.supported(&path.child("whenUnsatisfiable"), action, &["DoNotSchedule", "ScheduleAnyway"]);
-        let again = |other: &&Value| text(other, "topologyKey") == key && text(other, "whenUnsatisfiable") == action;
+        causes.supported(
+            &path.child("whenUnsatisfiable"),
+            action,
+            &["DoNotSchedule", "ScheduleAnyway"],
+        );
+        let again = |other: &&Value| {
+            text(other, "topologyKey") == key && text(other, "whenUnsatisfiable") == action
+        };
         if constraints[index + 1..].iter().any(|other| again(&other)) {
-            causes.duplicate(&path.child("{topologyKey, whenUnsatisfiable}"), format!("{{{key}, {action}}}"));
+            causes.duplicate(
+                &path.child("{topologyKey, whenUnsatisfiable}"),
+                format!("{{{key}, {action}}}"),
+            );
         }
         if let Some(domains) = constraint["minDomains"].as_i64() {
             check_positive(domains, &path.child("minDomains"), causes);
             if action != "DoNotSchedule" {
-                let why = format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {action}");
+                let why = format!(
+                    "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {action}"
+                );
                 causes.invalid(&path.child("minDomains"), domains, why);
             }
         }
         for field in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
-            causes.text(constraint, &path, field).one_of(&["Honor", "Ignore"]);
+            causes
+                .text(constraint, &path, field)
+                .one_of(&["Honor", "Ignore"]);
         }
-        check_selector(&constraint["labelSelector"], &path.child("labelSelector"), causes);
+        check_selector(
+            &constraint["labelSelector"],
+            &path.child("labelSelector"),
+            causes,
+        );
     }
 }
 
@@ -183,7 +232,12 @@ fn check_positive(number: i64, path: &FieldPath, causes: &mut Causes) {
 }
 
 /// Checks a pod's `securityContext`.
-pub(crate) fn check_pod_security_context(context: &Value, pod_spec: &Value, path: &FieldPath, causes: &mut Causes) {
+pub(crate) fn check_pod_security_context(
+    context: &Value,
+    pod_spec: &Value,
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     for field in ["fsGroup", "runAsUser", "runAsGroup"] {
         check_id(&context[field], &path.child(field), causes);
     }
@@ -195,9 +249,19 @@ pub(crate) fn check_pod_security_context(context: &Value, pod_spec: &Value, path
         causes.invalid(&path.child("shareProcessNamespace"), true, why);
     }
     check_sysctls(pod_spec, &path.child("sysctls"), causes);
-    causes.text(context, path, "fsGroupChangePolicy").one_of(&["Always", "OnRootMismatch"]);
-    check_seccomp(&context["seccompProfile"], &path.child("seccompProfile"), causes);
-    check_app_armor(&context["appArmorProfile"], &path.child("appArmorProfile"), causes);
+    causes
+        .text(context, path, "fsGroupChangePolicy")
+        .one_of(&["Always", "OnRootMismatch"]);
+    check_seccomp(
+        &context["seccompProfile"],
+        &path.child("seccompProfile"),
+        causes,
+    );
+    check_app_armor(
+        &context["appArmorProfile"],
+        &path.child("appArmorProfile"),
+        causes,
+    );
 }
 
 /// Checks a container's `securityContext`.
@@ -205,19 +269,32 @@ pub(crate) fn check_security_context(context: &Value, path: &FieldPath, causes: 
     for field in ["runAsUser", "runAsGroup"] {
         check_id(&context[field], &path.child(field), causes);
     }
-    causes.text(context, path, "procMount").one_of(&["Default", "Unmasked"]);
-    check_seccomp(&context["seccompProfile"], &path.child("seccompProfile"), causes);
+    causes
+        .text(context, path, "procMount")
+        .one_of(&["Default", "Unmasked"]);
+    check_seccomp(
+        &context["seccompProfile"],
+        &path.child("seccompProfile"),
+        causes,
+    );
     if context["allowPrivilegeEscalation"] == false {
         if context["privileged"] == true {
             let why = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
             causes.invalid(path, shown("core.v1.SecurityContext", context), why);
         }
-        if items(&context["capabilities"], "add").iter().any(|capability| capability == "CAP_SYS_ADMIN") {
+        if items(&context["capabilities"], "add")
+            .iter()
+            .any(|capability| capability == "CAP_SYS_ADMIN")
+        {
             let why = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
             causes.invalid(path, shown("core.v1.SecurityContext", context), why);
         }
     }
-    check_app_armor(&context["appArmorProfile"], &path.child("appArmorProfile"), causes);
+    check_app_armor(
+        &context["appArmorProfile"],
+        &path.child("appArmorProfile"),
+        causes,
+    );
 }
 
 fn check_app_armor(profile: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -231,21 +308,39 @@ fn check_app_armor(profile: &Value, path: &FieldPath, causes: &mut Causes) {
         ("Localhost", Some(local)) if local != local.trim() => {
             causes.invalid(&at, local, "must not be padded with whitespace");
         }
-        ("Localhost", None | Some("")) => causes.required(&at, "must be set when AppArmor type is Localhost"),
-        ("Localhost", Some(local)) if local.len() > PROFILE_MAX => causes.too_long(&at, PROFILE_MAX),
+        ("Localhost", None | Some("")) => {
+            causes.required(&at, "must be set when AppArmor type is Localhost")
+        }
+        ("Localhost", Some(local)) if local.len() > PROFILE_MAX => {
+            causes.too_long(&at, PROFILE_MAX)
+        }
         ("Localhost", Some(_)) | ("RuntimeDefault" | "Unconfined", None) => {}
         ("RuntimeDefault" | "Unconfined", Some(local)) => {
-            causes.invalid(&at, local, "can only be set when AppArmor type is Localhost");
+            causes.invalid(
+                &at,
+                local,
+                "can only be set when AppArmor type is Localhost",
+            );
         }
-        ("", _) => causes.required(&path.child("type"), "type is required when appArmorProfile is set"),
+        ("", _) => causes.required(
+            &path.child("type"),
+            "type is required when appArmorProfile is set",
+        ),
         (kind, _) => {
-            causes.not_supported(&path.child("type"), kind, &["Localhost", "RuntimeDefault", "Unconfined"]);
+            causes.not_supported(
+                &path.child("type"),
+                kind,
+                &["Localhost", "RuntimeDefault", "Unconfined"],
+            );
         }
     }
 }
 
 fn check_id(id: &Value, path: &FieldPath, causes: &mut Causes) {
-    if let Some(id) = id.as_i64().filter(|id| !(0..=i64::from(i32::MAX)).contains(id)) {
+    if let Some(id) = id
+        .as_i64()
+        .filter(|id| !(0..=i64::from(i32::MAX)).contains(id))
+    {
         causes.invalid(path, id, "must be between 0 and 2147483647, inclusive");
     }
 }
@@ -263,7 +358,9 @@ fn check_seccomp(profile: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     let at = path.child("localhostProfile");
     match profile["localhostProfile"].as_str() {
-        None if kind == "Localhost" => causes.required(&at, "must be set when seccomp type is Localhost"),
+        None if kind == "Localhost" => {
+            causes.required(&at, "must be set when seccomp type is Localhost")
+        }
         Some(local) if kind == "Localhost" => check_descending_path(local, &at, causes),
         Some(_) => {
             let why = "can only be set when seccomp type is Localhost";
@@ -341,11 +438,18 @@ mod tests {
     fn security_contexts_are_checked() {
         let context = json!({"runAsUser": -1, "privileged": true, "allowPrivilegeEscalation": false, "seccompProfile": {"type": "Localhost"}});
         let texts = wrong(|path, causes| check_security_context(&context, path, causes));
-        assert_eq!(texts[0], "x.runAsUser: Invalid value: -1: must be between 0 and 2147483647, inclusive");
+        assert_eq!(
+            texts[0],
+            "x.runAsUser: Invalid value: -1: must be between 0 and 2147483647, inclusive"
+        );
         assert_eq!(
             texts[1],
             "x.seccompProfile.localhostProfile: Required value: must be set when seccomp type is Localhost"
         );
-        assert!(texts[2].ends_with("cannot set `allowPrivilegeEscalation` to false and `privileged` to true"));
+        assert!(
+            texts[2].ends_with(
+                "cannot set `allowPrivilegeEscalation` to false and `privileged` to true"
+            )
+        );
     }
 }

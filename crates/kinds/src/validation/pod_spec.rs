@@ -30,7 +30,10 @@ pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Ca
     let path = path.child("spec");
     check(spec, Owner::Template, &path, causes);
     if !items(spec, "ephemeralContainers").is_empty() {
-        causes.forbidden(&path.child("ephemeralContainers"), "ephemeral containers not allowed in pod template");
+        causes.forbidden(
+            &path.child("ephemeralContainers"),
+            "ephemeral containers not allowed in pod template",
+        );
     }
 }
 
@@ -38,9 +41,14 @@ pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Ca
 pub(crate) fn check_own_annotations(annotations: &Value, path: &FieldPath, causes: &mut Causes) {
     for (key, value) in annotations.as_object().into_iter().flatten() {
         let text = value.as_str().unwrap_or_default();
-        let of_calls =
-            || coracle_api::annotations::calls::CallSettings::default().set(key, text).map_err(str::to_owned);
-        if let Err(why) = coracle_api::annotations::outgoing::check(key, text).and_then(|()| of_calls()) {
+        let of_calls = || {
+            coracle_api::annotations::calls::CallSettings::default()
+                .set(key, text)
+                .map_err(str::to_owned)
+        };
+        if let Err(why) =
+            coracle_api::annotations::outgoing::check(key, text).and_then(|()| of_calls())
+        {
             causes.invalid(&path.key(key), value.clone(), why);
         }
     }
@@ -52,33 +60,64 @@ pub(crate) fn check(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: &m
     if grace.is_none() {
         causes.required(&path.child("terminationGracePeriodSeconds"), "");
     }
-    let pod_name = if let Owner::Pod(name) = owner { name } else { "" };
-    let volumes = volume::check_volumes(items(spec, "volumes"), pod_name, &path.child("volumes"), causes);
-    let pod = PodContext { volumes, grace, never_restarts: spec["restartPolicy"] == "Never" };
+    let pod_name = if let Owner::Pod(name) = owner {
+        name
+    } else {
+        ""
+    };
+    let volumes = volume::check_volumes(
+        items(spec, "volumes"),
+        pod_name,
+        &path.child("volumes"),
+        causes,
+    );
+    let pod = PodContext {
+        volumes,
+        grace,
+        never_restarts: spec["restartPolicy"] == "Never",
+    };
     let containers = items(spec, "containers");
     let init = items(spec, "initContainers");
     check_containers(containers, &pod, &path.child("containers"), causes);
-    check_init_containers(init, containers, &pod, &path.child("initContainers"), causes);
+    check_init_containers(
+        init,
+        containers,
+        &pod,
+        &path.child("initContainers"),
+        causes,
+    );
     if !spec["resources"].is_null() {
         resources::check_of_pod(spec, &path.child("resources"), causes);
     }
     check_host_network(spec, owner, path, causes);
     let policies = [
         ("restartPolicy", &["Always", "OnFailure", "Never"][..]),
-        ("dnsPolicy", &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"]),
+        (
+            "dnsPolicy",
+            &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"],
+        ),
     ];
     for (field, supported) in policies {
         causes.one_of(&path.child(field), text(spec, field), supported);
     }
     check_labels(&spec["nodeSelector"], &path.child("nodeSelector"), causes);
-    placement::check_pod_security_context(&spec["securityContext"], spec, &path.child("securityContext"), causes);
+    placement::check_pod_security_context(
+        &spec["securityContext"],
+        spec,
+        &path.child("securityContext"),
+        causes,
+    );
     placement::check_affinity(&spec["affinity"], &path.child("affinity"), causes);
     check_dns_config(spec, path, causes);
     check_gates(spec, path, causes);
     let spread = items(spec, "topologySpreadConstraints");
     placement::check_spread(spread, &path.child("topologySpreadConstraints"), causes);
     check_names(spec, path, causes);
-    placement::check_tolerations(items(spec, "tolerations"), &path.child("tolerations"), causes);
+    placement::check_tolerations(
+        items(spec, "tolerations"),
+        &path.child("tolerations"),
+        causes,
+    );
     check_host_aliases(spec, path, causes);
     check_classes(spec, path, causes);
 }
@@ -93,7 +132,11 @@ fn check_host_network(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: 
             // A template's ports are completed when its pods are made.
             let is_final = owner != Owner::Template || host != 0;
             if is_final && host != port["containerPort"].as_i64().unwrap_or(0) {
-                let at = path.child("containers").index(container_index).child("ports").index(port_index);
+                let at = path
+                    .child("containers")
+                    .index(container_index)
+                    .child("ports")
+                    .index(port_index);
                 let why = "must match `containerPort` when `hostNetwork` is true";
                 causes.invalid(&at.child("hostPort"), host, why);
             }
@@ -120,7 +163,11 @@ fn check_dns_config(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     if servers.len() > NAMESERVERS_MAX {
         let why = format!("must not have more than {NAMESERVERS_MAX} nameservers");
-        causes.invalid(&path.child("nameservers"), config["nameservers"].clone(), why);
+        causes.invalid(
+            &path.child("nameservers"),
+            config["nameservers"].clone(),
+            why,
+        );
     }
     for (index, server) in servers.iter().enumerate() {
         check_ip(server, &path.child("nameservers").index(index), causes);
@@ -134,7 +181,11 @@ fn check_dns_config(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         let search = search.as_str().unwrap_or_default();
         if search != "." {
             let name = search.strip_suffix('.').unwrap_or(search);
-            causes.invalid_each(&path.child("searches").index(index), name, dns_subdomain_with_underscores(name));
+            causes.invalid_each(
+                &path.child("searches").index(index),
+                name,
+                dns_subdomain_with_underscores(name),
+            );
         }
     }
     for (option, at) in path.items(config, "options") {
@@ -147,7 +198,10 @@ fn check_dns_config(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_gates(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     for (index, gate) in items(spec, "readinessGates").iter().enumerate() {
         let kind = text(gate, "conditionType");
-        let at = path.child("readinessGates").index(index).child("conditionType");
+        let at = path
+            .child("readinessGates")
+            .index(index)
+            .child("conditionType");
         causes.invalid_each(&at, kind, qualified_name(kind));
     }
     let gates = items(spec, "schedulingGates");
@@ -155,7 +209,10 @@ fn check_gates(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         let name = text(gate, "name");
         let at = path.child("schedulingGates").index(index);
         causes.invalid_each(&at, name, qualified_name(name));
-        if gates[..index].iter().any(|other| text(other, "name") == name) {
+        if gates[..index]
+            .iter()
+            .any(|other| text(other, "name") == name)
+        {
             causes.duplicate(&at, name);
         }
     }
@@ -170,7 +227,11 @@ fn check_names(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if let Some(seconds) = spec["activeDeadlineSeconds"].as_i64()
         && !(1..=i64::from(i32::MAX)).contains(&seconds)
     {
-        causes.invalid(&path.child("activeDeadlineSeconds"), seconds, "must be between 1 and 2147483647, inclusive");
+        causes.invalid(
+            &path.child("activeDeadlineSeconds"),
+            seconds,
+            "must be between 1 and 2147483647, inclusive",
+        );
     }
 }
 
@@ -185,10 +246,19 @@ fn check_host_aliases(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_classes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    causes.text(spec, path, "priorityClassName").unless_empty().format(dns_subdomain);
-    causes.text(spec, path, "runtimeClassName").format(dns_subdomain);
+    causes
+        .text(spec, path, "priorityClassName")
+        .unless_empty()
+        .format(dns_subdomain);
+    causes
+        .text(spec, path, "runtimeClassName")
+        .format(dns_subdomain);
     if let Some(policy) = spec["preemptionPolicy"].as_str() {
-        causes.one_of(&path.child("preemptionPolicy"), policy, &["PreemptLowerPriority", "Never"]);
+        causes.one_of(
+            &path.child("preemptionPolicy"),
+            policy,
+            &["PreemptLowerPriority", "Never"],
+        );
     }
     resources::check_overhead(&spec["overhead"], &path.child("overhead"), causes);
     system::check_os(spec, path, causes);
@@ -212,7 +282,10 @@ mod tests {
     /// A spec of one container with more fields.
     fn with(container: &Value) -> Value {
         let mut whole = json!({"name": "a", "image": "b"});
-        whole.as_object_mut().unwrap().append(&mut container.as_object().unwrap().clone());
+        whole
+            .as_object_mut()
+            .unwrap()
+            .append(&mut container.as_object().unwrap().clone());
         json!({"containers": [whole]})
     }
 
@@ -220,7 +293,9 @@ mod tests {
     fn a_pod_has_containers_with_names_and_images() {
         assert_eq!(wrong(json!({})), ["spec.containers: Required value"]);
         assert_eq!(
-            wrong(json!({"containers": [{}, {"name": "a", "image": "b"}, {"name": "a", "image": "b"}]})),
+            wrong(
+                json!({"containers": [{}, {"name": "a", "image": "b"}, {"name": "a", "image": "b"}]})
+            ),
             [
                 "spec.containers[0].name: Required value",
                 "spec.containers[0].image: Required value",
@@ -313,16 +388,21 @@ mod tests {
             texts[0],
             "spec.restartPolicy: Unsupported value: \"Perhaps\": supported values: \"Always\", \"OnFailure\", \"Never\""
         );
-        assert_eq!(texts[1], "spec.dnsConfig: Required value: must provide `dnsConfig` when `dnsPolicy` is None");
-        assert_eq!(texts[2], "spec.schedulingGates[1]: Duplicate value: \"a\"");
-        assert!(
-            texts[3].starts_with("spec.hostname: Invalid value: \"A\": a lowercase RFC 1123 label must consist of")
+        assert_eq!(
+            texts[1],
+            "spec.dnsConfig: Required value: must provide `dnsConfig` when `dnsPolicy` is None"
         );
+        assert_eq!(texts[2], "spec.schedulingGates[1]: Duplicate value: \"a\"");
+        assert!(texts[3].starts_with(
+            "spec.hostname: Invalid value: \"A\": a lowercase RFC 1123 label must consist of"
+        ));
         assert_eq!(
             texts[4],
             "spec.activeDeadlineSeconds: Invalid value: 0: must be between 1 and 2147483647, inclusive"
         );
-        assert!(texts[5].starts_with("spec.hostAliases[0].ip: Invalid value: \"x\": must be a valid IP address"));
+        assert!(texts[5].starts_with(
+            "spec.hostAliases[0].ip: Invalid value: \"x\": must be a valid IP address"
+        ));
         assert_eq!(
             texts[6],
             "spec.preemptionPolicy: Unsupported value: \"x\": supported values: \"PreemptLowerPriority\", \"Never\""

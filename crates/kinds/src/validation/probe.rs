@@ -18,12 +18,24 @@ pub(crate) enum Kind {
 }
 
 /// Checks a probe; `grace` is the pod's `terminationGracePeriodSeconds`.
-pub(crate) fn check_probe(probe: &Value, kind: Kind, grace: Option<i64>, path: &FieldPath, causes: &mut Causes) {
+pub(crate) fn check_probe(
+    probe: &Value,
+    kind: Kind,
+    grace: Option<i64>,
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     if probe.is_null() {
         return;
     }
     check_handler(probe, grace, path, causes);
-    for field in ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"] {
+    for field in [
+        "initialDelaySeconds",
+        "timeoutSeconds",
+        "periodSeconds",
+        "successThreshold",
+        "failureThreshold",
+    ] {
         causes.nonnegative(&path.child(field), &probe[field]);
     }
     let own_grace = probe["terminationGracePeriodSeconds"].as_i64();
@@ -35,13 +47,21 @@ pub(crate) fn check_probe(probe: &Value, kind: Kind, grace: Option<i64>, path: &
         if let Some(seconds) = own_grace {
             causes.invalid(&at, seconds, "must not be set for readinessProbes");
         }
-    } else if let Some(threshold) = probe["successThreshold"].as_i64().filter(|threshold| *threshold != 1) {
+    } else if let Some(threshold) = probe["successThreshold"]
+        .as_i64()
+        .filter(|threshold| *threshold != 1)
+    {
         causes.invalid(&path.child("successThreshold"), threshold, "must be 1");
     }
 }
 
 /// Checks `lifecycle`.
-pub(crate) fn check_lifecycle(lifecycle: &Value, grace: Option<i64>, path: &FieldPath, causes: &mut Causes) {
+pub(crate) fn check_lifecycle(
+    lifecycle: &Value,
+    grace: Option<i64>,
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     for hook in ["postStart", "preStop"] {
         if !lifecycle[hook].is_null() {
             check_handler(&lifecycle[hook], grace, &path.child(hook), causes);
@@ -51,9 +71,12 @@ pub(crate) fn check_lifecycle(lifecycle: &Value, grace: Option<i64>, path: &Fiel
 
 /// Checks that there is exactly one handler, and that one.
 fn check_handler(handler: &Value, grace: Option<i64>, path: &FieldPath, causes: &mut Causes) {
-    let mut given =
-        ["exec", "httpGet", "tcpSocket", "grpc", "sleep"].into_iter().filter(|kind| !handler[kind].is_null());
-    let Some(kind) = given.next() else { return causes.required(path, "must specify a handler type") };
+    let mut given = ["exec", "httpGet", "tcpSocket", "grpc", "sleep"]
+        .into_iter()
+        .filter(|kind| !handler[kind].is_null());
+    let Some(kind) = given.next() else {
+        return causes.required(path, "must specify a handler type");
+    };
     let action = &handler[kind];
     let at = path.child(kind);
     match kind {
@@ -63,7 +86,12 @@ fn check_handler(handler: &Value, grace: Option<i64>, path: &FieldPath, causes: 
         "sleep" => check_sleep(action, grace, &at, causes),
         _ => check_port(&action["port"], &at.child("port"), causes),
     }
-    given.for_each(|other| causes.forbidden(&path.child(other), "may not specify more than 1 handler type"));
+    given.for_each(|other| {
+        causes.forbidden(
+            &path.child(other),
+            "may not specify more than 1 handler type",
+        )
+    });
 }
 
 fn check_http_get(action: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -84,7 +112,8 @@ fn check_http_get(action: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_sleep(action: &Value, grace: Option<i64>, path: &FieldPath, causes: &mut Causes) {
     let seconds = action["seconds"].as_i64().unwrap_or(0);
     if let Some(grace) = grace.filter(|grace| !(0..=*grace).contains(&seconds)) {
-        let why = format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
+        let why =
+            format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
         causes.invalid(path, seconds, why);
     }
 }
@@ -114,11 +143,17 @@ mod tests {
 
     #[test]
     fn a_probe_has_one_handler() {
-        assert_eq!(wrong(&json!({}), Kind::Liveness), ["p: Required value: must specify a handler type"]);
+        assert_eq!(
+            wrong(&json!({}), Kind::Liveness),
+            ["p: Required value: must specify a handler type"]
+        );
         let two = json!({"exec": {}, "tcpSocket": {"port": 1}});
         assert_eq!(
             wrong(&two, Kind::Liveness),
-            ["p.exec.command: Required value", "p.tcpSocket: Forbidden: may not specify more than 1 handler type"]
+            [
+                "p.exec.command: Required value",
+                "p.tcpSocket: Forbidden: may not specify more than 1 handler type"
+            ]
         );
     }
 
@@ -127,12 +162,21 @@ mod tests {
         let probe = json!({"httpGet": {"path": "/", "port": 70000, "scheme": "FTP", "httpHeaders": [{"name": "a b"}]},
             "periodSeconds": -1, "successThreshold": 2});
         let texts = wrong(&probe, Kind::Startup);
-        assert_eq!(texts[0], "p.httpGet.port: Invalid value: 70000: must be between 1 and 65535, inclusive");
-        assert_eq!(texts[1], "p.httpGet.scheme: Unsupported value: \"FTP\": supported values: \"HTTP\", \"HTTPS\"");
-        assert!(
-            texts[2].starts_with("p.httpGet.httpHeaders: Invalid value: \"a b\": a valid HTTP header must consist of")
+        assert_eq!(
+            texts[0],
+            "p.httpGet.port: Invalid value: 70000: must be between 1 and 65535, inclusive"
         );
-        assert_eq!(texts[3], "p.periodSeconds: Invalid value: -1: must be greater than or equal to 0");
+        assert_eq!(
+            texts[1],
+            "p.httpGet.scheme: Unsupported value: \"FTP\": supported values: \"HTTP\", \"HTTPS\""
+        );
+        assert!(texts[2].starts_with(
+            "p.httpGet.httpHeaders: Invalid value: \"a b\": a valid HTTP header must consist of"
+        ));
+        assert_eq!(
+            texts[3],
+            "p.periodSeconds: Invalid value: -1: must be greater than or equal to 0"
+        );
         assert_eq!(texts[4], "p.successThreshold: Invalid value: 2: must be 1");
         let ready = json!({"tcpSocket": {"port": "http"}, "terminationGracePeriodSeconds": 0, "successThreshold": 2});
         assert_eq!(
@@ -147,7 +191,12 @@ mod tests {
     #[test]
     fn a_hook_sleeps_no_longer_than_the_grace() {
         let mut causes = Causes::new();
-        check_lifecycle(&json!({"preStop": {"sleep": {"seconds": 31}}}), Some(30), &FieldPath::new("l"), &mut causes);
+        check_lifecycle(
+            &json!({"preStop": {"sleep": {"seconds": 31}}}),
+            Some(30),
+            &FieldPath::new("l"),
+            &mut causes,
+        );
         assert_eq!(
             texts(causes.into_vec()),
             [

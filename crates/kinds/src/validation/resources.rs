@@ -22,7 +22,9 @@ pub(crate) fn check(resources: &Value, path: &FieldPath, causes: &mut Causes) {
         check_against_limit(name, amount, resources, path, causes);
     }
     let has = |test: fn(&str) -> bool| {
-        entries(resources, "limits").chain(entries(resources, "requests")).any(|(name, _)| test(name))
+        entries(resources, "limits")
+            .chain(entries(resources, "requests"))
+            .any(|(name, _)| test(name))
     };
     if has(is_huge_page) && !has(|name| matches!(name, "cpu" | "memory")) {
         causes.forbidden(path, "HugePages require cpu or memory");
@@ -33,28 +35,43 @@ pub(crate) fn check(resources: &Value, path: &FieldPath, causes: &mut Causes) {
 pub(crate) fn check_of_pod(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let whole = &spec["resources"];
     if !items(whole, "claims").is_empty() {
-        causes.forbidden(&path.child("claims"), "claims may not be set for Resources at pod-level");
+        causes.forbidden(
+            &path.child("claims"),
+            "claims may not be set for Resources at pod-level",
+        );
     }
     check(whole, path, causes);
     for list in ["limits", "requests"] {
         for (name, _) in entries(whole, list) {
             if !matches!(name.as_str(), "cpu" | "memory") && !is_huge_page(name) {
-                causes.not_supported(&path.child(list).key(name), name.as_str(), &["cpu", "hugepages-", "memory"]);
+                causes.not_supported(
+                    &path.child(list).key(name),
+                    name.as_str(),
+                    &["cpu", "hugepages-", "memory"],
+                );
             }
         }
     }
     for (name, sum) in pod::of_containers(spec, "requests") {
         let request = &whole["requests"][&name];
         if quantity(request).is_some_and(|request| request < sum) {
-            let why = format!("must be greater than or equal to aggregate container requests of {sum}");
-            causes.invalid(&path.child("requests").key(&name), quantity_text(request), why);
+            let why =
+                format!("must be greater than or equal to aggregate container requests of {sum}");
+            causes.invalid(
+                &path.child("requests").key(&name),
+                quantity_text(request),
+                why,
+            );
         }
     }
     for (container, at) in path.items(spec, "containers") {
         for (name, own) in entries(&container["resources"], "limits") {
             let limit = &whole["limits"][name];
             if !limit.is_null() && quantity(own) > quantity(limit) {
-                let why = format!("must be less than or equal to pod limits of {}", quantity_text(limit));
+                let why = format!(
+                    "must be less than or equal to pod limits of {}",
+                    quantity_text(limit)
+                );
                 causes.invalid(&at.key(name).child("limits"), quantity_text(own), why);
             }
         }
@@ -70,9 +87,15 @@ pub(crate) fn check_overhead(list: &Value, path: &FieldPath, causes: &mut Causes
 
 /// Checks an amount that must not be negative, and be whole where only whole ones make sense.
 pub(crate) fn check_amount(name: &str, amount: &Value, path: &FieldPath, causes: &mut Causes) {
-    let Some(quantity) = quantity(amount) else { return };
+    let Some(quantity) = quantity(amount) else {
+        return;
+    };
     if quantity.is_negative() {
-        causes.invalid(path, quantity_text(amount), "must be greater than or equal to 0");
+        causes.invalid(
+            path,
+            quantity_text(amount),
+            "must be greater than or equal to 0",
+        );
     }
     if is_integer(name) && quantity.millis() % 1000 != 0 {
         causes.invalid(path, quantity_text(amount), "must be an integer");
@@ -113,29 +136,48 @@ pub(crate) fn check_name(name: &str, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-fn check_against_limit(name: &str, amount: &Value, resources: &Value, path: &FieldPath, causes: &mut Causes) {
+fn check_against_limit(
+    name: &str,
+    amount: &Value,
+    resources: &Value,
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     let overcommit = is_native(name) && !is_huge_page(name);
     let limit_value = &resources["limits"][name];
     let Some(limit) = quantity(limit_value) else {
         if !overcommit {
-            causes.required(&path.child("limits"), "Limit must be set for non overcommitable resources");
+            causes.required(
+                &path.child("limits"),
+                "Limit must be set for non overcommitable resources",
+            );
         }
         return;
     };
-    let Some(request) = quantity(amount) else { return };
+    let Some(request) = quantity(amount) else {
+        return;
+    };
     let path = path.child("requests");
     if request != limit && !overcommit {
-        let why = format!("must be equal to {name} limit of {}", quantity_text(limit_value));
+        let why = format!(
+            "must be equal to {name} limit of {}",
+            quantity_text(limit_value)
+        );
         causes.invalid(&path, quantity_text(amount), why);
     } else if request > limit {
-        let why = format!("must be less than or equal to {name} limit of {}", quantity_text(limit_value));
+        let why = format!(
+            "must be less than or equal to {name} limit of {}",
+            quantity_text(limit_value)
+        );
         causes.invalid(&path, quantity_text(amount), why);
     }
 }
 
 /// An amount as Kubernetes writes it.
 pub(crate) fn quantity_text(value: &Value) -> String {
-    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let text = value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned);
     Quantity::canonical(&text).unwrap_or(text)
 }
 
@@ -149,13 +191,23 @@ fn is_huge_page(name: &str) -> bool {
 }
 
 fn is_extended(name: &str) -> bool {
-    !is_native(name) && !name.starts_with("requests.") && qualified_name(&format!("requests.{name}")).is_empty()
+    !is_native(name)
+        && !name.starts_with("requests.")
+        && qualified_name(&format!("requests.{name}")).is_empty()
 }
 
 /// Resources that are counted, not measured.
 fn is_integer(name: &str) -> bool {
     is_extended(name)
-        || matches!(name, "pods" | "services" | "secrets" | "configmaps" | "resourcequotas" | "persistentvolumeclaims")
+        || matches!(
+            name,
+            "pods"
+                | "services"
+                | "secrets"
+                | "configmaps"
+                | "resourcequotas"
+                | "persistentvolumeclaims"
+        )
 }
 
 #[cfg(test)]
@@ -176,21 +228,28 @@ mod tests {
         let resources = json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1500m"}});
         assert_eq!(
             wrong(&resources),
-            ["resources.requests: Invalid value: \"1500m\": must be less than or equal to cpu limit of 1"]
+            [
+                "resources.requests: Invalid value: \"1500m\": must be less than or equal to cpu limit of 1"
+            ]
         );
         assert!(wrong(&json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1000m"}})).is_empty());
     }
 
     #[test]
     fn what_cannot_be_overcommitted_is_requested_as_it_is_limited() {
-        let resources = json!({"limits": {"coracle.dev/fuel": "2"}, "requests": {"coracle.dev/fuel": "1"}});
+        let resources =
+            json!({"limits": {"coracle.dev/fuel": "2"}, "requests": {"coracle.dev/fuel": "1"}});
         assert_eq!(
             wrong(&resources),
-            ["resources.requests: Invalid value: \"1\": must be equal to coracle.dev/fuel limit of 2"]
+            [
+                "resources.requests: Invalid value: \"1\": must be equal to coracle.dev/fuel limit of 2"
+            ]
         );
         assert_eq!(
             wrong(&json!({"requests": {"coracle.dev/fuel": "1"}})),
-            ["resources.limits: Required value: Limit must be set for non overcommitable resources"]
+            [
+                "resources.limits: Required value: Limit must be set for non overcommitable resources"
+            ]
         );
         assert_eq!(
             wrong(&json!({"limits": {"coracle.dev/fuel": "500m"}})),

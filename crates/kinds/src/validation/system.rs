@@ -20,12 +20,19 @@ pub(crate) fn check_sysctls(spec: &Value, path: &FieldPath, causes: &mut Causes)
             causes.required(&at, "");
         } else if !is_sysctl(name) {
             causes.invalid(&at, name, SYSCTL);
-        } else if sysctls[..index].iter().any(|other| text(other, "name") == name) {
+        } else if sysctls[..index]
+            .iter()
+            .any(|other| text(other, "name") == name)
+        {
             causes.duplicate(&at, name);
         }
         match namespace_of(name) {
             Some(field) if spec[field] == true => {
-                causes.invalid(&at, name, format!("may not be specified when '{field}' is true"));
+                causes.invalid(
+                    &at,
+                    name,
+                    format!("may not be specified when '{field}' is true"),
+                );
             }
             _ => {}
         }
@@ -38,7 +45,9 @@ fn is_sysctl(name: &str) -> bool {
         let bytes = segment.as_bytes();
         bytes.first().copied().is_some_and(legal)
             && bytes.last().copied().is_some_and(legal)
-            && bytes.iter().all(|byte| legal(*byte) || matches!(byte, b'-' | b'_'))
+            && bytes
+                .iter()
+                .all(|byte| legal(*byte) || matches!(byte, b'-' | b'_'))
     };
     name.len() <= SYSCTL_MAX && name.split(['.', '/']).all(is_segment)
 }
@@ -46,8 +55,14 @@ fn is_sysctl(name: &str) -> bool {
 /// The field of a pod's spec that says whether a sysctl's namespace is the host's.
 fn namespace_of(sysctl: &str) -> Option<&'static str> {
     // Either sign parts the names, and the first one says which.
-    let slashes = sysctl.find(['.', '/']).is_some_and(|at| sysctl.as_bytes()[at] == b'/');
-    let name = if slashes { sysctl.replace('/', ".") } else { sysctl.to_owned() };
+    let slashes = sysctl
+        .find(['.', '/'])
+        .is_some_and(|at| sysctl.as_bytes()[at] == b'/');
+    let name = if slashes {
+        sysctl.replace('/', ".")
+    } else {
+        sysctl.to_owned()
+    };
     let of_ipc = ["kernel.shm", "kernel.msg", "fs.mqueue."];
     if name.starts_with("net.") {
         Some("hostNetwork")
@@ -72,7 +87,9 @@ pub(crate) fn check_os(spec: &Value, path: &FieldPath, causes: &mut Causes) {
                 }
             };
             forbid(&spec["securityContext"], path, causes);
-            each_container(spec, path, |container, path| forbid(&container["securityContext"], path, causes));
+            each_container(spec, path, |container, path| {
+                forbid(&container["securityContext"], path, causes)
+            });
         }
         Some("windows") => check_windows(spec, path, causes),
         Some(other) => causes.not_supported(&at, other, &["linux", "windows"]),
@@ -80,7 +97,8 @@ pub(crate) fn check_os(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_windows(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    // A field that may be false is set as soon as it is given, one that counts as false without being given is not.
+    // A field that may be false is set as soon as it is given, one that counts as false without
+    // being given is not.
     const OF_POD: [(&str, &str); 15] = [
         ("securityContext", "appArmorProfile"),
         ("securityContext", "seLinuxOptions"),
@@ -111,23 +129,38 @@ fn check_windows(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         "runAsGroup",
     ];
     for (part, field) in OF_POD {
-        let value = if part.is_empty() { &spec[field] } else { &spec[part][field] };
+        let value = if part.is_empty() {
+            &spec[field]
+        } else {
+            &spec[part][field]
+        };
         let absent = value.is_null() || (*value == false && matches!(field, "hostPID" | "hostIPC"));
         if !absent && value.as_array().is_none_or(|list| !list.is_empty()) {
-            let at = if part.is_empty() { path.clone() } else { path.child(part) };
+            let at = if part.is_empty() {
+                path.clone()
+            } else {
+                path.child(part)
+            };
             causes.forbidden(&at.child(field), NOT_WINDOWS);
         }
     }
     each_container(spec, path, |container, path| {
         let context = &container["securityContext"];
-        for field in OF_CONTAINERS.into_iter().filter(|field| !context[*field].is_null()) {
+        for field in OF_CONTAINERS
+            .into_iter()
+            .filter(|field| !context[*field].is_null())
+        {
             causes.forbidden(&path.child("securityContext").child(field), NOT_WINDOWS);
         }
     });
 }
 
 /// Calls for each container of a pod, with its path, in Kubernetes' order.
-pub(crate) fn each_container(spec: &Value, path: &FieldPath, mut look: impl FnMut(&Value, &FieldPath)) {
+pub(crate) fn each_container(
+    spec: &Value,
+    path: &FieldPath,
+    mut look: impl FnMut(&Value, &FieldPath),
+) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for (container, at) in path.items(spec, list) {
             look(container, &at);
@@ -149,9 +182,16 @@ mod tests {
         let mut causes = Causes::new();
         check_sysctls(&spec, &FieldPath::new("s"), &mut causes);
         let texts = texts(causes.into_vec());
-        assert!(texts[0].ends_with("may not be specified when 'hostNetwork' is true"), "{texts:?}");
+        assert!(
+            texts[0].ends_with("may not be specified when 'hostNetwork' is true"),
+            "{texts:?}"
+        );
         assert_eq!(texts[1], "s[2].name: Duplicate value: \"kernel.sem\"");
-        assert!(texts[2].starts_with("s[3].name: Invalid value: \"a..b\": must have at most 253 characters"));
+        assert!(
+            texts[2].starts_with(
+                "s[3].name: Invalid value: \"a..b\": must have at most 253 characters"
+            )
+        );
         assert_eq!(texts[3..], ["s[4].name: Required value"]);
     }
 
@@ -174,7 +214,9 @@ mod tests {
             ]
         );
         assert_eq!(
-            wrong(json!({"os": {"name": "linux"}, "containers": [{"securityContext": {"windowsOptions": {}}}]})),
+            wrong(
+                json!({"os": {"name": "linux"}, "containers": [{"securityContext": {"windowsOptions": {}}}]})
+            ),
             [
                 "spec.containers[0].securityContext.windowsOptions: Forbidden: windows options cannot be set for a linux pod"
             ]

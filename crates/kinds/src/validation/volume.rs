@@ -47,12 +47,21 @@ const SOURCES: [&str; 30] = [
     "flexVolume",
 ];
 
-/// Checks the volumes of the named pod; the name is empty for a template. Returns the names of the valid volumes, which mounts may use.
-pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, causes: &mut Causes) -> BTreeSet<String> {
+/// Checks the volumes of the named pod; the name is empty for a template. Returns the names of the
+/// valid volumes, which mounts may use.
+pub(crate) fn check_volumes(
+    volumes: &[Value],
+    pod: &str,
+    path: &FieldPath,
+    causes: &mut Causes,
+) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let made = |volume: &&Value| !volume["ephemeral"].is_null();
-    let claims: Vec<String> =
-        volumes.iter().filter(made).map(|volume| format!("{pod}-{}", text(volume, "name"))).collect();
+    let claims: Vec<String> = volumes
+        .iter()
+        .filter(made)
+        .map(|volume| format!("{pod}-{}", text(volume, "name")))
+        .collect();
     for (index, volume) in volumes.iter().enumerate() {
         let path = path.index(index);
         let name = text(volume, "name");
@@ -65,7 +74,10 @@ pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, caus
                 wrong.invalid(&at, name, format!("PVC name {claim:?}: {why}"));
             }
         }
-        wrong.text(volume, &path, "name").required().format(dns_label);
+        wrong
+            .text(volume, &path, "name")
+            .required()
+            .format(dns_label);
         if names.contains(name) {
             wrong.duplicate(&at, name);
         }
@@ -77,28 +89,51 @@ pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, caus
         let claim = text(&volume["persistentVolumeClaim"], "claimName");
         if !pod.is_empty() && claims.iter().any(|made| made == claim) {
             let why = "must not reference a PVC that gets created for an ephemeral volume";
-            causes.invalid(&path.child("persistentVolumeClaim").child("claimName"), claim, why);
+            causes.invalid(
+                &path.child("persistentVolumeClaim").child("claimName"),
+                claim,
+                why,
+            );
         }
     }
     names
 }
 
 /// Checks that a volume has exactly one of these sources, and checks that source.
-pub(crate) fn check_source(volume: &Value, sources: &[&str], path: &FieldPath, causes: &mut Causes) {
+pub(crate) fn check_source(
+    volume: &Value,
+    sources: &[&str],
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     let mut given = sources.iter().filter(|kind| !volume[kind].is_null());
-    let Some(kind) = given.next() else { return causes.required(path, "must specify a volume type") };
+    let Some(kind) = given.next() else {
+        return causes.required(path, "must specify a volume type");
+    };
     check_one(kind, &volume[kind], &path.child(kind), causes);
-    given.for_each(|other| causes.forbidden(&path.child(other), "may not specify more than 1 volume type"));
+    given.for_each(|other| {
+        causes.forbidden(
+            &path.child(other),
+            "may not specify more than 1 volume type",
+        )
+    });
 }
 
 fn check_one(kind: &str, source: &Value, path: &FieldPath, causes: &mut Causes) {
     match kind {
         "emptyDir" if quantity(&source["sizeLimit"]).is_some_and(Quantity::is_negative) => {
-            causes.forbidden(&path.child("sizeLimit"), "SizeLimit field must be a valid resource quantity");
+            causes.forbidden(
+                &path.child("sizeLimit"),
+                "SizeLimit field must be a valid resource quantity",
+            );
         }
         "hostPath" => check_host_path(source, path, causes),
         "image" => {
-            causes.one_of(&path.child("pullPolicy"), text(source, "pullPolicy"), &["Always", "IfNotPresent", "Never"]);
+            causes.one_of(
+                &path.child("pullPolicy"),
+                text(source, "pullPolicy"),
+                &["Always", "IfNotPresent", "Never"],
+            );
         }
         "secret" => {
             causes.text(source, path, "secretName").required();
@@ -113,7 +148,11 @@ fn check_one(kind: &str, source: &Value, path: &FieldPath, causes: &mut Causes) 
             causes.text(source, path, "server").required();
             causes.text(source, path, "path").required();
             if !text(source, "path").starts_with('/') {
-                causes.invalid(&path.child("path"), text(source, "path"), "must be an absolute path");
+                causes.invalid(
+                    &path.child("path"),
+                    text(source, "path"),
+                    "must be an absolute path",
+                );
             }
         }
         "csi" => _ = causes.text(source, path, "driver").required(),
@@ -121,7 +160,11 @@ fn check_one(kind: &str, source: &Value, path: &FieldPath, causes: &mut Causes) 
             causes.required(&path.child("volumeClaimTemplate"), "");
         }
         "ephemeral" => {
-            claim::check_template(&source["volumeClaimTemplate"], &path.child("volumeClaimTemplate"), causes);
+            claim::check_template(
+                &source["volumeClaimTemplate"],
+                &path.child("volumeClaimTemplate"),
+                causes,
+            );
         }
         "downwardAPI" => {
             check_mode(&source["defaultMode"], &path.child("defaultMode"), causes);
@@ -138,8 +181,16 @@ fn check_one(kind: &str, source: &Value, path: &FieldPath, causes: &mut Causes) 
 }
 
 fn check_host_path(source: &Value, path: &FieldPath, causes: &mut Causes) {
-    const TYPES: [&str; 8] =
-        ["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
+    const TYPES: [&str; 8] = [
+        "",
+        "BlockDevice",
+        "CharDevice",
+        "Directory",
+        "DirectoryOrCreate",
+        "File",
+        "FileOrCreate",
+        "Socket",
+    ];
     let target = text(source, "path");
     if target.is_empty() {
         causes.required(&path.child("path"), "");
@@ -165,14 +216,30 @@ fn check_key_to_path(item: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_projections(source: &Value, path: &FieldPath, causes: &mut Causes) {
-    const KINDS: [&str; 6] =
-        ["secret", "configMap", "downwardAPI", "serviceAccountToken", "clusterTrustBundle", "podCertificate"];
+    const KINDS: [&str; 6] = [
+        "secret",
+        "configMap",
+        "downwardAPI",
+        "serviceAccountToken",
+        "clusterTrustBundle",
+        "podCertificate",
+    ];
     let mut paths = BTreeSet::new();
     for (projection, at) in path.items(source, "sources") {
         let mut given = 0;
-        for kind in KINDS.into_iter().filter(|kind| !projection[*kind].is_null()) {
+        for kind in KINDS
+            .into_iter()
+            .filter(|kind| !projection[*kind].is_null())
+        {
             given += 1;
-            check_projection(kind, &projection[kind], path, &at.child(kind), &mut paths, causes);
+            check_projection(
+                kind,
+                &projection[kind],
+                path,
+                &at.child(kind),
+                &mut paths,
+                causes,
+            );
         }
         if given > 1 {
             causes.forbidden(&at, "may not specify more than 1 volume type per source");
@@ -193,23 +260,43 @@ fn check_projection(
             causes.text(source, path, "name").required();
             for (item, at) in path.items(source, "items") {
                 check_key_to_path(item, &at, causes);
-                check_unique(text(item, "path"), text(source, "name"), volume, paths, causes);
+                check_unique(
+                    text(item, "path"),
+                    text(source, "name"),
+                    volume,
+                    paths,
+                    causes,
+                );
             }
         }
         "downwardAPI" => {
             for file in items(source, "items") {
                 check_downward_file(file, path, causes);
-                check_unique(text(file, "path"), text(file, "path"), volume, paths, causes);
+                check_unique(
+                    text(file, "path"),
+                    text(file, "path"),
+                    volume,
+                    paths,
+                    causes,
+                );
             }
         }
         "serviceAccountToken" => {
             let seconds = source["expirationSeconds"].as_i64().unwrap_or(0);
             let at = path.child("expirationSeconds");
             if seconds < 600 {
-                causes.invalid(&at, seconds, "may not specify a duration less than 10 minutes");
+                causes.invalid(
+                    &at,
+                    seconds,
+                    "may not specify a duration less than 10 minutes",
+                );
             }
             if seconds > 1 << 32 {
-                causes.invalid(&at, seconds, "may not specify a duration larger than 2^32 seconds");
+                causes.invalid(
+                    &at,
+                    seconds,
+                    "may not specify a duration larger than 2^32 seconds",
+                );
             }
             let target = text(source, "path");
             let at = volume.child("path");
@@ -223,15 +310,26 @@ fn check_projection(
     }
 }
 
-fn check_unique(target: &str, value: &str, volume: &FieldPath, paths: &mut BTreeSet<String>, causes: &mut Causes) {
+fn check_unique(
+    target: &str,
+    value: &str,
+    volume: &FieldPath,
+    paths: &mut BTreeSet<String>,
+    causes: &mut Causes,
+) {
     if !target.is_empty() && !paths.insert(target.to_owned()) {
         causes.invalid(volume, value, "conflicting duplicate paths");
     }
 }
 
 fn check_downward_file(file: &Value, path: &FieldPath, causes: &mut Causes) {
-    const FIELDS: [&str; 5] =
-        ["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
+    const FIELDS: [&str; 5] = [
+        "metadata.annotations",
+        "metadata.labels",
+        "metadata.name",
+        "metadata.namespace",
+        "metadata.uid",
+    ];
     causes.text(file, path, "path").required();
     check_local_path(text(file, "path"), &path.child("path"), causes);
     let field = &file["fieldRef"];
@@ -239,7 +337,11 @@ fn check_downward_file(file: &Value, path: &FieldPath, causes: &mut Causes) {
     if !field.is_null() {
         check_field_ref(field, &FIELDS, &path.child("fieldRef"), causes);
         if !resource.is_null() {
-            causes.invalid(path, "resource", "fieldRef and resourceFieldRef can not be specified simultaneously");
+            causes.invalid(
+                path,
+                "resource",
+                "fieldRef and resourceFieldRef can not be specified simultaneously",
+            );
         }
     } else if resource.is_null() {
         causes.required(path, "one of fieldRef and resourceFieldRef is required");
@@ -255,7 +357,12 @@ fn check_downward_file(file: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 /// Checks a `fieldRef` against the fields that its place supports.
-pub(crate) fn check_field_ref(field: &Value, supported: &[&str], path: &FieldPath, causes: &mut Causes) {
+pub(crate) fn check_field_ref(
+    field: &Value,
+    supported: &[&str],
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     for part in ["apiVersion", "fieldPath"] {
         if text(field, part).is_empty() {
             causes.required(&path.child(part), "");
@@ -263,10 +370,17 @@ pub(crate) fn check_field_ref(field: &Value, supported: &[&str], path: &FieldPat
         }
     }
     let target = text(field, "fieldPath");
-    if let Some((map, key)) = target.strip_suffix("']").and_then(|rest| rest.split_once("['")) {
+    if let Some((map, key)) = target
+        .strip_suffix("']")
+        .and_then(|rest| rest.split_once("['"))
+    {
         match map {
             "metadata.annotations" => {
-                causes.invalid_each(path, key.to_lowercase(), qualified_name(&key.to_lowercase()));
+                causes.invalid_each(
+                    path,
+                    key.to_lowercase(),
+                    qualified_name(&key.to_lowercase()),
+                );
             }
             "metadata.labels" => causes.invalid_each(path, key, qualified_name(key)),
             _ => causes.invalid(path, map, "does not support subscript"),
@@ -315,7 +429,9 @@ pub(crate) fn check_resource_ref(reference: &Value, path: &FieldPath, causes: &m
     if resource.is_empty() {
         causes.required(&path.child("resource"), "");
     } else if !SUPPORTED.contains(&resource)
-        && !["limits.hugepages-", "requests.hugepages-"].iter().any(|prefix| resource.starts_with(prefix))
+        && !["limits.hugepages-", "requests.hugepages-"]
+            .iter()
+            .any(|prefix| resource.starts_with(prefix))
     {
         causes.not_supported(&path.child("resource"), resource, &SUPPORTED);
     }
@@ -357,7 +473,12 @@ mod tests {
 
     fn wrong(volumes: &Value) -> Vec<String> {
         let mut causes = Causes::new();
-        check_volumes(volumes.as_array().unwrap(), "p", &FieldPath::new("v"), &mut causes);
+        check_volumes(
+            volumes.as_array().unwrap(),
+            "p",
+            &FieldPath::new("v"),
+            &mut causes,
+        );
         texts(causes.into_vec())
     }
 

@@ -1,6 +1,7 @@
 //! An accepted socket that records when the server last sent something.
 //!
-//! Received bytes do not count, because a client can keep a half-sent request alive with one byte at a time.
+//! Received bytes do not count, because a client can keep a half-sent request alive with one byte
+//! at a time.
 
 use std::io::{
     IoSlice, {self},
@@ -37,8 +38,14 @@ impl LastSent {
 
 impl Connection {
     pub(super) fn new(stream: TcpStream) -> Self {
-        let last_sent = LastSent { start: Instant::now(), millis_after_start: AtomicU64::new(0) };
-        Self { stream, last_sent: Arc::new(last_sent) }
+        let last_sent = LastSent {
+            start: Instant::now(),
+            millis_after_start: AtomicU64::new(0),
+        };
+        Self {
+            stream,
+            last_sent: Arc::new(last_sent),
+        }
     }
 
     pub(super) fn last_sent(&self) -> Arc<LastSent> {
@@ -52,26 +59,39 @@ impl Connection {
 
     /// The same connection, registered with the async runtime that this is called in.
     pub(crate) fn moved_here(self) -> io::Result<Self> {
-        Ok(Self { stream: TcpStream::from_std(self.stream.into_std()?)?, last_sent: self.last_sent })
+        Ok(Self {
+            stream: TcpStream::from_std(self.stream.into_std()?)?,
+            last_sent: self.last_sent,
+        })
     }
 
     fn record(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if matches!(written, Poll::Ready(Ok(1..))) {
             let millis = self.last_sent.start.elapsed().as_millis() as u64;
-            self.last_sent.millis_after_start.store(millis, Ordering::Relaxed);
+            self.last_sent
+                .millis_after_start
+                .store(millis, Ordering::Relaxed);
         }
         written
     }
 }
 
 impl AsyncRead for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.record(written)
     }

@@ -1,4 +1,5 @@
-//! The open connections of one listener by their client's address, and the choice of the one that gives way to a new client.
+//! The open connections of one listener by their client's address, and the choice of the one that
+//! gives way to a new client.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +11,8 @@ use tokio::time::Instant;
 
 use super::connection::LastSent;
 
-/// A connection counts as stalled when the server has sent it nothing for this long. That matters only while a client lacks a place.
+/// A connection counts as stalled when the server has sent it nothing for this long. That matters
+/// only while a client lacks a place.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// Identifies one connection of a listener.
@@ -37,14 +39,20 @@ pub(super) struct Places {
 
 impl Places {
     pub(super) fn new(total_max: usize) -> Self {
-        Self { total_max, total: 0, next_number: 0, by_address: BTreeMap::new() }
+        Self {
+            total_max,
+            total: 0,
+            next_number: 0,
+            by_address: BTreeMap::new(),
+        }
     }
 
     fn count_of(&self, address: IpAddr) -> usize {
         self.by_address.get(&address).map_or(0, BTreeMap::len)
     }
 
-    /// Whether a client can have a free place. The share of one address also leaves room at a pod behind the listener.
+    /// Whether a client can have a free place. The share of one address also leaves room at a pod
+    /// behind the listener.
     pub(super) fn has_room(&self, address: IpAddr) -> bool {
         let share = self.total_max - self.total_max / 4;
         self.total < self.total_max && self.count_of(address) < share
@@ -52,18 +60,30 @@ impl Places {
 
     /// Whether a client can have a place, for which this may close another connection.
     ///
-    /// The candidate is the longest silent connection of the address that has the most. It gives way if it is stalled, or if
-    /// its address then still has as many connections as the client's.
+    /// The candidate is the longest silent connection of the address that has the most. It gives
+    /// way if it is stalled, or if its address then still has as many connections as the client's.
     pub(super) fn make_room(&mut self, address: IpAddr, now: Instant) -> bool {
         if self.has_room(address) {
             return true;
         }
-        let most = self.by_address.values().map(BTreeMap::len).max().unwrap_or(0);
-        let busiest = self.by_address.iter().filter(|(_, places)| places.len() == most);
+        let most = self
+            .by_address
+            .values()
+            .map(BTreeMap::len)
+            .max()
+            .unwrap_or(0);
+        let busiest = self
+            .by_address
+            .iter()
+            .filter(|(_, places)| places.len() == most);
         let candidates = busiest.flat_map(|(&address, places)| {
-            places.iter().map(move |(&number, place)| (PlaceId { address, number }, place))
+            places
+                .iter()
+                .map(move |(&number, place)| (PlaceId { address, number }, place))
         });
-        let Some((id, place)) = candidates.min_by_key(|(_, place)| place.last_sent.at()) else { return false };
+        let Some((id, place)) = candidates.min_by_key(|(_, place)| place.last_sent.at()) else {
+            return false;
+        };
         let is_stalled = now.saturating_duration_since(place.last_sent.at()) >= STALLED_AFTER;
         if !is_stalled && most <= self.count_of(address) + 1 {
             return false;
@@ -84,13 +104,18 @@ impl Places {
         let number = self.next_number;
         self.next_number += 1;
         let task = spawn(PlaceId { address, number });
-        self.by_address.entry(address).or_default().insert(number, Place { last_sent, task });
+        self.by_address
+            .entry(address)
+            .or_default()
+            .insert(number, Place { last_sent, task });
         self.total += 1;
     }
 
     /// Frees a place, unless its connection has lost it already.
     pub(super) fn remove(&mut self, id: PlaceId) {
-        let Some(places) = self.by_address.get_mut(&id.address) else { return };
+        let Some(places) = self.by_address.get_mut(&id.address) else {
+            return;
+        };
         if places.remove(&id.number).is_some() {
             self.total -= 1;
         }

@@ -1,4 +1,5 @@
-//! Services and nodes by their addresses. A connection asks here, and pays only for the changes since the last one.
+//! Services and nodes by their addresses. A connection asks here, and pays only for the changes
+//! since the last one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,10 +26,18 @@ impl Addresses {
     pub(crate) fn services(&self, view: &View, address: IpAddr) -> Vec<ObjectKey> {
         let mut index = self.services.lock().unwrap_or_else(PoisonError::into_inner);
         index.follow(view, &SERVICES, |object| {
-            let Ok(service) = object.decode::<Service>() else { return Vec::new() };
+            let Ok(service) = object.decode::<Service>() else {
+                return Vec::new();
+            };
             service.outer_addresses().collect()
         });
-        index.owners.get(&address).into_iter().flatten().cloned().collect()
+        index
+            .owners
+            .get(&address)
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect()
     }
 
     /// Whether an address is the host's own among the containers of some node.
@@ -37,8 +46,13 @@ impl Addresses {
         const FIELDS: Fields = Fields::Only(&[("spec", Fields::All)]);
         let mut index = self.gateways.lock().unwrap_or_else(PoisonError::into_inner);
         index.follow(view, &NODES, |node| {
-            let range = node.fields(FIELDS)["spec"]["podCIDR"].as_str().and_then(crate::Range::parse);
-            range.map(|range| IpAddr::V4(range.gateway())).into_iter().collect()
+            let range = node.fields(FIELDS)["spec"]["podCIDR"]
+                .as_str()
+                .and_then(crate::Range::parse);
+            range
+                .map(|range| IpAddr::V4(range.gateway()))
+                .into_iter()
+                .collect()
         });
         index.owners.contains_key(&address)
     }
@@ -48,17 +62,25 @@ impl Addresses {
         self.is_node_where(view, address, |_| true)
     }
 
-    /// Whether an address is that of the node `own`, or of a full member's node. A worker may report any address.
+    /// Whether an address is that of the node `own`, or of a full member's node. A worker may
+    /// report any address.
     pub(crate) fn is_trusted_node(&self, view: &View, address: IpAddr, own: &str) -> bool {
         let is_worker = |node: &ObjectKey| {
             // The index may be newer than the view.
-            view.object(node).is_none_or(|node| node.metadata().labels.contains_key(WORKER_ROLE))
+            view.object(node)
+                .is_none_or(|node| node.metadata().labels.contains_key(WORKER_ROLE))
         };
         self.is_node_where(view, address, |node| *node.name == *own || !is_worker(node))
     }
 
-    fn is_node_where(&self, view: &View, address: IpAddr, counts: impl Fn(&ObjectKey) -> bool) -> bool {
-        const FIELDS: Fields = Fields::Only(&[("status", Fields::Only(&[("addresses", Fields::All)]))]);
+    fn is_node_where(
+        &self,
+        view: &View,
+        address: IpAddr,
+        counts: impl Fn(&ObjectKey) -> bool,
+    ) -> bool {
+        const FIELDS: Fields =
+            Fields::Only(&[("status", Fields::Only(&[("addresses", Fields::All)]))]);
         if address.is_loopback() {
             return true;
         }
@@ -66,9 +88,14 @@ impl Addresses {
         index.follow(view, &NODES, |object| {
             let node = object.fields(FIELDS);
             let entries = node["status"]["addresses"].as_array().into_iter().flatten();
-            entries.filter_map(|entry| entry["address"].as_str()?.parse::<IpAddr>().ok()).collect()
+            entries
+                .filter_map(|entry| entry["address"].as_str()?.parse::<IpAddr>().ok())
+                .collect()
         });
-        index.owners.get(&address).is_some_and(|nodes| nodes.iter().any(counts))
+        index
+            .owners
+            .get(&address)
+            .is_some_and(|nodes| nodes.iter().any(counts))
     }
 }
 
@@ -83,11 +110,23 @@ struct Index {
 
 impl Index {
     /// Catches up with a view. The holder of an older view gets the newer answer.
-    fn follow(&mut self, view: &View, resource: &GroupResource, addresses_of: fn(&Object) -> Vec<IpAddr>) {
-        if self.seen.is_some_and(|seen| seen >= view.last_change(resource)) {
+    fn follow(
+        &mut self,
+        view: &View,
+        resource: &GroupResource,
+        addresses_of: fn(&Object) -> Vec<IpAddr>,
+    ) {
+        if self
+            .seen
+            .is_some_and(|seen| seen >= view.last_change(resource))
+        {
             return;
         }
-        if let Some(changes) = self.seen.take().and_then(|seen| view.changes_after(resource, seen).ok()) {
+        if let Some(changes) = self
+            .seen
+            .take()
+            .and_then(|seen| view.changes_after(resource, seen).ok())
+        {
             for change in changes {
                 if let Some(old) = &change.old {
                     self.remove(old.key());
@@ -107,14 +146,21 @@ impl Index {
 
     fn insert(&mut self, owner: &ObjectKey, addresses: Vec<IpAddr>) {
         for address in addresses {
-            self.owners.entry(address).or_default().insert(owner.clone());
+            self.owners
+                .entry(address)
+                .or_default()
+                .insert(owner.clone());
             self.owned.entry(owner.clone()).or_default().push(address);
         }
     }
 
     fn remove(&mut self, owner: &ObjectKey) {
         for address in self.owned.remove(owner).unwrap_or_default() {
-            if self.owners.get_mut(&address).is_some_and(|owners| owners.remove(owner) && owners.is_empty()) {
+            if self
+                .owners
+                .get_mut(&address)
+                .is_some_and(|owners| owners.remove(owner) && owners.is_empty())
+            {
                 self.owners.remove(&address);
             }
         }
@@ -135,9 +181,22 @@ mod tests {
         let mut store = Store::new(StoreOptions::default());
         let addresses = Addresses::default();
         let mut after = |write: Write| {
-            let transaction = Transaction { writes: vec![write], ..Transaction::default() };
-            store.apply(1, &Entry { time: Timestamp::EPOCH, transactions: vec![transaction] }).remove(0).unwrap();
-            ["192.0.2.1", "192.0.2.2"].map(|address| addresses.is_node(&store.view(), address.parse().unwrap()))
+            let transaction = Transaction {
+                writes: vec![write],
+                ..Transaction::default()
+            };
+            store
+                .apply(
+                    1,
+                    &Entry {
+                        time: Timestamp::EPOCH,
+                        transactions: vec![transaction],
+                    },
+                )
+                .remove(0)
+                .unwrap();
+            ["192.0.2.1", "192.0.2.2"]
+                .map(|address| addresses.is_node(&store.view(), address.parse().unwrap()))
         };
         let put = |name: &str, address: &str| {
             let node = json!({"metadata": {"name": name}, "status": {"addresses": [{"address": address}]}});
@@ -150,6 +209,11 @@ mod tests {
         assert_eq!(after(put("a", "192.0.2.1")), [true, false]);
         assert_eq!(after(put("b", "192.0.2.1")), [true, false]);
         assert_eq!(after(put("a", "192.0.2.2")), [true, true]);
-        assert_eq!(after(Write::Delete { key: ObjectKey::new(NODES, "", "b") }), [false, true]);
+        assert_eq!(
+            after(Write::Delete {
+                key: ObjectKey::new(NODES, "", "b")
+            }),
+            [false, true]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The pods that a call of a component's export goes to. A call follows the rules of a connection, but needs no port.
+//! The pods that a call of a component's export goes to. A call follows the rules of a connection,
+//! but needs no port.
 
 use coracle_api::resources::SERVICES;
 use coracle_api::{ObjectKey, Uid};
@@ -24,7 +25,8 @@ pub struct CalleePod {
     pub while_ending: WhileEnding,
 }
 
-/// The pods of one call, in the order in which it tries them. A Service counts the call as an open connection meanwhile.
+/// The pods of one call, in the order in which it tries them. A Service counts the call as an open
+/// connection meanwhile.
 #[derive(Debug)]
 pub struct Callees<'a> {
     attempts: Attempts<'a>,
@@ -33,15 +35,23 @@ pub struct Callees<'a> {
 }
 
 impl Callee {
-    /// The target as the member of this node calls it, so `internalTrafficPolicy` and `trafficDistribution` apply.
+    /// The target as the member of this node calls it, so `internalTrafficPolicy` and
+    /// `trafficDistribution` apply.
     pub fn new(target: ObjectKey, node: &str) -> Self {
-        Self(ServicePort { via: Via::Inside(node.to_owned()), ..ServicePort::for_api_server(target, ANY_PORT) })
+        Self(ServicePort {
+            via: Via::Inside(node.to_owned()),
+            ..ServicePort::for_api_server(target, ANY_PORT)
+        })
     }
 
     /// Begins a call.
     pub fn pods<'a>(&'a self, plane: &'a DataPlane) -> Callees<'a> {
         let open = (self.0.service.resource == SERVICES).then(|| count(plane, &self.0));
-        Callees { attempts: Attempts::new(plane, &self.0), tried: None, _open: open }
+        Callees {
+            attempts: Attempts::new(plane, &self.0),
+            tried: None,
+            _open: open,
+        }
     }
 }
 
@@ -55,8 +65,17 @@ impl Callees<'_> {
         loop {
             let endpoint = self.tried.insert(self.attempts.next().await?);
             match endpoint.pod.clone() {
-                Some((node, pod)) => return Ok(CalleePod { node, pod, while_ending: endpoint.while_ending }),
-                None => self.attempts.last = OpenError(format!("endpoint {} is no pod", endpoint.address)),
+                Some((node, pod)) => {
+                    return Ok(CalleePod {
+                        node,
+                        pod,
+                        while_ending: endpoint.while_ending,
+                    });
+                }
+                None => {
+                    self.attempts.last =
+                        OpenError(format!("endpoint {} is no pod", endpoint.address))
+                }
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Ways for datagrams: framed in a stream of bytes, each with its length in two bytes before it, so that they go wherever streams go.
+//! Ways for datagrams: framed in a stream of bytes, each with its length in two bytes before it, so
+//! that they go wherever streams go.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,7 +14,9 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use super::endpoints::{
     Endpoint, {self},
 };
-use super::{Meant, Protocol, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint};
+use super::{
+    Meant, Protocol, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint,
+};
 use crate::scale_to_zero::Hold;
 use crate::{DataPlane, dns};
 
@@ -22,8 +25,8 @@ pub(crate) const DATAGRAM_MAX: usize = 65_535;
 /// How many bytes of datagrams wait in each direction: a few of the largest.
 const BUFFER_BYTES: usize = 4 * DATAGRAM_MAX;
 
-/// Opens a datagram channel to a destination, for a client at `source`. Also gives the endpoint of the service that was chosen: the flow ends when
-/// the service has the endpoint no more.
+/// Opens a datagram channel to a destination, for a client at `source`. Also gives the endpoint of
+/// the service that was chosen: the flow ends when the service has the endpoint no more.
 pub(crate) async fn dial_datagrams(
     plane: &Arc<DataPlane>,
     meant: &Meant,
@@ -31,7 +34,10 @@ pub(crate) async fn dial_datagrams(
 ) -> Result<(ByteStream, Option<Endpoint>), OpenError> {
     match meant {
         Meant::Service(to) => dial_endpoint(plane, to, source).await,
-        Meant::Address(address, from) => Ok((dial_address(plane, from, *address, Protocol::Udp, source).await?, None)),
+        Meant::Address(address, from) => Ok((
+            dial_address(plane, from, *address, Protocol::Udp, source).await?,
+            None,
+        )),
     }
 }
 
@@ -54,14 +60,22 @@ async fn dial_endpoint(
             continue;
         }
         let opened = match &endpoint.pod {
-            Some((node, pod)) if plane.pods.runtime(node).is_some() || plane.pods.is_elsewhere(node) => {
-                dial_pod(plane, &endpoint.in_pod(node, pod, Protocol::Udp).from(source)).await
+            Some((node, pod))
+                if plane.pods.runtime(node).is_some() || plane.pods.is_elsewhere(node) =>
+            {
+                dial_pod(
+                    plane,
+                    &endpoint.in_pod(node, pod, Protocol::Udp).from(source),
+                )
+                .await
             }
             _ => dial_address(plane, &to.from, endpoint.place(), Protocol::Udp, source).await,
         };
         match opened {
             Ok(stream) => {
-                plane.turns.connected(to, &endpoint, affinity, Instant::now());
+                plane
+                    .turns
+                    .connected(to, &endpoint, affinity, Instant::now());
                 return Ok((open.with(stream), Some(endpoint)));
             }
             Err(error) => last = error,
@@ -72,9 +86,12 @@ async fn dial_endpoint(
 
 /// Whether an endpoint still takes datagrams of a service.
 pub(crate) fn still_takes(plane: &DataPlane, meant: &Meant, endpoint: Option<&Endpoint>) -> bool {
-    let (Meant::Service(to), Some(endpoint)) = (meant, endpoint) else { return true };
+    let (Meant::Service(to), Some(endpoint)) = (meant, endpoint) else {
+        return true;
+    };
     let is_same = |other: &Endpoint| other.is_at(endpoint);
-    endpoints::candidates(&plane.view(), to).is_ok_and(|candidates| candidates.endpoints.iter().any(is_same))
+    endpoints::candidates(&plane.view(), to)
+        .is_ok_and(|candidates| candidates.endpoints.iter().any(is_same))
 }
 
 /// A way to an address by a socket of this machine.
@@ -116,7 +133,9 @@ async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
 }
 
 /// A datagram in a stream.
-pub(crate) async fn read_datagram(stream: &mut (impl tokio::io::AsyncRead + Unpin)) -> io::Result<bytes::Bytes> {
+pub(crate) async fn read_datagram(
+    stream: &mut (impl tokio::io::AsyncRead + Unpin),
+) -> io::Result<bytes::Bytes> {
     let length = stream.read_u16().await?;
     let mut datagram = vec![0; usize::from(length)];
     stream.read_exact(&mut datagram).await?;

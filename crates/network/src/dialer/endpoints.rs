@@ -1,4 +1,5 @@
-//! Where a service leads: its EndpointSlices in a view, and the order in which its endpoints are tried.
+//! Where a service leads: its EndpointSlices in a view, and the order in which its endpoints are
+//! tried.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use crate::DataPlane;
 use crate::dns::names::dash;
 use crate::reserved::ReservedPorts;
 
-/// How long a client stays with a pod where its service does not say: three hours, Kubernetes' default.
+/// How long a client stays with a pod where its service does not say: three hours, Kubernetes'
+/// default.
 const AFFINITY_SECONDS: u64 = 10_800;
 /// The port of a call of a component's export, which needs no port.
 pub(super) const ANY_PORT: u16 = 0;
@@ -28,7 +30,8 @@ const SERVICE_NAME_INDEX: &str = "metadata.labels.kubernetes.io/service-name";
 pub(crate) struct Endpoint {
     pub(crate) address: IpAddr,
     pub(crate) port: u16,
-    /// The pod behind it and its node: its address may be another pod's tomorrow, and with the host's network it is not its own.
+    /// The pod behind it and its node: its address may be another pod's tomorrow, and with the
+    /// host's network it is not its own.
     pub(crate) pod: Option<(String, Uid)>,
     /// Whether to connect to a terminating pod, because no other endpoint exists.
     pub(crate) while_ending: WhileEnding,
@@ -50,7 +53,14 @@ impl Endpoint {
         let node = node.to_owned();
         let pod = pod.clone();
         let port = self.port;
-        PodPort { node, pod, port, protocol, while_ending: self.while_ending, from: None }
+        PodPort {
+            node,
+            pod,
+            port,
+            protocol,
+            while_ending: self.while_ending,
+            from: None,
+        }
     }
 }
 
@@ -145,13 +155,29 @@ struct LoadBalancerIngress {
 impl Service {
     /// Whether a load balancer has an address for it.
     pub(crate) fn is_balanced(&self) -> bool {
-        self.status.load_balancer.ingress.as_ref().is_some_and(|ingress| !ingress.is_empty())
+        self.status
+            .load_balancer
+            .ingress
+            .as_ref()
+            .is_some_and(|ingress| !ingress.is_empty())
     }
 
-    /// The addresses from outside that lead to it: its external ones, and those of its load balancer.
+    /// The addresses from outside that lead to it: its external ones, and those of its load
+    /// balancer.
     pub(crate) fn outer_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let balanced = self.status.load_balancer.ingress.iter().flatten().filter_map(|ingress| ingress.ip);
-        self.spec.external_ips.iter().flatten().copied().chain(balanced)
+        let balanced = self
+            .status
+            .load_balancer
+            .ingress
+            .iter()
+            .flatten()
+            .filter_map(|ingress| ingress.ip);
+        self.spec
+            .external_ips
+            .iter()
+            .flatten()
+            .copied()
+            .chain(balanced)
     }
 
     /// Its own address; a headless service has none.
@@ -160,7 +186,14 @@ impl Service {
     }
 
     fn affinity(&self) -> Option<Duration> {
-        let seconds = || self.spec.session_affinity_config.as_ref()?.client_ip.as_ref()?.timeout_seconds;
+        let seconds = || {
+            self.spec
+                .session_affinity_config
+                .as_ref()?
+                .client_ip
+                .as_ref()?
+                .timeout_seconds
+        };
         let stays = self.spec.session_affinity.as_deref() == Some("ClientIP");
         stays.then(|| Duration::from_secs(seconds().unwrap_or(AFFINITY_SECONDS)))
     }
@@ -250,29 +283,44 @@ struct TargetRef {
 }
 
 impl SliceEndpoint {
-    /// Whether new connections go there; an absent condition means ready. A service that publishes pods before they are ready says
-    /// that all are.
+    /// Whether new connections go there; an absent condition means ready. A service that publishes
+    /// pods before they are ready says that all are.
     fn is_ready(&self) -> bool {
         self.conditions.ready.unwrap_or(true)
     }
 
     /// Whether it ends and serves still: new connections go there where no endpoint is ready.
     fn drains(&self) -> bool {
-        self.conditions.terminating.unwrap_or(false) && self.conditions.serving.unwrap_or_else(|| self.is_ready())
+        self.conditions.terminating.unwrap_or(false)
+            && self.conditions.serving.unwrap_or_else(|| self.is_ready())
     }
 
     fn at(&self, port: u16) -> Option<Endpoint> {
         let address: IpAddr = self.addresses.first()?.parse().ok()?;
-        // A mapped address may be the machine's own loopback. The Dialer does not rely on validation to keep it out.
+        // A mapped address may be the machine's own loopback. The Dialer does not rely on
+        // validation to keep it out.
         if address != address.to_canonical() && coracle_outbound::is_restricted(address) {
             return None;
         }
-        let target = self.target_ref.as_ref().filter(|target| target.kind == "Pod" && !target.uid.is_empty());
-        let pod = target.and_then(|target| Some((self.node_name.clone()?, Uid::from(target.uid.as_str()))));
+        let target = self
+            .target_ref
+            .as_ref()
+            .filter(|target| target.kind == "Pod" && !target.uid.is_empty());
+        let pod = target
+            .and_then(|target| Some((self.node_name.clone()?, Uid::from(target.uid.as_str()))));
         // A service may publish pods as ready however they are.
         let is_said_to_end = self.conditions.terminating.unwrap_or(false);
-        let while_ending = if is_said_to_end { WhileEnding::Connect } else { WhileEnding::Refuse };
-        Some(Endpoint { address, port, pod, while_ending })
+        let while_ending = if is_said_to_end {
+            WhileEnding::Connect
+        } else {
+            WhileEnding::Refuse
+        };
+        Some(Endpoint {
+            address,
+            port,
+            pod,
+            while_ending,
+        })
     }
 }
 
@@ -285,7 +333,12 @@ pub(crate) fn service_at(view: &View, address: IpAddr) -> Option<ObjectKey> {
     let text = address.to_string();
     let mut services = view
         .by_attribute(&SERVICES, "spec.clusterIP", &text)
-        .unwrap_or_else(|| Box::new(view.list(&SERVICES, None).filter(|s| s.attribute("spec.clusterIP") == text)));
+        .unwrap_or_else(|| {
+            Box::new(
+                view.list(&SERVICES, None)
+                    .filter(|s| s.attribute("spec.clusterIP") == text),
+            )
+        });
     services.next().map(|service| service.key().clone())
 }
 
@@ -303,7 +356,8 @@ pub(super) fn service_outside(
     };
     let mut services = plane.addresses.services(view, address).into_iter();
     let found = services.find(|key| service(view, key).is_some_and(|service| leads(&service)));
-    found.filter(|_| !ReservedPorts::of(plane).covers(plane, view, (address, port).into(), protocol))
+    found
+        .filter(|_| !ReservedPorts::of(plane).covers(plane, view, (address, port).into(), protocol))
 }
 
 /// The address of a service; a headless one has none.
@@ -314,16 +368,34 @@ pub(super) fn cluster_ip(view: &View, key: &ObjectKey) -> Option<IpAddr> {
 /// The name outside that a service stands for.
 pub(crate) fn external_name(view: &View, key: &ObjectKey) -> Option<String> {
     let service = service(view, key)?;
-    if service.spec.kind == "ExternalName" { service.spec.external_name.clone() } else { None }
+    if service.spec.kind == "ExternalName" {
+        service.spec.external_name.clone()
+    } else {
+        None
+    }
 }
 
-/// The number of a service's TCP port that is given by number or name (`None`: the one without a name).
+/// The number of a service's TCP port that is given by number or name (`None`: the one without a
+/// name).
 pub(crate) fn service_port(view: &View, key: &ObjectKey, wanted: Option<&str>) -> Option<u16> {
     let service = service(view, key)?;
-    let mut ports = service.spec.ports.iter().flatten().filter(|port| port.protocol() == Some(Protocol::Tcp));
+    let mut ports = service
+        .spec
+        .ports
+        .iter()
+        .flatten()
+        .filter(|port| port.protocol() == Some(Protocol::Tcp));
     let wanted = wanted.unwrap_or_default();
     let number = wanted.parse::<u16>().ok();
-    ports.find(|port| if number.is_some() { port.port == number } else { port.name() == wanted })?.port
+    ports
+        .find(|port| {
+            if number.is_some() {
+                port.port == number
+            } else {
+                port.name() == wanted
+            }
+        })?
+        .port
 }
 
 /// The endpoints that a connection may be tried at.
@@ -334,32 +406,49 @@ pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Un
     let name = || to.service.name.to_string();
     let service = service(view, &to.service).ok_or_else(|| Unroutable::Service(name()))?;
     let spec = &service.spec;
-    let is_wanted = |port: &&PortSpec| port.port == Some(to.port) && port.protocol() == Some(to.protocol);
+    let is_wanted =
+        |port: &&PortSpec| port.port == Some(to.port) && port.protocol() == Some(to.protocol);
     let port = spec.ports.iter().flatten().find(is_wanted);
     let is_proxied = to.via == Via::Proxy && port.is_some();
-    let found = if to.port == ANY_PORT || spec.cluster_ip.as_deref() == Some("None") && !is_proxied {
+    let found = if to.port == ANY_PORT || spec.cluster_ip.as_deref() == Some("None") && !is_proxied
+    {
         // Clients connect to the pods themselves: there is no port to translate.
         found(view, &to.service, |_| Some(to.port))
     } else {
         let port = port.ok_or_else(|| Unroutable::Port(name(), to.port))?;
-        found(view, &to.service, |slice| named(slice, port.name(), to.protocol))
+        found(view, &to.service, |slice| {
+            named(slice, port.name(), to.protocol)
+        })
     };
     let confined = service.confined_to(&to.via);
-    let mut usable = usable(found, |found| confined.is_none_or(|node| found.node() == Some(node)));
+    let mut usable = usable(found, |found| {
+        confined.is_none_or(|node| found.node() == Some(node))
+    });
     if usable.is_empty() {
-        let why = if confined.is_some() { Unroutable::LocalEndpoints } else { Unroutable::Endpoints };
+        let why = if confined.is_some() {
+            Unroutable::LocalEndpoints
+        } else {
+            Unroutable::Endpoints
+        };
         return Err(why(name()));
     }
     if let (None, Via::Inside(node) | Via::Outside(node)) = (confined, &to.via) {
         prefer_near(view, node, &mut usable);
     }
     let endpoints = usable.into_iter().map(|found| found.endpoint).collect();
-    Ok(Candidates { endpoints, affinity: service.affinity() })
+    Ok(Candidates {
+        endpoints,
+        affinity: service.affinity(),
+    })
 }
 
 /// The last change that may have given a Service or a workload other [`candidates`].
 pub(super) fn last_change(view: &View, key: &ObjectKey) -> Revision {
-    view.last_change(&if key.resource == SERVICES { ENDPOINT_SLICES } else { PODS })
+    view.last_change(&if key.resource == SERVICES {
+        ENDPOINT_SLICES
+    } else {
+        PODS
+    })
 }
 
 /// Whether a pod is ready. The view keeps this for each state of the pod.
@@ -376,8 +465,13 @@ impl From<serde_json::Value> for IsReady {
 /// A pod in any state, or the ready pods that a workload owns directly or through ReplicaSets.
 fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
     let owned = |owner: &Arc<Object>| -> Vec<&Arc<Object>> {
-        let all = owner.metadata().uid.iter().flat_map(|uid| view.owned_by(uid));
-        all.filter(|object| object.key().namespace == key.namespace).collect()
+        let all = owner
+            .metadata()
+            .uid
+            .iter()
+            .flat_map(|uid| view.owned_by(uid));
+        all.filter(|object| object.key().namespace == key.namespace)
+            .collect()
     };
     let is_ready = |object: &&Arc<Object>| {
         object.key().resource == PODS
@@ -388,8 +482,13 @@ fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
         (view.object(key).into_iter().collect(), WhileEnding::Connect)
     } else {
         let children = view.object(key).map(owned).unwrap_or_default();
-        let below =
-            children.iter().flat_map(|child| if child.key().resource == PODS { vec![*child] } else { owned(child) });
+        let below = children.iter().flat_map(|child| {
+            if child.key().resource == PODS {
+                vec![*child]
+            } else {
+                owned(child)
+            }
+        });
         (below.filter(is_ready).collect(), WhileEnding::Refuse)
     };
     let endpoint = |pod: &Arc<Object>| {
@@ -404,9 +503,15 @@ fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
     };
     let endpoints: Vec<Endpoint> = pods.into_iter().filter_map(endpoint).collect();
     if endpoints.is_empty() {
-        return Err(Unroutable::Pods(key.resource.to_string(), key.name.to_string()));
+        return Err(Unroutable::Pods(
+            key.resource.to_string(),
+            key.name.to_string(),
+        ));
     }
-    Ok(Candidates { endpoints, affinity: None })
+    Ok(Candidates {
+        endpoints,
+        affinity: None,
+    })
 }
 
 /// How many ready endpoints a service has on a node.
@@ -421,7 +526,9 @@ pub(crate) fn ready_on(view: &View, key: &ObjectKey, node: &str) -> usize {
 
 /// The addresses of a service's ready endpoints.
 pub(super) fn addresses(view: &View, key: &ObjectKey) -> Vec<IpAddr> {
-    let ready = found(view, key, |_| Some(0)).into_iter().filter(|found| found.said.is_ready());
+    let ready = found(view, key, |_| Some(0))
+        .into_iter()
+        .filter(|found| found.said.is_ready());
     ready.map(|found| found.endpoint.address).collect()
 }
 
@@ -431,10 +538,18 @@ pub(super) fn of_label(view: &View, key: &ObjectKey, label: &str, port: u16) -> 
         return Vec::new();
     }
     let is_meant = |found: &Found| {
-        let own = found.said.hostname.clone().unwrap_or_else(|| dash(found.endpoint.address));
+        let own = found
+            .said
+            .hostname
+            .clone()
+            .unwrap_or_else(|| dash(found.endpoint.address));
         found.said.is_ready() && own == label
     };
-    found(view, key, |_| Some(port)).into_iter().filter(is_meant).map(|found| found.endpoint).collect()
+    found(view, key, |_| Some(port))
+        .into_iter()
+        .filter(is_meant)
+        .map(|found| found.endpoint)
+        .collect()
 }
 
 /// A ready endpoint, as the cluster's DNS tells of it.
@@ -447,24 +562,41 @@ pub(crate) struct Published {
 
 /// The ready endpoints of a service.
 pub(crate) fn published(view: &View, key: &ObjectKey) -> Vec<Published> {
-    slices(view, key).flat_map(|slice| published_in(view, slice)).collect()
+    slices(view, key)
+        .flat_map(|slice| published_in(view, slice))
+        .collect()
 }
 
 /// The published endpoints of a slice.
 pub(crate) fn published_in(view: &View, slice: &Arc<Object>) -> Vec<Published> {
-    let Some(slice) = view.decode::<Slice>(slice) else { return Vec::new() };
+    let Some(slice) = view.decode::<Slice>(slice) else {
+        return Vec::new();
+    };
     let port = |port: &PortSpec| Some((port.name().to_owned(), port.port?, port.protocol()?));
     let ports: Vec<_> = slice.ports.iter().flatten().filter_map(port).collect();
-    let ready = slice.endpoints.iter().flatten().filter(|endpoint| endpoint.is_ready());
+    let ready = slice
+        .endpoints
+        .iter()
+        .flatten()
+        .filter(|endpoint| endpoint.is_ready());
     let published = |endpoint: &SliceEndpoint| {
         let address = endpoint.addresses.first()?.parse().ok()?;
-        Some(Published { address, hostname: endpoint.hostname.clone(), ports: ports.clone() })
+        Some(Published {
+            address,
+            hostname: endpoint.hostname.clone(),
+            ports: ports.clone(),
+        })
     };
     ready.filter_map(published).collect()
 }
 
 fn named(slice: &Slice, name: &str, protocol: Protocol) -> Option<u16> {
-    slice.ports.iter().flatten().find(|port| port.name() == name && port.protocol() == Some(protocol))?.port
+    slice
+        .ports
+        .iter()
+        .flatten()
+        .find(|port| port.name() == name && port.protocol() == Some(protocol))?
+        .port
 }
 
 /// An endpoint with its entry in the slice.
@@ -497,11 +629,16 @@ impl Found {
 fn found(view: &View, key: &ObjectKey, port: impl Fn(&Slice) -> Option<u16>) -> Vec<Found> {
     let mut found = Vec::new();
     for object in slices(view, key) {
-        let Some(slice) = view.decode::<Slice>(object) else { continue };
+        let Some(slice) = view.decode::<Slice>(object) else {
+            continue;
+        };
         let Some(port) = port(&slice) else { continue };
         for (index, endpoint) in slice.endpoints.iter().flatten().enumerate() {
             if let Some(endpoint) = endpoint.at(port) {
-                let said = EndpointAt { slice: Arc::clone(&slice), index };
+                let said = EndpointAt {
+                    slice: Arc::clone(&slice),
+                    index,
+                };
                 found.push(Found { endpoint, said });
             }
         }
@@ -509,20 +646,34 @@ fn found(view: &View, key: &ObjectKey, port: impl Fn(&Slice) -> Option<u16>) -> 
     found
 }
 
-/// The endpoints for new connections: the ready ones, or else the terminating ones that still serve.
+/// The endpoints for new connections: the ready ones, or else the terminating ones that still
+/// serve.
 fn usable(found: Vec<Found>, fits: impl Fn(&Found) -> bool) -> Vec<Found> {
-    let (ready, others): (Vec<Found>, Vec<Found>) =
-        found.into_iter().filter(fits).partition(|found| found.said.is_ready());
+    let (ready, others): (Vec<Found>, Vec<Found>) = found
+        .into_iter()
+        .filter(fits)
+        .partition(|found| found.said.is_ready());
     if !ready.is_empty() {
         return ready;
     }
-    others.into_iter().filter(|found| found.said.drains()).collect()
+    others
+        .into_iter()
+        .filter(|found| found.said.drains())
+        .collect()
 }
 
-/// Keeps those that are meant for the node, or else for its zone, where every endpoint has such a hint.
+/// Keeps those that are meant for the node, or else for its zone, where every endpoint has such a
+/// hint.
 fn prefer_near(view: &View, node: &str, usable: &mut Vec<Found>) {
     let all = |hinted: fn(&Hints) -> Option<&Vec<Named>>| {
-        usable.iter().all(|found| found.said.hints.as_ref().and_then(hinted).is_some_and(|names| !names.is_empty()))
+        usable.iter().all(|found| {
+            found
+                .said
+                .hints
+                .as_ref()
+                .and_then(hinted)
+                .is_some_and(|names| !names.is_empty())
+        })
     };
     let is_for = |found: &Found, hinted: fn(&Hints) -> Option<&Vec<Named>>, name: &str| {
         let names = found.said.hints.as_ref().and_then(hinted);
@@ -533,28 +684,53 @@ fn prefer_near(view: &View, node: &str, usable: &mut Vec<Found>) {
         return usable.retain(for_node);
     }
     let zone = view.object(&ObjectKey::new(NODES, "", node));
-    let Some(zone) = zone.and_then(|node| node.metadata().labels.get("topology.kubernetes.io/zone")) else { return };
+    let Some(zone) =
+        zone.and_then(|node| node.metadata().labels.get("topology.kubernetes.io/zone"))
+    else {
+        return;
+    };
     let for_zone = |found: &Found| is_for(found, |hints| hints.for_zones.as_ref(), zone);
     if all(|hints| hints.for_zones.as_ref()) && usable.iter().any(for_zone) {
         usable.retain(for_zone);
     }
 }
 
-/// The slices of a service: those that it owns, and where its endpoints are a user's to keep, those that say its name.
-fn slices<'a>(view: &'a View, key: &'a ObjectKey) -> Box<dyn Iterator<Item = &'a Arc<Object>> + 'a> {
+/// The slices of a service: those that it owns, and where its endpoints are a user's to keep, those
+/// that say its name.
+fn slices<'a>(
+    view: &'a View,
+    key: &'a ObjectKey,
+) -> Box<dyn Iterator<Item = &'a Arc<Object>> + 'a> {
     let of_service = |slice: &&Arc<Object>| {
-        slice.metadata().labels.get(SERVICE_NAME_LABEL).map(String::as_str) == Some(&*key.name)
+        slice
+            .metadata()
+            .labels
+            .get(SERVICE_NAME_LABEL)
+            .map(String::as_str)
+            == Some(&*key.name)
             && slice.metadata().deletion_timestamp.is_none()
     };
-    let Some(object) = view.object(key) else { return Box::new(std::iter::empty()) };
-    let selects = service(view, key).is_some_and(|service| service.spec.selector.iter().flatten().next().is_some());
+    let Some(object) = view.object(key) else {
+        return Box::new(std::iter::empty());
+    };
+    let selects = service(view, key)
+        .is_some_and(|service| service.spec.selector.iter().flatten().next().is_some());
     match &object.metadata().uid {
-        Some(uid) if selects => {
-            Box::new(view.owned_by(uid).filter(|o| o.key().resource == ENDPOINT_SLICES).filter(of_service))
-        }
+        Some(uid) if selects => Box::new(
+            view.owned_by(uid)
+                .filter(|o| o.key().resource == ENDPOINT_SLICES)
+                .filter(of_service),
+        ),
         _ => match view.by_attribute(&ENDPOINT_SLICES, SERVICE_NAME_INDEX, &key.name) {
-            Some(named) => Box::new(named.filter(|slice| slice.key().namespace == key.namespace).filter(of_service)),
-            None => Box::new(view.list(&ENDPOINT_SLICES, Some(&key.namespace)).filter(of_service)),
+            Some(named) => Box::new(
+                named
+                    .filter(|slice| slice.key().namespace == key.namespace)
+                    .filter(of_service),
+            ),
+            None => Box::new(
+                view.list(&ENDPOINT_SLICES, Some(&key.namespace))
+                    .filter(of_service),
+            ),
         },
     }
 }

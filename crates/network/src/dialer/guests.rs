@@ -11,17 +11,24 @@ use futures_util::future::BoxFuture;
 use super::datagrams::dial_datagrams;
 use super::names::Name;
 use super::{
-    End, Meant, PodPort, Protocol, ServicePort, Via, dial_pod, endpoints, meaning, no_such_host, node_of, own_address,
+    End, Meant, PodPort, Protocol, ServicePort, Via, dial_pod, endpoints, meaning, no_such_host,
+    node_of, own_address,
 };
 use crate::DataPlane;
 
-/// Normalizes an address. An IPv4-mapped address becomes IPv4, and the unspecified address means the pod itself.
+/// Normalizes an address. An IPv4-mapped address becomes IPv4, and the unspecified address means
+/// the pod itself.
 pub(super) fn plain(address: IpAddr) -> IpAddr {
     let address = address.to_canonical();
-    if address.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address }
+    if address.is_unspecified() {
+        Ipv4Addr::LOCALHOST.into()
+    } else {
+        address
+    }
 }
 
-/// Opens a stream for the datagrams that a guest sends from a port of its pod. Each datagram has its length in two bytes before it.
+/// Opens a stream for the datagrams that a guest sends from a port of its pod. Each datagram has
+/// its length in two bytes before it.
 ///
 /// # Errors
 ///
@@ -43,14 +50,23 @@ pub fn datagrams_from_pod<'a>(
         let service = |service, via| {
             let peer = from.to_string();
             let from = end.clone();
-            Meant::Service(ServicePort { service, port: to.port(), protocol: Protocol::Udp, peer, via, from })
+            Meant::Service(ServicePort {
+                service,
+                port: to.port(),
+                protocol: Protocol::Udp,
+                peer,
+                via,
+                from,
+            })
         };
         let meant = match endpoints::service_at(&view, to.ip()) {
             Some(key) => service(key, Via::Inside(node_of(&view, from))),
-            None => match endpoints::service_outside(plane, &view, to.ip(), to.port(), Protocol::Udp) {
-                Some(key) => service(key, Via::Anyhow),
-                None => Meant::Address(to, end.clone()),
-            },
+            None => {
+                match endpoints::service_outside(plane, &view, to.ip(), to.port(), Protocol::Udp) {
+                    Some(key) => service(key, Via::Anyhow),
+                    None => Meant::Address(to, end.clone()),
+                }
+            }
         };
         let source = own_address(plane, &view, from).map(|address| SocketAddr::new(address, port));
         drop(view);
@@ -58,7 +74,8 @@ pub fn datagrams_from_pod<'a>(
     })
 }
 
-/// Resolves a name for a guest: to a Service's address, a headless Service's ready pods, or the reachable addresses of an outside name.
+/// Resolves a name for a guest: to a Service's address, a headless Service's ready pods, or the
+/// reachable addresses of an outside name.
 ///
 /// # Errors
 ///
@@ -71,16 +88,26 @@ pub async fn resolve(plane: &DataPlane, from: &Uid, name: &str) -> Result<Vec<Ip
             Some(address) => vec![address],
             None => endpoints::addresses(&view, &key),
         },
-        Name::Endpoint(key, label) => {
-            endpoints::of_label(&view, &key, &label, 0).into_iter().map(|endpoint| endpoint.address).collect()
-        }
+        Name::Endpoint(key, label) => endpoints::of_label(&view, &key, &label, 0)
+            .into_iter()
+            .map(|endpoint| endpoint.address)
+            .collect(),
         Name::Outside(outside) => {
             drop(view);
-            let addresses = lookup(&outside, 0).await.into_iter().map(|address| address.ip());
-            addresses.filter(|address| !is_restricted(*address)).collect()
+            let addresses = lookup(&outside, 0)
+                .await
+                .into_iter()
+                .map(|address| address.ip());
+            addresses
+                .filter(|address| !is_restricted(*address))
+                .collect()
         }
         Name::Unknown => Vec::new(),
     };
     found.dedup();
-    if found.is_empty() { Err(no_such_host(name)) } else { Ok(found) }
+    if found.is_empty() {
+        Err(no_such_host(name))
+    } else {
+        Ok(found)
+    }
 }

@@ -1,7 +1,9 @@
-//! A connection to a service that outlives its endpoint: when a pod ends, its connections that wait for nothing go to another.
+//! A connection to a service that outlives its endpoint: when a pod ends, its connections that wait
+//! for nothing go to another.
 //!
-//! An ending endpoint reports [`Drained`] if it has not begun the bytes sent since its last response. These bytes are kept
-//! here, so another endpoint gets them. Nothing is ever sent twice to endpoints that may have acted on it.
+//! An ending endpoint reports [`Drained`] if it has not begun the bytes sent since its last
+//! response. These bytes are kept here, so another endpoint gets them. Nothing is ever sent twice
+//! to endpoints that may have acted on it.
 
 use std::io;
 use std::pin::Pin;
@@ -10,7 +12,8 @@ use std::task::{Context, Poll, Waker, ready};
 use coracle_runtime::{ByteStream, Connecting, Drained};
 use futures_io::{AsyncRead, AsyncWrite};
 
-/// How many bytes without an answer are kept: more than an endpoint takes in before it begins with a request.
+/// How many bytes without an answer are kept: more than an endpoint takes in before it begins with
+/// a request.
 const KEPT_MAX: usize = 256 << 10;
 /// How many endpoints may pass a connection on before one answers.
 const HANDOVERS_MAX: u32 = 16;
@@ -34,7 +37,8 @@ pub(super) struct ServiceStream {
 
 enum Step {
     Connected,
-    /// The endpoint is gone and nothing is unanswered: the next is dialed when there is something to send.
+    /// The endpoint is gone and nothing is unanswered: the next is dialed when there is something
+    /// to send.
     Parked,
     Dialing(Connecting),
     /// Sends the kept bytes again, from this offset.
@@ -46,14 +50,26 @@ impl ServiceStream {
     pub(super) fn new(stream: ByteStream, redial: Redial) -> Self {
         let kept = Some(Vec::new());
         let waiting = Vec::new();
-        Self { stream, step: Step::Connected, redial, kept, closed: false, handovers: 0, waiting }
+        Self {
+            stream,
+            step: Step::Connected,
+            redial,
+            kept,
+            closed: false,
+            handovers: 0,
+            waiting,
+        }
     }
 
     /// Takes in why the endpoint failed; `Err` when it is final.
     fn pass_on(&mut self, error: io::Error) -> io::Result<()> {
         match &self.kept {
             Some(kept) if Drained::is_cause_of(&error) && self.handovers < HANDOVERS_MAX => {
-                self.step = if kept.is_empty() { Step::Parked } else { Step::Dialing((self.redial)()) };
+                self.step = if kept.is_empty() {
+                    Step::Parked
+                } else {
+                    Step::Dialing((self.redial)())
+                };
                 self.handovers += 1;
                 Ok(())
             }
@@ -67,7 +83,8 @@ impl ServiceStream {
         }
     }
 
-    /// Goes on until there is an endpoint that has all that was sent, or nothing to do without the writer.
+    /// Goes on until there is an endpoint that has all that was sent, or nothing to do without the
+    /// writer.
     fn poll_whole(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             match &mut self.step {
@@ -78,15 +95,21 @@ impl ServiceStream {
                         return Poll::Pending;
                     };
                     self.stream = connected.map_err(|error| {
-                        io::Error::new(io::ErrorKind::ConnectionAborted, format!("no endpoint takes over: {error}"))
+                        io::Error::new(
+                            io::ErrorKind::ConnectionAborted,
+                            format!("no endpoint takes over: {error}"),
+                        )
                     })?;
                     self.step = Step::Resending(0);
                 }
                 Step::Resending(sent) => {
                     let rest = &self.kept.as_deref().unwrap_or_default()[*sent..];
                     let result = if rest.is_empty() {
-                        let closed =
-                            if self.closed { self.stream.as_mut().poll_close(cx) } else { Poll::Ready(Ok(())) };
+                        let closed = if self.closed {
+                            self.stream.as_mut().poll_close(cx)
+                        } else {
+                            Poll::Ready(Ok(()))
+                        };
                         closed.map_ok(|()| None)
                     } else {
                         self.stream.as_mut().poll_write(cx, rest).map_ok(Some)
@@ -96,7 +119,9 @@ impl ServiceStream {
                             self.wait(cx);
                             return Poll::Pending;
                         }
-                        Poll::Ready(Ok(Some(0))) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                        Poll::Ready(Ok(Some(0))) => {
+                            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+                        }
                         Poll::Ready(Ok(Some(count))) => *sent += count,
                         Poll::Ready(Ok(None)) => {
                             self.step = Step::Connected;
@@ -111,7 +136,11 @@ impl ServiceStream {
 }
 
 impl AsyncRead for ServiceStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.poll_whole(cx))?;
             if matches!(self.step, Step::Parked) {
@@ -136,7 +165,11 @@ impl AsyncRead for ServiceStream {
 }
 
 impl AsyncWrite for ServiceStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         loop {
             if matches!(self.step, Step::Parked) {
                 self.step = Step::Dialing((self.redial)());
@@ -148,7 +181,9 @@ impl AsyncWrite for ServiceStream {
             match ready!(self.stream.as_mut().poll_write(cx, bytes)) {
                 Ok(count) => {
                     match &mut self.kept {
-                        Some(kept) if kept.len() + count <= KEPT_MAX => kept.extend_from_slice(&bytes[..count]),
+                        Some(kept) if kept.len() + count <= KEPT_MAX => {
+                            kept.extend_from_slice(&bytes[..count])
+                        }
                         kept => *kept = None,
                     }
                     return Poll::Ready(Ok(count));

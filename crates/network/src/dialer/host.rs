@@ -16,11 +16,13 @@ use crate::dns::names::CLUSTER_DOMAIN;
 
 /// Opens a connection for the embedding program, which policies see as a node.
 ///
-/// The host is an address, a name of the cluster's DNS as seen from the namespace `default`, or `POD.NAMESPACE.pod`.
+/// The host is an address, a name of the cluster's DNS as seen from the namespace `default`, or
+/// `POD.NAMESPACE.pod`.
 ///
 /// # Errors
 ///
-/// When the cluster has no such name or address, or the other end refuses. A mistyped name never reaches the machine's resolver.
+/// When the cluster has no such name or address, or the other end refuses. A mistyped name never
+/// reaches the machine's resolver.
 pub fn dial_from_host<'a>(
     plane: &'a Arc<DataPlane>,
     to: &'a Destination,
@@ -46,17 +48,30 @@ pub fn dial_from_host<'a>(
                 None if plane.is_in_cluster(address) || plane.pods.pod_at(address).is_some() => {
                     Meant::Address((address, port).into(), End::Node)
                 }
-                None => return Err(OpenError(format!("{address} is not the address of a Service or a pod"))),
+                None => {
+                    return Err(OpenError(format!(
+                        "{address} is not the address of a Service or a pod"
+                    )));
+                }
             },
             Name::Endpoint(key, label) => {
-                let endpoint = endpoints::of_label(&view, &key, &label, port).into_iter().next();
-                return super::open(plane, &End::Node, &endpoint.ok_or_else(|| no_such_host(&to.host))?).await;
+                let endpoint = endpoints::of_label(&view, &key, &label, port)
+                    .into_iter()
+                    .next();
+                return super::open(
+                    plane,
+                    &End::Node,
+                    &endpoint.ok_or_else(|| no_such_host(&to.host))?,
+                )
+                .await;
             }
             // An ExternalName led to another name.
             Name::Outside(name) if !name.eq_ignore_ascii_case(to.host.trim_end_matches('.')) => {
                 return Ok(super::dial_outside(plane, &End::Node, &name, port, Scheme::Tcp).await?);
             }
-            Name::Outside(_) | Name::Unknown => return super::dial_pod(plane, &named_pod(&view, to)?).await,
+            Name::Outside(_) | Name::Unknown => {
+                return super::dial_pod(plane, &named_pod(&view, to)?).await;
+            }
         };
         drop(view);
         super::dial_meant(plane, &meant).await
@@ -65,14 +80,24 @@ pub fn dial_from_host<'a>(
 
 fn named_pod(view: &View, to: &Destination) -> Result<PodPort, OpenError> {
     let host = to.host.trim_end_matches('.');
-    let host = host.strip_suffix(CLUSTER_DOMAIN).and_then(|host| host.strip_suffix('.')).unwrap_or(host);
-    let Some((name, namespace)) = host.strip_suffix(".pod").and_then(|pod| pod.rsplit_once('.')) else {
+    let host = host
+        .strip_suffix(CLUSTER_DOMAIN)
+        .and_then(|host| host.strip_suffix('.'))
+        .unwrap_or(host);
+    let Some((name, namespace)) = host
+        .strip_suffix(".pod")
+        .and_then(|pod| pod.rsplit_once('.'))
+    else {
         let forms = "name a Service as NAME or NAME.NAMESPACE, and a pod as NAME.NAMESPACE.pod";
         return Err(OpenError(format!("{}: {forms}", no_such_host(&to.host))));
     };
     match super::pod(view, namespace, name) {
-        None => Err(OpenError(format!("pod {name:?} is not in the namespace {namespace:?}"))),
-        Some((node, _)) if node.is_empty() => Err(OpenError(format!("pod {name:?} has no node yet"))),
+        None => Err(OpenError(format!(
+            "pod {name:?} is not in the namespace {namespace:?}"
+        ))),
+        Some((node, _)) if node.is_empty() => {
+            Err(OpenError(format!("pod {name:?} has no node yet")))
+        }
         Some((node, pod)) => Ok(PodPort::of(node, pod, to.port, Protocol::Tcp)),
     }
 }

@@ -1,4 +1,5 @@
-//! A client and a service joined: by a runtime that serves the client itself, or by copying between the client and a stream.
+//! A client and a service joined: by a runtime that serves the client itself, or by copying between
+//! the client and a stream.
 
 use std::io;
 use std::pin::Pin;
@@ -10,15 +11,17 @@ use futures_io::{AsyncRead, AsyncWrite};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::endpoints::Endpoint;
-use super::{PodPort, Protocol, Reached, ServicePort, count, reach, runtime_of, service_stream, source};
+use super::{
+    PodPort, Protocol, Reached, ServicePort, count, reach, runtime_of, service_stream, source,
+};
 use crate::DataPlane;
 use crate::carry::both_ways;
 
 /// The read size for a client that waits for its next endpoint.
 const READ: usize = 8 << 10;
 
-/// Joins a client with a port of a service until both have ended; each way ends by itself. When the endpoint ends before it begins the
-/// request, another takes over.
+/// Joins a client with a port of a service until both have ended; each way ends by itself. When the
+/// endpoint ends before it begins the request, another takes over.
 pub(crate) async fn join_service(
     plane: &Arc<DataPlane>,
     to: ServicePort,
@@ -27,7 +30,10 @@ pub(crate) async fn join_service(
     let _open = count(plane, &to);
     loop {
         let mut offered = Some(client);
-        let reached = reach(plane, &to, |endpoint| serve(plane, &to, endpoint, &mut offered)).await?;
+        let reached = reach(plane, &to, |endpoint| {
+            serve(plane, &to, endpoint, &mut offered)
+        })
+        .await?;
         let unserved = match (reached, offered) {
             (Reached::Taken(serving), _) => serving.await,
             (Reached::Open(stream), Some(client)) => {
@@ -36,7 +42,9 @@ pub(crate) async fn join_service(
             }
             (Reached::Open(_), None) => None,
         };
-        let Some(unserved) = unserved else { return Ok(Ok(())) };
+        let Some(unserved) = unserved else {
+            return Ok(Ok(()));
+        };
         match resume(unserved).await {
             Some(again) => client = again,
             None => return Ok(Ok(())),
@@ -44,10 +52,18 @@ pub(crate) async fn join_service(
     }
 }
 
-/// Has the runtime of an endpoint take the client, if it is of this process and serves such clients itself.
-fn serve(plane: &DataPlane, to: &ServicePort, endpoint: &Endpoint, client: &mut Option<ByteStream>) -> Option<Serving> {
+/// Has the runtime of an endpoint take the client, if it is of this process and serves such clients
+/// itself.
+fn serve(
+    plane: &DataPlane,
+    to: &ServicePort,
+    endpoint: &Endpoint,
+    client: &mut Option<ByteStream>,
+) -> Option<Serving> {
     let (node, pod) = endpoint.pod.as_ref()?;
-    let port: PodPort = endpoint.in_pod(node, pod, Protocol::Tcp).from(source(plane, &to.from));
+    let port: PodPort = endpoint
+        .in_pod(node, pod, Protocol::Tcp)
+        .from(source(plane, &to.from));
     let (runtime, spec) = runtime_of(plane, &port).ok()?;
     match runtime.serve(&spec, client.take()?) {
         Ok(serving) => Some(serving),
@@ -60,13 +76,24 @@ fn serve(plane: &DataPlane, to: &ServicePort, endpoint: &Endpoint, client: &mut 
 
 /// The client once it has something to say: until then it needs no endpoint. `None`: it has gone.
 async fn resume(unserved: Unserved) -> Option<ByteStream> {
-    let Unserved { mut client, mut sent } = unserved;
+    let Unserved {
+        mut client,
+        mut sent,
+    } = unserved;
     if sent.is_empty() {
         sent.resize(READ, 0);
-        let read = std::future::poll_fn(|cx| client.as_mut().poll_read(cx, &mut sent)).await.unwrap_or(0);
+        let read = std::future::poll_fn(|cx| client.as_mut().poll_read(cx, &mut sent))
+            .await
+            .unwrap_or(0);
         sent.truncate(read);
     }
-    (!sent.is_empty()).then(|| Box::pin(Resumed { sent, taken: 0, client }) as ByteStream)
+    (!sent.is_empty()).then(|| {
+        Box::pin(Resumed {
+            sent,
+            taken: 0,
+            client,
+        }) as ByteStream
+    })
 }
 
 /// A client of which something was read before.
@@ -77,7 +104,11 @@ struct Resumed {
 }
 
 impl AsyncRead for Resumed {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         let rest = &self.sent[self.taken..];
         if rest.is_empty() {
             return self.client.as_mut().poll_read(cx, buffer);
@@ -90,7 +121,11 @@ impl AsyncRead for Resumed {
 }
 
 impl AsyncWrite for Resumed {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.client.as_mut().poll_write(cx, bytes)
     }
 

@@ -1,7 +1,7 @@
 //! Resolves names for a pod: the cluster's DNS, answered from the view.
 //!
-//! The rules are those of Kubernetes' DNS specification and of the search list in a pod's resolv.conf
-//! (`<namespace>.svc.cluster.local svc.cluster.local cluster.local`).
+//! The rules are those of Kubernetes' DNS specification and of the search list in a pod's
+//! resolv.conf (`<namespace>.svc.cluster.local svc.cluster.local cluster.local`).
 
 use std::net::IpAddr;
 
@@ -31,7 +31,8 @@ pub(super) enum Name {
     Unknown,
 }
 
-/// The address that a pod's `hostAliases` give a name, or its own where the name is its hostname, alone or below its subdomain.
+/// The address that a pod's `hostAliases` give a name, or its own where the name is its hostname,
+/// alone or below its subdomain.
 pub(super) fn in_hosts(view: &View, pod: &Uid, name: &str) -> Option<IpAddr> {
     let pod = view.by_uid(pod).filter(|pod| pod.key().resource == PODS)?;
     hosts(&*view.decode::<Value>(pod)?, name)
@@ -39,7 +40,10 @@ pub(super) fn in_hosts(view: &View, pod: &Uid, name: &str) -> Option<IpAddr> {
 
 fn hosts(pod: &Value, name: &str) -> Option<IpAddr> {
     let items = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let is_meant = |host: &Value| host.as_str().is_some_and(|host| host.eq_ignore_ascii_case(name));
+    let is_meant = |host: &Value| {
+        host.as_str()
+            .is_some_and(|host| host.eq_ignore_ascii_case(name))
+    };
     for alias in items(&pod["spec"]["hostAliases"]) {
         if items(&alias["hostnames"]).iter().any(is_meant) {
             return alias["ip"].as_str()?.parse().ok();
@@ -47,17 +51,30 @@ fn hosts(pod: &Value, name: &str) -> Option<IpAddr> {
     }
     let spec = &pod["spec"];
     let metadata = &pod["metadata"];
-    let text = |value: &'_ Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+    let text = |value: &'_ Value| {
+        value
+            .as_str()
+            .filter(|text| !text.is_empty())
+            .map(str::to_owned)
+    };
     let own = if let Some(hostname) = text(&spec["hostnameOverride"]) {
         vec![hostname]
     } else {
         let hostname = text(&spec["hostname"]).or_else(|| text(&metadata["name"]))?;
         let namespace = metadata["namespace"].as_str().unwrap_or_default();
         let below = |subdomain| format!("{hostname}.{subdomain}.{namespace}.svc.{CLUSTER_DOMAIN}");
-        text(&spec["subdomain"]).map(below).into_iter().chain([hostname.clone()]).collect()
+        text(&spec["subdomain"])
+            .map(below)
+            .into_iter()
+            .chain([hostname.clone()])
+            .collect()
     };
     let is_own = own.iter().any(|own| own.eq_ignore_ascii_case(name));
-    if is_own { pod["status"]["podIP"].as_str()?.parse().ok() } else { None }
+    if is_own {
+        pod["status"]["podIP"].as_str()?.parse().ok()
+    } else {
+        None
+    }
 }
 
 /// Resolves a name for a pod of this namespace.
@@ -85,7 +102,11 @@ fn absolute_name(view: &View, name: &str, aliases: usize) -> Name {
     if let Some(found) = in_cluster(view, name, aliases) {
         return found;
     }
-    if subject(name).is_some() { Name::Unknown } else { Name::Outside(name.to_owned()) }
+    if subject(name).is_some() {
+        Name::Unknown
+    } else {
+        Name::Outside(name.to_owned())
+    }
 }
 
 /// A whole name of the cluster's domain, if it exists.
@@ -95,7 +116,11 @@ fn in_cluster(view: &View, name: &str, aliases: usize) -> Option<Name> {
             view.object(&key)?;
             match endpoints::external_name(view, &key) {
                 Some(_) if aliases >= ALIASES_MAX => Some(Name::Unknown),
-                Some(other) => Some(absolute_name(view, other.trim_end_matches('.'), aliases + 1)),
+                Some(other) => Some(absolute_name(
+                    view,
+                    other.trim_end_matches('.'),
+                    aliases + 1,
+                )),
                 None => Some(Name::Service(key)),
             }
         }
@@ -127,7 +152,10 @@ mod tests {
         let address = |text: &str| Some(text.parse::<IpAddr>().unwrap());
         assert_eq!(hosts(&pod, "Cache.example"), address("10.1.2.3"));
         assert_eq!(hosts(&pod, "web-0"), address("10.42.0.7"));
-        assert_eq!(hosts(&pod, "web-0.web.shop.svc.cluster.local"), address("10.42.0.7"));
+        assert_eq!(
+            hosts(&pod, "web-0.web.shop.svc.cluster.local"),
+            address("10.42.0.7")
+        );
         assert_eq!(hosts(&pod, "other"), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Connections to named servers outside the cluster. `coracle_outbound` makes them; this module adds the cluster's policies.
+//! Connections to named servers outside the cluster. `coracle_outbound` makes them; this module
+//! adds the cluster's policies.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -31,7 +32,8 @@ impl From<OutsideError> for OpenError {
 
 /// The name or the address of a guest's destination, if that is outside the cluster.
 ///
-/// An entry of the pod's hosts file does not count: no proxy knows it, so the Dialer connects to its address.
+/// An entry of the pod's hosts file does not count: no proxy knows it, so the Dialer connects to
+/// its address.
 pub(crate) fn outside_host(plane: &DataPlane, from: &Uid, to: &Destination) -> Option<String> {
     let view = plane.view();
     match meaning(&view, from, &to.host) {
@@ -39,7 +41,8 @@ pub(crate) fn outside_host(plane: &DataPlane, from: &Uid, to: &Destination) -> O
         Name::Address(address) if to.host.parse::<IpAddr>().is_ok() => {
             let is_inside = address.is_loopback()
                 || is_of_cluster(plane, &view, address)
-                || endpoints::service_outside(plane, &view, address, to.port, Protocol::Tcp).is_some();
+                || endpoints::service_outside(plane, &view, address, to.port, Protocol::Tcp)
+                    .is_some();
             (!is_inside).then(|| address.to_string())
         }
         _ => None,
@@ -50,7 +53,11 @@ pub(crate) fn outside_host(plane: &DataPlane, from: &Uid, to: &Destination) -> O
 fn is_of_cluster(plane: &DataPlane, view: &View, address: IpAddr) -> bool {
     plane.is_in_cluster(address)
         || endpoints::service_at(view, address).is_some()
-        || plane.pods.pod_at(address).or_else(|| pod_with(view, address)).is_some()
+        || plane
+            .pods
+            .pod_at(address)
+            .or_else(|| pod_with(view, address))
+            .is_some()
 }
 
 /// A connection to a server that a tenant has named.
@@ -62,14 +69,22 @@ pub(crate) async fn dial_outside(
     scheme: Scheme,
 ) -> Result<ByteStream, OutsideError> {
     let route = Route::resolve(host, port, scheme, Reach::Tenant).await?;
-    let route = route.restrict(|address| permit(plane, from, &End::Address(address), port, Protocol::Tcp));
+    let route =
+        route.restrict(|address| permit(plane, from, &End::Address(address), port, Protocol::Tcp));
     let stream = route.map_err(OutsideError::Policy)?.connect().await?;
     Ok(Box::pin(stream.compat()))
 }
 
-/// A connection of the API server to the host of a URL. An administrator has named it, so it may be on the machine's loopback.
-pub(crate) async fn dial_host(plane: &Arc<DataPlane>, host: &str, port: u16) -> Result<ByteStream, OpenError> {
-    let route = Route::resolve(host, port, Scheme::Https, Reach::Administrator).await.map_err(OutsideError::from)?;
+/// A connection of the API server to the host of a URL. An administrator has named it, so it may be
+/// on the machine's loopback.
+pub(crate) async fn dial_host(
+    plane: &Arc<DataPlane>,
+    host: &str,
+    port: u16,
+) -> Result<ByteStream, OpenError> {
+    let route = Route::resolve(host, port, Scheme::Https, Reach::Administrator)
+        .await
+        .map_err(OutsideError::from)?;
     let mut refusal = None;
     for meant in inside(plane, route.addresses()) {
         match dial_meant(plane, &meant).await {
@@ -91,5 +106,9 @@ fn inside(plane: &DataPlane, addresses: &[SocketAddr]) -> Vec<Meant> {
         Some(service) => Meant::Service(ServicePort::for_api_server(service, address.port())),
         None => Meant::Address(*address, End::Node),
     };
-    addresses.iter().filter(|address| is_of_cluster(plane, &view, address.ip())).map(meant).collect()
+    addresses
+        .iter()
+        .filter(|address| is_of_cluster(plane, &view, address.ip()))
+        .map(meant)
+        .collect()
 }

@@ -1,7 +1,9 @@
-//! NetworkPolicies: whether one end may open a connection to another, by the policies of a view. It opens nothing.
+//! NetworkPolicies: whether one end may open a connection to another, by the policies of a view. It
+//! opens nothing.
 //!
-//! A pod that no policy selects accepts and opens any connection. A selected pod needs a rule of one of its policies. Traffic from a node
-//! is always allowed, as in Kubernetes. Where a policy or a pod cannot be read, the connection is denied.
+//! A pod that no policy selects accepts and opens any connection. A selected pod needs a rule of
+//! one of its policies. Traffic from a node is always allowed, as in Kubernetes. Where a policy or
+//! a pod cannot be read, the connection is denied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -30,7 +32,11 @@ pub(crate) enum End {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Denied {
     #[error("NetworkPolicy {namespace}/{name} allows no such {direction} connection")]
-    ByPolicy { namespace: String, name: String, direction: &'static str },
+    ByPolicy {
+        namespace: String,
+        name: String,
+        direction: &'static str,
+    },
     #[error("the pod was deleted, so the NetworkPolicies for its {direction} are not known")]
     UnknownPod { direction: &'static str },
 }
@@ -42,17 +48,30 @@ struct Policy {
 }
 
 impl Policy {
-    /// Decodes a policy. One that cannot be decoded selects all pods of its namespace in both directions, and allows nothing.
+    /// Decodes a policy. One that cannot be decoded selects all pods of its namespace in both
+    /// directions, and allows nothing.
     fn of(view: &View, object: &Arc<Object>) -> Arc<Self> {
         view.decode(object).unwrap_or_else(|| {
             let policy_types = Some(vec!["Ingress".to_owned(), "Egress".to_owned()]);
-            Arc::new(Self { spec: Spec { policy_types, ..Spec::default() } })
+            Arc::new(Self {
+                spec: Spec {
+                    policy_types,
+                    ..Spec::default()
+                },
+            })
         })
     }
 
     fn covers(&self, direction: &str) -> bool {
-        let is_of_type = |types: &Vec<String>| types.iter().any(|kind| kind.eq_ignore_ascii_case(direction));
-        self.spec.policy_types.as_ref().map_or(direction == "ingress", is_of_type)
+        let is_of_type = |types: &Vec<String>| {
+            types
+                .iter()
+                .any(|kind| kind.eq_ignore_ascii_case(direction))
+        };
+        self.spec
+            .policy_types
+            .as_ref()
+            .map_or(direction == "ingress", is_of_type)
     }
 }
 
@@ -111,8 +130,11 @@ impl Seen<'_> {
     fn port(&self, name: &str, protocol: Protocol) -> Option<u16> {
         let list = |field: &str| self.value["spec"][field].as_array().into_iter().flatten();
         let all = list("containers").chain(list("initContainers"));
-        let mut ports = all.flat_map(|container| container["ports"].as_array().into_iter().flatten());
-        let is_meant = |port: &&Value| port["name"] == name && protocol_of(port["protocol"].as_str()) == Some(protocol);
+        let mut ports =
+            all.flat_map(|container| container["ports"].as_array().into_iter().flatten());
+        let is_meant = |port: &&Value| {
+            port["name"] == name && protocol_of(port["protocol"].as_str()) == Some(protocol)
+        };
         u16::try_from(ports.find(is_meant)?["containerPort"].as_u64()?).ok()
     }
 }
@@ -126,7 +148,13 @@ fn protocol_of(text: Option<&str>) -> Option<Protocol> {
 }
 
 /// Whether a connection may be opened to a port.
-pub(crate) fn check(view: &View, from: &End, to: &End, port: u16, protocol: Protocol) -> Result<(), Denied> {
+pub(crate) fn check(
+    view: &View,
+    from: &End,
+    to: &End,
+    port: u16,
+    protocol: Protocol,
+) -> Result<(), Denied> {
     if view.count(&NETWORK_POLICIES, None) == 0 || from == to {
         return Ok(());
     }
@@ -136,24 +164,42 @@ pub(crate) fn check(view: &View, from: &End, to: &End, port: u16, protocol: Prot
     }
     let source = seen(view, from);
     let target = seen(view, to);
-    let asked = Asked { view, target: target.as_ref(), port, protocol };
+    let asked = Asked {
+        view,
+        target: target.as_ref(),
+        port,
+        protocol,
+    };
     if let Some(source) = &source {
-        let other =
-            Other { pod: target.as_ref(), address: target.as_ref().map_or_else(|| address_of(to), Seen::address) };
+        let other = Other {
+            pod: target.as_ref(),
+            address: target
+                .as_ref()
+                .map_or_else(|| address_of(to), Seen::address),
+        };
         asked.direction("egress", source, &other, matches!(to, End::Node))?;
     }
     if let Some(target) = &target {
-        let other =
-            Other { pod: source.as_ref(), address: source.as_ref().map_or_else(|| address_of(from), Seen::address) };
+        let other = Other {
+            pod: source.as_ref(),
+            address: source
+                .as_ref()
+                .map_or_else(|| address_of(from), Seen::address),
+        };
         asked.direction("ingress", target, &other, matches!(from, End::Node))?;
     }
     Ok(())
 }
 
-/// A pod runs on for a while after a forced deletion. Its namespace and labels are gone then, so any policy might be about it.
+/// A pod runs on for a while after a forced deletion. Its namespace and labels are gone then, so
+/// any policy might be about it.
 fn check_is_known(view: &View, end: &End, direction: &'static str) -> Result<(), Denied> {
     let is_unknown = matches!(end, End::Pod(uid) if view.by_uid(uid).is_none());
-    if is_unknown && view.list(&NETWORK_POLICIES, None).any(|policy| Policy::of(view, policy).covers(direction)) {
+    if is_unknown
+        && view
+            .list(&NETWORK_POLICIES, None)
+            .any(|policy| Policy::of(view, policy).covers(direction))
+    {
         return Err(Denied::UnknownPod { direction });
     }
     Ok(())
@@ -162,7 +208,9 @@ fn check_is_known(view: &View, end: &End, direction: &'static str) -> Result<(),
 /// A pod with an address of its own: one with the host's network is its node to others.
 fn seen<'a>(view: &'a View, end: &End) -> Option<Seen<'a>> {
     let End::Pod(uid) = end else { return None };
-    let object = view.by_uid(uid).filter(|object| object.key().resource == PODS)?;
+    let object = view
+        .by_uid(uid)
+        .filter(|object| object.key().resource == PODS)?;
     let value = view.decode::<Value>(object)?;
     (value["spec"]["hostNetwork"] != true).then_some(Seen { object, value })
 }
@@ -201,7 +249,8 @@ fn policies<'a>(
 }
 
 fn selects(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
-    selector.is_null() || LabelSelector::from_value(selector).is_ok_and(|selector| selector.matches(labels))
+    selector.is_null()
+        || LabelSelector::from_value(selector).is_ok_and(|selector| selector.matches(labels))
 }
 
 impl Asked<'_> {
@@ -214,8 +263,13 @@ impl Asked<'_> {
     ) -> Result<(), Denied> {
         let mut denied = None;
         for (key, policy) in policies(self.view, pod.object, direction) {
-            let rules = if direction == "ingress" { &policy.spec.ingress } else { &policy.spec.egress };
-            let allowed = |rule: &Rule| self.has_port(rule) && self.has_peer(rule, &key.namespace, other);
+            let rules = if direction == "ingress" {
+                &policy.spec.ingress
+            } else {
+                &policy.spec.egress
+            };
+            let allowed =
+                |rule: &Rule| self.has_port(rule) && self.has_peer(rule, &key.namespace, other);
             if is_node || rules.iter().flatten().any(allowed) {
                 return Ok(());
             }
@@ -229,27 +283,41 @@ impl Asked<'_> {
     }
 
     fn has_port(&self, rule: &Rule) -> bool {
-        let Some(ports) = rule.ports.as_ref().filter(|ports| !ports.is_empty()) else { return true };
+        let Some(ports) = rule.ports.as_ref().filter(|ports| !ports.is_empty()) else {
+            return true;
+        };
         ports.iter().any(|port| {
             protocol_of(port.protocol.as_deref()) == Some(self.protocol)
                 && match (&port.port, port.end_port) {
                     (None, _) => true,
                     (Some(Value::String(name)), _) => {
-                        self.target.and_then(|target| target.port(name, self.protocol)) == Some(self.port)
+                        self.target
+                            .and_then(|target| target.port(name, self.protocol))
+                            == Some(self.port)
                     }
                     (Some(number), last) => {
-                        let first = number.as_u64().and_then(|number| u16::try_from(number).ok());
-                        first.is_some_and(|first| (first..=last.unwrap_or(first)).contains(&self.port))
+                        let first = number
+                            .as_u64()
+                            .and_then(|number| u16::try_from(number).ok());
+                        first.is_some_and(|first| {
+                            (first..=last.unwrap_or(first)).contains(&self.port)
+                        })
                     }
                 }
         })
     }
 
     fn has_peer(&self, rule: &Rule, namespace: &str, other: &Other<'_>) -> bool {
-        let Some(peers) = rule.from.as_ref().filter(|peers| !peers.is_empty()) else { return true };
+        let Some(peers) = rule.from.as_ref().filter(|peers| !peers.is_empty()) else {
+            return true;
+        };
         peers.iter().any(|peer| match &peer.ip_block {
-            Some(block) => other.address.is_some_and(|address| has_address(block, address)),
-            None => other.pod.is_some_and(|pod| self.is_selected(peer, namespace, pod.object)),
+            Some(block) => other
+                .address
+                .is_some_and(|address| has_address(block, address)),
+            None => other
+                .pod
+                .is_some_and(|pod| self.is_selected(peer, namespace, pod.object)),
         })
     }
 
@@ -267,7 +335,11 @@ impl Asked<'_> {
                 object.is_some_and(|object| selects(selector, &object.metadata().labels))
             }
         };
-        in_namespace && peer.pod_selector.as_ref().is_none_or(|selector| selects(selector, &pod.metadata().labels))
+        in_namespace
+            && peer
+                .pod_selector
+                .as_ref()
+                .is_none_or(|selector| selects(selector, &pod.metadata().labels))
     }
 }
 
@@ -283,7 +355,8 @@ pub(crate) struct Opening {
 /// A range in CIDR notation, without these ranges.
 pub(crate) type Except = (String, Vec<String>);
 
-/// The allowed `ingress` or `egress` of a pod. `None`: no policy covers the direction, so all traffic is allowed.
+/// The allowed `ingress` or `egress` of a pod. `None`: no policy covers the direction, so all
+/// traffic is allowed.
 pub(crate) fn openings(view: &View, pod: &Arc<Object>, direction: &str) -> Option<Vec<Opening>> {
     let value = view.decode::<Value>(pod)?;
     let own = Seen { object: pod, value };
@@ -291,61 +364,116 @@ pub(crate) fn openings(view: &View, pod: &Arc<Object>, direction: &str) -> Optio
     let mut any = false;
     for (key, policy) in policies(view, pod, direction) {
         any = true;
-        let rules = if direction == "ingress" { &policy.spec.ingress } else { &policy.spec.egress };
+        let rules = if direction == "ingress" {
+            &policy.spec.ingress
+        } else {
+            &policy.spec.egress
+        };
         for rule in rules.iter().flatten() {
-            open(view, rule, &key.namespace, (direction == "ingress").then_some(&own), &mut openings);
+            open(
+                view,
+                rule,
+                &key.namespace,
+                (direction == "ingress").then_some(&own),
+                &mut openings,
+            );
         }
     }
     any.then_some(openings)
 }
 
 /// The openings of a rule. Names of ports are `target`'s, or each peer's own.
-fn open(view: &View, rule: &Rule, namespace: &str, target: Option<&Seen<'_>>, openings: &mut Vec<Opening>) {
-    let asked = Asked { view, target: None, port: 0, protocol: Protocol::Tcp };
+fn open(
+    view: &View,
+    rule: &Rule,
+    namespace: &str,
+    target: Option<&Seen<'_>>,
+    openings: &mut Vec<Opening>,
+) {
+    let asked = Asked {
+        view,
+        target: None,
+        port: 0,
+        protocol: Protocol::Tcp,
+    };
     let selectors: Vec<&Peer> = rule.from.iter().flatten().collect();
-    let is_meant = |pod: &&Arc<Object>| selectors.iter().any(|peer| asked.is_selected_by(peer, namespace, pod));
+    let is_meant = |pod: &&Arc<Object>| {
+        selectors
+            .iter()
+            .any(|peer| asked.is_selected_by(peer, namespace, pod))
+    };
     let pods: Vec<Seen<'_>> = if selectors.iter().all(|peer| peer.ip_block.is_some()) {
         Vec::new()
     } else {
-        let within = selectors.iter().all(|peer| peer.namespace_selector.is_none()).then_some(namespace);
-        view.list(&PODS, within).filter(is_meant).filter_map(|pod| with_address(view, pod)).collect()
+        let within = selectors
+            .iter()
+            .all(|peer| peer.namespace_selector.is_none())
+            .then_some(namespace);
+        view.list(&PODS, within)
+            .filter(is_meant)
+            .filter_map(|pod| with_address(view, pod))
+            .collect()
     };
     let blocks = selectors.iter().filter_map(|peer| peer.ip_block.as_ref());
-    let blocks = blocks.map(|block| (block.cidr.clone(), block.except.clone().unwrap_or_default())).collect();
-    let address = |pod: &Seen<'_>| pod.address().and_then(|address| address.to_string().parse::<Ipv4Addr>().ok());
-    let peers = (!selectors.is_empty()).then(|| (pods.iter().filter_map(address).collect(), blocks));
+    let blocks = blocks
+        .map(|block| (block.cidr.clone(), block.except.clone().unwrap_or_default()))
+        .collect();
+    let address = |pod: &Seen<'_>| {
+        pod.address()
+            .and_then(|address| address.to_string().parse::<Ipv4Addr>().ok())
+    };
+    let peers =
+        (!selectors.is_empty()).then(|| (pods.iter().filter_map(address).collect(), blocks));
     let Some(ports) = rule.ports.as_ref().filter(|ports| !ports.is_empty()) else {
         openings.push(Opening { peers, ports: None });
         return;
     };
     let mut numbers = Vec::new();
     for port in ports {
-        let Some(protocol) = protocol_of(port.protocol.as_deref()) else { continue };
+        let Some(protocol) = protocol_of(port.protocol.as_deref()) else {
+            continue;
+        };
         match (&port.port, target) {
             (None, _) => numbers.push((protocol, 0, u16::MAX)),
             (Some(Value::String(name)), Some(target)) => {
-                numbers.extend(target.port(name, protocol).map(|port| (protocol, port, port)));
+                numbers.extend(
+                    target
+                        .port(name, protocol)
+                        .map(|port| (protocol, port, port)),
+                );
             }
             (Some(Value::String(name)), None) => openings.extend(pods.iter().filter_map(|pod| {
                 let address = address(pod)?;
                 let port = pod.port(name, protocol)?;
                 let peers = Some((BTreeSet::from([address]), Vec::new()));
-                Some(Opening { peers, ports: Some(vec![(protocol, port, port)]) })
+                Some(Opening {
+                    peers,
+                    ports: Some(vec![(protocol, port, port)]),
+                })
             })),
             (Some(number), _) => {
-                let first = number.as_u64().and_then(|number| u16::try_from(number).ok());
-                numbers.extend(first.map(|first| (protocol, first, port.end_port.unwrap_or(first))));
+                let first = number
+                    .as_u64()
+                    .and_then(|number| u16::try_from(number).ok());
+                numbers
+                    .extend(first.map(|first| (protocol, first, port.end_port.unwrap_or(first))));
             }
         }
     }
     if !numbers.is_empty() {
-        openings.push(Opening { peers, ports: Some(numbers) });
+        openings.push(Opening {
+            peers,
+            ports: Some(numbers),
+        });
     }
 }
 
 /// Decodes a pod; `None` unless it has an address of its own.
 fn with_address<'a>(view: &View, object: &'a Arc<Object>) -> Option<Seen<'a>> {
-    let pod = Seen { object, value: view.decode::<Value>(object)? };
+    let pod = Seen {
+        object,
+        value: view.decode::<Value>(object)?,
+    };
     let ended = coracle_api::typed::Pod(&pod.value).is_terminal();
     (!ended && pod.value["spec"]["hostNetwork"] != true && pod.address().is_some()).then_some(pod)
 }
@@ -356,31 +484,51 @@ pub(crate) fn pods_in<'a>(
     is_in: impl Fn(IpAddr) -> bool + 'a,
 ) -> impl Iterator<Item = (&'a Arc<Object>, IpAddr)> {
     view.list(&PODS, None).filter_map(move |pod| {
-        let address = pod.attribute("status.podIP").parse::<IpAddr>().ok().filter(|address| is_in(*address))?;
+        let address = pod
+            .attribute("status.podIP")
+            .parse::<IpAddr>()
+            .ok()
+            .filter(|address| is_in(*address))?;
         with_address(view, pod).map(|_| (pod, address))
     })
 }
 
 /// The policies that are about a pod.
-pub(crate) fn about<'a>(view: &'a View, pod: &'a Arc<Object>) -> impl Iterator<Item = &'a ObjectKey> + 'a {
-    ["ingress", "egress"].into_iter().flat_map(move |direction| policies(view, pod, direction).map(|(key, _)| key))
+pub(crate) fn about<'a>(
+    view: &'a View,
+    pod: &'a Arc<Object>,
+) -> impl Iterator<Item = &'a ObjectKey> + 'a {
+    ["ingress", "egress"]
+        .into_iter()
+        .flat_map(move |direction| policies(view, pod, direction).map(|(key, _)| key))
 }
 
 fn has_address(block: &Block, address: IpAddr) -> bool {
-    is_within(&block.cidr, address) && !block.except.iter().flatten().any(|except| is_within(except, address))
+    is_within(&block.cidr, address)
+        && !block
+            .except
+            .iter()
+            .flatten()
+            .any(|except| is_within(except, address))
 }
 
 /// Whether a range in CIDR notation has an address.
 pub(crate) fn is_within(range: &str, address: IpAddr) -> bool {
-    let Some((network, prefix)) = range.split_once('/') else { return false };
-    let (Ok(network), Ok(prefix)) = (network.parse::<IpAddr>(), prefix.parse::<u32>()) else { return false };
+    let Some((network, prefix)) = range.split_once('/') else {
+        return false;
+    };
+    let (Ok(network), Ok(prefix)) = (network.parse::<IpAddr>(), prefix.parse::<u32>()) else {
+        return false;
+    };
     let kept = |bits: u128, width: u32| bits.checked_shr(width.saturating_sub(prefix)).unwrap_or(0);
     match (network, address) {
         (IpAddr::V4(network), IpAddr::V4(address)) => {
             let bits = |address: std::net::Ipv4Addr| kept(u32::from(address).into(), 32);
             bits(network) == bits(address)
         }
-        (IpAddr::V6(network), IpAddr::V6(address)) => kept(network.into(), 128) == kept(address.into(), 128),
+        (IpAddr::V6(network), IpAddr::V6(address)) => {
+            kept(network.into(), 128) == kept(address.into(), 128)
+        }
         _ => false,
     }
 }

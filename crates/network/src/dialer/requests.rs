@@ -1,4 +1,5 @@
-//! The endpoint for one HTTP request of a proxy. Policies, readiness and affinity apply to each request, although clients share connections.
+//! The endpoint for one HTTP request of a proxy. Policies, readiness and affinity apply to each
+//! request, although clients share connections.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,13 +10,14 @@ use coracle_runtime::{ByteStream, OpenError, Responder};
 
 use super::endpoints::Endpoint;
 use super::{
-    Attempts, End, Protocol, ServicePort, WhileEnding, builtin_service, count, end_at, is_ending, is_of_member, open,
-    permit, runtime_of, service_stream,
+    Attempts, End, Protocol, ServicePort, WhileEnding, builtin_service, count, end_at, is_ending,
+    is_of_member, open, permit, runtime_of, service_stream,
 };
 use crate::DataPlane;
 use crate::traffic::Open;
 
-/// The other end of a connection. An address alone is not enough, because it may belong to another pod later.
+/// The other end of a connection. An address alone is not enough, because it may belong to another
+/// pod later.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     address: SocketAddr,
@@ -28,7 +30,8 @@ pub(crate) struct Place {
 pub(crate) struct Connection {
     /// `None`: a Service of the member itself.
     place: Option<Place>,
-    /// The latest client. If the endpoint ends before it begins a request, the policies for this client choose the next one.
+    /// The latest client. If the endpoint ends before it begins a request, the policies for this
+    /// client choose the next one.
     client: Mutex<ServicePort>,
     has_moved: AtomicBool,
 }
@@ -36,7 +39,9 @@ pub(crate) struct Connection {
 impl Connection {
     /// Where the connection leads; `None` if it must get no further request.
     pub(crate) fn place(&self) -> Option<&Place> {
-        self.place.as_ref().filter(|_| !self.has_moved.load(Ordering::Acquire))
+        self.place
+            .as_ref()
+            .filter(|_| !self.has_moved.load(Ordering::Acquire))
     }
 
     /// Names the client of the next request.
@@ -59,7 +64,8 @@ pub(crate) enum Taken<T> {
     Opened(ByteStream, Arc<Connection>),
 }
 
-/// Finds the endpoint for a request. `kept` offers an open connection to a place. The Service counts the request until [`Open`] is dropped.
+/// Finds the endpoint for a request. `kept` offers an open connection to a place. The Service
+/// counts the request until [`Open`] is dropped.
 ///
 /// An upgrade needs a connection, so no runtime takes it directly.
 pub(crate) async fn reach_for_request<T>(
@@ -102,27 +108,55 @@ async fn connection<T>(
     endpoint: &Endpoint,
     kept: &impl Fn(&Place) -> Option<T>,
 ) -> Result<Taken<T>, OpenError> {
-    let mut place = Place { address: endpoint.place(), pod: endpoint.pod.clone() };
-    if !place.pod.as_ref().is_some_and(|(node, _)| is_of_member(plane, node)) {
+    let mut place = Place {
+        address: endpoint.place(),
+        pod: endpoint.pod.clone(),
+    };
+    if !place
+        .pod
+        .as_ref()
+        .is_some_and(|(node, _)| is_of_member(plane, node))
+    {
         // The address decides where such a connection leads, whatever pod the slice names.
         let end = end_at(plane, &plane.view(), endpoint.address);
-        place.pod = if let End::Pod(pod) = &end { Some((String::new(), pod.clone())) } else { None };
-        let end = if place.pod.is_some() { end } else { End::Address(endpoint.address) };
+        place.pod = if let End::Pod(pod) = &end {
+            Some((String::new(), pod.clone()))
+        } else {
+            None
+        };
+        let end = if place.pod.is_some() {
+            end
+        } else {
+            End::Address(endpoint.address)
+        };
         permit(plane, &to.from, &end, endpoint.port, Protocol::Tcp)?;
     }
-    let ends = place.pod.as_ref().is_some_and(|(_, pod)| is_ending(&plane.view(), pod));
+    let ends = place
+        .pod
+        .as_ref()
+        .is_some_and(|(_, pod)| is_ending(&plane.view(), pod));
     if !(ends && endpoint.while_ending == WhileEnding::Refuse)
         && let Some(kept) = kept(&place)
     {
         return Ok(Taken::Kept(kept));
     }
-    // The pod sees the node as its peer. A client's address would be wrong for the connection's next request.
+    // The pod sees the node as its peer. A client's address would be wrong for the connection's
+    // next request.
     let stream = open(plane, &End::Node, endpoint).await?;
     Ok(opened(plane, to, Some(place).filter(|_| !ends), stream))
 }
 
-fn opened<T>(plane: &Arc<DataPlane>, to: &ServicePort, place: Option<Place>, stream: ByteStream) -> Taken<T> {
-    let connection = Arc::new(Connection { place, client: Mutex::new(to.clone()), has_moved: AtomicBool::new(false) });
+fn opened<T>(
+    plane: &Arc<DataPlane>,
+    to: &ServicePort,
+    place: Option<Place>,
+    stream: ByteStream,
+) -> Taken<T> {
+    let connection = Arc::new(Connection {
+        place,
+        client: Mutex::new(to.clone()),
+        has_moved: AtomicBool::new(false),
+    });
     let moving = Arc::clone(&connection);
     let next = move || {
         moving.has_moved.store(true, Ordering::Release);

@@ -1,4 +1,5 @@
-//! Connections over a data plane whose pods are names: each says at once which pod it is, and how it was reached.
+//! Connections over a data plane whose pods are names: each says at once which pod it is, and how
+//! it was reached.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,11 @@ impl World {
                 return Err(OpenError("connection refused".into()));
             }
             let (ours, theirs) = duplex(64);
-            theirs.compat().write_all(greeting.as_bytes()).await.unwrap();
+            theirs
+                .compat()
+                .write_all(greeting.as_bytes())
+                .await
+                .unwrap();
             Ok(ours)
         })
     }
@@ -74,7 +79,8 @@ impl Pods for World {
     }
 }
 
-/// The Service `web` with these endpoints, each a pod and its node; the pods in `ending` are being deleted.
+/// The Service `web` with these endpoints, each a pod and its node; the pods in `ending` are being
+/// deleted.
 fn view(endpoints: &[(&str, &str)], ending: &[&str]) -> View {
     let endpoint = |(index, (pod, node)): (usize, &(&str, &str))| {
         let address = format!("10.42.0.{index}");
@@ -102,7 +108,14 @@ fn view(endpoints: &[(&str, &str)], ending: &[&str]) -> View {
 
 fn to(namespace: &str, service: &str, port: u16) -> ServicePort {
     let service = ObjectKey::new(SERVICES, namespace, service);
-    ServicePort { service, port, protocol: Protocol::Tcp, peer: "me".into(), via: Via::Anyhow, from: End::Node }
+    ServicePort {
+        service,
+        port,
+        protocol: Protocol::Tcp,
+        peer: "me".into(),
+        via: Via::Anyhow,
+        from: End::Node,
+    }
 }
 
 /// The greeting of the pod behind a new connection to `web`.
@@ -123,10 +136,18 @@ fn a_members_own_ports_lead_to_no_service() {
         "spec": {"externalIPs": ["192.0.2.7"], "ports": [{"port": 22}, {"port": 80}, {"port": 6443}]},
         "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.2"}]}}});
     let plane = plane(view_of(&[service]), World::default(), None);
-    for (to, is_service) in
-        [("192.0.2.2:22", false), ("192.0.2.2:6443", false), ("192.0.2.2:80", true), ("192.0.2.7:22", true)]
-    {
-        let meant = meant(&plane, [10, 42, 0, 9].into(), to.parse().unwrap(), Protocol::Tcp);
+    for (to, is_service) in [
+        ("192.0.2.2:22", false),
+        ("192.0.2.2:6443", false),
+        ("192.0.2.2:80", true),
+        ("192.0.2.7:22", true),
+    ] {
+        let meant = meant(
+            &plane,
+            [10, 42, 0, 9].into(),
+            to.parse().unwrap(),
+            Protocol::Tcp,
+        );
         assert_eq!(matches!(meant, Meant::Service(_)), is_service, "{to}");
     }
 }
@@ -136,15 +157,20 @@ async fn a_pod_has_its_address_before_its_status_says_it() {
     let pod = json!({"kind": "Pod", "metadata": {"name": "new", "namespace": "shop", "uid": "new"}, "status": {}});
     let plane = plane(view_of(&[pod]), World::default(), None);
     let told = source(&plane, &End::Pod("new".into()));
-    assert_eq!(told.map(|address| address.ip().to_string()).as_deref(), Some("10.42.0.7"));
+    assert_eq!(
+        told.map(|address| address.ip().to_string()).as_deref(),
+        Some("10.42.0.7")
+    );
 }
 
 #[tokio::test]
 async fn a_connection_to_a_pod_of_a_fake_node_fails_with_that_cause() {
-    let node =
-        json!({"kind": "Node", "metadata": {"name": "f", "uid": "f", "annotations": {"kwok.x-k8s.io/node": "fake"}}});
+    let node = json!({"kind": "Node", "metadata": {"name": "f", "uid": "f", "annotations": {"kwok.x-k8s.io/node": "fake"}}});
     let plane = plane(view_of(&[node]), World::default(), None);
-    for (name, cause) in [("f", "is fake and runs no programs"), ("gone", "is not reachable from here")] {
+    for (name, cause) in [
+        ("f", "is fake and runs no programs"),
+        ("gone", "is not reachable from here"),
+    ] {
         let target = PodPort::of(name.into(), "a".into(), 80, Protocol::Tcp);
         let error = dial_pod_here(&plane, &target).await.err().unwrap();
         assert!(error.0.ends_with(cause), "{}", error.0);
@@ -153,9 +179,16 @@ async fn a_connection_to_a_pod_of_a_fake_node_fails_with_that_cause() {
 
 #[tokio::test]
 async fn endpoints_take_turns_wherever_their_nodes_are() {
-    let plane = plane(view(&[("a", "here"), ("b", "there")], &[]), World::default(), None);
+    let plane = plane(
+        view(&[("a", "here"), ("b", "there")], &[]),
+        World::default(),
+        None,
+    );
     let both = BTreeSet::from([reached(&plane).await, reached(&plane).await]);
-    assert_eq!(both, BTreeSet::from(["runtime a:3000".into(), "member b:3000".into()]));
+    assert_eq!(
+        both,
+        BTreeSet::from(["runtime a:3000".into(), "member b:3000".into()])
+    );
 }
 
 #[tokio::test]
@@ -170,10 +203,20 @@ async fn another_endpoint_takes_the_connection_that_one_refuses() {
 
 #[tokio::test]
 async fn a_pod_that_is_being_deleted_gets_no_connection_of_a_service() {
-    let plane = plane(view(&[("a", "here"), ("b", "here")], &["a"]), World::default(), None);
-    assert_eq!([reached(&plane).await, reached(&plane).await], ["runtime b:3000", "runtime b:3000"]);
+    let plane = plane(
+        view(&[("a", "here"), ("b", "here")], &["a"]),
+        World::default(),
+        None,
+    );
+    assert_eq!(
+        [reached(&plane).await, reached(&plane).await],
+        ["runtime b:3000", "runtime b:3000"]
+    );
     let alone = self::plane(view(&[("a", "here")], &["a"]), World::default(), None);
-    assert_eq!(reached(&alone).await, "pod a port 3000: connect: connection refused: the pod is ending");
+    assert_eq!(
+        reached(&alone).await,
+        "pod a port 3000: connect: connection refused: the pod is ending"
+    );
 }
 
 #[tokio::test]
@@ -181,12 +224,29 @@ async fn the_service_of_the_api_server_leads_to_its_socket() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let service = json!({"kind": "Service", "metadata": {"name": "kubernetes", "namespace": "default"}, "spec": {
         "clusterIP": "10.43.0.1", "ports": [{"name": "https", "port": 443}]}});
-    let at = |address| plane(view_of(std::slice::from_ref(&service)), World::default(), address);
-    let stream = dial_service(&at(listener.local_addr().ok()), to("default", "kubernetes", 443)).await.unwrap();
+    let at = |address| {
+        plane(
+            view_of(std::slice::from_ref(&service)),
+            World::default(),
+            address,
+        )
+    };
+    let stream = dial_service(
+        &at(listener.local_addr().ok()),
+        to("default", "kubernetes", 443),
+    )
+    .await
+    .unwrap();
     listener.accept().await.unwrap();
     drop(stream);
-    let refused = dial_service(&at(None), to("default", "kubernetes", 443)).await.err().unwrap();
-    assert_eq!(refused.0, "connection refused: the API server has no socket");
+    let refused = dial_service(&at(None), to("default", "kubernetes", 443))
+        .await
+        .err()
+        .unwrap();
+    assert_eq!(
+        refused.0,
+        "connection refused: the API server has no socket"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,18 +258,34 @@ async fn connections_to_a_stopped_deployment_are_held_in_bounded_number_and_time
         json!({"kind": "Deployment", "metadata": metadata("d"), "spec": {"replicas": 0, "template": {"metadata": {"labels": labels}}}}),
     ]);
     let (_member, views) = tokio::sync::watch::channel(view.clone());
-    let plane = Arc::new(DataPlane { views, ..Arc::into_inner(plane(view, World::default(), None)).unwrap() });
+    let plane = Arc::new(DataPlane {
+        views,
+        ..Arc::into_inner(plane(view, World::default(), None)).unwrap()
+    });
     let refusal = async |port| {
         let began = Instant::now();
-        let error = dial_service(&plane, to("shop", "web", port)).await.err().unwrap();
-        (began.elapsed().as_secs(), error.0.rsplit(": ").next().unwrap().to_owned())
+        let error = dial_service(&plane, to("shop", "web", port))
+            .await
+            .err()
+            .unwrap();
+        (
+            began.elapsed().as_secs(),
+            error.0.rsplit(": ").next().unwrap().to_owned(),
+        )
     };
     let mut refusals = futures_util::future::join_all((0..1025).map(|_| refusal(80))).await;
-    assert_eq!(refusals.pop().unwrap(), (0, "too many connections wait for a pod".into()));
+    assert_eq!(
+        refusals.pop().unwrap(),
+        (0, "too many connections wait for a pod".into())
+    );
     refusals.push(refusal(80).await);
     refusals.dedup();
     assert_eq!(refusals, [(60, "no pod became ready within 60s".into())]);
-    assert_eq!(refusal(81).await.0, 0, "a port that the Service lacks is refused at once");
+    assert_eq!(
+        refusal(81).await.0,
+        0,
+        "a port that the Service lacks is refused at once"
+    );
 }
 
 #[tokio::test]
@@ -221,6 +297,9 @@ async fn an_endpoint_slice_does_not_lead_the_node_to_a_metadata_service() {
             "ports": [{"name": "http", "port": 80}], "endpoints": [{"addresses": ["100.100.100.200"]}]}),
     ]);
     let to = ServicePort::for_api_server(ObjectKey::new(SERVICES, "shop", "web"), 80);
-    let refused = dial_service(&plane(view, World::default(), None), to).await.err().unwrap();
+    let refused = dial_service(&plane(view, World::default(), None), to)
+        .await
+        .err()
+        .unwrap();
     assert!(refused.0.contains("no pod may connect"), "{refused}");
 }

@@ -1,4 +1,5 @@
-//! The order of a service's endpoints: each comes first in its turn, and a client stays with its endpoint as long as the service says.
+//! The order of a service's endpoints: each comes first in its turn, and a client stays with its
+//! endpoint as long as the service says.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,12 +17,14 @@ use super::{Protocol, ServicePort, Via};
 
 /// How many services' turns are remembered; beyond, all begin anew.
 const TURNS_MAX: usize = 10_000;
-/// How many clients' endpoints are remembered; beyond, those whose time is over are forgotten, and all if none is.
+/// How many clients' endpoints are remembered; beyond, those whose time is over are forgotten, and
+/// all if none is.
 const CLIENTS_MAX: usize = 65_536;
 /// How many endpoints are remembered until the cluster's next change; beyond, all are read again.
 const KNOWN_MAX: usize = 16_384;
 
-/// A member's load-balancing state: each Service's next endpoint, and the clients with session affinity.
+/// A member's load-balancing state: each Service's next endpoint, and the clients with session
+/// affinity.
 #[derive(Debug, Default)]
 pub struct Turns {
     positions: Mutex<BTreeMap<ObjectKey, usize>>,
@@ -29,7 +32,8 @@ pub struct Turns {
     known: Mutex<Known>,
 }
 
-/// The candidates that clients have asked for at one revision. A proxy asks for each request, and a host for each call.
+/// The candidates that clients have asked for at one revision. A proxy asks for each request, and a
+/// host for each call.
 #[derive(Debug, Default)]
 struct Known {
     revision: Revision,
@@ -46,11 +50,22 @@ struct Stay {
 
 impl Turns {
     /// The endpoints that a connection may be tried at.
-    pub(super) fn candidates(&self, view: &View, to: &ServicePort) -> Result<Candidates, Unroutable> {
-        let lock = || self.known.lock().expect("nothing panics while it holds the lock");
+    pub(super) fn candidates(
+        &self,
+        view: &View,
+        to: &ServicePort,
+    ) -> Result<Candidates, Unroutable> {
+        let lock = || {
+            self.known
+                .lock()
+                .expect("nothing panics while it holds the lock")
+        };
         let key = (to.service.clone(), to.port, to.protocol);
         let known = lock();
-        let ways = known.ports.get(&key).filter(|_| known.revision == view.revision());
+        let ways = known
+            .ports
+            .get(&key)
+            .filter(|_| known.revision == view.revision());
         if let Some((_, candidates)) = ways.into_iter().flatten().find(|(via, _)| *via == to.via) {
             return Ok(candidates.clone());
         }
@@ -58,18 +73,40 @@ impl Turns {
         let candidates = endpoints::candidates(view, to)?;
         let mut known = lock();
         if known.revision != view.revision() || known.endpoints >= KNOWN_MAX {
-            *known = Known { revision: view.revision(), ..Known::default() };
+            *known = Known {
+                revision: view.revision(),
+                ..Known::default()
+            };
         }
         known.endpoints += candidates.endpoints.len();
-        known.ports.entry(key).or_default().push((to.via.clone(), candidates.clone()));
+        known
+            .ports
+            .entry(key)
+            .or_default()
+            .push((to.via.clone(), candidates.clone()));
         Ok(candidates)
     }
 
-    /// Puts the endpoints into the order in which they are tried: first the one that the client stays with, or else the next in turn.
-    pub(super) fn order(&self, to: &ServicePort, candidates: Candidates, now: Instant) -> Vec<Endpoint> {
-        let Candidates { mut endpoints, affinity } = candidates;
-        let stay = affinity.and_then(|_| self.stay(to)).filter(|stay| stay.until > now);
-        if let Some(at) = stay.and_then(|stay| endpoints.iter().position(|endpoint| endpoint.address == stay.address)) {
+    /// Puts the endpoints into the order in which they are tried: first the one that the client
+    /// stays with, or else the next in turn.
+    pub(super) fn order(
+        &self,
+        to: &ServicePort,
+        candidates: Candidates,
+        now: Instant,
+    ) -> Vec<Endpoint> {
+        let Candidates {
+            mut endpoints,
+            affinity,
+        } = candidates;
+        let stay = affinity
+            .and_then(|_| self.stay(to))
+            .filter(|stay| stay.until > now);
+        if let Some(at) = stay.and_then(|stay| {
+            endpoints
+                .iter()
+                .position(|endpoint| endpoint.address == stay.address)
+        }) {
             endpoints.swap(0, at);
         } else if let count @ 2.. = endpoints.len() {
             endpoints.rotate_left(self.next(&to.service) % count);
@@ -78,26 +115,47 @@ impl Turns {
     }
 
     /// A client was connected: it stays for a time where its service wants that.
-    pub(super) fn connected(&self, to: &ServicePort, endpoint: &Endpoint, affinity: Option<Duration>, now: Instant) {
+    pub(super) fn connected(
+        &self,
+        to: &ServicePort,
+        endpoint: &Endpoint,
+        affinity: Option<Duration>,
+        now: Instant,
+    ) {
         let Some(affinity) = affinity else { return };
         let key = (to.service.clone(), to.peer.clone());
-        let mut clients = self.clients.lock().expect("nothing panics while it holds the lock");
+        let mut clients = self
+            .clients
+            .lock()
+            .expect("nothing panics while it holds the lock");
         if clients.len() >= CLIENTS_MAX && !clients.contains_key(&key) {
             clients.retain(|_, stay| stay.until > now);
             if clients.len() >= CLIENTS_MAX {
                 clients.clear();
             }
         }
-        clients.insert(key, Stay { address: endpoint.address, until: now + affinity });
+        clients.insert(
+            key,
+            Stay {
+                address: endpoint.address,
+                until: now + affinity,
+            },
+        );
     }
 
     fn stay(&self, to: &ServicePort) -> Option<Stay> {
-        let clients = self.clients.lock().expect("nothing panics while it holds the lock");
+        let clients = self
+            .clients
+            .lock()
+            .expect("nothing panics while it holds the lock");
         clients.get(&(to.service.clone(), to.peer.clone())).copied()
     }
 
     fn next(&self, service: &ObjectKey) -> usize {
-        let mut turns = self.positions.lock().expect("nothing panics while it holds the lock");
+        let mut turns = self
+            .positions
+            .lock()
+            .expect("nothing panics while it holds the lock");
         if turns.len() >= TURNS_MAX && !turns.contains_key(service) {
             turns.clear();
         }

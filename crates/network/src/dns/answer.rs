@@ -34,7 +34,11 @@ pub(super) struct Asks {
 
 impl Asks {
     pub(super) async fn answer(self, plane: &DataPlane) -> Option<Vec<u8>> {
-        let Self { question, mut reply, name } = self;
+        let Self {
+            question,
+            mut reply,
+            name,
+        } = self;
         let rest = plane.upstream.ask(&name, question.query.query_type()).await;
         reply.answers.extend(rest.answers);
         // After an alias the name that was asked for is there.
@@ -56,12 +60,20 @@ pub(super) fn answer_at_once(plane: &DataPlane, packet: &[u8], transport: Transp
     };
     match answer_here(plane, &question) {
         (reply, None) => question.reply(reply).map_or(Answered::Never, Answered::At),
-        (reply, Some(name)) => Answered::Asks(Asks { question, reply, name }),
+        (reply, Some(name)) => Answered::Asks(Asks {
+            question,
+            reply,
+            name,
+        }),
     }
 }
 
 /// Answers one packet; `None` for a packet that gets no answer.
-pub(crate) async fn answer(plane: &DataPlane, packet: &[u8], transport: Transport) -> Option<Vec<u8>> {
+pub(crate) async fn answer(
+    plane: &DataPlane,
+    packet: &[u8],
+    transport: Transport,
+) -> Option<Vec<u8>> {
     match answer_at_once(plane, packet, transport) {
         Answered::At(bytes) => Some(bytes),
         Answered::Never => None,
@@ -76,10 +88,18 @@ fn answer_here(plane: &DataPlane, question: &Question) -> (Reply, Option<hickory
     let found = zone::answer(&plane.view(), query.name(), query.query_type(), is_ours);
     let is_negative = found.answers.is_empty() && found.elsewhere.is_none();
     let reply = Reply {
-        code: if found.no_name { ResponseCode::NXDomain } else { ResponseCode::NoError },
+        code: if found.no_name {
+            ResponseCode::NXDomain
+        } else {
+            ResponseCode::NoError
+        },
         authoritative: true,
         answers: found.answers,
-        authorities: if is_negative { zone::authority().into_iter().collect() } else { Vec::new() },
+        authorities: if is_negative {
+            zone::authority().into_iter().collect()
+        } else {
+            Vec::new()
+        },
         additionals: found.additionals,
     };
     (reply, found.elsewhere)

@@ -1,7 +1,7 @@
 //! Classifies the names of the cluster's domain by their form alone. It looks nothing up.
 //!
-//! The forms are those of Kubernetes' DNS specification, version 1.1.0, and the dashed addresses that CoreDNS has for endpoints without
-//! a hostname.
+//! The forms are those of Kubernetes' DNS specification, version 1.1.0, and the dashed addresses
+//! that CoreDNS has for endpoints without a hostname.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -36,7 +36,8 @@ pub(crate) enum Subject {
     Nothing,
 }
 
-/// The subject of a full name, given in lower case without the final dot. `None` outside the cluster's domain.
+/// The subject of a full name, given in lower case without the final dot. `None` outside the
+/// cluster's domain.
 pub(crate) fn subject(name: &str) -> Option<Subject> {
     let rest = name.strip_suffix(CLUSTER_DOMAIN)?;
     if rest.is_empty() {
@@ -59,10 +60,14 @@ pub(crate) fn subject(name: &str) -> Option<Subject> {
                     Some(protocol) => Subject::Ports(key, protocol),
                     None => Subject::Endpoint(key, (*one).to_owned()),
                 },
-                [protocol_label, port] => match (protocol(protocol_label), port.strip_prefix('_')) {
-                    (Some(protocol), Some(port)) => Subject::Port(key, protocol, port.to_owned()),
-                    _ => Subject::Nothing,
-                },
+                [protocol_label, port] => {
+                    match (protocol(protocol_label), port.strip_prefix('_')) {
+                        (Some(protocol), Some(port)) => {
+                            Subject::Port(key, protocol, port.to_owned())
+                        }
+                        _ => Subject::Nothing,
+                    }
+                }
                 _ => Subject::Nothing,
             }
         }
@@ -85,7 +90,13 @@ fn dashed(label: &str) -> Option<IpAddr> {
         .parse::<Ipv4Addr>()
         .map(IpAddr::V4)
         .ok()
-        .or_else(|| label.replace('-', ":").parse::<std::net::Ipv6Addr>().map(IpAddr::V6).ok())
+        .or_else(|| {
+            label
+                .replace('-', ":")
+                .parse::<std::net::Ipv6Addr>()
+                .map(IpAddr::V6)
+                .ok()
+        })
 }
 
 /// The label of an endpoint without a hostname.
@@ -97,11 +108,16 @@ pub(crate) fn dash(address: IpAddr) -> String {
 pub(crate) fn reversed(name: &str) -> Option<IpAddr> {
     if let Some(rest) = name.strip_suffix(".in-addr.arpa") {
         let parts: Vec<&str> = rest.rsplit('.').collect();
-        return (parts.len() == 4).then(|| parts.join(".").parse::<Ipv4Addr>().ok()).flatten().map(IpAddr::V4);
+        return (parts.len() == 4)
+            .then(|| parts.join(".").parse::<Ipv4Addr>().ok())
+            .flatten()
+            .map(IpAddr::V4);
     }
     let nibbles: String = name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
     let is_whole = nibbles.len() == 32 && name.len() == 32 * 2 + "ip6.arpa".len();
-    let number = u128::from_str_radix(&nibbles, 16).ok().filter(|_| is_whole)?;
+    let number = u128::from_str_radix(&nibbles, 16)
+        .ok()
+        .filter(|_| is_whole)?;
     Some(IpAddr::V6(number.into()))
 }
 
@@ -116,13 +132,28 @@ mod tests {
             ("cluster.local", Subject::Domain),
             ("dns-version.cluster.local", Subject::Version),
             ("svc.cluster.local", Subject::Branch(None)),
-            ("shop.svc.cluster.local", Subject::Branch(Some("shop".into()))),
+            (
+                "shop.svc.cluster.local",
+                Subject::Branch(Some("shop".into())),
+            ),
             ("web.shop.svc.cluster.local", Subject::Service(web())),
-            ("_tcp.web.shop.svc.cluster.local", Subject::Ports(web(), Protocol::Tcp)),
-            ("_http._tcp.web.shop.svc.cluster.local", Subject::Port(web(), Protocol::Tcp, "http".into())),
+            (
+                "_tcp.web.shop.svc.cluster.local",
+                Subject::Ports(web(), Protocol::Tcp),
+            ),
+            (
+                "_http._tcp.web.shop.svc.cluster.local",
+                Subject::Port(web(), Protocol::Tcp, "http".into()),
+            ),
             ("http._tcp.web.shop.svc.cluster.local", Subject::Nothing),
-            ("db-0.web.shop.svc.cluster.local", Subject::Endpoint(web(), "db-0".into())),
-            ("10-42-0-7.shop.pod.cluster.local", Subject::Pod("shop".into(), "10.42.0.7".parse().unwrap())),
+            (
+                "db-0.web.shop.svc.cluster.local",
+                Subject::Endpoint(web(), "db-0".into()),
+            ),
+            (
+                "10-42-0-7.shop.pod.cluster.local",
+                Subject::Pod("shop".into(), "10.42.0.7".parse().unwrap()),
+            ),
             ("10-42.shop.pod.cluster.local", Subject::Nothing),
             ("a.b.c.d.svc.cluster.local", Subject::Nothing),
             ("web.shop.cluster.local", Subject::Nothing),

@@ -15,7 +15,8 @@ use super::answer::{Answered, answer, answer_at_once, invalid};
 use super::message::Transport;
 use crate::{DataPlane, accept};
 
-/// How many questions over UDP wait for others outside at a time; more are dropped, and clients ask again.
+/// How many questions over UDP wait for others outside at a time; more are dropped, and clients ask
+/// again.
 const QUESTIONS_MAX: usize = 1024;
 /// How many connections there are at a time.
 const CONNECTIONS_MAX: usize = 256;
@@ -43,7 +44,10 @@ impl Server {
     /// When the address cannot be had.
     pub async fn bind(address: SocketAddr) -> io::Result<Self> {
         let (datagrams, connections) = bind(address).await?;
-        Ok(Self { datagrams, connections })
+        Ok(Self {
+            datagrams,
+            connections,
+        })
     }
 
     /// The address that it is served at.
@@ -59,7 +63,8 @@ impl Server {
     pub fn serve(self, plane: Arc<DataPlane>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let closed = plane.shutdown.clone();
-            let datagrams = serve_datagrams(Arc::clone(&plane), Arc::new(self.datagrams), closed.clone());
+            let datagrams =
+                serve_datagrams(Arc::clone(&plane), Arc::new(self.datagrams), closed.clone());
             // Datagrams have a task of their own, so that none of them polls the listener.
             let datagrams = tokio::spawn(datagrams);
             serve_connections(plane, self.connections, closed).await;
@@ -68,7 +73,8 @@ impl Server {
     }
 }
 
-/// Both sockets at one port. Where the system chooses it, it does so for the first of them: the other protocol's may be taken.
+/// Both sockets at one port. Where the system chooses it, it does so for the first of them: the
+/// other protocol's may be taken.
 async fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let mut tries = if address.port() == 0 { PORTS_TRIED } else { 1 };
     loop {
@@ -82,7 +88,11 @@ async fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
 }
 
 /// Answers datagrams until it is closed.
-pub(crate) async fn serve_datagrams(plane: Arc<DataPlane>, socket: Arc<UdpSocket>, closed: CancellationToken) {
+pub(crate) async fn serve_datagrams(
+    plane: Arc<DataPlane>,
+    socket: Arc<UdpSocket>,
+    closed: CancellationToken,
+) {
     let permits = Arc::new(Semaphore::new(QUESTIONS_MAX));
     let mut buffer = vec![0; QUESTION_MAX];
     loop {
@@ -91,13 +101,17 @@ pub(crate) async fn serve_datagrams(plane: Arc<DataPlane>, socket: Arc<UdpSocket
             () = closed.cancelled() => return,
         };
         // An answer that a client refused comes back as an error; the server ignores it.
-        let Ok((length, client)) = received else { continue };
+        let Ok((length, client)) = received else {
+            continue;
+        };
         match answer_at_once(&plane, &buffer[..length], Transport::Udp) {
             // Where there is no room to send it, it is lost like any datagram.
             Answered::At(reply) => drop(socket.try_send_to(&reply, client)),
             Answered::Never => {}
             Answered::Asks(asks) => {
-                let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
+                let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+                    continue;
+                };
                 let plane = Arc::clone(&plane);
                 let socket = Arc::clone(&socket);
                 tokio::spawn(async move {
@@ -111,17 +125,29 @@ pub(crate) async fn serve_datagrams(plane: Arc<DataPlane>, socket: Arc<UdpSocket
     }
 }
 
-async fn serve_connections(plane: Arc<DataPlane>, listener: TcpListener, closed: CancellationToken) {
+async fn serve_connections(
+    plane: Arc<DataPlane>,
+    listener: TcpListener,
+    closed: CancellationToken,
+) {
     let serve = |stream, _| {
         let plane = Arc::clone(&plane);
         let closed = closed.clone();
-        async move { _ = closed.run_until_cancelled(serve_stream(&plane, stream)).await }
+        async move {
+            _ = closed
+                .run_until_cancelled(serve_stream(&plane, stream))
+                .await
+        }
     };
     accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
 }
 
-/// Answers the questions of one connection, each with its length in two bytes before it, until it ends.
-pub(crate) async fn serve_stream(plane: &DataPlane, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+/// Answers the questions of one connection, each with its length in two bytes before it, until it
+/// ends.
+pub(crate) async fn serve_stream(
+    plane: &DataPlane,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+) {
     for _ in 0..QUESTIONS_PER_CONNECTION {
         let one = tokio::time::timeout(SILENCE_MAX, serve_one(plane, &mut stream)).await;
         if !matches!(one, Ok(Ok(()))) {
@@ -130,15 +156,19 @@ pub(crate) async fn serve_stream(plane: &DataPlane, mut stream: impl AsyncRead +
     }
 }
 
-async fn serve_one(plane: &DataPlane, stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+async fn serve_one(
+    plane: &DataPlane,
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> io::Result<()> {
     let length = usize::from(stream.read_u16().await?);
     if length > QUESTION_MAX {
         return Err(invalid("the question is too long"));
     }
     let mut packet = vec![0; length];
     stream.read_exact(&mut packet).await?;
-    let reply =
-        answer(plane, &packet, Transport::Tcp).await.ok_or_else(|| invalid("the message is not a DNS query"))?;
+    let reply = answer(plane, &packet, Transport::Tcp)
+        .await
+        .ok_or_else(|| invalid("the message is not a DNS query"))?;
     let length = u16::try_from(reply.len()).map_err(|_| invalid("the answer is too long"))?;
     let mut framed = Vec::with_capacity(reply.len() + 2);
     framed.extend_from_slice(&length.to_be_bytes());
@@ -160,7 +190,10 @@ mod tests {
         // One in fifty of them would be one that is taken.
         for _ in 0..1_000 {
             let (datagrams, connections) = bind(([127, 0, 0, 1], 0).into()).await.unwrap();
-            assert_eq!(datagrams.local_addr().unwrap(), connections.local_addr().unwrap());
+            assert_eq!(
+                datagrams.local_addr().unwrap(),
+                connections.local_addr().unwrap()
+            );
         }
     }
 }

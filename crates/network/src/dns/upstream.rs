@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
-use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
+use hickory_resolver::config::{
+    ConnectionConfig, NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts,
+};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::{ResponseCache, TokioResolver, TtlConfig};
@@ -19,7 +21,8 @@ use crate::Range;
 const CACHE_MAX: u64 = 10_000;
 /// The longest time in the cache, regardless of the TTL.
 const KEPT_MAX: Duration = Duration::from_secs(30);
-/// How many questions are asked at a time; beyond, a question fails at once, lest a flood here is one there.
+/// How many questions are asked at a time; beyond, a question fails at once, lest a flood here is
+/// one there.
 const QUESTIONS_MAX: usize = 512;
 /// How long a resolver has, and how often one is asked.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,10 +34,12 @@ const READ_AGAIN_AFTER: Duration = Duration::from_secs(2);
 pub struct Upstream {
     /// The configured resolvers; empty: the machine's.
     given: Vec<SocketAddr>,
-    /// The addresses of the cluster's Services: where the machine's resolver is the cluster's DNS, the DNS must not ask itself.
+    /// The addresses of the cluster's Services: where the machine's resolver is the cluster's DNS,
+    /// the DNS must not ask itself.
     own: Range,
     current: Mutex<Option<Current>>,
-    /// The cached answers. The cache is separate from the resolver's, so that a hit needs no query slot.
+    /// The cached answers. The cache is separate from the resolver's, so that a hit needs no query
+    /// slot.
     known: ResponseCache,
     permits: Semaphore,
 }
@@ -48,43 +53,74 @@ struct Current {
 
 impl std::fmt::Debug for Upstream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Upstream").field("given", &self.given).finish_non_exhaustive()
+        f.debug_struct("Upstream")
+            .field("given", &self.given)
+            .finish_non_exhaustive()
     }
 }
 
 impl Upstream {
-    /// Asks the given resolvers, or without any those of the machine (`/etc/resolv.conf`). `own` is the range of the Services' addresses:
-    /// resolvers there are left out, because the cluster's DNS would ask itself.
+    /// Asks the given resolvers, or without any those of the machine (`/etc/resolv.conf`). `own` is
+    /// the range of the Services' addresses: resolvers there are left out, because the cluster's
+    /// DNS would ask itself.
     pub fn new(given: Vec<SocketAddr>, own: Range) -> Self {
         let known = ResponseCache::new(CACHE_MAX, TtlConfig::from_opts(&options()));
-        Self { given, own, current: Mutex::default(), known, permits: Semaphore::new(QUESTIONS_MAX) }
+        Self {
+            given,
+            own,
+            current: Mutex::default(),
+            known,
+            permits: Semaphore::new(QUESTIONS_MAX),
+        }
     }
 
     fn resolver(&self) -> Option<TokioResolver> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        if current.as_ref().is_none_or(|current| now.duration_since(current.read_at) >= READ_AGAIN_AFTER) {
+        if current
+            .as_ref()
+            .is_none_or(|current| now.duration_since(current.read_at) >= READ_AGAIN_AFTER)
+        {
             let is_own = |address| self.own.contains(address);
             let given = || self.given.iter().copied().map(server).collect();
-            let listed: Vec<_> = if self.given.is_empty() { of_machine(is_own) } else { given() };
+            let listed: Vec<_> = if self.given.is_empty() {
+                of_machine(is_own)
+            } else {
+                given()
+            };
             let servers: Vec<IpAddr> = listed.iter().map(|server| server.ip).collect();
             let same = current.take().filter(|current| current.servers == servers);
             let resolver = same.map_or_else(|| resolver(listed), |current| current.resolver);
-            *current = Some(Current { read_at: now, servers, resolver });
+            *current = Some(Current {
+                read_at: now,
+                servers,
+                resolver,
+            });
         }
         current.as_ref()?.resolver.clone()
     }
 
-    /// Gives the answer that is kept, or asks a resolver. Every failure is SERVFAIL, as clients know it.
+    /// Gives the answer that is kept, or asks a resolver. Every failure is SERVFAIL, as clients
+    /// know it.
     pub(crate) async fn ask(&self, name: &Name, kind: RecordType) -> Reply {
         let query = Query::query(name.clone(), kind);
         if let Some(known) = self.known.get(&query, Instant::now()) {
             return reply(name, known);
         }
-        let failed = || Reply { code: ResponseCode::ServFail, ..Reply::default() };
-        let Some(resolver) = self.resolver() else { return failed() };
-        let Ok(_permit) = self.permits.try_acquire() else { return failed() };
-        let said = resolver.lookup(name.clone(), kind).await.map(|found| found.message().clone());
+        let failed = || Reply {
+            code: ResponseCode::ServFail,
+            ..Reply::default()
+        };
+        let Some(resolver) = self.resolver() else {
+            return failed();
+        };
+        let Ok(_permit) = self.permits.try_acquire() else {
+            return failed();
+        };
+        let said = resolver
+            .lookup(name.clone(), kind)
+            .await
+            .map(|found| found.message().clone());
         self.known.insert(query, said.clone(), Instant::now());
         reply(name, said)
     }
@@ -92,14 +128,24 @@ impl Upstream {
 
 fn reply(name: &Name, said: Result<Message, NetError>) -> Reply {
     match said {
-        Ok(found) => Reply { answers: found.answers, ..Reply::default() },
+        Ok(found) => Reply {
+            answers: found.answers,
+            ..Reply::default()
+        },
         Err(NetError::Dns(DnsError::NoRecordsFound(none))) => {
             let soa = none.soa.map(|soa| (*soa).into_record_of_rdata());
-            Reply { code: none.response_code, authorities: soa.into_iter().collect(), ..Reply::default() }
+            Reply {
+                code: none.response_code,
+                authorities: soa.into_iter().collect(),
+                ..Reply::default()
+            }
         }
         Err(error) => {
             tracing::debug!(%name, %error, "no resolver outside answers");
-            Reply { code: ResponseCode::ServFail, ..Reply::default() }
+            Reply {
+                code: ResponseCode::ServFail,
+                ..Reply::default()
+            }
         }
     }
 }
@@ -114,7 +160,12 @@ fn server(address: SocketAddr) -> NameServerConfig {
 
 fn of_machine(is_own: impl Fn(IpAddr) -> bool) -> Vec<NameServerConfig> {
     match hickory_resolver::system_conf::read_system_conf() {
-        Ok((config, _)) => config.name_servers().iter().filter(|server| !is_own(server.ip)).cloned().collect(),
+        Ok((config, _)) => config
+            .name_servers()
+            .iter()
+            .filter(|server| !is_own(server.ip))
+            .cloned()
+            .collect(),
         Err(error) => {
             tracing::debug!(%error, "the machine has no resolvers: names outside the cluster are not found by its DNS");
             Vec::new()
@@ -141,7 +192,8 @@ fn resolver(servers: Vec<NameServerConfig>) -> Option<TokioResolver> {
         return None;
     }
     let config = ResolverConfig::from_name_servers(servers);
-    let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default()).with_options(options());
+    let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
+        .with_options(options());
     match builder.build() {
         Ok(resolver) => Some(resolver),
         Err(error) => {
@@ -175,9 +227,14 @@ mod tests {
                 if *asked.queries[0].name() != name {
                     continue;
                 }
-                let mut answer = Message::new(asked.metadata.id, MessageType::Response, OpCode::Query);
+                let mut answer =
+                    Message::new(asked.metadata.id, MessageType::Response, OpCode::Query);
                 answer.add_query(asked.queries[0].clone());
-                answer.insert_answers(vec![Record::from_rdata(name.clone(), 30, RData::A(A::new(192, 0, 2, 7)))]);
+                answer.insert_answers(vec![Record::from_rdata(
+                    name.clone(),
+                    30,
+                    RData::A(A::new(192, 0, 2, 7)),
+                )]);
                 let _ = socket.send_to(&answer.to_vec().unwrap(), client).await;
             }
         });
@@ -190,7 +247,10 @@ mod tests {
         let known = name("known.example.");
         let upstream = Upstream::new(
             vec![resolver_of_one(known.clone()).await],
-            Range { network: Ipv4Addr::new(10, 43, 0, 0), prefix: 16 },
+            Range {
+                network: Ipv4Addr::new(10, 43, 0, 0),
+                prefix: 16,
+            },
         );
         let upstream = Arc::new(upstream);
         assert_eq!(upstream.ask(&known, RecordType::A).await.answers.len(), 1);
@@ -205,9 +265,16 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let other = upstream.ask(&name("other.example."), RecordType::A).await;
-        assert_eq!((other.code, other.answers.len()), (ResponseCode::ServFail, 0), "there is no place for it");
+        assert_eq!(
+            (other.code, other.answers.len()),
+            (ResponseCode::ServFail, 0),
+            "there is no place for it"
+        );
         let again = upstream.ask(&known, RecordType::A).await;
-        assert_eq!((again.code, again.answers.len()), (ResponseCode::NoError, 1));
+        assert_eq!(
+            (again.code, again.answers.len()),
+            (ResponseCode::NoError, 1)
+        );
         for asking in hanging {
             asking.abort();
         }

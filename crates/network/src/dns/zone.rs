@@ -1,4 +1,5 @@
-//! The cluster's zone, which answers queries from a view. A pure function, and all that Kubernetes' DNS specification asks for.
+//! The cluster's zone, which answers queries from a view. A pure function, and all that Kubernetes'
+//! DNS specification asks for.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,8 @@ use crate::dialer::{
     Protocol, Published, {self},
 };
 
-/// For how long an answer holds, in seconds: CoreDNS' default for Kubernetes. Negative answers hold as long.
+/// For how long an answer holds, in seconds: CoreDNS' default for Kubernetes. Negative answers hold
+/// as long.
 pub(crate) const TTL_SECONDS: u32 = 5;
 /// How many external names may lead to one another.
 const ALIASES_MAX: usize = 8;
@@ -38,20 +40,35 @@ pub(crate) struct Answer {
 
 impl Answer {
     fn of(answers: Vec<Record>) -> Self {
-        Self { answers, ..Self::default() }
+        Self {
+            answers,
+            ..Self::default()
+        }
     }
 
     fn no_name() -> Self {
-        Self { no_name: true, ..Self::default() }
+        Self {
+            no_name: true,
+            ..Self::default()
+        }
     }
 
     fn elsewhere(name: Name) -> Self {
-        Self { elsewhere: Some(name), ..Self::default() }
+        Self {
+            elsewhere: Some(name),
+            ..Self::default()
+        }
     }
 }
 
-/// Answers a question; `is_ours` says whether an address is of the cluster's ranges, so that no resolver outside is asked about it.
-pub(crate) fn answer(view: &View, question: &Name, kind: RecordType, is_ours: impl Fn(IpAddr) -> bool) -> Answer {
+/// Answers a question; `is_ours` says whether an address is of the cluster's ranges, so that no
+/// resolver outside is asked about it.
+pub(crate) fn answer(
+    view: &View,
+    question: &Name,
+    kind: RecordType,
+    is_ours: impl Fn(IpAddr) -> bool,
+) -> Answer {
     let text = text_of(question);
     if let Some(address) = names::reversed(&text) {
         return reverse(view, question, kind, address, is_ours(address));
@@ -68,13 +85,17 @@ fn text_of(name: &Name) -> String {
 }
 
 fn follow(view: &View, owner: &Name, kind: RecordType, aliases: usize) -> Answer {
-    let Some(subject) = names::subject(&text_of(owner)) else { return Answer::elsewhere(owner.clone()) };
+    let Some(subject) = names::subject(&text_of(owner)) else {
+        return Answer::elsewhere(owner.clone());
+    };
     match subject {
         Subject::Domain => Answer::of(domain(owner, kind)),
         Subject::Version => Answer::of(version(owner, kind)),
         Subject::Branch(None) => Answer::default(),
         Subject::Branch(Some(namespace)) if has_namespace(view, &namespace) => Answer::default(),
-        Subject::Pod(namespace, address) if has_namespace(view, &namespace) => Answer::of(host(owner, kind, [address])),
+        Subject::Pod(namespace, address) if has_namespace(view, &namespace) => {
+            Answer::of(host(owner, kind, [address]))
+        }
         Subject::Service(key) => match dialer::external_name(view, &key) {
             Some(other) => alias(view, owner, kind, &other, aliases),
             None => service(view, owner, kind, &key),
@@ -82,7 +103,11 @@ fn follow(view: &View, owner: &Name, kind: RecordType, aliases: usize) -> Answer
         Subject::Endpoint(key, label) => endpoint(view, owner, kind, &key, &label),
         Subject::Ports(key, protocol) => {
             let found = ports(view, owner, &key, |_, p| p == protocol);
-            if found.answers.is_empty() { Answer::no_name() } else { Answer::default() }
+            if found.answers.is_empty() {
+                Answer::no_name()
+            } else {
+                Answer::default()
+            }
         }
         Subject::Port(key, protocol, name) => {
             let found = ports(view, owner, &key, |port, p| p == protocol && port == name);
@@ -105,7 +130,11 @@ fn record(owner: &Name, data: RData) -> Record {
 }
 
 /// The address records of a name.
-fn host(owner: &Name, kind: RecordType, addresses: impl IntoIterator<Item = IpAddr>) -> Vec<Record> {
+fn host(
+    owner: &Name,
+    kind: RecordType,
+    addresses: impl IntoIterator<Item = IpAddr>,
+) -> Vec<Record> {
     let wanted = |address: &IpAddr| match kind {
         RecordType::A => address.is_ipv4(),
         RecordType::AAAA => address.is_ipv6(),
@@ -115,13 +144,20 @@ fn host(owner: &Name, kind: RecordType, addresses: impl IntoIterator<Item = IpAd
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),
     };
-    addresses.into_iter().filter(wanted).map(|address| record(owner, data(address))).collect()
+    addresses
+        .into_iter()
+        .filter(wanted)
+        .map(|address| record(owner, data(address)))
+        .collect()
 }
 
 fn domain(owner: &Name, kind: RecordType) -> Vec<Record> {
     match kind {
         RecordType::SOA => authority().into_iter().collect(),
-        RecordType::NS => server().map(|server| record(owner, RData::NS(NS(server)))).into_iter().collect(),
+        RecordType::NS => server()
+            .map(|server| record(owner, RData::NS(NS(server))))
+            .into_iter()
+            .collect(),
         _ => Vec::new(),
     }
 }
@@ -131,7 +167,9 @@ fn version(owner: &Name, kind: RecordType) -> Vec<Record> {
         return Vec::new();
     }
     let text = TXT::try_new([VERSION.as_bytes()].into_iter());
-    text.map(|text| record(owner, RData::TXT(text))).into_iter().collect()
+    text.map(|text| record(owner, RData::TXT(text)))
+        .into_iter()
+        .collect()
 }
 
 fn server() -> Option<Name> {
@@ -147,7 +185,9 @@ pub(crate) fn authority() -> Option<Record> {
 }
 
 fn alias(view: &View, owner: &Name, kind: RecordType, other: &str, aliases: usize) -> Answer {
-    let Ok(mut target) = Name::from_ascii(other) else { return Answer::default() };
+    let Ok(mut target) = Name::from_ascii(other) else {
+        return Answer::default();
+    };
     target.set_fqdn(true);
     let alias = record(owner, RData::CNAME(CNAME(target.clone())));
     if kind == RecordType::CNAME || aliases >= ALIASES_MAX {
@@ -161,7 +201,9 @@ fn alias(view: &View, owner: &Name, kind: RecordType, other: &str, aliases: usiz
 }
 
 fn service(view: &View, owner: &Name, kind: RecordType, key: &ObjectKey) -> Answer {
-    let Some(service) = dialer::service(view, key) else { return Answer::no_name() };
+    let Some(service) = dialer::service(view, key) else {
+        return Answer::no_name();
+    };
     if matches!(kind, RecordType::SRV) {
         return ports(view, owner, key, |_, _| true);
     }
@@ -172,32 +214,67 @@ fn service(view: &View, owner: &Name, kind: RecordType, key: &ObjectKey) -> Answ
     if ready.is_empty() {
         return Answer::no_name();
     }
-    Answer::of(host(owner, kind, ready.iter().map(|endpoint| endpoint.address)))
+    Answer::of(host(
+        owner,
+        kind,
+        ready.iter().map(|endpoint| endpoint.address),
+    ))
 }
 
 fn endpoint(view: &View, owner: &Name, kind: RecordType, key: &ObjectKey, label: &str) -> Answer {
     let is_headless = dialer::service(view, key).is_some_and(|service| service.address().is_none());
-    let ready = if is_headless { dialer::published(view, key) } else { Vec::new() };
-    let addresses: Vec<IpAddr> =
-        ready.iter().filter(|endpoint| label_of(endpoint) == label).map(|endpoint| endpoint.address).collect();
-    if addresses.is_empty() { Answer::no_name() } else { Answer::of(host(owner, kind, addresses)) }
+    let ready = if is_headless {
+        dialer::published(view, key)
+    } else {
+        Vec::new()
+    };
+    let addresses: Vec<IpAddr> = ready
+        .iter()
+        .filter(|endpoint| label_of(endpoint) == label)
+        .map(|endpoint| endpoint.address)
+        .collect();
+    if addresses.is_empty() {
+        Answer::no_name()
+    } else {
+        Answer::of(host(owner, kind, addresses))
+    }
 }
 
 /// The label of an endpoint: its hostname, or its address.
 fn label_of(endpoint: &Published) -> String {
-    endpoint.hostname.clone().unwrap_or_else(|| names::dash(endpoint.address))
+    endpoint
+        .hostname
+        .clone()
+        .unwrap_or_else(|| names::dash(endpoint.address))
 }
 
 /// The SRV records of the ports that `fits` accepts, with the addresses of their targets.
-fn ports(view: &View, owner: &Name, key: &ObjectKey, fits: impl Fn(&str, Protocol) -> bool) -> Answer {
-    let Some(service) = dialer::service(view, key) else { return Answer::no_name() };
-    let Ok(base) = Name::from_ascii(format!("{}.{}.svc.{CLUSTER_DOMAIN}.", key.name, key.namespace)) else {
+fn ports(
+    view: &View,
+    owner: &Name,
+    key: &ObjectKey,
+    fits: impl Fn(&str, Protocol) -> bool,
+) -> Answer {
+    let Some(service) = dialer::service(view, key) else {
+        return Answer::no_name();
+    };
+    let Ok(base) = Name::from_ascii(format!(
+        "{}.{}.svc.{CLUSTER_DOMAIN}.",
+        key.name, key.namespace
+    )) else {
         return Answer::no_name();
     };
     let mut answer = Answer::default();
     let mut add = |port: u16, target: &Name, address: IpAddr| {
-        answer.answers.push(record(owner, RData::SRV(SRV::new(0, 100, port, target.clone()))));
-        let kind = if address.is_ipv4() { RecordType::A } else { RecordType::AAAA };
+        answer.answers.push(record(
+            owner,
+            RData::SRV(SRV::new(0, 100, port, target.clone())),
+        ));
+        let kind = if address.is_ipv4() {
+            RecordType::A
+        } else {
+            RecordType::AAAA
+        };
         for additional in host(target, kind, [address]) {
             if !answer.additionals.contains(&additional) {
                 answer.additionals.push(additional);
@@ -214,7 +291,9 @@ fn ports(view: &View, owner: &Name, key: &ObjectKey, fits: impl Fn(&str, Protoco
         }
     } else {
         for endpoint in dialer::published(view, key) {
-            let Ok(target) = base.prepend_label(label_of(&endpoint).as_str()) else { continue };
+            let Ok(target) = base.prepend_label(label_of(&endpoint).as_str()) else {
+                continue;
+            };
             for (name, number, protocol) in &endpoint.ports {
                 if fits(name, *protocol) {
                     add(*number, &target, endpoint.address);
@@ -229,17 +308,30 @@ fn ports(view: &View, owner: &Name, key: &ObjectKey, fits: impl Fn(&str, Protoco
 fn reverse(view: &View, owner: &Name, kind: RecordType, address: IpAddr, is_ours: bool) -> Answer {
     let mut owners = Vec::new();
     if let Some(key) = dialer::service_at(view, address) {
-        owners.push(format!("{}.{}.svc.{CLUSTER_DOMAIN}.", key.name, key.namespace));
+        owners.push(format!(
+            "{}.{}.svc.{CLUSTER_DOMAIN}.",
+            key.name, key.namespace
+        ));
     } else if is_ours {
         for slice in view.list(&ENDPOINT_SLICES, None) {
             let labels = &slice.metadata().labels;
-            let Some(service) = labels.get(SERVICE_NAME_LABEL).filter(|_| labels.contains_key(HEADLESS)) else {
+            let Some(service) = labels
+                .get(SERVICE_NAME_LABEL)
+                .filter(|_| labels.contains_key(HEADLESS))
+            else {
                 continue;
             };
             let key = ObjectKey::new(SERVICES, &slice.key().namespace, service);
-            let of_slice = dialer::published_in(view, slice).into_iter().filter(|e| e.address == address);
+            let of_slice = dialer::published_in(view, slice)
+                .into_iter()
+                .filter(|e| e.address == address);
             for endpoint in of_slice {
-                owners.push(format!("{}.{}.{}.svc.{CLUSTER_DOMAIN}.", label_of(&endpoint), key.name, key.namespace));
+                owners.push(format!(
+                    "{}.{}.{}.svc.{CLUSTER_DOMAIN}.",
+                    label_of(&endpoint),
+                    key.name,
+                    key.namespace
+                ));
             }
         }
     }
@@ -251,7 +343,11 @@ fn reverse(view: &View, owner: &Name, kind: RecordType, address: IpAddr, is_ours
         (false, _) if !matches!(kind, RecordType::PTR | RecordType::ANY) => Answer::default(),
         (false, _) => {
             let names = owners.iter().filter_map(|name| Name::from_ascii(name).ok());
-            Answer::of(names.map(|name| record(owner, RData::PTR(PTR(name)))).collect())
+            Answer::of(
+                names
+                    .map(|name| record(owner, RData::PTR(PTR(name))))
+                    .collect(),
+            )
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The messages of netfilter's netlink subsystems. The numbers are those of Linux' `netlink.h` and `nfnetlink.h`.
+//! The messages of netfilter's netlink subsystems. The numbers are those of Linux' `netlink.h` and
+//! `nfnetlink.h`.
 
 use std::io::{
     Read as _, Write as _, {self},
@@ -24,7 +25,11 @@ pub(super) const MESSAGE_MAX: usize = 8192;
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) fn open() -> io::Result<Socket> {
-    let socket = Socket::new(Domain::from(AF_NETLINK), Type::RAW, Some(Protocol::from(NETLINK_NETFILTER)))?;
+    let socket = Socket::new(
+        Domain::from(AF_NETLINK),
+        Type::RAW,
+        Some(Protocol::from(NETLINK_NETFILTER)),
+    )?;
     socket.set_read_timeout(Some(ANSWER_WAIT))?;
     Ok(socket)
 }
@@ -40,7 +45,9 @@ pub(super) fn ask(mut socket: &Socket, request: &[u8]) -> io::Result<Vec<u8>> {
 /// A request about IPv4. `resource` is the number of a queue, or else 0.
 pub(super) fn request(kind: u16, flags: u16, resource: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     let body = attributes.concat();
-    let mut message = ((HEAD + FAMILY_HEAD + body.len()) as u32).to_ne_bytes().to_vec();
+    let mut message = ((HEAD + FAMILY_HEAD + body.len()) as u32)
+        .to_ne_bytes()
+        .to_vec();
     message.extend(kind.to_ne_bytes());
     message.extend((NLM_F_REQUEST | flags).to_ne_bytes());
     // A request needs no sequence number, because it has its answer before the next one.
@@ -53,9 +60,16 @@ pub(super) fn request(kind: u16, flags: u16, resource: u16, attributes: &[Vec<u8
 
 /// The attributes of a message, or its error. An acknowledgement has neither.
 pub(super) fn attributes(message: &[u8]) -> io::Result<&[u8]> {
-    let (head, rest) = message.split_first_chunk::<HEAD>().ok_or(io::ErrorKind::InvalidData)?;
-    let (code, rest) = rest.split_first_chunk::<FAMILY_HEAD>().ok_or(io::ErrorKind::InvalidData)?;
-    match (u16::from_ne_bytes([head[4], head[5]]), i32::from_ne_bytes(*code)) {
+    let (head, rest) = message
+        .split_first_chunk::<HEAD>()
+        .ok_or(io::ErrorKind::InvalidData)?;
+    let (code, rest) = rest
+        .split_first_chunk::<FAMILY_HEAD>()
+        .ok_or(io::ErrorKind::InvalidData)?;
+    match (
+        u16::from_ne_bytes([head[4], head[5]]),
+        i32::from_ne_bytes(*code),
+    ) {
         (NLMSG_ERROR, 0) => Ok(&[]),
         (NLMSG_ERROR, code) => Err(io::Error::from_raw_os_error(-code)),
         _ => Ok(rest),

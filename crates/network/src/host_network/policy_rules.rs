@@ -1,5 +1,5 @@
-//! NetworkPolicies for traffic that bypasses the Dialer: containers of one bridge among themselves, and from containers to the outside
-//! and back. The rules of the policies, as rules of the table.
+//! NetworkPolicies for traffic that bypasses the Dialer: containers of one bridge among themselves,
+//! and from containers to the outside and back. The rules of the policies, as rules of the table.
 //!
 //! If the node cannot install them, the policies get Events.
 
@@ -38,7 +38,11 @@ pub(crate) struct PodRules {
 /// The revisions that the policy rules depend on.
 pub(super) fn changes(view: &View) -> [Revision; 3] {
     if view.count(&NETWORK_POLICIES, None) == 0 {
-        return [view.last_change(&NETWORK_POLICIES), Revision(0), Revision(0)];
+        return [
+            view.last_change(&NETWORK_POLICIES),
+            Revision(0),
+            Revision(0),
+        ];
     }
     [NETWORK_POLICIES, PODS, NAMESPACES].map(|resource| view.last_change(&resource))
 }
@@ -50,9 +54,16 @@ pub(super) fn of(view: &View, bridges: &[Range]) -> Vec<PodRules> {
     }
     let here = |address: IpAddr| bridges.iter().any(|bridge| bridge.contains(address));
     let pod_rules = |(pod, address)| {
-        let IpAddr::V4(address) = address else { return None };
-        let [ingress, egress] = ["ingress", "egress"].map(|direction| dialer::openings(view, pod, direction));
-        (ingress.is_some() || egress.is_some()).then_some(PodRules { address, ingress, egress })
+        let IpAddr::V4(address) = address else {
+            return None;
+        };
+        let [ingress, egress] =
+            ["ingress", "egress"].map(|direction| dialer::openings(view, pod, direction));
+        (ingress.is_some() || egress.is_some()).then_some(PodRules {
+            address,
+            ingress,
+            egress,
+        })
     };
     let mut rules: Vec<PodRules> = dialer::pods_in(view, here).filter_map(pod_rules).collect();
     rules.sort_unstable_by_key(|pod_rules| pod_rules.address);
@@ -65,10 +76,18 @@ pub(super) fn write(text: &mut String, rules: &[PodRules]) {
         return;
     }
     let mut jumps = String::new();
-    for PodRules { address, ingress, egress } in rules {
+    for PodRules {
+        address,
+        ingress,
+        egress,
+    } in rules
+    {
         let name = format!("{:08x}", u32::from(*address));
         // The sender's policies come first, as in the Dialer.
-        for (direction, from, to, openings) in [("out", "saddr", "daddr", egress), ("in", "daddr", "saddr", ingress)] {
+        for (direction, from, to, openings) in [
+            ("out", "saddr", "daddr", egress),
+            ("in", "daddr", "saddr", ingress),
+        ] {
             let Some(openings) = openings else { continue };
             let _ = writeln!(text, "  chain {direction}_{name} {{");
             for opening in openings {
@@ -100,9 +119,17 @@ fn lines(opening: &Opening, side: &str, text: &mut String) {
             }
             let range = |text: &String| Range::parse(text);
             for (network, except) in ranges {
-                let Some(network) = range(network) else { continue };
-                let without = except.iter().filter_map(range).map(|except| format!("ip {side} != {except} "));
-                peers.push(format!("ip {side} {network} {}", without.collect::<String>()));
+                let Some(network) = range(network) else {
+                    continue;
+                };
+                let without = except
+                    .iter()
+                    .filter_map(range)
+                    .map(|except| format!("ip {side} != {except} "));
+                peers.push(format!(
+                    "ip {side} {network} {}",
+                    without.collect::<String>()
+                ));
             }
         }
     }
@@ -112,7 +139,11 @@ fn lines(opening: &Opening, side: &str, text: &mut String) {
             continue;
         };
         for (protocol, first, last) in ports {
-            let protocol = if *protocol == Protocol::Tcp { "tcp" } else { "udp" };
+            let protocol = if *protocol == Protocol::Tcp {
+                "tcp"
+            } else {
+                "udp"
+            };
             let _ = writeln!(text, "    {peer}{protocol} dport {first}-{last} return");
         }
     }
@@ -121,7 +152,9 @@ fn lines(opening: &Opening, side: &str, text: &mut String) {
 /// Why packets between containers of one bridge are not seen, where they are not.
 pub(super) fn blind() -> Option<String> {
     let shown = std::fs::read_to_string(BRIDGED).is_ok_and(|text| text.trim() == "1");
-    (!shown).then(|| format!("the kernel shows the host's rules no packets within a bridge ({BRIDGED} is not 1)"))
+    (!shown).then(|| {
+        format!("the kernel shows the host's rules no packets within a bridge ({BRIDGED} is not 1)")
+    })
 }
 
 /// Tells policies that they do not hold here.
@@ -134,10 +167,15 @@ pub(super) struct Unenforced {
 
 impl Unenforced {
     pub(super) fn new(plane: &Arc<DataPlane>) -> Self {
-        Self { plane: Arc::clone(plane), reporter: Reporter::new(plane, COMPONENT), told: BTreeSet::new() }
+        Self {
+            plane: Arc::clone(plane),
+            reporter: Reporter::new(plane, COMPONENT),
+            told: BTreeSet::new(),
+        }
     }
 
-    /// Says of each policy about a container of this node that it does not hold for all, and why; once of each version.
+    /// Says of each policy about a container of this node that it does not hold for all, and why;
+    /// once of each version.
     pub(super) async fn tell(&mut self, view: &View, why: &str) {
         if view.count(&NETWORK_POLICIES, None) == 0 {
             self.told.clear();
@@ -150,7 +188,9 @@ impl Unenforced {
             .collect();
         let mut told = BTreeSet::new();
         for key in policies {
-            let Some(policy) = view.object(&key) else { continue };
+            let Some(policy) = view.object(&key) else {
+                continue;
+            };
             let version = (key.clone(), policy.revision());
             if !self.told.contains(&version) {
                 let message = format!(
@@ -158,7 +198,8 @@ impl Unenforced {
                     self.plane.node
                 );
                 let uid = policy.metadata().uid.as_ref();
-                let record = EventRecord::new(&key, uid, EventType::Warning, "NotEnforced", message);
+                let record =
+                    EventRecord::new(&key, uid, EventType::Warning, "NotEnforced", message);
                 self.reporter.report(&record).await;
             }
             told.insert(version);
@@ -175,9 +216,15 @@ mod tests {
     fn an_isolated_pod_has_a_chain_a_direction_that_ends_in_a_refusal() {
         let peers = (
             BTreeSet::from([Ipv4Addr::new(10, 42, 1, 5)]),
-            vec![("192.0.2.0/24".to_owned(), vec!["192.0.2.7/32".to_owned()]), ("fd00::/8".to_owned(), Vec::new())],
+            vec![
+                ("192.0.2.0/24".to_owned(), vec!["192.0.2.7/32".to_owned()]),
+                ("fd00::/8".to_owned(), Vec::new()),
+            ],
         );
-        let opening = Opening { peers: Some(peers), ports: Some(vec![(Protocol::Tcp, 80, 90)]) };
+        let opening = Opening {
+            peers: Some(peers),
+            ports: Some(vec![(Protocol::Tcp, 80, 90)]),
+        };
         let pod_rules = PodRules {
             address: Ipv4Addr::new(10, 42, 1, 2),
             ingress: Some(vec![opening]),

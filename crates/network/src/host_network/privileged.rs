@@ -1,7 +1,9 @@
-//! Changes of the host's network: this process makes them where it has the privilege, and else asks a helper.
+//! Changes of the host's network: this process makes them where it has the privilege, and else asks
+//! a helper.
 //!
-//! The same code does the work in both cases ([`Work`]). A helper reads orders from its input and answers each on its output. It ends with
-//! its input, and then removes its changes: so nothing is left behind a process that was killed.
+//! The same code does the work in both cases ([`Work`]). A helper reads orders from its input and
+//! answers each on its output. It ends with its input, and then removes its changes: so nothing is
+//! left behind a process that was killed.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -15,8 +17,8 @@ use coracle_runtime::ByteStream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{
-    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
-    BufStream,
+    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite,
+    AsyncWriteExt as _, BufReader, BufStream,
 };
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
@@ -35,13 +37,15 @@ const START_WAIT: Duration = Duration::from_secs(20);
 const END_WAIT: Duration = Duration::from_secs(5);
 /// How long an order may take: a table with many policies takes the kernel a while.
 const ORDER_WAIT: Duration = Duration::from_mins(1);
-/// When a helper that hears nothing ends: an Engine that was started again may keep the input of a helper whose process is gone.
+/// When a helper that hears nothing ends: an Engine that was started again may keep the input of a
+/// helper whose process is gone.
 const SILENCE_MAX: Duration = Duration::from_mins(1);
 /// How many orders wait.
 const ORDERS_MAX: usize = 64;
 /// The longest order or answer: tables of many policies are long.
 const MESSAGE_MAX: u64 = 64 << 20;
-/// How often, and how far apart, a helper looks whether the process that gave its orders has ended: two seconds in all.
+/// How often, and how far apart, a helper looks whether the process that gave its orders has ended:
+/// two seconds in all.
 const LOCK_TRIES: u32 = 20;
 const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -59,12 +63,20 @@ pub(super) enum Order {
     /// Remove that route.
     RemoveRoute(Range),
     /// Look up the original destination of a redirected datagram.
-    OriginalDestination { client: SocketAddrV4, redirected_to: SocketAddrV4 },
+    OriginalDestination {
+        client: SocketAddrV4,
+        redirected_to: SocketAddrV4,
+    },
     /// Give the next connection between these ends the client's address.
-    Translate { own: SocketAddrV4, to: SocketAddrV4, client: Ipv4Addr },
+    Translate {
+        own: SocketAddrV4,
+        to: SocketAddrV4,
+        client: Ipv4Addr,
+    },
     /// Add the rules that send marked packets to the queue, unless they exist.
     AddQueueRules,
-    /// Connect to this port of the loopback, and relay the queue's packets and verdicts there. The answer is the connection's source.
+    /// Connect to this port of the loopback, and relay the queue's packets and verdicts there. The
+    /// answer is the connection's source.
     RelayQueue(u16),
 }
 
@@ -83,10 +95,15 @@ impl Work {
             Order::Remove => tools::remove().await.map(nothing),
             Order::AddRoute(range) => tools::add_route(range).await.map(nothing),
             Order::RemoveRoute(range) => tools::remove_route(range).await.map(nothing),
-            Order::OriginalDestination { client, redirected_to } => {
-                self.tracking(|it| it.original_destination(client, redirected_to)).map(|to| to.to_string())
-            }
-            Order::Translate { own, to, client } => self.tracking(|it| it.translate(own, to, client)).map(nothing),
+            Order::OriginalDestination {
+                client,
+                redirected_to,
+            } => self
+                .tracking(|it| it.original_destination(client, redirected_to))
+                .map(|to| to.to_string()),
+            Order::Translate { own, to, client } => self
+                .tracking(|it| it.translate(own, to, client))
+                .map(nothing),
             Order::AddQueueRules => tools::add_queue_rules().await.map(nothing),
             Order::RelayQueue(port) => {
                 let queue = Queue::bind()?;
@@ -106,7 +123,8 @@ impl Work {
     }
 }
 
-/// The kernel checks the privilege for each verdict, so a helper cannot give the queue's socket away.
+/// The kernel checks the privilege for each verdict, so a helper cannot give the queue's socket
+/// away.
 async fn relay(queue: Queue, mut stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let (input, mut output) = stream.split();
@@ -133,7 +151,8 @@ pub type Starting = Pin<Box<dyn Future<Output = Result<ByteStream, String>> + Se
 
 /// Starts helpers: processes in the host's network that may change it, and call [`help`].
 pub trait Helpers: Debug + Send + Sync {
-    /// Starts one, and gives its input and output. It ends when its input is closed; the end of its output says that it is gone.
+    /// Starts one, and gives its input and output. It ends when its input is closed; the end of its
+    /// output says that it is gone.
     fn start(&self) -> Starting;
 }
 
@@ -158,12 +177,24 @@ impl Privileged {
         let own = tools::is_privileged();
         let missing = Mutex::new((!own).then(no_privilege));
         let (helper, holder, condition) = Default::default();
-        Self { own, work: Work::default(), helpers, helper, missing, holder, condition }
+        Self {
+            own,
+            work: Work::default(),
+            helpers,
+            helper,
+            missing,
+            holder,
+            condition,
+        }
     }
 
-    /// Why neither this process nor a helper can change the host's network, as a sentence; `None` where one can.
+    /// Why neither this process nor a helper can change the host's network, as a sentence; `None`
+    /// where one can.
     pub fn missing(&self) -> Option<String> {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.missing
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Prepares for changes of the network: starts a helper where it takes one and none runs.
@@ -176,12 +207,21 @@ impl Privileged {
             return self.missing().map_or(Ok(()), Err);
         };
         let mut helper = self.helper.lock().await;
-        if helper.as_ref().is_some_and(|helper| !helper.orders.is_closed()) {
+        if helper
+            .as_ref()
+            .is_some_and(|helper| !helper.orders.is_closed())
+        {
             return Ok(());
         }
         let started = Helper::start(&**helpers).await;
-        let started = started.map_err(|why| format!("{}, and Docker Engine runs no helper: {why}", no_privilege()));
-        *self.missing.lock().unwrap_or_else(PoisonError::into_inner) = started.as_ref().err().cloned();
+        let started = started.map_err(|why| {
+            format!(
+                "{}, and Docker Engine runs no helper: {why}",
+                no_privilege()
+            )
+        });
+        *self.missing.lock().unwrap_or_else(PoisonError::into_inner) =
+            started.as_ref().err().cloned();
         *helper = Some(started?);
         Ok(())
     }
@@ -200,10 +240,19 @@ impl Privileged {
             return self.work.carry_out(order).await;
         }
         let gone = || io::Error::other("the helper that changes the host's network has ended");
-        let orders = self.helper.lock().await.as_ref().map(|helper| helper.orders.clone()).ok_or_else(gone)?;
+        let orders = self
+            .helper
+            .lock()
+            .await
+            .as_ref()
+            .map(|helper| helper.orders.clone())
+            .ok_or_else(gone)?;
         let (answer, answered) = oneshot::channel();
         orders.send((order, answer)).await.map_err(|_| gone())?;
-        answered.await.map_err(|_| gone())?.map_err(io::Error::other)
+        answered
+            .await
+            .map_err(|_| gone())?
+            .map_err(io::Error::other)
     }
 
     /// The original destination of a redirected datagram.
@@ -212,7 +261,12 @@ impl Privileged {
         client: SocketAddrV4,
         redirected_to: SocketAddrV4,
     ) -> io::Result<SocketAddr> {
-        let answer = self.carry_out(Order::OriginalDestination { client, redirected_to }).await?;
+        let answer = self
+            .carry_out(Order::OriginalDestination {
+                client,
+                redirected_to,
+            })
+            .await?;
         answer.parse().map_err(io::Error::other)
     }
 }
@@ -235,14 +289,21 @@ impl Helper {
     async fn start(helpers: &dyn Helpers) -> Result<Self, String> {
         let starting = async {
             let mut stream = BufStream::new(helpers.start().await?.compat());
-            let environment: Option<Environment> = receive(&mut stream).await.map_err(|error| error.to_string())?;
-            environment.ok_or("it ended at once")?.check(&Environment::here())?;
+            let environment: Option<Environment> = receive(&mut stream)
+                .await
+                .map_err(|error| error.to_string())?;
+            environment
+                .ok_or("it ended at once")?
+                .check(&Environment::here())?;
             Ok::<_, String>(stream)
         };
         let late = |_| format!("it did not start within {} seconds", START_WAIT.as_secs());
         let stream = timeout(START_WAIT, starting).await.map_err(late)??;
         let (orders, asked) = mpsc::channel(ORDERS_MAX);
-        Ok(Self { orders, ended: tokio::spawn(ask(stream, asked)) })
+        Ok(Self {
+            orders,
+            ended: tokio::spawn(ask(stream, asked)),
+        })
     }
 }
 
@@ -263,7 +324,9 @@ async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc
         match timeout(ORDER_WAIT, exchange).await {
             Ok(Ok(Some(result))) => drop(answer.send(result)),
             Ok(Ok(None)) => return,
-            Ok(Err(error)) => return tracing::debug!(%error, "the way to the host network's helper broke"),
+            Ok(Err(error)) => {
+                return tracing::debug!(%error, "the way to the host network's helper broke");
+            }
             Err(_) => return tracing::warn!("the host network's helper does not answer"),
         }
     }
@@ -285,9 +348,19 @@ struct Environment {
 
 impl Environment {
     fn here() -> Self {
-        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
-        let network = std::fs::read_link("/proc/self/ns/net").unwrap_or_default().to_string_lossy().into_owned();
-        Self { boot, network, privileged: tools::is_privileged() }
+        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
+            .unwrap_or_default()
+            .trim()
+            .to_owned();
+        let network = std::fs::read_link("/proc/self/ns/net")
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        Self {
+            boot,
+            network,
+            privileged: tools::is_privileged(),
+        }
     }
 
     /// Whether a helper can do anything for a process at `other`.
@@ -295,16 +368,24 @@ impl Environment {
         if (&self.boot, &self.network) != (&other.boot, &other.network) {
             return Err("the Engine's network is not this process' own: it is rootless, or on another machine".into());
         }
-        if self.privileged { Ok(()) } else { Err("the Engine gives it no privileges: it is rootless".into()) }
+        if self.privileged {
+            Ok(())
+        } else {
+            Err("the Engine gives it no privileges: it is rootless".into())
+        }
     }
 }
 
-/// Runs a helper. It executes orders until its input ends, it is asked to stop, or it gets no order for a minute.
+/// Runs a helper. It executes orders until its input ends, it is asked to stop, or it gets no order
+/// for a minute.
 ///
 /// # Errors
 ///
 /// When the input is not a valid order, or the output is closed.
-pub async fn help(input: impl AsyncRead + Unpin, mut output: impl AsyncWrite + Unpin) -> io::Result<()> {
+pub async fn help(
+    input: impl AsyncRead + Unpin,
+    mut output: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
     let mut input = BufReader::new(input);
     let mut terminated = signal(SignalKind::terminate())?;
     send(&mut output, &Environment::here()).await?;
@@ -314,8 +395,8 @@ pub async fn help(input: impl AsyncRead + Unpin, mut output: impl AsyncWrite + U
         let order = tokio::select! {
             received = timeout(SILENCE_MAX, receive(&mut input)) => received.unwrap_or(Ok(None)),
             _ = terminated.recv() => {
-                // The Engine stops, and the process that gave the orders may stop before there is another helper. If it goes on, its next
-                // helper puts everything back.
+                // The Engine stops, and the process that gave the orders may stop before there is
+                // another helper. If it goes on, its next helper puts everything back.
                 made.take_away(&work).await;
                 return Ok(());
             }
@@ -326,7 +407,10 @@ pub async fn help(input: impl AsyncRead + Unpin, mut output: impl AsyncWrite + U
             Err(error) => break Err(error),
         };
         made.follow(&order);
-        let answer = work.carry_out(order).await.map_err(|error| error.to_string());
+        let answer = work
+            .carry_out(order)
+            .await
+            .map_err(|error| error.to_string());
         if let Err(error) = send(&mut output, &answer).await {
             break Err(error);
         }
@@ -350,11 +434,15 @@ impl Made {
             Order::Remove => self.table = false,
             Order::AddRoute(range) => _ = self.routes.insert(*range),
             Order::RemoveRoute(range) => _ = self.routes.remove(range),
-            Order::List | Order::OriginalDestination { .. } | Order::Translate { .. } | Order::RelayQueue(_) => {}
+            Order::List
+            | Order::OriginalDestination { .. }
+            | Order::Translate { .. }
+            | Order::RelayQueue(_) => {}
         }
     }
 
-    /// Takes it away, unless another process has the host's network by now: then the table is that one's.
+    /// Takes it away, unless another process has the host's network by now: then the table is that
+    /// one's.
     async fn leave(self, work: &Work) {
         if self == Self::default() {
             return;
@@ -374,7 +462,12 @@ impl Made {
 
     /// Takes it away, whichever process has the host's network.
     async fn take_away(self, work: &Work) {
-        for order in self.routes.into_iter().map(Order::RemoveRoute).chain(self.table.then_some(Order::Remove)) {
+        for order in self
+            .routes
+            .into_iter()
+            .map(Order::RemoveRoute)
+            .chain(self.table.then_some(Order::Remove))
+        {
             if let Err(error) = work.carry_out(order).await {
                 tracing::debug!(%error, "something of the host's network stays");
             }
@@ -383,7 +476,10 @@ impl Made {
 }
 
 /// Writes a message: JSON on a line.
-pub(super) async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+pub(super) async fn send(
+    to: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+) -> io::Result<()> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
     to.write_all(&line).await?;
@@ -391,7 +487,9 @@ pub(super) async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Seri
 }
 
 /// Reads a message; `None` at the end.
-pub(super) async fn receive<T: DeserializeOwned>(from: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<T>> {
+pub(super) async fn receive<T: DeserializeOwned>(
+    from: &mut (impl AsyncBufRead + Unpin),
+) -> io::Result<Option<T>> {
     let mut line = Vec::new();
     from.take(MESSAGE_MAX).read_until(b'\n', &mut line).await?;
     match line.split_last() {
@@ -417,24 +515,44 @@ mod tests {
             let (ours, theirs) = duplex(64);
             let (input, output) = tokio::io::split(theirs);
             tokio::spawn(help(input, output));
-            Box::pin(std::future::ready(Ok(Box::pin(ours.compat()) as ByteStream)))
+            Box::pin(std::future::ready(
+                Ok(Box::pin(ours.compat()) as ByteStream),
+            ))
         }
     }
 
     fn unprivileged(helpers: Option<Box<dyn Helpers>>) -> Privileged {
-        Privileged { own: false, missing: Mutex::new(Some(no_privilege())), ..Privileged::new(helpers) }
+        Privileged {
+            own: false,
+            missing: Mutex::new(Some(no_privilege())),
+            ..Privileged::new(helpers)
+        }
     }
 
     fn environment(network: &str, privileged: bool) -> Environment {
-        Environment { boot: "boot".into(), network: network.into(), privileged }
+        Environment {
+            boot: "boot".into(),
+            network: network.into(),
+            privileged,
+        }
     }
 
     #[test]
     fn a_helper_is_of_use_where_it_has_the_same_network_and_may_change_it() {
         let own = environment("net:[1]", false);
         assert_eq!(environment("net:[1]", true).check(&own), Ok(()));
-        assert!(environment("net:[2]", true).check(&own).unwrap_err().contains("not this process' own"));
-        assert!(environment("net:[1]", false).check(&own).unwrap_err().contains("no privileges"));
+        assert!(
+            environment("net:[2]", true)
+                .check(&own)
+                .unwrap_err()
+                .contains("not this process' own")
+        );
+        assert!(
+            environment("net:[1]", false)
+                .check(&own)
+                .unwrap_err()
+                .contains("no privileges")
+        );
     }
 
     #[tokio::test]
@@ -452,15 +570,30 @@ mod tests {
         let (input, output) = tokio::io::split(theirs);
         let helping = tokio::spawn(help(input, output));
         let mut stream = BufStream::new(ours);
-        assert_eq!(receive::<Environment>(&mut stream).await.unwrap(), Some(Environment::here()));
+        assert_eq!(
+            receive::<Environment>(&mut stream).await.unwrap(),
+            Some(Environment::here())
+        );
         let (orders, asked) = mpsc::channel(1);
         let asking = tokio::spawn(ask(stream, asked));
         let client = "192.0.2.1:1".parse().unwrap();
         let redirected_to = "192.0.2.2:2".parse().unwrap();
         for _ in 0..2 {
             let (answer, answered) = oneshot::channel();
-            orders.send((Order::OriginalDestination { client, redirected_to }, answer)).await.unwrap();
-            assert!(answered.await.unwrap().is_err(), "nobody redirected such a datagram");
+            orders
+                .send((
+                    Order::OriginalDestination {
+                        client,
+                        redirected_to,
+                    },
+                    answer,
+                ))
+                .await
+                .unwrap();
+            assert!(
+                answered.await.unwrap().is_err(),
+                "nobody redirected such a datagram"
+            );
         }
         drop(orders);
         asking.await.unwrap();
@@ -476,9 +609,25 @@ mod tests {
             return;
         }
         assert_eq!((ready, privileged.missing()), (Ok(()), None));
-        let orders = privileged.helper.lock().await.as_ref().unwrap().orders.clone();
+        let orders = privileged
+            .helper
+            .lock()
+            .await
+            .as_ref()
+            .unwrap()
+            .orders
+            .clone();
         privileged.ready().await.unwrap();
-        assert!(privileged.helper.lock().await.as_ref().unwrap().orders.same_channel(&orders));
+        assert!(
+            privileged
+                .helper
+                .lock()
+                .await
+                .as_ref()
+                .unwrap()
+                .orders
+                .same_channel(&orders)
+        );
         drop(orders);
         privileged.rest().await;
         assert!(privileged.helper.lock().await.is_none());
@@ -492,7 +641,13 @@ mod tests {
         let mut made = Made::default();
         made.follow(&Order::Apply("table".into()));
         made.follow(&Order::AddRoute(range));
-        assert_eq!(made, Made { table: true, routes: BTreeSet::from([range]) });
+        assert_eq!(
+            made,
+            Made {
+                table: true,
+                routes: BTreeSet::from([range])
+            }
+        );
         made.follow(&Order::RemoveRoute(range));
         made.follow(&Order::Remove);
         assert_eq!(made, Made::default());
@@ -502,7 +657,10 @@ mod tests {
     async fn a_message_that_is_cut_short_is_an_error() {
         let mut whole = &b"{\"AddRoute\":{\"network\":\"10.42.0.0\",\"prefix\":16}}\n"[..];
         let range = Range::parse("10.42.0.0/16").unwrap();
-        assert_eq!(receive(&mut whole).await.unwrap(), Some(Order::AddRoute(range)));
+        assert_eq!(
+            receive(&mut whole).await.unwrap(),
+            Some(Order::AddRoute(range))
+        );
         assert_eq!(receive::<Order>(&mut whole).await.unwrap(), None);
         assert!(receive::<Order>(&mut &b"\"List\""[..]).await.is_err());
     }

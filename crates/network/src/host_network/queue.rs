@@ -1,4 +1,5 @@
-//! Netfilter's packet queue. The kernel holds the SYN of each redirected connection until it gets a verdict.
+//! Netfilter's packet queue. The kernel holds the SYN of each redirected connection until it gets a
+//! verdict.
 
 use std::io;
 use std::net::SocketAddr;
@@ -61,7 +62,10 @@ impl Queue {
             attribute(CONFIG_FLAGS, &FAIL_OPEN.to_be_bytes()),
         ];
         let socket = netlink::open()?;
-        netlink::ask(&socket, &request(MESSAGE_CONFIG, NLM_F_ACK, NUMBER, &config))?;
+        netlink::ask(
+            &socket,
+            &request(MESSAGE_CONFIG, NLM_F_ACK, NUMBER, &config),
+        )?;
         socket.set_nonblocking(true)?;
         // Tokio's type reads and writes any socket of datagrams.
         UdpSocket::from_std(socket.into()).map(Self)
@@ -76,8 +80,12 @@ impl Queue {
                 read => read?,
             };
             // A change of the table empties the queue, and a later verdict then gets an error.
-            let Ok(packet) = netlink::attributes(&buffer[..length]) else { continue };
-            let Some(id) = find(packet, PACKET_HEAD).and_then(<[u8]>::first_chunk) else { continue };
+            let Ok(packet) = netlink::attributes(&buffer[..length]) else {
+                continue;
+            };
+            let Some(id) = find(packet, PACKET_HEAD).and_then(<[u8]>::first_chunk) else {
+                continue;
+            };
             let id = u32::from_be_bytes(*id);
             match find(packet, PAYLOAD).and_then(ends) {
                 Some((from, to)) => return Ok(Syn { id, from, to }),
@@ -87,10 +95,22 @@ impl Queue {
     }
 
     pub(super) async fn decide(&self, id: u32, verdict: Verdict) -> io::Result<()> {
-        let head = [u32::from(verdict != Verdict::Drop), id].map(u32::to_be_bytes).concat();
-        let mark = if verdict == Verdict::Refuse { REFUSED } else { 0 };
-        let attributes = [attribute(VERDICT_HEAD, &head), attribute(MARK, &mark.to_be_bytes())];
-        self.0.send(&request(MESSAGE_VERDICT, 0, NUMBER, &attributes)).await.map(drop)
+        let head = [u32::from(verdict != Verdict::Drop), id]
+            .map(u32::to_be_bytes)
+            .concat();
+        let mark = if verdict == Verdict::Refuse {
+            REFUSED
+        } else {
+            0
+        };
+        let attributes = [
+            attribute(VERDICT_HEAD, &head),
+            attribute(MARK, &mark.to_be_bytes()),
+        ];
+        self.0
+            .send(&request(MESSAGE_VERDICT, 0, NUMBER, &attributes))
+            .await
+            .map(drop)
     }
 }
 
@@ -99,7 +119,10 @@ fn ends(packet: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
     let ports = usize::from(packet.first()? & 0xf) * 4;
     let end = |address: usize, port: usize| {
         let port = u16::from_be_bytes(*packet.get(port..)?.first_chunk()?);
-        Some(SocketAddr::from((*packet.get(address..)?.first_chunk::<4>()?, port)))
+        Some(SocketAddr::from((
+            *packet.get(address..)?.first_chunk::<4>()?,
+            port,
+        )))
     };
     end(12, ports).zip(end(16, ports + 2))
 }

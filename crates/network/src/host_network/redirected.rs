@@ -1,4 +1,5 @@
-//! Receives the connections and datagrams that the table redirects from the host and its containers, with their original destinations.
+//! Receives the connections and datagrams that the table redirects from the host and its
+//! containers, with their original destinations.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,12 +37,14 @@ use crate::{DataPlane, accept, dns};
 const CONNECTIONS_MAX: usize = 8192;
 /// How many questions to the DNS are worked on at a time; more are lost, and clients ask again.
 const QUESTIONS_MAX: usize = 1024;
-/// How many handshakes wait for their backend or their client. The listener accepts further ones before it dials.
+/// How many handshakes wait for their backend or their client. The listener accepts further ones
+/// before it dials.
 const HANDSHAKES_MAX: usize = 512;
 /// How long a backend's connection waits for a client to finish its handshake.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(5);
 
-/// The unfinished handshakes. The backend answers before the client's `connect` does, so a closed port refuses it.
+/// The unfinished handshakes. The backend answers before the client's `connect` does, so a closed
+/// port refuses it.
 #[derive(Default)]
 pub(super) struct Handshakes(Mutex<Backends>);
 
@@ -61,10 +64,14 @@ impl Handshakes {
         closed: CancellationToken,
     ) -> io::Result<JoinHandle<()>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let source = privileged.carry_out(Order::RelayQueue(listener.local_addr()?.port())).await?;
+        let source = privileged
+            .carry_out(Order::RelayQueue(listener.local_addr()?.port()))
+            .await?;
         let (mut stream, peer) = timeout(HANDSHAKE_WAIT, listener.accept()).await??;
         if peer.to_string() != source {
-            return Err(io::Error::other("another program has connected to the port for the queue"));
+            return Err(io::Error::other(
+                "another program has connected to the port for the queue",
+            ));
         }
         stream.set_nodelay(true)?;
         Ok(tokio::spawn(async move {
@@ -76,7 +83,8 @@ impl Handshakes {
                     if let Some(verdict) = self.begin(&plane, syn) {
                         let _ = verdicts.send((syn.id, verdict)).await;
                     } else {
-                        let deciding = Arc::clone(&self).decide(Arc::clone(&plane), syn, verdicts.clone());
+                        let deciding =
+                            Arc::clone(&self).decide(Arc::clone(&plane), syn, verdicts.clone());
                         tokio::spawn(closed.clone().run_until_cancelled_owned(deciding));
                     }
                 }
@@ -111,7 +119,12 @@ impl Handshakes {
         }
     }
 
-    async fn decide(self: Arc<Self>, plane: Arc<DataPlane>, syn: Syn, verdicts: mpsc::Sender<(u32, Verdict)>) {
+    async fn decide(
+        self: Arc<Self>,
+        plane: Arc<DataPlane>,
+        syn: Syn,
+        verdicts: mpsc::Sender<(u32, Verdict)>,
+    ) {
         let ends = (syn.from, syn.to);
         let taken = CancellationToken::new();
         let Some(backend) = dial(&plane, syn.from.ip(), syn.to).await else {
@@ -119,7 +132,8 @@ impl Handshakes {
             let _ = verdicts.send((syn.id, Verdict::Refuse)).await;
             return;
         };
-        self.backends().insert(ends, Some((backend, taken.clone().drop_guard())));
+        self.backends()
+            .insert(ends, Some((backend, taken.clone().drop_guard())));
         let _ = verdicts.send((syn.id, Verdict::Accept)).await;
         if timeout(HANDSHAKE_WAIT, taken.cancelled()).await.is_err() {
             self.backends().remove(&ends);
@@ -148,13 +162,21 @@ impl Sockets {
         let connections = TcpListener::from_std(connections.into())?;
         let closed = tokio::net::TcpSocket::new_v4()?;
         closed.bind(any(0))?;
-        Ok(Self { connections, datagrams, closed })
+        Ok(Self {
+            connections,
+            datagrams,
+            closed,
+        })
     }
 
     /// The ports: of connections, of datagrams, of refused connections.
     pub(super) fn ports(&self) -> io::Result<[u16; 3]> {
-        Ok([self.connections.local_addr()?, self.datagrams.local_addr()?, self.closed.local_addr()?]
-            .map(|at| at.port()))
+        Ok([
+            self.connections.local_addr()?,
+            self.datagrams.local_addr()?,
+            self.closed.local_addr()?,
+        ]
+        .map(|at| at.port()))
     }
 
     /// Serves redirected traffic until `closed`.
@@ -169,7 +191,11 @@ impl Sockets {
             let plane = Arc::clone(&plane);
             let handshakes = Arc::clone(&handshakes);
             let closed = closed.clone();
-            async move { _ = closed.run_until_cancelled(join(&plane, &handshakes, stream, from)).await }
+            async move {
+                _ = closed
+                    .run_until_cancelled(join(&plane, &handshakes, stream, from))
+                    .await
+            }
         };
         let connections = accept::connections(&self.connections, CONNECTIONS_MAX, &closed, serve);
         let datagrams = receive(&plane, &self.datagrams, &privileged, &closed);
@@ -206,24 +232,49 @@ async fn dial(plane: &Arc<DataPlane>, from: IpAddr, to: SocketAddr) -> Option<By
     } else {
         dialer::dial_meant(plane, &dialer::meant(plane, from, to, Protocol::Tcp)).await
     };
-    dialed.inspect_err(|error| tracing::debug!(%from, %to, %error, "a connection into the cluster is refused")).ok()
+    dialed
+        .inspect_err(
+            |error| tracing::debug!(%from, %to, %error, "a connection into the cluster is refused"),
+        )
+        .ok()
 }
 
-async fn join(plane: &Arc<DataPlane>, handshakes: &Handshakes, client: accept::Connection, from: SocketAddr) {
+async fn join(
+    plane: &Arc<DataPlane>,
+    handshakes: &Handshakes,
+    client: accept::Connection,
+    from: SocketAddr,
+) {
     // A client that has passed the queue unchecked sees a reset, not an end of the stream.
     let refuse = |client: &TcpStream| drop(SockRef::from(client).set_linger(Some(Duration::ZERO)));
-    let Some(to) = meant_for(client.socket()) else { return refuse(client.socket()) };
+    let Some(to) = meant_for(client.socket()) else {
+        return refuse(client.socket());
+    };
     let _ = client.socket().set_nodelay(true);
-    let waiting = handshakes.backends().remove(&(from, to)).flatten().map(|(backend, _)| backend);
-    let backend = if waiting.is_some() { waiting } else { dial(plane, from.ip(), to).await };
-    let Some(backend) = backend else { return refuse(client.socket()) };
+    let waiting = handshakes
+        .backends()
+        .remove(&(from, to))
+        .flatten()
+        .map(|(backend, _)| backend);
+    let backend = if waiting.is_some() {
+        waiting
+    } else {
+        dial(plane, from.ip(), to).await
+    };
+    let Some(backend) = backend else {
+        return refuse(client.socket());
+    };
     if let Err(error) = both_ways(client, backend.compat()).await {
         tracing::debug!(%from, %to, %error, "a connection into the cluster broke");
     }
 }
 
 /// Takes datagrams for one address until it is closed; gives the port where.
-pub(super) fn know(plane: &Arc<DataPlane>, to: SocketAddr, closed: &CancellationToken) -> io::Result<u16> {
+pub(super) fn know(
+    plane: &Arc<DataPlane>,
+    to: SocketAddr,
+    closed: &CancellationToken,
+) -> io::Result<u16> {
     let socket = Arc::new(datagram_socket()?);
     let port = socket.local_addr()?.port();
     let plane = Arc::clone(plane);
@@ -237,7 +288,12 @@ pub(super) fn know(plane: &Arc<DataPlane>, to: SocketAddr, closed: &Cancellation
 }
 
 /// The same for a port of a service.
-async fn take(plane: Arc<DataPlane>, socket: Arc<UdpSocket>, to: SocketAddr, closed: CancellationToken) {
+async fn take(
+    plane: Arc<DataPlane>,
+    socket: Arc<UdpSocket>,
+    to: SocketAddr,
+    closed: CancellationToken,
+) {
     let flows = Flows::default();
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
@@ -245,7 +301,9 @@ async fn take(plane: Arc<DataPlane>, socket: Arc<UdpSocket>, to: SocketAddr, clo
             received = socket.recv_from(&mut buffer) => received,
             () = closed.cancelled() => return,
         };
-        let Ok((length, from)) = received else { continue };
+        let Ok((length, from)) = received else {
+            continue;
+        };
         let datagram = Bytes::copy_from_slice(&buffer[..length]);
         let ends = (from, to);
         // The port is open to others, too; only the host and its containers are led here.
@@ -254,7 +312,16 @@ async fn take(plane: Arc<DataPlane>, socket: Arc<UdpSocket>, to: SocketAddr, clo
             continue;
         }
         let meant = dialer::meant(&plane, from.ip(), to, Protocol::Udp);
-        flows.begin(&plane, Flow { ends, to: meant, socket: Arc::clone(&socket) }, datagram, &closed);
+        flows.begin(
+            &plane,
+            Flow {
+                ends,
+                to: meant,
+                socket: Arc::clone(&socket),
+            },
+            datagram,
+            &closed,
+        );
     }
 }
 
@@ -267,11 +334,17 @@ fn may_enter(plane: &DataPlane, to: IpAddr) -> bool {
 fn is_dns(plane: &DataPlane, to: SocketAddr) -> bool {
     to.port() == dns::PORT && {
         let view = plane.view();
-        dialer::service_at(&view, to.ip()) == Some(dns::service()) || plane.addresses.is_gateway(&view, to.ip())
+        dialer::service_at(&view, to.ip()) == Some(dns::service())
+            || plane.addresses.is_gateway(&view, to.ip())
     }
 }
 
-async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, privileged: &Privileged, closed: &CancellationToken) {
+async fn receive(
+    plane: &Arc<DataPlane>,
+    socket: &Arc<UdpSocket>,
+    privileged: &Privileged,
+    closed: &CancellationToken,
+) {
     let flows = Flows::default();
     let questions = Arc::new(Semaphore::new(QUESTIONS_MAX));
     let mut buffer = vec![0; DATAGRAM_MAX];
@@ -280,8 +353,11 @@ async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, privileged: &P
             received = socket.async_io(Interest::READABLE, || receive_one(socket, &mut buffer)) => received,
             () = closed.cancelled() => return,
         };
-        let Ok((length, from, own)) = received else { continue };
-        // Asked each time: a client may send to others from the same port, which is a flow of its own.
+        let Ok((length, from, own)) = received else {
+            continue;
+        };
+        // Asked each time: a client may send to others from the same port, which is a flow of its
+        // own.
         let to = match privileged.original_destination(from, own).await {
             Ok(to) => to,
             Err(error) => {
@@ -296,7 +372,9 @@ async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, privileged: &P
         }
         let reply = Arc::clone(socket);
         if is_dns(plane, to) {
-            let Ok(permit) = Arc::clone(&questions).try_acquire_owned() else { continue };
+            let Ok(permit) = Arc::clone(&questions).try_acquire_owned() else {
+                continue;
+            };
             let plane = Arc::clone(plane);
             tokio::spawn(async move {
                 if let Some(answer) = dns::answer(&plane, &datagram, dns::Transport::Udp).await {
@@ -308,16 +386,29 @@ async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, privileged: &P
         }
         let ends = (from, to);
         let to = dialer::meant(plane, from.ip(), to, Protocol::Udp);
-        flows.begin(plane, Flow { ends, to, socket: reply }, datagram, closed);
+        flows.begin(
+            plane,
+            Flow {
+                ends,
+                to,
+                socket: reply,
+            },
+            datagram,
+            closed,
+        );
     }
 }
 
 /// One datagram: its length, its sender, and the address of this host that it came to.
-fn receive_one(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, SocketAddrV4, SocketAddrV4)> {
+fn receive_one(
+    socket: &UdpSocket,
+    buffer: &mut [u8],
+) -> io::Result<(usize, SocketAddrV4, SocketAddrV4)> {
     let mut control = nix::cmsg_space!(nix::libc::sockaddr_in);
     let mut slices = [IoSliceMut::new(buffer)];
     let flags = MsgFlags::MSG_DONTWAIT;
-    let received = recvmsg::<SockaddrIn>(socket.as_raw_fd(), &mut slices, Some(&mut control), flags)?;
+    let received =
+        recvmsg::<SockaddrIn>(socket.as_raw_fd(), &mut slices, Some(&mut control), flags)?;
     let from = received.address.map(SocketAddrV4::from);
     let to = received.cmsgs()?.find_map(|message| match message {
         ControlMessageOwned::Ipv4OrigDstAddr(address) => {

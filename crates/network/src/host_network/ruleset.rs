@@ -1,6 +1,8 @@
-//! The rules of the one nftables table, as text for `nft -f`: traffic for the cluster is redirected to this process. It runs nothing.
+//! The rules of the one nftables table, as text for `nft -f`: traffic for the cluster is redirected
+//! to this process. It runs nothing.
 //!
-//! The rules name nothing outside the table. They redirect only the host and its containers, never traffic from other machines.
+//! The rules name nothing outside the table. They redirect only the host and its containers, never
+//! traffic from other machines.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -43,26 +45,63 @@ pub(crate) struct Plan {
 
 /// The table, replaced as a whole.
 pub(crate) fn ruleset(plan: &Plan) -> String {
-    let mut text = format!("table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n");
+    let mut text =
+        format!("table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n");
     let cluster = join(&plan.cluster);
     set(&mut text, "cluster", "ipv4_addr", "interval", &cluster);
-    set(&mut text, "bridges", "ipv4_addr", "interval", &join(&plan.bridges));
-    set(&mut text, "neighbours", "ipv4_addr", "interval", &join(&plan.neighbours));
+    set(
+        &mut text,
+        "bridges",
+        "ipv4_addr",
+        "interval",
+        &join(&plan.bridges),
+    );
+    set(
+        &mut text,
+        "neighbours",
+        "ipv4_addr",
+        "interval",
+        &join(&plan.neighbours),
+    );
     let gateways: Vec<Ipv4Addr> = plan.bridges.iter().map(|bridge| bridge.gateway()).collect();
     set(&mut text, "gateways", "ipv4_addr", "", &join(&gateways));
-    let external: Vec<String> = plan.external.iter().map(|(address, port)| format!("{address} . {port}")).collect();
-    set(&mut text, "external", "ipv4_addr . inet_service", "", &external.join(", "));
+    let external: Vec<String> = plan
+        .external
+        .iter()
+        .map(|(address, port)| format!("{address} . {port}"))
+        .collect();
+    set(
+        &mut text,
+        "external",
+        "ipv4_addr . inet_service",
+        "",
+        &external.join(", "),
+    );
 
-    let led: Vec<String> =
-        plan.datagrams.iter().map(|((address, port), to)| format!("{address} . {port} : {to}")).collect();
-    let elements = if led.is_empty() { String::new() } else { format!(" elements = {{ {} }};", led.join(", ")) };
-    let _ = writeln!(text, "  map ports {{ type ipv4_addr . inet_service : inet_service;{elements} }}");
+    let led: Vec<String> = plan
+        .datagrams
+        .iter()
+        .map(|((address, port), to)| format!("{address} . {port} : {to}"))
+        .collect();
+    let elements = if led.is_empty() {
+        String::new()
+    } else {
+        format!(" elements = {{ {} }};", led.join(", "))
+    };
+    let _ = writeln!(
+        text,
+        "  map ports {{ type ipv4_addr . inet_service : inet_service;{elements} }}"
+    );
 
     // A source address that does not lead back the way it came is forged.
     let from_container = "ip saddr @bridges fib saddr . iif oif exists";
     let to_own = "meta l4proto udp redirect to :ip daddr . udp dport map @ports";
     // Containers of one bridge reach each other without us; only their DNS is ours.
-    let within = plan.bridges.iter().map(|bridge| format!("ip saddr {bridge} ip daddr {bridge}")).collect();
+    let within = plan
+        .bridges
+        .iter()
+        .map(|bridge| format!("ip saddr {bridge} ip daddr {bridge}"))
+        .collect();
     for (name, hook, from, direct) in [
         ("containers", "prerouting", from_container, within),
         ("host", "output", "", vec!["ip daddr @bridges".to_owned()]),
@@ -72,22 +111,49 @@ pub(crate) fn ruleset(plan: &Plan) -> String {
                 let _ = writeln!(text, "    {packets} return");
             }
             let _ = writeln!(text, "    ip daddr @neighbours return");
-            let _ = writeln!(text, "    {from} ip daddr @cluster meta l4proto tcp {action}");
+            let _ = writeln!(
+                text,
+                "    {from} ip daddr @cluster meta l4proto tcp {action}"
+            );
             let _ = writeln!(text, "    {from} ip daddr . tcp dport @external {action}");
         };
-        chain(&mut text, &format!("{name}_syn"), &format!("type filter hook {hook} priority {MARKING}"), |text| {
-            // A mark of another program may choose the packet's route.
-            text.push_str("    tcp flags & (syn | ack) != syn return\n    meta mark != 0 return\n");
-            connections(text, &format!("meta mark set {QUEUED}"));
-        });
-        chain(&mut text, name, &format!("type nat hook {hook} priority {NAT}"), |text| {
-            // On a bridge, the reset of `reject` would skip the translation.
-            let _ = writeln!(text, "    meta mark {REFUSED} meta l4proto tcp redirect to :{}", plan.closed);
-            let _ = writeln!(text, "    {from} {to_own}");
-            let _ = writeln!(text, "    ip saddr @bridges ip daddr @gateways tcp dport 53 redirect to :{}", plan.tcp);
-            connections(text, &format!("redirect to :{}", plan.tcp));
-            let _ = writeln!(text, "    {from} ip daddr @cluster meta l4proto udp redirect to :{}", plan.udp);
-        });
+        chain(
+            &mut text,
+            &format!("{name}_syn"),
+            &format!("type filter hook {hook} priority {MARKING}"),
+            |text| {
+                // A mark of another program may choose the packet's route.
+                text.push_str(
+                    "    tcp flags & (syn | ack) != syn return\n    meta mark != 0 return\n",
+                );
+                connections(text, &format!("meta mark set {QUEUED}"));
+            },
+        );
+        chain(
+            &mut text,
+            name,
+            &format!("type nat hook {hook} priority {NAT}"),
+            |text| {
+                // On a bridge, the reset of `reject` would skip the translation.
+                let _ = writeln!(
+                    text,
+                    "    meta mark {REFUSED} meta l4proto tcp redirect to :{}",
+                    plan.closed
+                );
+                let _ = writeln!(text, "    {from} {to_own}");
+                let _ = writeln!(
+                    text,
+                    "    ip saddr @bridges ip daddr @gateways tcp dport 53 redirect to :{}",
+                    plan.tcp
+                );
+                connections(text, &format!("redirect to :{}", plan.tcp));
+                let _ = writeln!(
+                    text,
+                    "    {from} ip daddr @cluster meta l4proto udp redirect to :{}",
+                    plan.udp
+                );
+            },
+        );
     }
     policy_rules::write(&mut text, &plan.rules);
     text.push_str("}\n");
@@ -95,7 +161,11 @@ pub(crate) fn ruleset(plan: &Plan) -> String {
 }
 
 fn join(items: &[impl ToString]) -> String {
-    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    items
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn set(text: &mut String, name: &str, kind: &str, flags: &str, elements: &str) {
@@ -137,26 +207,58 @@ mod tests {
     #[test]
     fn the_table_is_replaced_as_a_whole_and_names_nothing_else() {
         let text = ruleset(&plan());
-        assert!(text.starts_with("table inet coracle\ndelete table inet coracle\ntable inet coracle {\n"), "{text}");
+        assert!(
+            text.starts_with(
+                "table inet coracle\ndelete table inet coracle\ntable inet coracle {\n"
+            ),
+            "{text}"
+        );
         assert_eq!(text.matches("table ").count(), 3);
         assert!(
-            text.contains("set bridges { type ipv4_addr; flags interval; elements = { 10.42.1.0/25 }; }"),
+            text.contains(
+                "set bridges { type ipv4_addr; flags interval; elements = { 10.42.1.0/25 }; }"
+            ),
             "{text}"
         );
         assert!(
-            text.contains("set neighbours { type ipv4_addr; flags interval; elements = { 10.42.7.0/25 }; }"),
+            text.contains(
+                "set neighbours { type ipv4_addr; flags interval; elements = { 10.42.7.0/25 }; }"
+            ),
             "{text}"
         );
-        assert_eq!(text.matches("ip daddr @neighbours return").count(), 4, "{text}");
-        assert!(text.contains("set gateways { type ipv4_addr; elements = { 10.42.1.1 }; }"), "{text}");
-        assert!(text.contains("ip saddr 10.42.1.0/25 ip daddr 10.42.1.0/25 return"), "{text}");
-        assert!(text.contains("elements = { 10.43.0.10 . 53 : 4003 };"), "{text}");
+        assert_eq!(
+            text.matches("ip daddr @neighbours return").count(),
+            4,
+            "{text}"
+        );
+        assert!(
+            text.contains("set gateways { type ipv4_addr; elements = { 10.42.1.1 }; }"),
+            "{text}"
+        );
+        assert!(
+            text.contains("ip saddr 10.42.1.0/25 ip daddr 10.42.1.0/25 return"),
+            "{text}"
+        );
+        assert!(
+            text.contains("elements = { 10.43.0.10 . 53 : 4003 };"),
+            "{text}"
+        );
     }
 
     #[test]
     fn without_containers_only_the_host_is_led_in() {
-        let text = ruleset(&Plan { bridges: Vec::new(), external: Vec::new(), ..plan() });
-        assert!(text.contains("set bridges { type ipv4_addr; flags interval; }"), "{text}");
-        assert!(text.contains("ip daddr @cluster meta l4proto tcp redirect to :4001"), "{text}");
+        let text = ruleset(&Plan {
+            bridges: Vec::new(),
+            external: Vec::new(),
+            ..plan()
+        });
+        assert!(
+            text.contains("set bridges { type ipv4_addr; flags interval; }"),
+            "{text}"
+        );
+        assert!(
+            text.contains("ip daddr @cluster meta l4proto tcp redirect to :4001"),
+            "{text}"
+        );
     }
 }

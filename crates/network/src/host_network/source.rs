@@ -14,11 +14,14 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use super::privileged::{Order, Privileged};
 use crate::traffic::guarded;
 
-/// These ports are above Linux' ephemeral range. A bound port of that range would be lost to all other programs for a minute.
+/// These ports are above Linux' ephemeral range. A bound port of that range would be lost to all
+/// other programs for a minute.
 const PORTS: u16 = 4_536;
-/// A handshake on a bridge takes microseconds. Silence means that a firewall or the bridge keeps the answer from the translation.
+/// A handshake on a bridge takes microseconds. Silence means that a firewall or the bridge keeps
+/// the answer from the translation.
 const HANDSHAKE_WAIT: Duration = Duration::from_millis(250);
-/// How long such a pair of a client and a container goes without a translation, and how many pairs the node remembers.
+/// How long such a pair of a client and a container goes without a translation, and how many pairs
+/// the node remembers.
 const SILENT_FOR: Duration = Duration::from_mins(1);
 const SILENT_MAX: usize = 4_096;
 
@@ -48,26 +51,51 @@ impl Drop for Port {
 impl SourceNat {
     /// `gateway` is the host's address on the node's bridge.
     pub fn new(privileged: Arc<Privileged>, gateway: Ipv4Addr) -> Arc<Self> {
-        let state = State { free: (0..PORTS).map(|port| u16::MAX - port).collect(), silent: BTreeMap::new() };
-        Arc::new(Self { privileged, gateway, state: Mutex::new(state) })
+        let state = State {
+            free: (0..PORTS).map(|port| u16::MAX - port).collect(),
+            silent: BTreeMap::new(),
+        };
+        Arc::new(Self {
+            privileged,
+            gateway,
+            state: Mutex::new(state),
+        })
     }
 
     /// Connects to a container, which sees `client` as its peer.
     ///
     /// # Errors
     ///
-    /// `ConnectionRefused` is the container's answer. After any other error, a connection without a translation may succeed.
-    pub async fn connect(self: Arc<Self>, client: Ipv4Addr, to: SocketAddrV4) -> io::Result<ByteStream> {
-        if self.state().silent.get(&(client, to)).is_some_and(|since| since.elapsed() < SILENT_FOR) {
+    /// `ConnectionRefused` is the container's answer. After any other error, a connection without a
+    /// translation may succeed.
+    pub async fn connect(
+        self: Arc<Self>,
+        client: Ipv4Addr,
+        to: SocketAddrV4,
+    ) -> io::Result<ByteStream> {
+        if self
+            .state()
+            .silent
+            .get(&(client, to))
+            .is_some_and(|since| since.elapsed() < SILENT_FOR)
+        {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        let port = Port(self.state().free.pop_front().ok_or(io::ErrorKind::AddrInUse)?, Arc::clone(&self));
+        let port = Port(
+            self.state()
+                .free
+                .pop_front()
+                .ok_or(io::ErrorKind::AddrInUse)?,
+            Arc::clone(&self),
+        );
         let socket = TcpSocket::new_v4()?;
         let own = SocketAddrV4::new(self.gateway, port.0);
         socket.set_reuseaddr(true)?;
         socket.set_nodelay(true)?;
         socket.bind(own.into())?;
-        self.privileged.carry_out(Order::Translate { own, to, client }).await?;
+        self.privileged
+            .carry_out(Order::Translate { own, to, client })
+            .await?;
         let Ok(connected) = timeout(HANDSHAKE_WAIT, socket.connect(to.into())).await else {
             let silent = &mut self.state().silent;
             if silent.len() >= SILENT_MAX {

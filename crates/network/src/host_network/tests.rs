@@ -20,20 +20,39 @@ fn containers_of_all_nodes_that_booted_with_this_one_are_reached_without_us() {
         node("d", "10.42.4.0/24", "x", "192.0.2.2"),
         node("new", "10.42.3.0/24", "", "192.0.2.1"),
     ]);
-    let text = |own: &str| bridges(&view, own).iter().map(ToString::to_string).collect::<Vec<_>>();
+    let text = |own: &str| {
+        bridges(&view, own)
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(text("a"), ["10.42.0.0/25", "10.42.1.0/25"]);
     assert_eq!(text("c"), ["10.42.2.0/25"]);
-    assert_eq!(text("new"), ["10.42.3.0/25"], "who has not said anything is alone");
-    let is_gateway = |address: &str| crate::dialer::Addresses::default().is_gateway(&view, address.parse().unwrap());
+    assert_eq!(
+        text("new"),
+        ["10.42.3.0/25"],
+        "who has not said anything is alone"
+    );
+    let is_gateway = |address: &str| {
+        crate::dialer::Addresses::default().is_gateway(&view, address.parse().unwrap())
+    };
     assert!(is_gateway("10.42.2.1") && !is_gateway("10.42.2.2"));
 }
 
 #[test]
 fn external_addresses_lead_into_the_cluster_by_their_ports() {
-    let view = view_of(&[json!({"kind": "Service", "metadata": {"name": "web", "namespace": "shop"}, "spec": {
-        "externalIPs": ["192.0.2.7", "fd00::7"], "ports": [{"port": 80}, {"port": 443}]}})]);
+    let view = view_of(&[
+        json!({"kind": "Service", "metadata": {"name": "web", "namespace": "shop"}, "spec": {
+        "externalIPs": ["192.0.2.7", "fd00::7"], "ports": [{"port": 80}, {"port": 443}]}}),
+    ]);
     let plane = testing::plane(view.clone(), World::default(), None);
-    assert_eq!(external(&plane, &view), [("192.0.2.7".parse().unwrap(), 80), ("192.0.2.7".parse().unwrap(), 443)]);
+    assert_eq!(
+        external(&plane, &view),
+        [
+            ("192.0.2.7".parse().unwrap(), 80),
+            ("192.0.2.7".parse().unwrap(), 443)
+        ]
+    );
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! The kernel's connection tracking: it knows the original destination of redirected datagrams, and translates the source of connections.
+//! The kernel's connection tracking: it knows the original destination of redirected datagrams, and
+//! translates the source of connections.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -46,39 +47,75 @@ impl Tracking {
         client: SocketAddrV4,
         redirected_to: SocketAddrV4,
     ) -> io::Result<SocketAddr> {
-        let entry = ask(&self.0, &request(CONNTRACK_GET, 0, 0, &[tuple(TUPLE_REPLY, UDP, redirected_to, client)]))?;
+        let entry = ask(
+            &self.0,
+            &request(
+                CONNTRACK_GET,
+                0,
+                0,
+                &[tuple(TUPLE_REPLY, UDP, redirected_to, client)],
+            ),
+        )?;
         original(&entry).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
     /// Gives the next TCP connection from `own` to `to` the source address `client`.
-    pub(super) fn translate(&self, own: SocketAddrV4, to: SocketAddrV4, client: Ipv4Addr) -> io::Result<()> {
+    pub(super) fn translate(
+        &self,
+        own: SocketAddrV4,
+        to: SocketAddrV4,
+        client: Ipv4Addr,
+    ) -> io::Result<()> {
         let entry = [
             tuple(TUPLE_ORIGINAL, TCP, own, to),
             tuple(TUPLE_REPLY, TCP, to, own),
             attribute(TIMEOUT, &UNUSED_SECONDS.to_be_bytes()),
-            nested(NAT_SOURCE, &[attribute(NAT_FIRST_ADDRESS, &client.octets())]),
+            nested(
+                NAT_SOURCE,
+                &[attribute(NAT_FIRST_ADDRESS, &client.octets())],
+            ),
         ];
         // The kernel keeps the entry of the port's last connection for two minutes.
-        let _ = ask(&self.0, &request(CONNTRACK_DELETE, NLM_F_ACK, 0, &entry[..1]));
-        ask(&self.0, &request(CONNTRACK_NEW, NLM_F_ACK | NLM_F_CREATE_EXCL, 0, &entry)).map(drop)
+        let _ = ask(
+            &self.0,
+            &request(CONNTRACK_DELETE, NLM_F_ACK, 0, &entry[..1]),
+        );
+        ask(
+            &self.0,
+            &request(CONNTRACK_NEW, NLM_F_ACK | NLM_F_CREATE_EXCL, 0, &entry),
+        )
+        .map(drop)
     }
 }
 
 fn tuple(kind: u16, protocol: u8, from: SocketAddrV4, to: SocketAddrV4) -> Vec<u8> {
-    let addresses = [attribute(SOURCE, &from.ip().octets()), attribute(DESTINATION, &to.ip().octets())];
+    let addresses = [
+        attribute(SOURCE, &from.ip().octets()),
+        attribute(DESTINATION, &to.ip().octets()),
+    ];
     let ports = [
         attribute(PROTOCOL_NUMBER, &[protocol]),
         attribute(SOURCE_PORT, &from.port().to_be_bytes()),
         attribute(DESTINATION_PORT, &to.port().to_be_bytes()),
     ];
-    nested(kind, &[nested(TUPLE_ADDRESSES, &addresses), nested(TUPLE_PROTOCOL, &ports)])
+    nested(
+        kind,
+        &[
+            nested(TUPLE_ADDRESSES, &addresses),
+            nested(TUPLE_PROTOCOL, &ports),
+        ],
+    )
 }
 
 /// The destination of an entry's first direction.
 fn original(entry: &[u8]) -> Option<SocketAddr> {
     let tuple = find(entry, TUPLE_ORIGINAL)?;
-    let address: [u8; 4] = find(find(tuple, TUPLE_ADDRESSES)?, DESTINATION)?.try_into().ok()?;
-    let port = find(find(tuple, TUPLE_PROTOCOL)?, DESTINATION_PORT)?.try_into().ok()?;
+    let address: [u8; 4] = find(find(tuple, TUPLE_ADDRESSES)?, DESTINATION)?
+        .try_into()
+        .ok()?;
+    let port = find(find(tuple, TUPLE_PROTOCOL)?, DESTINATION_PORT)?
+        .try_into()
+        .ok()?;
     Some((address, u16::from_be_bytes(port)).into())
 }
 
@@ -90,19 +127,36 @@ mod tests {
     fn entry() -> Vec<u8> {
         let from = "10.42.0.2:40000".parse().unwrap();
         let to = "10.42.1.5:9053".parse().unwrap();
-        request(CONNTRACK_NEW, 0, 0, &[attribute(3, &[0, 0, 1, 0x8a]), tuple(TUPLE_ORIGINAL, UDP, from, to)])
+        request(
+            CONNTRACK_NEW,
+            0,
+            0,
+            &[
+                attribute(3, &[0, 0, 1, 0x8a]),
+                tuple(TUPLE_ORIGINAL, UDP, from, to),
+            ],
+        )
     }
 
     #[test]
     fn an_entry_tells_whom_a_client_meant() {
-        assert_eq!(original(netlink::attributes(&entry()).unwrap()).unwrap(), "10.42.1.5:9053".parse().unwrap());
+        assert_eq!(
+            original(netlink::attributes(&entry()).unwrap()).unwrap(),
+            "10.42.1.5:9053".parse().unwrap()
+        );
     }
 
     #[test]
     fn what_is_cut_short_is_an_error() {
         let entry = entry();
         for length in 0..entry.len() {
-            assert!(netlink::attributes(&entry[..length]).ok().and_then(original).is_none(), "{length}");
+            assert!(
+                netlink::attributes(&entry[..length])
+                    .ok()
+                    .and_then(original)
+                    .is_none(),
+                "{length}"
+            );
         }
     }
 

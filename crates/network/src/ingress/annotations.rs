@@ -1,11 +1,13 @@
-//! The annotations of other Ingress controllers. Coracle honours a few, closes the Ingress for those that protect, and reports the rest.
+//! The annotations of other Ingress controllers. Coracle honours a few, closes the Ingress for
+//! those that protect, and reports the rest.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::dialer::is_within;
 
-/// The prefixes of ingress-nginx's annotations. Other controllers use the second one with the same meaning.
+/// The prefixes of ingress-nginx's annotations. Other controllers use the second one with the same
+/// meaning.
 const NGINX: [&str; 2] = ["nginx.ingress.kubernetes.io", "ingress.kubernetes.io"];
 /// An annotation is a controller's if its prefix has one of these words.
 const CONTROLLERS: [&str; 18] = [
@@ -28,7 +30,8 @@ const CONTROLLERS: [&str; 18] = [
     "bunkerweb",
     "tailscale",
 ];
-/// A controller's annotation may protect a site if it has one of these words. Snippets, middlewares and plugins can hold any rule.
+/// A controller's annotation may protect a site if it has one of these words. Snippets, middlewares
+/// and plugins can hold any rule.
 const PROTECTING: [&str; 33] = [
     "auth",
     "whitelist",
@@ -65,7 +68,14 @@ const PROTECTING: [&str; 33] = [
     "predicate",
 ];
 /// Those that hold for the whole host, also for its other Ingresses.
-const PROTECTING_HOST: [&str; 6] = ["auth-tls", "server-snippet", "mtls", "client-ca", "verify-client", "tls.options"];
+const PROTECTING_HOST: [&str; 6] = [
+    "auth-tls",
+    "server-snippet",
+    "mtls",
+    "client-ca",
+    "verify-client",
+    "tls.options",
+];
 /// The address ranges of one annotation.
 const RANGES_MAX: usize = 1000;
 /// The annotations that one Event names.
@@ -82,7 +92,8 @@ pub(crate) struct Options {
     allowed: Vec<Vec<String>>,
     denied: Vec<String>,
     pub(crate) needs_https: bool,
-    /// It protects its paths, and ingress-nginx would match them as regular expressions, in any case and up to any letter.
+    /// It protects its paths, and ingress-nginx would match them as regular expressions, in any
+    /// case and up to any letter.
     pub(super) protects_expressions: bool,
     /// The backends speak HTTP/2.
     pub(crate) is_http2: bool,
@@ -90,7 +101,10 @@ pub(crate) struct Options {
 
 impl Options {
     /// Reads the annotations. Also returns the reason and the message of each Event.
-    pub(super) fn of(annotations: &BTreeMap<String, String>, has_tls: bool) -> (Self, Vec<(&'static str, String)>) {
+    pub(super) fn of(
+        annotations: &BTreeMap<String, String>,
+        has_tls: bool,
+    ) -> (Self, Vec<(&'static str, String)>) {
         let mut options = Self::default();
         let mut faults = Vec::new();
         let mut protecting = Vec::new();
@@ -98,21 +112,35 @@ impl Options {
         for (key, value) in annotations {
             let lower = key.to_lowercase();
             let value = value.trim();
-            let Some((prefix, name)) = lower.split_once('/') else { continue };
+            let Some((prefix, name)) = lower.split_once('/') else {
+                continue;
+            };
             let is = |word: &str| value.eq_ignore_ascii_case(word);
             let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
-            // Pomerium asks for a login by default, and the value `internal` chooses a private listener.
-            let protects =
-                has(&PROTECTING) && !value.is_empty() && !is("false") || prefix.contains("pomerium") || is("internal");
-            options.protects_expressions |= name == "rewrite-target" || name == "use-regex" && is("true");
-            match if NGINX.contains(&prefix) { name } else { &lower } {
-                "whitelist-source-range" | "allowlist-source-range" | "denylist-source-range" if !value.is_empty() => {
+            // Pomerium asks for a login by default, and the value `internal` chooses a private
+            // listener.
+            let protects = has(&PROTECTING) && !value.is_empty() && !is("false")
+                || prefix.contains("pomerium")
+                || is("internal");
+            options.protects_expressions |=
+                name == "rewrite-target" || name == "use-regex" && is("true");
+            match if NGINX.contains(&prefix) {
+                name
+            } else {
+                &lower
+            } {
+                "whitelist-source-range" | "allowlist-source-range" | "denylist-source-range"
+                    if !value.is_empty() =>
+                {
                     match ranges(value) {
                         Ok(ranges) if name.starts_with("deny") => options.denied.extend(ranges),
                         Ok(ranges) => options.allowed.push(ranges),
                         Err(why) => {
                             options.is_closed = true;
-                            faults.push(("AnnotationInvalid", format!("annotation {key}: {why}; requests get 503")));
+                            faults.push((
+                                "AnnotationInvalid",
+                                format!("annotation {key}: {why}; requests get 503"),
+                            ));
                         }
                     }
                 }
@@ -121,8 +149,12 @@ impl Options {
                 }
                 "kubernetes.io/ingress.allow-http" => options.needs_https |= is("false"),
                 "konghq.com/protocols" if is("https") => options.needs_https = true,
-                "ingress.cilium.io/force-https" if is("enabled") || is("true") => options.needs_https = true,
-                "traefik.ingress.kubernetes.io/router.entrypoints" if is("websecure") => options.needs_https = true,
+                "ingress.cilium.io/force-https" if is("enabled") || is("true") => {
+                    options.needs_https = true
+                }
+                "traefik.ingress.kubernetes.io/router.entrypoints" if is("websecure") => {
+                    options.needs_https = true
+                }
                 "backend-protocol" if is("HTTP") || is("GRPC") => options.is_http2 |= is("GRPC"),
                 "backend-protocol" => {
                     options.is_closed = true;
@@ -148,14 +180,20 @@ impl Options {
             faults.push(("ProtectionNotSupported", message));
         }
         if !ignored.is_empty() {
-            faults.push(("AnnotationIgnored", format!("Coracle ignores these annotations: {}", list(&ignored))));
+            faults.push((
+                "AnnotationIgnored",
+                format!("Coracle ignores these annotations: {}", list(&ignored)),
+            ));
         }
         (options, faults)
     }
 
     /// Lets no client in.
     pub(super) fn closed() -> Self {
-        Self { is_closed: true, ..Self::default() }
+        Self {
+            is_closed: true,
+            ..Self::default()
+        }
     }
 
     /// Whether it keeps any client out.
@@ -176,22 +214,36 @@ fn ranges(text: &str) -> Result<Vec<String>, String> {
         return Err(format!("it has more than {RANGES_MAX} ranges"));
     }
     let range = |entry: &str| {
-        let (address, prefix) =
-            entry.split_once('/').map_or((entry, None), |(address, prefix)| (address, Some(prefix)));
+        let (address, prefix) = entry
+            .split_once('/')
+            .map_or((entry, None), |(address, prefix)| (address, Some(prefix)));
         // Clients have canonical addresses, so a mapped range would deny nobody.
-        let address = address.parse().ok().filter(|address: &IpAddr| *address == address.to_canonical())?;
+        let address = address
+            .parse()
+            .ok()
+            .filter(|address: &IpAddr| *address == address.to_canonical())?;
         let width = if address.is_ipv4() { 32 } else { 128 };
-        let prefix =
-            prefix.map_or(Some(width), |prefix| prefix.parse::<u32>().ok().filter(|prefix| *prefix <= width))?;
+        let prefix = prefix.map_or(Some(width), |prefix| {
+            prefix.parse::<u32>().ok().filter(|prefix| *prefix <= width)
+        })?;
         Some(format!("{address}/{prefix}"))
     };
-    let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
-    entries.map(|entry| range(entry).ok_or_else(|| format!("\"{entry:.50}\" is no address or CIDR range"))).collect()
+    let entries = text
+        .split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty());
+    entries
+        .map(|entry| {
+            range(entry).ok_or_else(|| format!("\"{entry:.50}\" is no address or CIDR range"))
+        })
+        .collect()
 }
 
 fn list(keys: &[&str]) -> String {
     match keys.split_at_checked(NAMED_MAX) {
-        Some((named, rest)) if !rest.is_empty() => format!("{} and {} more", named.join(", "), rest.len()),
+        Some((named, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", named.join(", "), rest.len())
+        }
         _ => keys.join(", "),
     }
 }
@@ -201,15 +253,29 @@ mod tests {
     use super::*;
 
     fn read(annotations: &[(&str, &str)]) -> (Options, Vec<&'static str>) {
-        let annotations = annotations.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        let annotations = annotations
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect();
         let (options, faults) = Options::of(&annotations, false);
-        (options, faults.into_iter().map(|(reason, _)| reason).collect())
+        (
+            options,
+            faults.into_iter().map(|(reason, _)| reason).collect(),
+        )
     }
 
     #[test]
     fn a_site_that_another_controller_keeps_private_or_encrypted_is_not_open() {
-        assert!(read(&[("appgw.ingress.kubernetes.io/use-private-ip", "true")]).0.is_closed);
-        assert!(read(&[("nginx.ingress.kubernetes.io/ssl-passthrough", "true")]).0.is_closed);
+        assert!(
+            read(&[("appgw.ingress.kubernetes.io/use-private-ip", "true")])
+                .0
+                .is_closed
+        );
+        assert!(
+            read(&[("nginx.ingress.kubernetes.io/ssl-passthrough", "true")])
+                .0
+                .is_closed
+        );
         assert!(read(&[("konghq.com/protocols", "https")]).0.needs_https);
     }
 
@@ -217,10 +283,19 @@ mod tests {
     fn a_protection_of_any_known_controller_closes_the_ingress() {
         for annotation in [
             ("nginx.ingress.kubernetes.io/auth-type", "basic"),
-            ("nginx.ingress.kubernetes.io/auth-url", "https://login.example"),
-            ("nginx.ingress.kubernetes.io/configuration-snippet", "deny all;"),
+            (
+                "nginx.ingress.kubernetes.io/auth-url",
+                "https://login.example",
+            ),
+            (
+                "nginx.ingress.kubernetes.io/configuration-snippet",
+                "deny all;",
+            ),
             ("nginx.org/basic-auth-secret", "passwords"),
-            ("traefik.ingress.kubernetes.io/router.middlewares", "shop-login@kubernetescrd"),
+            (
+                "traefik.ingress.kubernetes.io/router.middlewares",
+                "shop-login@kubernetescrd",
+            ),
             ("haproxy.org/allow-list", "192.0.2.0/24"),
             ("konghq.com/plugins", "login"),
             ("alb.ingress.kubernetes.io/inbound-cidrs", "192.0.2.0/24"),
@@ -228,7 +303,10 @@ mod tests {
             ("ingress.pomerium.io/allowed_users", "[jane]"),
         ] {
             let (options, reasons) = read(&[annotation]);
-            assert!(options.is_closed && reasons == ["ProtectionNotSupported"], "{annotation:?}");
+            assert!(
+                options.is_closed && reasons == ["ProtectionNotSupported"],
+                "{annotation:?}"
+            );
         }
     }
 
@@ -238,29 +316,57 @@ mod tests {
             ("nginx.ingress.kubernetes.io/rewrite-target", "/"),
             ("nginx.ingress.kubernetes.io/enable-modsecurity", "false"),
         ] {
-            assert_eq!(read(&[annotation]), (Options::default(), vec!["AnnotationIgnored"]));
+            assert_eq!(
+                read(&[annotation]),
+                (Options::default(), vec!["AnnotationIgnored"])
+            );
         }
-        let tools = [("example.com/author", "jane"), ("kubernetes.io/ingress.class", "coracle"), ("auth", "x")];
+        let tools = [
+            ("example.com/author", "jane"),
+            ("kubernetes.io/ingress.class", "coracle"),
+            ("auth", "x"),
+        ];
         assert_eq!(read(&tools), (Options::default(), vec![]));
     }
 
     #[test]
     fn a_client_must_be_in_an_allowed_range_and_in_no_denied_one() {
         let (options, reasons) = read(&[
-            ("nginx.ingress.kubernetes.io/whitelist-source-range", "192.0.2.0/24, 2001:db8::1"),
-            ("nginx.ingress.kubernetes.io/denylist-source-range", "192.0.2.7"),
+            (
+                "nginx.ingress.kubernetes.io/whitelist-source-range",
+                "192.0.2.0/24, 2001:db8::1",
+            ),
+            (
+                "nginx.ingress.kubernetes.io/denylist-source-range",
+                "192.0.2.7",
+            ),
         ]);
         assert!(reasons.is_empty() && !options.is_closed);
-        let admitted = ["192.0.2.1", "2001:db8::1", "192.0.2.7", "192.0.3.1", "2001:db8::2"]
-            .map(|client| options.admits(client.parse().unwrap()));
+        let admitted = [
+            "192.0.2.1",
+            "2001:db8::1",
+            "192.0.2.7",
+            "192.0.3.1",
+            "2001:db8::2",
+        ]
+        .map(|client| options.admits(client.parse().unwrap()));
         assert_eq!(admitted, [true, true, false, false, false]);
     }
 
     #[test]
     fn a_malformed_range_closes_the_ingress() {
-        for ranges in ["192.0.2.0/33", "office", "192.0.2.1 192.0.2.2", &"192.0.2.1,".repeat(RANGES_MAX + 1)] {
-            let (options, reasons) = read(&[("nginx.ingress.kubernetes.io/denylist-source-range", ranges)]);
-            assert!(options.is_closed && reasons == ["AnnotationInvalid"], "{ranges}");
+        for ranges in [
+            "192.0.2.0/33",
+            "office",
+            "192.0.2.1 192.0.2.2",
+            &"192.0.2.1,".repeat(RANGES_MAX + 1),
+        ] {
+            let (options, reasons) =
+                read(&[("nginx.ingress.kubernetes.io/denylist-source-range", ranges)]);
+            assert!(
+                options.is_closed && reasons == ["AnnotationInvalid"],
+                "{ranges}"
+            );
         }
     }
 }

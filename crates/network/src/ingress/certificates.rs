@@ -1,4 +1,5 @@
-//! Certificates of hosts, out of Secrets: the one that a client asks for by name, or the default one.
+//! Certificates of hosts, out of Secrets: the one that a client asks for by name, or the default
+//! one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
@@ -31,7 +32,11 @@ struct State {
 impl Certificates {
     /// Without any but the default one.
     pub(super) fn new(tls: IngressTls) -> Self {
-        Self { provider: tls.provider, default: Arc::new(tls.default), state: RwLock::default() }
+        Self {
+            provider: tls.provider,
+            default: Arc::new(tls.default),
+            state: RwLock::default(),
+        }
     }
 
     /// The ciphers that the certificates are used with.
@@ -41,11 +46,16 @@ impl Certificates {
 
     /// Reads those that the rules name; gives the Secrets that cannot be served, and why.
     pub(super) fn follow(&self, view: &View, routes: &Routes) -> Vec<(ObjectKey, String)> {
-        let mut state = self.state.write().expect("nothing panics while it holds the lock");
+        let mut state = self
+            .state
+            .write()
+            .expect("nothing panics while it holds the lock");
         let before = std::mem::take(&mut *state);
         let mut wrong = Vec::new();
         for (host, secret) in &routes.secrets {
-            let Some(object) = view.object(secret) else { continue };
+            let Some(object) = view.object(secret) else {
+                continue;
+            };
             let known = state.read.get(secret).or_else(|| before.read.get(secret));
             let known = known.filter(|(revision, _)| *revision == object.revision());
             let (revision, key) = match known {
@@ -68,14 +78,28 @@ impl Certificates {
 
     /// The Secrets that hold a certificate.
     pub(super) fn readable(&self) -> Vec<ObjectKey> {
-        let state = self.state.read().expect("nothing panics while it holds the lock");
-        state.read.iter().filter(|(_, (_, key))| key.is_some()).map(|(secret, _)| secret.clone()).collect()
+        let state = self
+            .state
+            .read()
+            .expect("nothing panics while it holds the lock");
+        state
+            .read
+            .iter()
+            .filter(|(_, (_, key))| key.is_some())
+            .map(|(secret, _)| secret.clone())
+            .collect()
     }
 
     fn of(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         let host = host.to_lowercase();
-        let state = self.state.read().expect("nothing panics while it holds the lock");
-        let wildcard = || host.split_once('.').and_then(|(_, rest)| state.hosts.get(&format!("*.{rest}")));
+        let state = self
+            .state
+            .read()
+            .expect("nothing panics while it holds the lock");
+        let wildcard = || {
+            host.split_once('.')
+                .and_then(|(_, rest)| state.hosts.get(&format!("*.{rest}")))
+        };
         state.hosts.get(&host).or_else(wildcard).cloned()
     }
 }
@@ -103,10 +127,17 @@ mod tests {
     #[test]
     fn a_host_has_the_certificate_of_its_secret_and_what_is_none_is_told() {
         let private = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let made = rcgen::CertificateParams::new(["shop.example".to_owned()]).unwrap().self_signed(&private).unwrap();
-        let data = json!({"tls.crt": encoded(&made.pem()), "tls.key": encoded(&private.serialize_pem())});
+        let made = rcgen::CertificateParams::new(["shop.example".to_owned()])
+            .unwrap()
+            .self_signed(&private)
+            .unwrap();
+        let data =
+            json!({"tls.crt": encoded(&made.pem()), "tls.key": encoded(&private.serialize_pem())});
         let secret = |name: &str, data: serde_json::Value| json!({"kind": "Secret", "metadata": {"name": name, "namespace": "shop"}, "data": data});
-        let view = view_of(&[secret("good", data), secret("bad", json!({"tls.crt": encoded("x"), "tls.key": ""}))]);
+        let view = view_of(&[
+            secret("good", data),
+            secret("bad", json!({"tls.crt": encoded("x"), "tls.key": ""})),
+        ]);
         let mut routes = Routes::default();
         let key = |name: &str| ObjectKey::new(coracle_api::resources::SECRETS, "shop", name);
         routes.secrets.insert("*.shop.example".into(), key("good"));
@@ -118,29 +149,44 @@ mod tests {
         let certificates = Certificates::new(IngressTls { provider, default });
         let wrong = certificates.follow(&view, &routes);
         assert_eq!(wrong, [(key("bad"), "tls.crt holds no certificate".into())]);
-        assert!(certificates.of("WWW.shop.example").is_some() && certificates.of("shop.example").is_none());
+        assert!(
+            certificates.of("WWW.shop.example").is_some()
+                && certificates.of("shop.example").is_none()
+        );
         assert!(certificates.of("bad.example").is_none());
         assert_eq!(certificates.follow(&view, &routes), [], "it is told once");
         assert!(certificates.of("www.shop.example").is_some());
     }
 
-    /// A certificate of X.509 version 1 about a public key, in PEM. `openssl x509 -req` made such ones before 3.2.
+    /// A certificate of X.509 version 1 about a public key, in PEM. `openssl x509 -req` made such
+    /// ones before 3.2.
     fn version_1(public_key: &[u8]) -> String {
         let signer = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let model = rcgen::CertificateParams::new(["shop.example".to_owned()]).unwrap().self_signed(&signer).unwrap();
+        let model = rcgen::CertificateParams::new(["shop.example".to_owned()])
+            .unwrap()
+            .self_signed(&signer)
+            .unwrap();
         let fields = |der: &[u8]| {
             let mut fields = Vec::new();
             let mut push = |field: Vec<u8>| fields.push(field);
-            yasna::parse_der(der, |reader| reader.read_sequence_of(|field| field.read_der().map(&mut push))).unwrap();
+            yasna::parse_der(der, |reader| {
+                reader.read_sequence_of(|field| field.read_der().map(&mut push))
+            })
+            .unwrap();
             fields
         };
         let sequence = |fields: &[Vec<u8>]| {
             yasna::construct_der(|writer| {
-                writer.write_sequence(|sequence| fields.iter().for_each(|field| sequence.next().write_der(field)));
+                writer.write_sequence(|sequence| {
+                    fields
+                        .iter()
+                        .for_each(|field| sequence.next().write_der(field))
+                });
             })
         };
         let mut outer = fields(model.der());
-        // The serial number, the algorithm, the issuer, the validity and the subject stay. The version and the extensions go.
+        // The serial number, the algorithm, the issuer, the validity and the subject stay. The
+        // version and the extensions go.
         let mut signed = fields(&outer[0])[1..6].to_vec();
         signed.push(public_key.to_vec());
         outer[0] = sequence(&signed);
@@ -148,18 +194,31 @@ mod tests {
         format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
     }
 
-    /// The certificates of an Ingress for `shop.example` with this Secret, and the complaints about it.
+    /// The certificates of an Ingress for `shop.example` with this Secret, and the complaints about
+    /// it.
     fn following(certificate: &str, key: &str) -> (Certificates, String) {
         let data = json!({"tls.crt": encoded(certificate), "tls.key": encoded(key)});
-        let view =
-            view_of(&[json!({"kind": "Secret", "metadata": {"name": "tls", "namespace": "shop"}, "data": data})]);
+        let view = view_of(&[
+            json!({"kind": "Secret", "metadata": {"name": "tls", "namespace": "shop"}, "data": data}),
+        ]);
         let mut routes = Routes::default();
-        routes.secrets.insert("shop.example".into(), ObjectKey::new(coracle_api::resources::SECRETS, "shop", "tls"));
+        routes.secrets.insert(
+            "shop.example".into(),
+            ObjectKey::new(coracle_api::resources::SECRETS, "shop", "tls"),
+        );
         let made = rcgen::generate_simple_self_signed(["default.example".to_owned()]).unwrap();
         let private = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-        let default = CertifiedKey::from_der(vec![made.cert.der().clone()], private, &provider()).unwrap();
-        let certificates = Certificates::new(IngressTls { provider: provider(), default });
-        let complaints = certificates.follow(&view, &routes).into_iter().map(|(_, why)| why).collect();
+        let default =
+            CertifiedKey::from_der(vec![made.cert.der().clone()], private, &provider()).unwrap();
+        let certificates = Certificates::new(IngressTls {
+            provider: provider(),
+            default,
+        });
+        let complaints = certificates
+            .follow(&view, &routes)
+            .into_iter()
+            .map(|(_, why)| why)
+            .collect();
         (certificates, complaints)
     }
 
@@ -174,18 +233,31 @@ mod tests {
             let (certificates, complaints) = following(&certificate, &key.serialize_pem());
             assert_eq!(complaints, "");
             let expected = certificates.of("shop.example").unwrap();
-            let server = rustls::ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[version]);
-            let server = server.unwrap().with_no_client_auth().with_cert_resolver(Arc::new(certificates));
+            let server = rustls::ServerConfig::builder_with_provider(provider())
+                .with_protocol_versions(&[version]);
+            let server = server
+                .unwrap()
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::new(certificates));
             let (near, far) = crate::testing::duplex(1 << 16);
             let far = tokio_util::compat::FuturesAsyncReadCompatExt::compat(far);
             let accepting = tokio_rustls::TlsAcceptor::from(Arc::new(server)).accept(far);
             let probe = coracle_outbound::TlsClient::unverified();
-            let connecting = probe.connect("shop.example", tokio_util::compat::FuturesAsyncReadCompatExt::compat(near));
+            let connecting = probe.connect(
+                "shop.example",
+                tokio_util::compat::FuturesAsyncReadCompatExt::compat(near),
+            );
             let (client, _server) = tokio::join!(connecting, accepting);
-            assert_eq!(client.unwrap().get_ref().1.peer_certificates().unwrap(), expected.cert);
+            assert_eq!(
+                client.unwrap().get_ref().1.peer_certificates().unwrap(),
+                expected.cert
+            );
         }
         let (_, complaints) = following(&certificate, &other.serialize_pem());
-        assert!(complaints.contains("does not belong to the first certificate"), "{complaints}");
+        assert!(
+            complaints.contains("does not belong to the first certificate"),
+            "{complaints}"
+        );
     }
 
     #[test]
@@ -216,7 +288,11 @@ mod tests {
         let pem = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
         for (public_key, label, expected) in [
             (
-                public_key(&[1, 2, 840, 10045, 2, 1], Some(&[1, 3, 132, 0, 35]), &[4; 133]),
+                public_key(
+                    &[1, 2, 840, 10045, 2, 1],
+                    Some(&[1, 3, 132, 0, 35]),
+                    &[4; 133],
+                ),
                 "PRIVATE KEY",
                 "ECDSA on P-521",
             ),
@@ -226,7 +302,10 @@ mod tests {
             (rsa(2048), "ENCRYPTED PRIVATE KEY", "is encrypted"),
         ] {
             let (_, complaints) = following(&version_1(&public_key), &pem(label));
-            assert!(complaints.contains(expected) && complaints.contains("openssl "), "{expected}: {complaints}");
+            assert!(
+                complaints.contains(expected) && complaints.contains("openssl "),
+                "{expected}: {complaints}"
+            );
         }
     }
 }

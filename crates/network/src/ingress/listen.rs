@@ -1,4 +1,5 @@
-//! The sockets of Ingresses: HTTP/1.1 and HTTP/2, in the clear and over TLS, with bounds on untrusted connections.
+//! The sockets of Ingresses: HTTP/1.1 and HTTP/2, in the clear and over TLS, with bounds on
+//! untrusted connections.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -39,7 +40,9 @@ pub(super) async fn serve(
     acceptor: Option<TlsAcceptor>,
     closed: CancellationToken,
 ) {
-    let Ok(own) = listener.local_addr() else { return };
+    let Ok(own) = listener.local_addr() else {
+        return;
+    };
     let serve = |stream, from| {
         let shared = Arc::clone(&shared);
         let acceptor = acceptor.clone();
@@ -58,8 +61,14 @@ async fn connection(
     closed: &CancellationToken,
 ) {
     let _ = stream.socket().set_nodelay(true);
-    let client = Client { address: from.ip().to_canonical(), port, is_https: acceptor.is_some() };
-    let Some(acceptor) = acceptor else { return requests(shared, stream, client, closed).await };
+    let client = Client {
+        address: from.ip().to_canonical(),
+        port,
+        is_https: acceptor.is_some(),
+    };
+    let Some(acceptor) = acceptor else {
+        return requests(shared, stream, client, closed).await;
+    };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => requests(shared, stream, client, closed).await,
         Ok(Err(error)) => tracing::debug!(%from, %error, "a TLS handshake with an Ingress failed"),
@@ -73,8 +82,12 @@ async fn requests(
     client: Client,
     closed: &CancellationToken,
 ) {
-    // Requests that switch protocols leave the connection's own task, and hold its place all the same.
-    let switched = Switched { running: TaskTracker::new(), closed: closed.child_token() };
+    // Requests that switch protocols leave the connection's own task, and hold its place all the
+    // same.
+    let switched = Switched {
+        running: TaskTracker::new(),
+        closed: closed.child_token(),
+    };
     // They also end when the connection loses its place, which drops this future.
     let _ends_switched = switched.closed.clone().drop_guard();
     let service = service_fn(|request: http::Request<Incoming>| {
@@ -82,13 +95,21 @@ async fn requests(
         let switched = switched.clone();
         discard_unread(request, move |request| async move {
             let routes = shared.routes();
-            let request = request.map(|body| Box::pin(Ending::new(body).map_err(Into::into)) as HttpBody);
-            let response = shared.proxy.respond(&routes, client, &switched, request).await;
+            let request =
+                request.map(|body| Box::pin(Ending::new(body).map_err(Into::into)) as HttpBody);
+            let response = shared
+                .proxy
+                .respond(&routes, client, &switched, request)
+                .await;
             Ok::<_, Infallible>(response.map(Ending::new))
         })
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(HEAD_BYTES_MAX);
     builder
         .http2()
         .timer(TokioTimer::new())

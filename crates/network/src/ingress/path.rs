@@ -4,11 +4,15 @@
 
 use percent_encoding::percent_decode_str;
 
-/// The path that the backend gets: without dot segments, with one leading slash, and without escapes of unreserved characters.
+/// The path that the backend gets: without dot segments, with one leading slash, and without
+/// escapes of unreserved characters.
 ///
-/// `None` if a backend could still find a dot segment in it. Some servers decode `%2F`, take `\` for a slash, or drop `;parameters`.
+/// `None` if a backend could still find a dot segment in it. Some servers decode `%2F`, take `\`
+/// for a slash, or drop `;parameters`.
 pub(super) fn normalize(path: &str) -> Option<String> {
-    let Some(path) = path.strip_prefix('/') else { return (path == "*").then(|| path.to_owned()) };
+    let Some(path) = path.strip_prefix('/') else {
+        return (path == "*").then(|| path.to_owned());
+    };
     let mut kept = Vec::new();
     let mut ends_with_dots = false;
     for segment in path.split('/') {
@@ -35,14 +39,19 @@ pub(super) fn comparable(path: &str) -> Vec<u8> {
     bytes
 }
 
-/// `None` for a `%` without two hexadecimal digits: decoding its neighbours could form a new escape.
+/// `None` for a `%` without two hexadecimal digits: decoding its neighbours could form a new
+/// escape.
 fn decode_unreserved(segment: &str) -> Option<String> {
     let mut parts = segment.split('%');
     let mut decoded = parts.next()?.to_owned();
     for part in parts {
-        let (digits, rest) = part.split_at_checked(2).filter(|(digits, _)| !digits.starts_with('+'))?;
+        let (digits, rest) = part
+            .split_at_checked(2)
+            .filter(|(digits, _)| !digits.starts_with('+'))?;
         match u8::from_str_radix(digits, 16).ok()? {
-            byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => decoded.push(byte.into()),
+            byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => {
+                decoded.push(byte.into())
+            }
             _ => decoded.extend(["%", digits]),
         }
         decoded.push_str(rest);
@@ -64,7 +73,10 @@ mod tests {
             ("/../..", "/"),
             ("/a/%2e%2E/b", "/b"),
             ("//a//b", "/a//b"),
-            ("/%61%7e/group%2Fproject/%C3%A4%20", "/a~/group%2Fproject/%C3%A4%20"),
+            (
+                "/%61%7e/group%2Fproject/%C3%A4%20",
+                "/a~/group%2Fproject/%C3%A4%20",
+            ),
             ("/..a/.b/...", "/..a/.b/..."),
         ] {
             assert_eq!(normalize(path).as_deref(), Some(expected), "{path}");
@@ -73,7 +85,15 @@ mod tests {
 
     #[test]
     fn a_path_with_hidden_dots_or_a_broken_escape_is_refused() {
-        for path in ["/a/..%2Fb", "/a/..%5Cb", "/a/..;/b", "/100%", "/%zz", "/%+1", "a"] {
+        for path in [
+            "/a/..%2Fb",
+            "/a/..%5Cb",
+            "/a/..;/b",
+            "/100%",
+            "/%zz",
+            "/%+1",
+            "a",
+        ] {
             assert_eq!(normalize(path), None, "{path}");
         }
     }

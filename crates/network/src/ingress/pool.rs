@@ -1,6 +1,7 @@
 //! The connections to backends, which the requests of all clients share.
 //!
-//! hyper-util's pool chooses by URI and dials by itself. Here the Dialer chooses an endpoint for each request, and tries the next when one refuses.
+//! hyper-util's pool chooses by URI and dials by itself. Here the Dialer chooses an endpoint for
+//! each request, and tries the next when one refuses.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,16 +22,19 @@ use crate::dialer::{
 
 /// How long a connection waits for its next request.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// The same for an HTTP/1.1 request that cannot be repeated. A server may close just as it arrives, and common servers wait two seconds or more.
+/// The same for an HTTP/1.1 request that cannot be repeated. A server may close just as it arrives,
+/// and common servers wait two seconds or more.
 const IDLE_UNREPEATABLE_MAX: Duration = Duration::from_secs(1);
 /// The kept connections to one endpoint, and to all.
 const KEPT_PER_ENDPOINT_MAX: usize = 64;
 const KEPT_MAX: usize = 1024;
-/// The concurrent requests of one HTTP/2 connection: the least that servers should allow (RFC 9113, 6.5.2).
+/// The concurrent requests of one HTTP/2 connection: the least that servers should allow (RFC 9113,
+/// 6.5.2).
 const STREAMS_MAX: usize = 100;
 /// The bytes of an HTTP/2 response that the proxy reads ahead of its client.
 const WINDOW_BYTES: u32 = 256 << 10;
-/// How long an HTTP/2 connection with a request may be silent before a ping. gRPC servers close a connection that pings more often.
+/// How long an HTTP/2 connection with a request may be silent before a ping. gRPC servers close a
+/// connection that pings more often.
 const PING_AFTER: Duration = Duration::from_mins(6);
 /// How often the pool closes the connections that it no longer needs.
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
@@ -75,7 +79,9 @@ pub(super) type Stream = Arc<()>;
 impl Lease {
     /// Another lease of an HTTP/2 connection that has room.
     fn share(&self) -> Option<Self> {
-        let Sender::Http2(sender, stream) = &self.sender else { return None };
+        let Sender::Http2(sender, stream) = &self.sender else {
+            return None;
+        };
         (Arc::strong_count(stream) <= STREAMS_MAX).then(|| Self {
             sender: Sender::Http2(sender.clone(), Arc::clone(stream)),
             connection: Arc::clone(&self.connection),
@@ -97,7 +103,10 @@ impl Lease {
 
 impl Pool {
     pub(super) fn new(plane: Arc<DataPlane>) -> Arc<Self> {
-        Arc::new(Self { plane, state: Mutex::default() })
+        Arc::new(Self {
+            plane,
+            state: Mutex::default(),
+        })
     }
 
     /// A kept connection to a place.
@@ -105,13 +114,20 @@ impl Pool {
         let state = &mut *self.lock();
         let kept = state.kept.get_mut(&(place.clone(), is_http2))?;
         if is_http2 {
-            return kept.iter_mut().filter(|kept| kept.lease.is_usable()).find_map(|kept| {
-                let lease = kept.lease.share()?;
-                kept.since = Instant::now();
-                Some(lease)
-            });
+            return kept
+                .iter_mut()
+                .filter(|kept| kept.lease.is_usable())
+                .find_map(|kept| {
+                    let lease = kept.lease.share()?;
+                    kept.since = Instant::now();
+                    Some(lease)
+                });
         }
-        let idle_max = if is_repeatable { IDLE_MAX } else { IDLE_UNREPEATABLE_MAX };
+        let idle_max = if is_repeatable {
+            IDLE_MAX
+        } else {
+            IDLE_UNREPEATABLE_MAX
+        };
         while let Some(Kept { lease, .. }) = kept.pop_if(|kept| kept.since.elapsed() < idle_max) {
             state.count -= 1;
             if lease.is_usable() {
@@ -132,7 +148,10 @@ impl Pool {
         if !is_http2 {
             let (sender, driver) = http1::handshake(stream).await?;
             tokio::spawn(driver.with_upgrades());
-            return Ok(Lease { sender: Sender::Http1(sender), connection });
+            return Ok(Lease {
+                sender: Sender::Http1(sender),
+                connection,
+            });
         }
         let (sender, driver) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -143,7 +162,10 @@ impl Pool {
             .handshake(stream)
             .await?;
         tokio::spawn(driver);
-        let lease = Lease { sender: Sender::Http2(sender, Stream::default()), connection };
+        let lease = Lease {
+            sender: Sender::Http2(sender, Stream::default()),
+            connection,
+        };
         if let Some(shared) = lease.share() {
             self.keep(shared);
         }
@@ -160,7 +182,10 @@ impl Pool {
         lease.connection.is_for(to);
         let response = match &mut lease.sender {
             Sender::Http2(sender, stream) => {
-                return Ok((sender.send_request(request).await?, Some(Arc::clone(stream))));
+                return Ok((
+                    sender.send_request(request).await?,
+                    Some(Arc::clone(stream)),
+                ));
             }
             Sender::Http1(sender) => sender.send_request(request).await?,
         };
@@ -180,32 +205,51 @@ impl Pool {
     }
 
     fn keep(self: &Arc<Self>, lease: Lease) {
-        let Some(place) = lease.connection.place() else { return };
+        let Some(place) = lease.connection.place() else {
+            return;
+        };
         let state = &mut *self.lock();
         if state.count >= KEPT_MAX {
             return;
         }
-        let kept = state.kept.entry((place.clone(), lease.is_http2())).or_default();
+        let kept = state
+            .kept
+            .entry((place.clone(), lease.is_http2()))
+            .or_default();
         if kept.len() >= KEPT_PER_ENDPOINT_MAX {
             kept.remove(0);
             state.count -= 1;
         }
-        kept.push(Kept { lease, since: Instant::now() });
+        kept.push(Kept {
+            lease,
+            since: Instant::now(),
+        });
         state.count += 1;
         if !std::mem::replace(&mut state.is_swept, true) {
             tokio::spawn(Arc::clone(self).sweep());
         }
     }
 
-    /// Runs while the pool has connections. A server that ends may wait for its idle ones, so those close early.
+    /// Runs while the pool has connections. A server that ends may wait for its idle ones, so those
+    /// close early.
     async fn sweep(self: Arc<Self>) {
         loop {
-            let stops = self.plane.shutdown.run_until_cancelled(tokio::time::sleep(SWEEP_PERIOD)).await.is_none();
+            let stops = self
+                .plane
+                .shutdown
+                .run_until_cancelled(tokio::time::sleep(SWEEP_PERIOD))
+                .await
+                .is_none();
             let view = self.plane.view();
             let state = &mut *self.lock();
             state.kept.retain(|(place, _), kept| {
                 kept.retain(|kept| kept.lease.is_usable() && kept.since.elapsed() < IDLE_MAX);
-                !stops && !kept.is_empty() && !place.pod.as_ref().is_some_and(|(_, pod)| dialer::is_ending(&view, pod))
+                !stops
+                    && !kept.is_empty()
+                    && !place
+                        .pod
+                        .as_ref()
+                        .is_some_and(|(_, pod)| dialer::is_ending(&view, pod))
             });
             state.count = state.kept.values().map(Vec::len).sum();
             if state.count == 0 {

@@ -1,4 +1,5 @@
-//! One request on its way to the backend that the rules give it, and its answer back, bodies streamed both ways.
+//! One request on its way to the backend that the rules give it, and its answer back, bodies
+//! streamed both ways.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -29,7 +30,8 @@ use crate::traffic::Open;
 use crate::tunnel::proxy::{both_upgraded, drop_hop_by_hop, join_cookies, upgrade_of};
 use crate::unread::is_grpc;
 
-/// How long a request may make no progress before its answer begins, and after that answer has ended.
+/// How long a request may make no progress before its answer begins, and after that answer has
+/// ended.
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
 /// The longest body that the proxy receives before it asks a backend: one frame of HTTP/2.
 const BUFFERED_BYTES_MAX: u64 = 16 << 10;
@@ -80,7 +82,9 @@ impl Proxy {
         switched: &Switched,
         request: Request<HttpBody>,
     ) -> Response<HttpBody> {
-        self.pass_on(routes, client, switched, request).await.unwrap_or_else(|(code, why)| plain(code, &why))
+        self.pass_on(routes, client, switched, request)
+            .await
+            .unwrap_or_else(|(code, why)| plain(code, &why))
     }
 
     async fn pass_on(
@@ -90,17 +94,33 @@ impl Proxy {
         switched: &Switched,
         mut request: Request<HttpBody>,
     ) -> Result<Response<HttpBody>, Refusal> {
-        let host = host_of(&request).ok_or_else(|| (StatusCode::BAD_REQUEST, "the request names no host".into()))?;
+        let host = host_of(&request)
+            .ok_or_else(|| (StatusCode::BAD_REQUEST, "the request names no host".into()))?;
         let name = name_of(&host).ok_or_else(invalid_host)?;
-        let path = normalized(request.uri())
-            .ok_or_else(|| (StatusCode::BAD_REQUEST, "the path has hidden dot segments or a broken escape".into()))?;
+        let path = normalized(request.uri()).ok_or_else(|| {
+            (
+                StatusCode::BAD_REQUEST,
+                "the path has hidden dot segments or a broken escape".into(),
+            )
+        })?;
         let target = routes.find(name, path.path());
-        let target = target.ok_or_else(|| (StatusCode::NOT_FOUND, "no Ingress has this host and path".into()))?;
+        let target = target.ok_or_else(|| {
+            (
+                StatusCode::NOT_FOUND,
+                "no Ingress has this host and path".into(),
+            )
+        })?;
         if target.options.is_closed {
-            return Err((StatusCode::SERVICE_UNAVAILABLE, "this Ingress is not served; its Events say why".into()));
+            return Err((
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this Ingress is not served; its Events say why".into(),
+            ));
         }
         if !target.options.admits(client.address) {
-            return Err((StatusCode::FORBIDDEN, "this Ingress does not admit your address".into()));
+            return Err((
+                StatusCode::FORBIDDEN,
+                "this Ingress does not admit your address".into(),
+            ));
         }
         if target.options.needs_https && !client.is_https {
             return self.to_https(name, &path);
@@ -108,20 +128,37 @@ impl Proxy {
         *request.uri_mut() = path.into();
         let (to, speaks_http2) = service_port(&self.plane, target, client.address)?;
         // After a switch to HTTP/2 the client could ask for any path, and no rule would see it.
-        let is_h2c = |protocols: &HeaderValue| protocols.as_bytes().windows(2).any(|at| at.eq_ignore_ascii_case(b"h2"));
+        let is_h2c = |protocols: &HeaderValue| {
+            protocols
+                .as_bytes()
+                .windows(2)
+                .any(|at| at.eq_ignore_ascii_case(b"h2"))
+        };
         let upgrade = upgrade_of(request.headers()).filter(|protocols| !is_h2c(protocols));
         let theirs = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
-        let is_http2 = upgrade.is_none() && (speaks_http2 || target.options.is_http2 || is_grpc(&request));
-        let backend = Backend { to, is_http2, is_upgrade: upgrade.is_some() };
+        let is_http2 =
+            upgrade.is_none() && (speaks_http2 || target.options.is_http2 || is_grpc(&request));
+        let backend = Backend {
+            to,
+            is_http2,
+            is_upgrade: upgrade.is_some(),
+        };
         buffer_short(&mut request).await?;
-        let (mut answer, open) = self.exchange(&backend, forwarded(request, client, &host, upgrade)?).await?;
+        let (mut answer, open) = self
+            .exchange(&backend, forwarded(request, client, &host, upgrade)?)
+            .await?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             let ours = hyper::upgrade::on(&mut answer);
-            let theirs = theirs.ok_or((StatusCode::BAD_GATEWAY, "the backend switches protocols unasked".into()))?;
+            let theirs = theirs.ok_or((
+                StatusCode::BAD_GATEWAY,
+                "the backend switches protocols unasked".into(),
+            ))?;
             let closed = switched.closed.clone();
             switched.running.spawn(async move {
                 let _open = open;
-                closed.run_until_cancelled(both_upgraded(ours, theirs)).await
+                closed
+                    .run_until_cancelled(both_upgraded(ours, theirs))
+                    .await
             });
             return Ok(answer.map(|_| whole(String::new())));
         }
@@ -131,14 +168,23 @@ impl Proxy {
     }
 
     fn to_https(&self, host: &str, path: &PathAndQuery) -> Result<Response<HttpBody>, Refusal> {
-        let port = self.https_port.filter(|port| *port != 443).map(|port| format!(":{port}")).unwrap_or_default();
-        let location = HeaderValue::try_from(format!("https://{host}{port}{path}")).map_err(|_| invalid_host())?;
-        let mut response = plain(StatusCode::PERMANENT_REDIRECT, "this Ingress is served only over HTTPS");
+        let port = self
+            .https_port
+            .filter(|port| *port != 443)
+            .map(|port| format!(":{port}"))
+            .unwrap_or_default();
+        let location = HeaderValue::try_from(format!("https://{host}{port}{path}"))
+            .map_err(|_| invalid_host())?;
+        let mut response = plain(
+            StatusCode::PERMANENT_REDIRECT,
+            "this Ingress is served only over HTTPS",
+        );
         response.headers_mut().insert(header::LOCATION, location);
         Ok(response)
     }
 
-    /// Gets the backend's answer. If a kept connection fails, a request that is safe to repeat goes once more, on a new connection.
+    /// Gets the backend's answer. If a kept connection fails, a request that is safe to repeat goes
+    /// once more, on a new connection.
     async fn exchange(
         &self,
         backend: &Backend,
@@ -149,25 +195,36 @@ impl Proxy {
         let is_repeatable = is_empty && head.method.is_idempotent();
         let mut may_reuse = !backend.is_upgrade;
         loop {
-            let kept = |place: &Place| may_reuse.then(|| self.pool.take(place, backend.is_http2, is_repeatable))?;
-            let reached = dialer::reach_for_request(&self.plane, &backend.to, backend.is_upgrade, kept).await;
+            let kept = |place: &Place| {
+                may_reuse.then(|| self.pool.take(place, backend.is_http2, is_repeatable))?
+            };
+            let reached =
+                dialer::reach_for_request(&self.plane, &backend.to, backend.is_upgrade, kept).await;
             let (taken, open) = reached.map_err(|error| unavailable(&error))?;
             let upload = Upload::new(body);
             let (lease, spare) = match taken {
                 Taken::Here(responder) => {
                     let answer = responder(Request::from_parts(head, Box::pin(upload.clone())));
-                    let answer = upload.while_moving(ANSWER_WAIT, answer).await.ok_or_else(silent)?;
+                    let answer = upload
+                        .while_moving(ANSWER_WAIT, answer)
+                        .await
+                        .ok_or_else(silent)?;
                     return Ok((answer, (open, None, upload.into_rest(ANSWER_WAIT))));
                 }
                 Taken::Kept(lease) => (lease, Some(head.clone())),
                 Taken::Opened(stream, connection) => {
-                    let lease = Box::pin(self.pool.open(stream, connection, backend.is_http2)).await;
+                    let lease =
+                        Box::pin(self.pool.open(stream, connection, backend.is_http2)).await;
                     (lease.map_err(|error| unavailable(&error))?, None)
                 }
             };
             let request = framed(head, Box::pin(upload.clone()), &lease)?;
             let answer = Box::pin(self.pool.send(lease, &backend.to, request));
-            let error = match upload.while_moving(ANSWER_WAIT, answer).await.ok_or_else(silent)? {
+            let error = match upload
+                .while_moving(ANSWER_WAIT, answer)
+                .await
+                .ok_or_else(silent)?
+            {
                 Ok((answer, stream)) => {
                     let answer = answer.map(|body| Box::pin(body.map_err(Into::into)) as HttpBody);
                     return Ok((answer, (open, stream, upload.into_rest(ANSWER_WAIT))));
@@ -177,7 +234,12 @@ impl Proxy {
             // hyper cancels only a request that it has not begun to send.
             let spare = spare.filter(|_| is_repeatable || !is_empty || error.is_canceled());
             let again = spare.and_then(|head| Some((head, upload.take_back()?)));
-            (head, body) = again.ok_or_else(|| (StatusCode::BAD_GATEWAY, format!("the backend fails: {error}")))?;
+            (head, body) = again.ok_or_else(|| {
+                (
+                    StatusCode::BAD_GATEWAY,
+                    format!("the backend fails: {error}"),
+                )
+            })?;
             may_reuse = false;
         }
     }
@@ -196,7 +258,10 @@ impl Body for Counted {
     type Data = Bytes;
     type Error = <HttpBody as Body>::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         self.body.as_mut().poll_frame(cx)
     }
 
@@ -216,46 +281,72 @@ fn whole(bytes: impl Into<Bytes>) -> HttpBody {
 fn plain(code: StatusCode, why: &str) -> Response<HttpBody> {
     let mut response = Response::new(whole(format!("{why}\n")));
     *response.status_mut() = code;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     response
 }
 
 fn unavailable(why: &dyn std::fmt::Display) -> Refusal {
-    (StatusCode::SERVICE_UNAVAILABLE, format!("no backend answers: {why}"))
+    (
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!("no backend answers: {why}"),
+    )
 }
 
 fn silent() -> Refusal {
-    (StatusCode::GATEWAY_TIMEOUT, "the backend does not answer".into())
+    (
+        StatusCode::GATEWAY_TIMEOUT,
+        "the backend does not answer".into(),
+    )
 }
 
 fn invalid_host() -> Refusal {
     (StatusCode::BAD_REQUEST, "invalid Host header".into())
 }
 
-/// Receives a short body of HTTP/2 whole. A backend might answer before its end, and curl 7.88.1 would lose that answer.
+/// Receives a short body of HTTP/2 whole. A backend might answer before its end, and curl 7.88.1
+/// would lose that answer.
 async fn buffer_short(request: &mut Request<HttpBody>) -> Result<(), Refusal> {
-    let is_short = matches!(request.body().size_hint().exact(), Some(1..=BUFFERED_BYTES_MAX));
+    let is_short = matches!(
+        request.body().size_hint().exact(),
+        Some(1..=BUFFERED_BYTES_MAX)
+    );
     if request.version() != Version::HTTP_2 || !is_short {
         return Ok(());
     }
     let mut bytes = Vec::new();
     let mut trailers = None;
-    while let Some(frame) = timeout(ANSWER_WAIT, request.body_mut().frame()).await.map_err(|_| silent())? {
-        let frame = frame.map_err(|error| (StatusCode::BAD_REQUEST, format!("the request's body fails: {error}")))?;
+    while let Some(frame) = timeout(ANSWER_WAIT, request.body_mut().frame())
+        .await
+        .map_err(|_| silent())?
+    {
+        let frame = frame.map_err(|error| {
+            (
+                StatusCode::BAD_REQUEST,
+                format!("the request's body fails: {error}"),
+            )
+        })?;
         match frame.into_data() {
             Ok(piece) => bytes.extend_from_slice(&piece),
             Err(frame) => trailers = frame.into_trailers().ok(),
         }
     }
     *request.body_mut() = match trailers {
-        Some(trailers) => Box::pin(whole(bytes).with_trailers(std::future::ready(Some(Ok(trailers))))),
+        Some(trailers) => {
+            Box::pin(whole(bytes).with_trailers(std::future::ready(Some(Ok(trailers)))))
+        }
         None => whole(bytes),
     };
     Ok(())
 }
 
 fn accepts_trailers(headers: &HeaderMap) -> bool {
-    let mut codings = headers.get_all(header::TE).iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    let mut codings = headers
+        .get_all(header::TE)
+        .iter()
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     codings.any(|coding| coding.trim_ascii().eq_ignore_ascii_case(b"trailers"))
 }
 
@@ -264,56 +355,103 @@ fn framed(mut head: Parts, body: HttpBody, lease: &Lease) -> Result<Request<Http
     if lease.is_http2() {
         let host = head.headers.remove(header::HOST).ok_or_else(invalid_host)?;
         let path = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
-        let uri = Uri::builder().scheme("http").authority(host.as_bytes()).path_and_query(path).build();
+        let uri = Uri::builder()
+            .scheme("http")
+            .authority(host.as_bytes())
+            .path_and_query(path)
+            .build();
         head.uri = uri.map_err(|_| invalid_host())?;
         head.version = Version::HTTP_2;
     } else if !body.is_end_stream() && body.size_hint().exact().is_none() {
         // Without this header hyper drops a GET's body of unknown length.
         head.headers.remove(header::CONTENT_LENGTH);
-        head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        head.headers.insert(
+            header::TRANSFER_ENCODING,
+            HeaderValue::from_static("chunked"),
+        );
     }
     Ok(Request::from_parts(head, body))
 }
 
 /// The normalized path of a request, with its query.
 fn normalized(uri: &Uri) -> Option<PathAndQuery> {
-    let query = uri.query().map_or_else(String::new, |query| format!("?{query}"));
+    let query = uri
+        .query()
+        .map_or_else(String::new, |query| format!("?{query}"));
     (normalize(uri.path())? + &query).try_into().ok()
 }
 
-/// A host without its port. `None`: it is malformed, so a backend might read another name in it than the rules do.
+/// A host without its port. `None`: it is malformed, so a backend might read another name in it
+/// than the rules do.
 fn name_of(host: &str) -> Option<&str> {
-    let end = if host.starts_with('[') { host.find(']')? + 1 } else { host.find(':').unwrap_or(host.len()) };
+    let end = if host.starts_with('[') {
+        host.find(']')? + 1
+    } else {
+        host.find(':').unwrap_or(host.len())
+    };
     let (name, rest) = host.split_at(end);
-    let is_port = rest.strip_prefix(':').map_or(rest.is_empty(), |port| port.is_empty() || port.parse::<u16>().is_ok());
+    let is_port = rest.strip_prefix(':').map_or(rest.is_empty(), |port| {
+        port.is_empty() || port.parse::<u16>().is_ok()
+    });
     (is_port && !name.contains('@')).then_some(name)
 }
 
 /// The host that is asked for, with the port where one is named.
 fn host_of<B>(request: &Request<B>) -> Option<String> {
-    let named = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    request.uri().authority().map(ToString::to_string).or_else(|| named.map(str::to_owned))
+    let named = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok());
+    request
+        .uri()
+        .authority()
+        .map(ToString::to_string)
+        .or_else(|| named.map(str::to_owned))
 }
 
 /// A target's port, and whether its Service says that it speaks HTTP/2.
-fn service_port(plane: &DataPlane, target: &Target, client: IpAddr) -> Result<(ServicePort, bool), Refusal> {
+fn service_port(
+    plane: &DataPlane,
+    target: &Target,
+    client: IpAddr,
+) -> Result<(ServicePort, bool), Refusal> {
     let unavailable = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why);
-    let service = target.service.clone().ok_or_else(|| unavailable("the backend is not a Service".into()))?;
+    let service = target
+        .service
+        .clone()
+        .ok_or_else(|| unavailable("the backend is not a Service".into()))?;
     let view = plane.view();
     if view.object(&service).is_none() {
-        return Err(unavailable(format!("there is no Service {:?}", service.name)));
+        return Err(unavailable(format!(
+            "there is no Service {:?}",
+            service.name
+        )));
     }
     let port = dialer::service_port(&view, &service, Some(&target.port));
-    let port = port.ok_or_else(|| unavailable(format!("Service {:?} has no port {:?}", service.name, target.port)))?;
+    let port = port.ok_or_else(|| {
+        unavailable(format!(
+            "Service {:?} has no port {:?}",
+            service.name, target.port
+        ))
+    })?;
     let from = dialer::end_at(plane, &view, client);
-    let is_http2 = app_protocol(&view, &service, port).is_some_and(|name| HTTP2_PROTOCOLS.contains(&&*name));
+    let is_http2 =
+        app_protocol(&view, &service, port).is_some_and(|name| HTTP2_PROTOCOLS.contains(&&*name));
     Ok((
-        ServicePort { service, port, protocol: Protocol::Tcp, peer: client.to_string(), via: Via::Proxy, from },
+        ServicePort {
+            service,
+            port,
+            protocol: Protocol::Tcp,
+            peer: client.to_string(),
+            via: Via::Proxy,
+            from,
+        },
         is_http2,
     ))
 }
 
-/// The request as the backend gets it. `X-Forwarded-*` describe the client and its request, and replace the client's own values.
+/// The request as the backend gets it. `X-Forwarded-*` describe the client and its request, and
+/// replace the client's own values.
 fn forwarded<B>(
     request: Request<B>,
     client: Client,
@@ -321,13 +459,19 @@ fn forwarded<B>(
     upgrade: Option<HeaderValue>,
 ) -> Result<Request<B>, Refusal> {
     let (mut parts, body) = request.into_parts();
-    let path = parts.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
+    let path = parts
+        .uri
+        .path_and_query()
+        .cloned()
+        .unwrap_or_else(|| PathAndQuery::from_static("/"));
     parts.uri = path.into();
     parts.version = Version::HTTP_11;
     let accepts_trailers = accepts_trailers(&parts.headers);
     drop_hop_by_hop(&mut parts.headers);
     if accepts_trailers {
-        parts.headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        parts
+            .headers
+            .insert(header::TE, HeaderValue::from_static("trailers"));
     }
     join_cookies(&mut parts.headers);
     let headers = &mut parts.headers;
@@ -341,7 +485,10 @@ fn forwarded<B>(
     headers.insert("x-real-ip", address);
     headers.insert("x-forwarded-host", host.clone());
     headers.insert("x-forwarded-port", HeaderValue::from(client.port));
-    headers.insert("x-forwarded-proto", HeaderValue::from_static(if client.is_https { "https" } else { "http" }));
+    headers.insert(
+        "x-forwarded-proto",
+        HeaderValue::from_static(if client.is_https { "https" } else { "http" }),
+    );
     headers.insert(header::HOST, host);
     if let Some(protocol) = upgrade {
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
@@ -358,7 +505,11 @@ mod tests {
     use super::*;
 
     fn client() -> Client {
-        Client { address: "192.0.2.9".parse().unwrap(), port: 443, is_https: true }
+        Client {
+            address: "192.0.2.9".parse().unwrap(),
+            port: 443,
+            is_https: true,
+        }
     }
 
     #[test]
@@ -393,29 +544,53 @@ mod tests {
 
     #[test]
     fn the_backend_gets_the_path_that_the_rules_saw_and_the_query_as_it_came() {
-        let uri = "https://shop.example/public/%2e%2e/admin?next=../%zz".parse().unwrap();
+        let uri = "https://shop.example/public/%2e%2e/admin?next=../%zz"
+            .parse()
+            .unwrap();
         assert_eq!(normalized(&uri).unwrap(), "/admin?next=../%zz");
     }
 
     #[test]
     fn a_malformed_host_has_no_name() {
-        let names =
-            ["a.b", "a.b:80", "a.b:", "[::1]", "[::1]:80", "a.b:x", "a.b:99999", "u@a.b", "a.b:1:2"].map(name_of);
+        let names = [
+            "a.b",
+            "a.b:80",
+            "a.b:",
+            "[::1]",
+            "[::1]:80",
+            "a.b:x",
+            "a.b:99999",
+            "u@a.b",
+            "a.b:1:2",
+        ]
+        .map(name_of);
         let name = Some("a.b");
         let address = Some("[::1]");
-        assert_eq!(names, [name, name, name, address, address, None, None, None, None]);
+        assert_eq!(
+            names,
+            [name, name, name, address, address, None, None, None, None]
+        );
     }
 
     #[test]
     fn a_change_of_protocol_is_passed_on() {
-        let request = Request::builder().uri("/ws").header("host", "h:80").header("connection", "Upgrade");
+        let request = Request::builder()
+            .uri("/ws")
+            .header("host", "h:80")
+            .header("connection", "Upgrade");
         let request = request.header("upgrade", "websocket").body(()).unwrap();
         let upgrade = upgrade_of(request.headers());
         assert_eq!(upgrade, Some(HeaderValue::from_static("websocket")));
         let request = forwarded(request, client(), "h:80", upgrade).unwrap();
         assert_eq!(
-            (&request.headers()["connection"], &request.headers()["upgrade"]),
-            (&HeaderValue::from_static("upgrade"), &HeaderValue::from_static("websocket"))
+            (
+                &request.headers()["connection"],
+                &request.headers()["upgrade"]
+            ),
+            (
+                &HeaderValue::from_static("upgrade"),
+                &HeaderValue::from_static("websocket")
+            )
         );
     }
 }

@@ -1,4 +1,5 @@
-//! A request's body on its way to a backend. The proxy watches its progress, and takes it back if a stale connection has not read it.
+//! A request's body on its way to a backend. The proxy watches its progress, and takes it back if a
+//! stale connection has not read it.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -27,17 +28,30 @@ struct State {
 
 impl Upload {
     pub(super) fn new(body: HttpBody) -> Self {
-        Self(Arc::new(Mutex::new(State { body: Some(body), is_begun: false, progress: Instant::now(), reader: None })))
+        Self(Arc::new(Mutex::new(State {
+            body: Some(body),
+            is_begun: false,
+            progress: Instant::now(),
+            reader: None,
+        })))
     }
 
     /// The whole body; `None` once the backend has asked for a part.
     pub(super) fn take_back(&self) -> Option<HttpBody> {
         let mut state = self.lock();
-        if state.is_begun { None } else { state.body.take() }
+        if state.is_begun {
+            None
+        } else {
+            state.body.take()
+        }
     }
 
     /// Waits for `answer`; `None` once the body has made no progress for `silence`.
-    pub(super) async fn while_moving<F: Future>(&self, silence: Duration, answer: F) -> Option<F::Output> {
+    pub(super) async fn while_moving<F: Future>(
+        &self,
+        silence: Duration,
+        answer: F,
+    ) -> Option<F::Output> {
         let mut answer = std::pin::pin!(answer);
         loop {
             let progress = self.lock().progress;
@@ -49,9 +63,13 @@ impl Upload {
         }
     }
 
-    /// A guard for the answer's body. After its drop, the upload ends once it has made no progress for `silence`.
+    /// A guard for the answer's body. After its drop, the upload ends once it has made no progress
+    /// for `silence`.
     pub(super) fn into_rest(self, silence: Duration) -> Rest {
-        Rest { upload: Arc::downgrade(&self.0), silence }
+        Rest {
+            upload: Arc::downgrade(&self.0),
+            silence,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -59,7 +77,8 @@ impl Upload {
     }
 }
 
-/// The part of an upload that outlasts its answer. A backend may wait for it without a time limit, and the client would keep its connection.
+/// The part of an upload that outlasts its answer. A backend may wait for it without a time limit,
+/// and the client would keep its connection.
 pub(super) struct Rest {
     /// Weak, because the client's connection must learn when the backend drops the body.
     upload: Weak<Mutex<State>>,
@@ -68,17 +87,25 @@ pub(super) struct Rest {
 
 impl Drop for Rest {
     fn drop(&mut self) {
-        if self.upload.upgrade().is_none_or(|state| Upload(state).is_end_stream()) {
+        if self
+            .upload
+            .upgrade()
+            .is_none_or(|state| Upload(state).is_end_stream())
+        {
             return;
         }
-        let Ok(handle) = Handle::try_current() else { return };
+        let Ok(handle) = Handle::try_current() else {
+            return;
+        };
         let weak = Weak::clone(&self.upload);
         let silence = self.silence;
         handle.spawn(async move {
             let mut due = Instant::now() + silence;
             loop {
                 sleep_until(due).await;
-                let Some(upload) = weak.upgrade().map(Upload) else { return };
+                let Some(upload) = weak.upgrade().map(Upload) else {
+                    return;
+                };
                 let mut state = upload.lock();
                 due = state.progress + silence;
                 if due <= Instant::now() {
@@ -94,7 +121,10 @@ impl Body for Upload {
     type Data = Bytes;
     type Error = <HttpBody as Body>::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let mut state = self.lock();
         state.is_begun = true;
         let Some(body) = &mut state.body else {
@@ -113,6 +143,9 @@ impl Body for Upload {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.lock().body.as_ref().map_or_else(SizeHint::default, Body::size_hint)
+        self.lock()
+            .body
+            .as_ref()
+            .map_or_else(SizeHint::default, Body::size_hint)
     }
 }

@@ -1,4 +1,5 @@
-//! A connection that waits for the first pod of its Service. The client's bytes stay unread meanwhile.
+//! A connection that waits for the first pod of its Service. The client's bytes stay unread
+//! meanwhile.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use crate::DataPlane;
 
 /// How long a connection is held. The node may have to pull and compile the image.
 const HOLD_MAX: Duration = Duration::from_mins(1);
-/// How many connections a member holds for one Service, for one namespace, and for all. Each has a socket and a task.
+/// How many connections a member holds for one Service, for one namespace, and for all. Each has a
+/// socket and a task.
 const HELD_PER_SERVICE_MAX: usize = 1024;
 const HELD_PER_NAMESPACE_MAX: usize = 2048;
 const HELD_MAX: usize = 4096;
@@ -38,7 +40,9 @@ fn last_changes(view: &View) -> [Revision; 3] {
 }
 
 fn is_full(held: &BTreeMap<ObjectKey, usize>, service: &ObjectKey) -> bool {
-    let near = held.iter().filter(|(other, _)| other.namespace == service.namespace);
+    let near = held
+        .iter()
+        .filter(|(other, _)| other.namespace == service.namespace);
     held.get(service) >= Some(&HELD_PER_SERVICE_MAX)
         || near.map(|(_, count)| count).sum::<usize>() >= HELD_PER_NAMESPACE_MAX
         || held.values().sum::<usize>() >= HELD_MAX
@@ -46,10 +50,18 @@ fn is_full(held: &BTreeMap<ObjectKey, usize>, service: &ObjectKey) -> bool {
 
 impl<'a> Hold<'a> {
     pub(crate) fn new(plane: &'a DataPlane, service: &'a ObjectKey) -> Self {
-        Self { plane, service, seen: [Revision(0); 3], deadline: None, is_scaled: false, expects_pods: false }
+        Self {
+            plane,
+            service,
+            seen: [Revision(0); 3],
+            deadline: None,
+            is_scaled: false,
+            expects_pods: false,
+        }
     }
 
-    /// Starts the Service's stopped Deployments. Gives the view in which the caller looks for endpoints.
+    /// Starts the Service's stopped Deployments. Gives the view in which the caller looks for
+    /// endpoints.
     pub(crate) fn demand(&mut self) -> View {
         let view = self.plane.view();
         self.seen = last_changes(&view);
@@ -62,7 +74,8 @@ impl<'a> Hold<'a> {
         view
     }
 
-    /// Waits for a change after the last demand. Fails when too many connections wait, or this one has waited too long.
+    /// Waits for a change after the last demand. Fails when too many connections wait, or this one
+    /// has waited too long.
     pub(crate) async fn wait(&mut self) -> Result<(), OpenError> {
         let deadline = match self.deadline {
             Some(deadline) => deadline,
@@ -87,7 +100,10 @@ impl<'a> Hold<'a> {
     }
 
     fn refused(&self, why: &str) -> OpenError {
-        OpenError(format!("service {:?}: connect: connection refused: {why}", self.service.name))
+        OpenError(format!(
+            "service {:?}: connect: connection refused: {why}",
+            self.service.name
+        ))
     }
 }
 

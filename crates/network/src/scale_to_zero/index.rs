@@ -1,4 +1,5 @@
-//! The annotated Deployments, and the Services that lead to them. Every connection asks here, so only changes are read.
+//! The annotated Deployments, and the Services that lead to them. Every connection asks here, so
+//! only changes are read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,11 +27,19 @@ impl Index {
         if self.deployments.is_empty() {
             return Vec::new();
         }
-        let Some(service) = view.typed::<Value>(key) else { return Vec::new() };
+        let Some(service) = view.typed::<Value>(key) else {
+            return Vec::new();
+        };
         let find = || {
-            let from = self.deployments.range(ObjectKey::new(DEPLOYMENTS, &key.namespace, "")..);
-            let near = from.map(|(_, scaled)| scaled).take_while(|scaled| scaled.key.namespace == key.namespace);
-            near.filter(|scaled| scaled.is_behind(&service)).cloned().collect()
+            let from = self
+                .deployments
+                .range(ObjectKey::new(DEPLOYMENTS, &key.namespace, "")..);
+            let near = from
+                .map(|(_, scaled)| scaled)
+                .take_while(|scaled| scaled.key.namespace == key.namespace);
+            near.filter(|scaled| scaled.is_behind(&service))
+                .cloned()
+                .collect()
         };
         self.answers.entry(key.clone()).or_insert_with(find).clone()
     }
@@ -45,19 +54,27 @@ impl Index {
         if before == Some(last) {
             return;
         }
-        let changed: BTreeSet<_> = match before.and_then(|before| view.changes_after(&DEPLOYMENTS, before).ok()) {
-            Some(changes) => changes.into_iter().filter_map(|one| Some(one.new.or(one.old)?.key().clone())).collect(),
-            None => {
-                view.list(&DEPLOYMENTS, None).map(|one| one.key()).chain(self.deployments.keys()).cloned().collect()
-            }
-        };
+        let changed: BTreeSet<_> =
+            match before.and_then(|before| view.changes_after(&DEPLOYMENTS, before).ok()) {
+                Some(changes) => changes
+                    .into_iter()
+                    .filter_map(|one| Some(one.new.or(one.old)?.key().clone()))
+                    .collect(),
+                None => view
+                    .list(&DEPLOYMENTS, None)
+                    .map(|one| one.key())
+                    .chain(self.deployments.keys())
+                    .cloned()
+                    .collect(),
+            };
         for key in changed {
             let old = self.deployments.remove(&key);
             let new = view.object(&key).and_then(|object| Scaled::of(object));
             if old.is_some() || new.is_some() {
                 self.answers.clear();
             }
-            self.deployments.extend(new.map(|scaled| (key, Arc::new(scaled))));
+            self.deployments
+                .extend(new.map(|scaled| (key, Arc::new(scaled))));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Datagrams to services: each client of a port has a flow of its own to an endpoint, until neither has said anything for a while.
+//! Datagrams to services: each client of a port has a flow of its own to an endpoint, until neither
+//! has said anything for a while.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +21,8 @@ use crate::dialer::{
     DATAGRAM_MAX, Endpoint, Meant, Protocol, read_datagram, write_datagram, {self},
 };
 
-/// How many flows one port has at a time; datagrams of clients beyond are lost, as on a full network.
+/// How many flows one port has at a time; datagrams of clients beyond are lost, as on a full
+/// network.
 const FLOWS_MAX: usize = 4096;
 /// How many datagrams of a client wait for its endpoint; more are lost.
 const WAITING_MAX: usize = 64;
@@ -46,27 +48,42 @@ pub(crate) struct Flow {
 impl Flows {
     /// Gives a datagram to its flow; false where there is none yet.
     pub(crate) fn pass(&self, ends: &Ends, datagram: &Bytes) -> bool {
-        let flows = self.0.lock().expect("nothing panics while it holds the lock");
+        let flows = self
+            .0
+            .lock()
+            .expect("nothing panics while it holds the lock");
         match flows.get(ends) {
             // A flow with a full queue drops the datagram.
-            Some(flow) => !matches!(flow.try_send(datagram.clone()), Err(mpsc::error::TrySendError::Closed(_))),
+            Some(flow) => !matches!(
+                flow.try_send(datagram.clone()),
+                Err(mpsc::error::TrySendError::Closed(_))
+            ),
             None => false,
         }
     }
 
     /// Begins a flow to a destination with its first datagram.
-    pub(crate) fn begin(&self, plane: &Arc<DataPlane>, flow: Flow, first: Bytes, closed: &CancellationToken) {
+    pub(crate) fn begin(
+        &self,
+        plane: &Arc<DataPlane>,
+        flow: Flow,
+        first: Bytes,
+        closed: &CancellationToken,
+    ) {
         let Flow { ends, to, socket } = flow;
         let plane = Arc::clone(plane);
         let way = async move {
             let (stream, chosen) = dialer::dial_datagrams(&plane, &to, Some(ends.0)).await?;
-            Ok((stream, async move { taken_away(&plane, &to, chosen.as_ref()).await }))
+            Ok((stream, async move {
+                taken_away(&plane, &to, chosen.as_ref()).await
+            }))
         };
         self.begin_by(way, ends, socket, first, closed);
     }
 
-    /// Begins a flow with its first datagram, by a way that is being opened. The flow ends with `closed`, and with the future that comes with
-    /// the way: it completes when the way leads nowhere any more.
+    /// Begins a flow with its first datagram, by a way that is being opened. The flow ends with
+    /// `closed`, and with the future that comes with the way: it completes when the way leads
+    /// nowhere any more.
     pub fn begin_by<Gone: Future<Output = ()> + Send + 'static>(
         &self,
         way: impl Future<Output = Result<(ByteStream, Gone), OpenError>> + Send + 'static,
@@ -78,7 +95,10 @@ impl Flows {
         let (sender, datagrams) = mpsc::channel(WAITING_MAX);
         let _ = sender.try_send(first);
         {
-            let mut flows = self.0.lock().expect("nothing panics while it holds the lock");
+            let mut flows = self
+                .0
+                .lock()
+                .expect("nothing panics while it holds the lock");
             if flows.len() >= FLOWS_MAX {
                 return tracing::debug!(client = %ends.0, "a datagram is lost: there are too many flows");
             }
@@ -97,7 +117,11 @@ impl Flows {
             if let Some(Err(error)) = closed.run_until_cancelled(carrying).await {
                 tracing::debug!(client = %ends.0, at = %ends.1, %error, "a flow of datagrams ended");
             }
-            flows.0.lock().expect("nothing panics while it holds the lock").remove(&ends);
+            flows
+                .0
+                .lock()
+                .expect("nothing panics while it holds the lock")
+                .remove(&ends);
         });
     }
 }
@@ -141,20 +165,30 @@ async fn carry(
     }
 }
 
-/// Waits until an endpoint takes no more datagrams of a service: the next one begins a flow to another.
+/// Waits until an endpoint takes no more datagrams of a service: the next one begins a flow to
+/// another.
 async fn taken_away(plane: &DataPlane, to: &Meant, endpoint: Option<&Endpoint>) {
     let mut views = plane.views.clone();
     let mut seen = views.borrow().last_change(&ENDPOINT_SLICES);
     while dialer::still_takes(plane, to, endpoint) {
-        match views.wait_for(|view| view.last_change(&ENDPOINT_SLICES) != seen).await {
+        match views
+            .wait_for(|view| view.last_change(&ENDPOINT_SLICES) != seen)
+            .await
+        {
             Ok(view) => seen = view.last_change(&ENDPOINT_SLICES),
             Err(_) => return,
         }
     }
 }
 
-/// Gives each datagram that comes to a socket to its flow, and one without a flow to `begin`, until `closed` is cancelled.
-pub async fn receive(socket: &UdpSocket, flows: &Flows, closed: &CancellationToken, begin: impl Fn(Ends, Bytes)) {
+/// Gives each datagram that comes to a socket to its flow, and one without a flow to `begin`, until
+/// `closed` is cancelled.
+pub async fn receive(
+    socket: &UdpSocket,
+    flows: &Flows,
+    closed: &CancellationToken,
+    begin: impl Fn(Ends, Bytes),
+) {
     let Ok(own) = socket.local_addr() else { return };
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
@@ -163,7 +197,9 @@ pub async fn receive(socket: &UdpSocket, flows: &Flows, closed: &CancellationTok
             () = closed.cancelled() => return,
         };
         // An answer that a client refused comes back as an error; the port ignores it.
-        let Ok((length, client)) = received else { continue };
+        let Ok((length, client)) = received else {
+            continue;
+        };
         let datagram = Bytes::copy_from_slice(&buffer[..length]);
         if !flows.pass(&(client, own), &datagram) {
             begin((client, own), datagram);
@@ -172,14 +208,28 @@ pub async fn receive(socket: &UdpSocket, flows: &Flows, closed: &CancellationTok
 }
 
 /// Takes datagrams at an open port until it is closed.
-pub(super) async fn serve(plane: Arc<DataPlane>, socket: UdpSocket, behind: Behind, closed: CancellationToken) {
+pub(super) async fn serve(
+    plane: Arc<DataPlane>,
+    socket: UdpSocket,
+    behind: Behind,
+    closed: CancellationToken,
+) {
     let socket = Arc::new(socket);
     let flows = Flows::default();
     let begin = |ends: Ends, datagram| {
         let client = ends.0.ip();
         if door::admits(&behind, client) {
             let to = Meant::Service(door::target(&plane, &behind, Protocol::Udp, client));
-            flows.begin(&plane, Flow { ends, to, socket: Arc::clone(&socket) }, datagram, &closed);
+            flows.begin(
+                &plane,
+                Flow {
+                    ends,
+                    to,
+                    socket: Arc::clone(&socket),
+                },
+                datagram,
+                &closed,
+            );
         }
     };
     receive(&socket, &flows, &closed, begin).await;

@@ -21,7 +21,12 @@ use crate::dialer::{
 const CONNECTIONS_MAX: usize = 1024;
 
 /// The port that a client of an open port means.
-pub(super) fn target(plane: &DataPlane, behind: &Behind, protocol: Protocol, client: IpAddr) -> ServicePort {
+pub(super) fn target(
+    plane: &DataPlane,
+    behind: &Behind,
+    protocol: Protocol,
+    client: IpAddr,
+) -> ServicePort {
     ServicePort {
         service: behind.service.clone(),
         port: behind.port,
@@ -34,13 +39,23 @@ pub(super) fn target(plane: &DataPlane, behind: &Behind, protocol: Protocol, cli
 
 /// Whether a client may come in.
 pub(super) fn admits(behind: &Behind, client: IpAddr) -> bool {
-    behind.sources.is_empty() || behind.sources.iter().any(|range| dialer::is_within(range.trim(), client))
+    behind.sources.is_empty()
+        || behind
+            .sources
+            .iter()
+            .any(|range| dialer::is_within(range.trim(), client))
 }
 
 /// Takes connections until it is closed.
-pub(super) async fn accept(plane: Arc<DataPlane>, listener: TcpListener, behind: Behind, closed: CancellationToken) {
+pub(super) async fn accept(
+    plane: Arc<DataPlane>,
+    listener: TcpListener,
+    behind: Behind,
+    closed: CancellationToken,
+) {
     let serve = |stream, peer: SocketAddr| {
-        let to = admits(&behind, peer.ip()).then(|| target(&plane, &behind, Protocol::Tcp, peer.ip()));
+        let to =
+            admits(&behind, peer.ip()).then(|| target(&plane, &behind, Protocol::Tcp, peer.ip()));
         let plane = Arc::clone(&plane);
         let closed = closed.clone();
         async move {
@@ -60,6 +75,8 @@ pub(crate) async fn join(plane: &Arc<DataPlane>, client: Connection, to: Service
     match dialer::join_service(plane, to, Box::pin(Socket::new(client))).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%service, %error, "a connection to a service broke"),
-        Err(error) => tracing::debug!(%service, %error, "a connection to a service has no endpoint"),
+        Err(error) => {
+            tracing::debug!(%service, %error, "a connection to a service has no endpoint")
+        }
     }
 }

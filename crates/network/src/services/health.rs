@@ -1,4 +1,5 @@
-//! The health check node port of a service whose external traffic stays on the node. A load balancer asks there whether to send traffic to this node.
+//! The health check node port of a service whose external traffic stays on the node. A load
+//! balancer asks there whether to send traffic to this node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,12 @@ const CONNECTIONS_MAX: usize = 64;
 const HEAD_WAIT: Duration = Duration::from_secs(10);
 
 /// Answers until it is closed.
-pub(super) async fn serve(plane: Arc<DataPlane>, listener: TcpListener, service: ObjectKey, closed: CancellationToken) {
+pub(super) async fn serve(
+    plane: Arc<DataPlane>,
+    listener: TcpListener,
+    service: ObjectKey,
+    closed: CancellationToken,
+) {
     let serve = |stream, _| {
         let plane = Arc::clone(&plane);
         let service = service.clone();
@@ -43,7 +49,8 @@ pub(super) async fn serve(plane: Arc<DataPlane>, listener: TcpListener, service:
     accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
 }
 
-/// 200 where the service has a ready endpoint on this node, 503 where it has none, with the fields that kube-proxy gives.
+/// 200 where the service has a ready endpoint on this node, 503 where it has none, with the fields
+/// that kube-proxy gives.
 fn answer(plane: &DataPlane, service: &ObjectKey) -> Response<Full<Bytes>> {
     let count = dialer::ready_on(&plane.view(), service, &plane.node);
     let body = json!({
@@ -52,8 +59,18 @@ fn answer(plane: &DataPlane, service: &ObjectKey) -> Response<Full<Bytes>> {
         "serviceProxyHealthy": true,
     });
     let mut response = Response::new(Full::new(Bytes::from(body.to_string())));
-    *response.status_mut() = if count > 0 { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/json"));
-    response.headers_mut().insert("x-load-balancing-endpoint-weight", header::HeaderValue::from(count));
+    *response.status_mut() = if count > 0 {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        header::HeaderValue::from_static("application/json"),
+    );
+    response.headers_mut().insert(
+        "x-load-balancing-endpoint-weight",
+        header::HeaderValue::from(count),
+    );
     response
 }

@@ -1,5 +1,5 @@
-//! A client's socket that moves to the async runtime that serves it. That runtime then hears of the socket's news itself, so that no request
-//! wakes a thread of another runtime.
+//! A client's socket that moves to the async runtime that serves it. That runtime then hears of the
+//! socket's news itself, so that no request wakes a thread of another runtime.
 
 use std::io;
 use std::pin::Pin;
@@ -22,11 +22,17 @@ pub struct Socket {
 impl Socket {
     /// Wraps an accepted connection. Call it on the async runtime that accepted it.
     pub fn new(stream: Connection) -> Self {
-        Self { stream: Some(stream.compat()), home: Handle::current().id() }
+        Self {
+            stream: Some(stream.compat()),
+            home: Handle::current().id(),
+        }
     }
 
     fn stream(&mut self) -> io::Result<Pin<&mut Compat<Connection>>> {
-        self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
+        self.stream
+            .as_mut()
+            .map(Pin::new)
+            .ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
     /// The same, known to the async runtime that this is called in.
@@ -43,13 +49,21 @@ impl Socket {
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         self.stream_here()?.poll_read(cx, bytes)
     }
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.stream()?.poll_write(cx, bytes)
     }
 

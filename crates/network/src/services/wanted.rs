@@ -1,4 +1,5 @@
-//! Which ports the Services of a view want open on this machine, and the target of each. It opens none.
+//! Which ports the Services of a view want open on this machine, and the target of each. It opens
+//! none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -59,7 +60,8 @@ pub(super) struct Behind {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) doors: BTreeMap<Door, Behind>,
-    /// The port, the service that does not get it, and the service that has it. `None`: the port is reserved.
+    /// The port, the service that does not get it, and the service that has it. `None`: the port is
+    /// reserved.
     pub(super) clashes: Vec<(Door, Behind, Option<ObjectKey>)>,
     /// The services that do not get all their ports, because the machine has no room for more.
     pub(super) crowded_out: BTreeSet<ObjectKey>,
@@ -68,15 +70,22 @@ pub(super) struct Wanted {
 impl Wanted {
     /// Replaces some wildcard ports by a port on each of the machine's addresses.
     ///
-    /// A wildcard socket answers a datagram from any address. It also cannot share port 53 with the machine's resolver.
+    /// A wildcard socket answers a datagram from any address. It also cannot share port 53 with the
+    /// machine's resolver.
     pub(super) fn on_each_address(mut self, own: &BTreeSet<IpAddr>, room: usize) -> Self {
         let splits = |door: &Door, _: &mut Behind| {
-            door.address.is_unspecified() && (door.protocol == Protocol::Udp || door.port == crate::dns::PORT)
+            door.address.is_unspecified()
+                && (door.protocol == Protocol::Udp || door.port == crate::dns::PORT)
         };
         for (door, behind) in self.doors.extract_if(.., splits).collect::<Vec<_>>() {
-            for &address in own.iter().filter(|own| own.is_ipv4() || door.address.is_ipv6()) {
+            for &address in own
+                .iter()
+                .filter(|own| own.is_ipv4() || door.address.is_ipv6())
+            {
                 if self.doors.len() < room {
-                    self.doors.entry(Door { address, ..door }).or_insert_with(|| behind.clone());
+                    self.doors
+                        .entry(Door { address, ..door })
+                        .or_insert_with(|| behind.clone());
                 } else {
                     self.crowded_out.insert(behind.service.clone());
                 }
@@ -86,7 +95,8 @@ impl Wanted {
     }
 }
 
-/// The ports that all Services want, given the node-port address and the machine's addresses. At most `room` ports are wanted.
+/// The ports that all Services want, given the node-port address and the machine's addresses. At
+/// most `room` ports are wanted.
 pub(super) fn wanted(
     view: &View,
     address: IpAddr,
@@ -99,43 +109,79 @@ pub(super) fn wanted(
         if object.metadata().deletion_timestamp.is_some() {
             continue;
         }
-        let Some(service) = view.decode::<Service>(object) else { continue };
+        let Some(service) = view.decode::<Service>(object) else {
+            continue;
+        };
         // Between two Services of the same second, the one with a balancer's address wins.
-        let age = (object.metadata().creation_timestamp, !service.is_balanced(), object.key().clone());
+        let age = (
+            object.metadata().creation_timestamp,
+            !service.is_balanced(),
+            object.key().clone(),
+        );
         let of_service = wishes_of(object.key(), &service, address, own);
-        wishes.extend(of_service.into_iter().map(|(door, behind)| ((behind.purpose, age.clone()), door, behind)));
+        wishes.extend(
+            of_service
+                .into_iter()
+                .map(|(door, behind)| ((behind.purpose, age.clone()), door, behind)),
+        );
     }
     // Ports that were given by number come first; the others go to the oldest service.
     wishes.sort_by(|(a, ..), (b, ..)| a.cmp(b));
     let mut wanted = Wanted::default();
     for (_, door, behind) in wishes {
         match wanted.doors.get(&door) {
-            None if reserved.has(door.port, door.protocol) => wanted.clashes.push((door, behind, None)),
+            None if reserved.has(door.port, door.protocol) => {
+                wanted.clashes.push((door, behind, None))
+            }
             None if wanted.doors.len() >= room => drop(wanted.crowded_out.insert(behind.service)),
             None => drop(wanted.doors.insert(door, behind)),
             Some(owner) if owner.service == behind.service => {}
-            Some(owner) => wanted.clashes.push((door, behind, Some(owner.service.clone()))),
+            Some(owner) => wanted
+                .clashes
+                .push((door, behind, Some(owner.service.clone()))),
         }
     }
     wanted
 }
 
-fn wishes_of(key: &ObjectKey, service: &Service, address: IpAddr, own: &BTreeSet<IpAddr>) -> Vec<(Door, Behind)> {
+fn wishes_of(
+    key: &ObjectKey,
+    service: &Service,
+    address: IpAddr,
+    own: &BTreeSet<IpAddr>,
+) -> Vec<(Door, Behind)> {
     let spec = &service.spec;
     let mut wishes = Vec::new();
-    let ranges: Arc<[String]> = spec.load_balancer_source_ranges.as_deref().unwrap_or_default().into();
+    let ranges: Arc<[String]> = spec
+        .load_balancer_source_ranges
+        .as_deref()
+        .unwrap_or_default()
+        .into();
     let externals: BTreeSet<&IpAddr> = spec.external_ips.iter().flatten().collect();
     let mut wish = |address, port, protocol, behind, purpose| {
         let sources = match purpose {
             Purpose::LoadBalancer => Arc::clone(&ranges),
             _ => Arc::default(),
         };
-        wishes
-            .push((Door { address, port, protocol }, Behind { service: key.clone(), port: behind, purpose, sources }));
+        wishes.push((
+            Door {
+                address,
+                port,
+                protocol,
+            },
+            Behind {
+                service: key.clone(),
+                port: behind,
+                purpose,
+                sources,
+            },
+        ));
     };
     let is_balanced = spec.kind == "LoadBalancer" && spec.load_balancer_class.is_none();
     for port in spec.ports.iter().flatten() {
-        let (Some(number), Some(protocol)) = (port.port, port.protocol()) else { continue };
+        let (Some(number), Some(protocol)) = (port.port, port.protocol()) else {
+            continue;
+        };
         if let Some(node_port) = port.node_port.filter(|node_port| *node_port != 0) {
             wish(address, node_port, protocol, number, Purpose::NodePort);
         }
@@ -145,7 +191,13 @@ fn wishes_of(key: &ObjectKey, service: &Service, address: IpAddr, own: &BTreeSet
         for &external in &externals {
             // Where node ports are for this machine alone, so are these.
             if own.contains(external) && (address.is_unspecified() || address == *external) {
-                wish(*external, number, protocol, number, Purpose::ExternalAddress);
+                wish(
+                    *external,
+                    number,
+                    protocol,
+                    number,
+                    Purpose::ExternalAddress,
+                );
             }
         }
     }

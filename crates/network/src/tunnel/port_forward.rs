@@ -1,7 +1,7 @@
 //! Port-forwards: connections of a client's machine, carried to ports of a pod.
 //!
-//! Three transports lead here. kubectl speaks SPDY/3.1, from 1.31 on inside a WebSocket. Other clients (kube-rs, Python) use
-//! numbered WebSocket channels and name the ports in the query.
+//! Three transports lead here. kubectl speaks SPDY/3.1, from 1.31 on inside a WebSocket. Other
+//! clients (kube-rs, Python) use numbered WebSocket channels and name the ports in the query.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -34,8 +34,12 @@ use crate::dialer::{
 
 const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
 /// The WebSocket subprotocols; a client that names nothing speaks the second.
-const WEBSOCKET_PROTOCOLS: [&str; 4] =
-    [SPDY_IN_WEBSOCKET, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "portforward.k8s.io"];
+const WEBSOCKET_PROTOCOLS: [&str; 4] = [
+    SPDY_IN_WEBSOCKET,
+    "v4.channel.k8s.io",
+    "v4.base64.channel.k8s.io",
+    "portforward.k8s.io",
+];
 /// The stream protocol of a SPDY session.
 const STREAM_PROTOCOL: &str = "portforward.k8s.io";
 /// How many connections one session carries at a time.
@@ -72,23 +76,32 @@ pub fn respond(
     let target = Arc::new(target);
     let Some(websocket) = websocket else {
         let shutdown = target.plane.shutdown.clone();
-        return upgrade::to_spdy(parts, &[STREAM_PROTOCOL], shutdown, |_, outgoing, incoming| {
-            Session::new(target, outgoing).run(incoming)
-        });
+        return upgrade::to_spdy(
+            parts,
+            &[STREAM_PROTOCOL],
+            shutdown,
+            |_, outgoing, incoming| Session::new(target, outgoing).run(incoming),
+        );
     };
     let (websocket, protocol) = upgrade::agree(websocket, &WEBSOCKET_PROTOCOLS)?;
     match protocol {
         SPDY_IN_WEBSOCKET => Ok(websocket.on_upgrade(|socket| async move {
             let shutdown = target.plane.shutdown.clone();
             let (outgoing, incoming) = upgrade::messages(socket, Coding::Binary);
-            shutdown.run_until_cancelled(Session::new(target, outgoing).run(incoming)).await;
+            shutdown
+                .run_until_cancelled(Session::new(target, outgoing).run(incoming))
+                .await;
         })),
         _ if ports.is_empty() => Err(Status::bad_request("query parameter \"ports\" is required")),
-        _ if ports.len() > PORTS_MAX => Err(Status::bad_request(format!("at most {PORTS_MAX} ports can be forwarded"))),
+        _ if ports.len() > PORTS_MAX => Err(Status::bad_request(format!(
+            "at most {PORTS_MAX} ports can be forwarded"
+        ))),
         _ => Ok(websocket.on_upgrade(move |socket| async move {
             let shutdown = target.plane.shutdown.clone();
             let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
-            shutdown.run_until_cancelled(channels(target, ports, outgoing, incoming)).await;
+            shutdown
+                .run_until_cancelled(channels(target, ports, outgoing, incoming))
+                .await;
         })),
     }
 }
@@ -128,7 +141,14 @@ impl Session {
     fn new(target: Arc<Target>, outgoing: Outgoing) -> Self {
         let requests = BTreeMap::new();
         let connections = BTreeMap::new();
-        Self { target, outgoing, encoder: Encoder::default(), requests, connections, tasks: JoinSet::new() }
+        Self {
+            target,
+            outgoing,
+            encoder: Encoder::default(),
+            requests,
+            connections,
+            tasks: JoinSet::new(),
+        }
     }
 
     /// Runs until the client leaves; its connections end with it.
@@ -158,7 +178,11 @@ impl Session {
     /// Takes a frame; `None` when the client is gone.
     async fn take(&mut self, frame: Frame) -> Option<()> {
         match frame {
-            Frame::SynStream { stream, fin, headers } => self.open(stream, fin, &headers).await?,
+            Frame::SynStream {
+                stream,
+                fin,
+                headers,
+            } => self.open(stream, fin, &headers).await?,
             Frame::Data { stream, fin, bytes } => {
                 if let Some(connection) = self.connections.get_mut(&stream) {
                     if let Some(pieces) = connection.pieces.as_ref().filter(|_| !bytes.is_empty()) {
@@ -171,7 +195,11 @@ impl Session {
                 }
             }
             Frame::Reset(stream) => {
-                if let Some(task) = self.connections.remove(&stream).and_then(|connection| connection.task) {
+                if let Some(task) = self
+                    .connections
+                    .remove(&stream)
+                    .and_then(|connection| connection.task)
+                {
                     task.abort();
                 }
             }
@@ -187,31 +215,55 @@ impl Session {
 
     async fn open(&mut self, stream: u32, fin: bool, headers: &[(String, String)]) -> Option<()> {
         let value = |name: &str| {
-            headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value.as_str())
+            headers
+                .iter()
+                .find(|(n, _)| n.eq_ignore_ascii_case(name))
+                .map_or("", |(_, value)| value.as_str())
         };
         let port = value("port").parse::<u16>().ok().filter(|port| *port != 0);
         let (kind, Some(port)) = (value("streamtype"), port) else {
-            return self.send(spdy::reset(stream, ResetStatus::ProtocolError)).await;
+            return self
+                .send(spdy::reset(stream, ResetStatus::ProtocolError))
+                .await;
         };
         if !matches!(kind, "data" | "error") {
-            return self.send(spdy::reset(stream, ResetStatus::ProtocolError)).await;
+            return self
+                .send(spdy::reset(stream, ResetStatus::ProtocolError))
+                .await;
         }
         if self.connections.len() + self.requests.len() >= CONNECTIONS_MAX {
-            return self.send(spdy::reset(stream, ResetStatus::RefusedStream)).await;
+            return self
+                .send(spdy::reset(stream, ResetStatus::RefusedStream))
+                .await;
         }
         let reply = self.encoder.syn_reply(stream);
         self.send(reply).await?;
         let id = value("requestid").to_owned();
-        let request = self.requests.entry(id.clone()).or_insert_with(|| Request { port, ..Request::default() });
+        let request = self.requests.entry(id.clone()).or_insert_with(|| Request {
+            port,
+            ..Request::default()
+        });
         if kind == "data" {
             request.data = Some(stream);
             let (pieces, waiting) = mpsc::channel(PIECES_MAX);
             let pieces = (!fin).then_some(pieces);
-            self.connections.insert(stream, Connection { pieces, task: None, waiting: Some(waiting) });
+            self.connections.insert(
+                stream,
+                Connection {
+                    pieces,
+                    task: None,
+                    waiting: Some(waiting),
+                },
+            );
         } else {
             request.error = Some(stream);
         }
-        if let Request { port, data: Some(data), error: Some(error) } = *request {
+        if let Request {
+            port,
+            data: Some(data),
+            error: Some(error),
+        } = *request
+        {
             self.requests.remove(&id);
             self.carry(port, data, error);
         }
@@ -220,15 +272,24 @@ impl Session {
 
     fn carry(&mut self, port: u16, data: u32, error: u32) {
         // The client may have given it up before it was whole.
-        let Some(connection) = self.connections.get_mut(&data) else { return };
-        let Some(pieces) = connection.waiting.take() else { return };
+        let Some(connection) = self.connections.get_mut(&data) else {
+            return;
+        };
+        let Some(pieces) = connection.waiting.take() else {
+            return;
+        };
         let target = Arc::clone(&self.target);
         let outgoing = self.outgoing.clone();
         connection.task = Some(self.tasks.spawn(async move {
             let frame = |bytes: &[u8]| spdy::data(data, false, bytes);
             let failed = carry(&target, port, pieces, &outgoing, frame).await.err();
-            let text = failed.map(|why| target.failure(port, &why)).unwrap_or_default();
-            for last in [spdy::data(error, true, text.as_bytes()), spdy::data(data, true, &[])] {
+            let text = failed
+                .map(|why| target.failure(port, &why))
+                .unwrap_or_default();
+            for last in [
+                spdy::data(error, true, text.as_bytes()),
+                spdy::data(data, true, &[]),
+            ] {
                 let _ = outgoing.send(last).await;
             }
             data
@@ -239,12 +300,17 @@ impl Session {
 impl Target {
     /// The client's message for a failed connection, in the kubelet's words.
     fn failure(&self, port: u16, why: &str) -> String {
-        format!("error forwarding port {port} to pod {}, uid {}: {why}", self.name, self.uid)
+        format!(
+            "error forwarding port {port} to pod {}, uid {}: {why}",
+            self.name, self.uid
+        )
     }
 
     async fn dial(&self, port: u16) -> Result<ByteStream, String> {
         let to = PodPort::of(self.node.clone(), self.uid.clone(), port, Protocol::Tcp).inside();
-        dialer::dial_pod_here(&self.plane, &to).await.map_err(|error| error.0)
+        dialer::dial_pod_here(&self.plane, &to)
+            .await
+            .map_err(|error| error.0)
     }
 }
 
@@ -288,7 +354,8 @@ async fn carry(
     back.await
 }
 
-/// A session over numbered channels: two for each port of the query, one for its bytes and one for errors.
+/// A session over numbered channels: two for each port of the query, one for its bytes and one for
+/// errors.
 async fn channels(
     target: Arc<Target>,
     ports: Vec<u16>,
@@ -309,9 +376,14 @@ async fn channels(
         let target = Arc::clone(&target);
         let outgoing = outgoing.clone();
         tasks.spawn(async move {
-            let carried = carry(&target, port, pieces, &outgoing, |bytes| message(data, bytes)).await;
+            let carried = carry(&target, port, pieces, &outgoing, |bytes| {
+                message(data, bytes)
+            })
+            .await;
             if let Err(why) = carried {
-                let _ = outgoing.send(message(error, target.failure(port, &why).as_bytes())).await;
+                let _ = outgoing
+                    .send(message(error, target.failure(port, &why).as_bytes()))
+                    .await;
             }
         });
     }

@@ -14,7 +14,9 @@ use coracle_runtime::ByteStream;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header,
+};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
@@ -29,11 +31,13 @@ use crate::dialer::{
     PodPort, Protocol, ServicePort, {self},
 };
 
-/// How many parts a path has before the proxied part: `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy`.
+/// How many parts a path has before the proxied part:
+/// `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy`.
 const OWN_PARTS: usize = 7;
 /// How long a target may take for its TLS handshake, as in Kubernetes.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
-/// How long one end of a connection that has switched protocols may go on after the other end has closed its side.
+/// How long one end of a connection that has switched protocols may go on after the other end has
+/// closed its side.
 const HALF_WAIT: Duration = Duration::from_secs(10);
 /// Headers of one connection (RFC 9110, 7.6.1), beside those that `Connection` names.
 const HOP_BY_HOP: [&str; 8] = [
@@ -79,7 +83,9 @@ pub fn is_proxy(path: &str) -> bool {
     let mut parts = path.split('/').filter(|part| !part.is_empty());
     parts.next() == Some("api")
         && parts.nth(1) == Some("namespaces")
-        && parts.nth(1).is_some_and(|resource| matches!(resource, "pods" | "services"))
+        && parts
+            .nth(1)
+            .is_some_and(|resource| matches!(resource, "pods" | "services"))
         && parts.nth(1) == Some("proxy")
 }
 
@@ -100,11 +106,20 @@ pub fn respond<'a>(
         let (own, rest) = split(parts.uri.path());
         let upgrade = upgrade_of(&parts.headers).zip(parts.extensions.get::<OnUpgrade>().cloned());
         // After another method a browser would ask there with GET, and without the body.
-        if rest.is_empty() && upgrade.is_none() && matches!(parts.method, Method::GET | Method::HEAD) {
+        if rest.is_empty()
+            && upgrade.is_none()
+            && matches!(parts.method, Method::GET | Method::HEAD)
+        {
             return Ok(with_slash(&parts.uri));
         }
         let (stream, host) = dial(plane, &target).await?;
-        let mut request = request(parts, rest, &host, upgrade.as_ref().map(|(protocol, _)| protocol), body)?;
+        let mut request = request(
+            parts,
+            rest,
+            &host,
+            upgrade.as_ref().map(|(protocol, _)| protocol),
+            body,
+        )?;
         tell_client(request.headers_mut(), target.client);
         links::ask_for_plain_pages(request.headers_mut());
         let response = if target.https {
@@ -112,14 +127,20 @@ pub fn respond<'a>(
         } else {
             send(stream.compat(), request).await?
         };
-        let mut response = relay(plane, response, upgrade.map(|(_, client)| client), target.permit)?;
+        let mut response = relay(
+            plane,
+            response,
+            upgrade.map(|(_, client)| client),
+            target.permit,
+        )?;
         let hosts = [&host, asked_host(parts).unwrap_or_default()];
         relocate(response.headers_mut(), own, &hosts);
         links::rewrite(response, |link| relocated(link, own, &hosts)).await
     })
 }
 
-/// The target's answer as the client gets it. Where it switches protocols, the two connections are joined.
+/// The target's answer as the client gets it. Where it switches protocols, the two connections are
+/// joined.
 pub(crate) fn relay(
     plane: &DataPlane,
     mut response: Response<Incoming>,
@@ -132,7 +153,9 @@ pub(crate) fn relay(
         let shutdown = plane.shutdown.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            shutdown.run_until_cancelled(both_upgraded(here, client)).await;
+            shutdown
+                .run_until_cancelled(both_upgraded(here, client))
+                .await;
         });
         return Ok(response.map(|_| Body::empty()));
     }
@@ -148,13 +171,19 @@ pub(crate) fn relay(
 /// The path up to `proxy`, and the rest as it came: empty when not even a slash is there.
 fn split(path: &str) -> (&str, &str) {
     // The router skips empty parts, so only a slash that ends a part counts.
-    let mut ends = path.match_indices('/').map(|(at, _)| at).filter(|&at| at > 0 && !path[..at].ends_with('/'));
+    let mut ends = path
+        .match_indices('/')
+        .map(|(at, _)| at)
+        .filter(|&at| at > 0 && !path[..at].ends_with('/'));
     path.split_at(ends.nth(OWN_PARTS - 1).unwrap_or(path.len()))
 }
 
 /// Relative links of a page need the slash: a browser is sent there.
 fn with_slash(uri: &Uri) -> Response<Body> {
-    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let query = uri
+        .query()
+        .map(|query| format!("?{query}"))
+        .unwrap_or_default();
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
     if let Ok(location) = HeaderValue::from_str(&format!("{}/{query}", uri.path())) {
@@ -164,7 +193,9 @@ fn with_slash(uri: &Uri) -> Response<Body> {
 }
 
 /// TLS with the target. Kubernetes connects to an address, so it tells no name.
-async fn secure(stream: ByteStream) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static, Status> {
+async fn secure(
+    stream: ByteStream,
+) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static, Status> {
     let nameless = Ipv4Addr::UNSPECIFIED.to_string();
     let tls = TlsClient::unverified();
     match tokio::time::timeout(HANDSHAKE_WAIT, tls.connect(&nameless, stream.compat())).await {
@@ -178,15 +209,19 @@ pub(crate) async fn send(
     request: Request<Body>,
 ) -> Result<Response<Incoming>, Status> {
     let failed = |error: hyper::Error| unreachable(&error.to_string());
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(failed)?;
     tokio::spawn(connection.with_upgrades());
     sender.send_request(request).await.map_err(failed)
 }
 
-/// Copies between two connections after both have switched protocols. An end that does not close after the other one did would hold the
-/// connection for ever, so it has a limited time.
+/// Copies between two connections after both have switched protocols. An end that does not close
+/// after the other one did would hold the connection for ever, so it has a limited time.
 pub(crate) async fn both_upgraded(one: OnUpgrade, other: OnUpgrade) {
-    let (Ok(one), Ok(other)) = (one.await, other.await) else { return };
+    let (Ok(one), Ok(other)) = (one.await, other.await) else {
+        return;
+    };
     let (mut from_one, mut to_one) = split_stream(TokioIo::new(one));
     let (mut from_other, mut to_other) = split_stream(TokioIo::new(other));
     let mut there = std::pin::pin!(one_way(&mut from_one, &mut to_other));
@@ -206,45 +241,78 @@ async fn dial(plane: &Arc<DataPlane>, target: &Target) -> Result<(ByteStream, St
     if target.resource == "services" {
         let to = service_port(plane, target)?;
         let host = format!("{}.{}.svc:{}", target.name, target.namespace, to.port);
-        return Ok((dialer::dial_service(plane, to).await.map_err(refused)?, host));
+        return Ok((
+            dialer::dial_service(plane, to).await.map_err(refused)?,
+            host,
+        ));
     }
     let (node, uid, address, port) = pod_port(&view, target)?;
     let to = PodPort::of(node, uid, port, Protocol::Tcp);
-    Ok((dialer::dial_pod(plane, &to).await.map_err(refused)?, format!("{address}:{port}")))
+    Ok((
+        dialer::dial_pod(plane, &to).await.map_err(refused)?,
+        format!("{address}:{port}"),
+    ))
 }
 
 fn service_port(plane: &DataPlane, target: &Target) -> Result<ServicePort, Status> {
     let service = ObjectKey::new(SERVICES, &target.namespace, &target.name);
     let port = dialer::service_port(&plane.view(), &service, target.port.as_deref());
     let to = ServicePort::for_api_server(service, port.unwrap_or_default());
-    let number = target.port.as_deref().and_then(|port| port.parse::<i64>().ok());
+    let number = target
+        .port
+        .as_deref()
+        .and_then(|port| port.parse::<i64>().ok());
     match (number, port) {
-        (Some(number), None) => {
-            Err(unavailable(format!("no service port {number} found for service {:?}", target.name)))
-        }
-        _ if port.is_none() || !dialer::has_endpoints(plane, &to) => {
-            Err(unavailable(format!("no endpoints available for service {:?}", target.name)))
-        }
+        (Some(number), None) => Err(unavailable(format!(
+            "no service port {number} found for service {:?}",
+            target.name
+        ))),
+        _ if port.is_none() || !dialer::has_endpoints(plane, &to) => Err(unavailable(format!(
+            "no endpoints available for service {:?}",
+            target.name
+        ))),
         _ => Ok(to),
     }
 }
 
-/// The pod's node, uid, address and port: the one that is asked for, or the first that it names, or that of the scheme.
-fn pod_port(view: &View, target: &Target) -> Result<(String, coracle_api::Uid, String, u16), Status> {
+/// The pod's node, uid, address and port: the one that is asked for, or the first that it names, or
+/// that of the scheme.
+fn pod_port(
+    view: &View,
+    target: &Target,
+) -> Result<(String, coracle_api::Uid, String, u16), Status> {
     let key = ObjectKey::new(PODS, &target.namespace, &target.name);
     let not_found = || Status::not_found(&key.resource, &target.name);
     let (node, uid) = dialer::pod(view, &target.namespace, &target.name).ok_or_else(not_found)?;
     let pod = view.object(&key).ok_or_else(not_found)?.value(None);
     let containers = pod["spec"]["containers"].as_array().into_iter().flatten();
-    let mut ports = containers.flat_map(|container| container["ports"].as_array().into_iter().flatten());
-    let number = |port: &serde_json::Value| port["containerPort"].as_u64().and_then(|port| u16::try_from(port).ok());
-    let port = match target.port.as_deref() {
-        None => ports.next().and_then(number).or(Some(default_port(target.https))),
-        Some(text) => text.parse().ok().or_else(|| ports.find(|port| port["name"] == text).and_then(number)),
+    let mut ports =
+        containers.flat_map(|container| container["ports"].as_array().into_iter().flatten());
+    let number = |port: &serde_json::Value| {
+        port["containerPort"]
+            .as_u64()
+            .and_then(|port| u16::try_from(port).ok())
     };
-    let unknown =
-        || unreachable(&format!("dial tcp: lookup tcp/{}: unknown port", target.port.as_deref().unwrap_or("")));
-    let address = pod["status"]["podIP"].as_str().unwrap_or_default().to_owned();
+    let port = match target.port.as_deref() {
+        None => ports
+            .next()
+            .and_then(number)
+            .or(Some(default_port(target.https))),
+        Some(text) => text
+            .parse()
+            .ok()
+            .or_else(|| ports.find(|port| port["name"] == text).and_then(number)),
+    };
+    let unknown = || {
+        unreachable(&format!(
+            "dial tcp: lookup tcp/{}: unknown port",
+            target.port.as_deref().unwrap_or("")
+        ))
+    };
+    let address = pod["status"]["podIP"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
     Ok((node, uid, address, port.ok_or_else(unknown)?))
 }
 
@@ -254,18 +322,30 @@ fn default_port(https: bool) -> u16 {
 
 /// The host that the client asked for, as it names it.
 pub fn asked_host(parts: &Parts) -> Option<&str> {
-    let named = || parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    parts.uri.authority().map(http::uri::Authority::as_str).or_else(named)
+    let named = || {
+        parts
+            .headers
+            .get(header::HOST)
+            .and_then(|host| host.to_str().ok())
+    };
+    parts
+        .uri
+        .authority()
+        .map(http::uri::Authority::as_str)
+        .or_else(named)
 }
 
 /// The protocol that the request's `Upgrade` header asks for, if any.
 pub fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
     let connection = headers.get(header::CONNECTION)?.to_str().ok()?;
-    let asks = connection.split(',').any(|token| token.trim().eq_ignore_ascii_case("upgrade"));
+    let asks = connection
+        .split(',')
+        .any(|token| token.trim().eq_ignore_ascii_case("upgrade"));
     headers.get(header::UPGRADE).filter(|_| asks).cloned()
 }
 
-/// The request for the target, without the headers meant for the API server, above all the credentials.
+/// The request for the target, without the headers meant for the API server, above all the
+/// credentials.
 pub(crate) fn request(
     parts: &Parts,
     rest: &str,
@@ -273,25 +353,39 @@ pub(crate) fn request(
     protocol: Option<&HeaderValue>,
     body: Body,
 ) -> Result<Request<Body>, Status> {
-    let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let query = parts
+        .uri
+        .query()
+        .map(|query| format!("?{query}"))
+        .unwrap_or_default();
     let path = if rest.is_empty() { "/" } else { rest };
     let has_length = body.size_hint().exact().is_some() || body.is_end_stream();
     let mut request = Request::new(body);
     *request.method_mut() = parts.method.clone();
-    *request.uri_mut() = format!("{path}{query}").parse().map_err(|_| Status::bad_request("the path is not valid"))?;
+    *request.uri_mut() = format!("{path}{query}")
+        .parse()
+        .map_err(|_| Status::bad_request("the path is not valid"))?;
     let headers = request.headers_mut();
     headers.clone_from(&parts.headers);
     drop_hop_by_hop(headers);
     // Without this header hyper drops a GET's body of unknown length.
     if !has_length && !headers.contains_key(header::CONTENT_LENGTH) {
-        headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        headers.insert(
+            header::TRANSFER_ENCODING,
+            HeaderValue::from_static("chunked"),
+        );
     }
     let credentials = |name: &HeaderName| {
         *name == header::AUTHORIZATION
             || name.as_str().starts_with("impersonate-")
             || name.as_str().starts_with("x-remote-")
     };
-    for name in headers.keys().filter(|name| credentials(name)).cloned().collect::<Vec<_>>() {
+    for name in headers
+        .keys()
+        .filter(|name| credentials(name))
+        .cloned()
+        .collect::<Vec<_>>()
+    {
         headers.remove(name);
     }
     if let Some(original) = asked_host(parts).and_then(|host| HeaderValue::from_str(host).ok()) {
@@ -301,7 +395,8 @@ pub(crate) fn request(
     if let Ok(uri) = HeaderValue::from_str(parts.uri.path()) {
         headers.insert("x-forwarded-uri", uri);
     }
-    let host = HeaderValue::from_str(host).map_err(|_| Status::bad_request("the name is not a valid host name"))?;
+    let host = HeaderValue::from_str(host)
+        .map_err(|_| Status::bad_request("the name is not a valid host name"))?;
     headers.insert(header::HOST, host);
     match protocol {
         Some(protocol) => {
@@ -318,16 +413,27 @@ pub(crate) fn request(
 /// Adds the client's address to those that the client names before it.
 pub(crate) fn tell_client(headers: &mut HeaderMap, client: Option<IpAddr>) {
     let Some(client) = client else { return };
-    let named = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok().map(str::to_owned));
-    let all = named.chain([client.to_string()]).collect::<Vec<_>>().join(", ");
+    let named = headers
+        .get_all(FORWARDED_FOR)
+        .iter()
+        .filter_map(|value| value.to_str().ok().map(str::to_owned));
+    let all = named
+        .chain([client.to_string()])
+        .collect::<Vec<_>>()
+        .join(", ");
     if let Ok(all) = HeaderValue::from_str(&all) {
         headers.insert(FORWARDED_FOR, all);
     }
 }
 
-/// HTTP/2 splits the cookies of a request into several fields, and HTTP/1.1 has one (RFC 9113, 8.2.3).
+/// HTTP/2 splits the cookies of a request into several fields, and HTTP/1.1 has one (RFC 9113,
+/// 8.2.3).
 pub(crate) fn join_cookies(headers: &mut HeaderMap) {
-    let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    let cookies: Vec<&[u8]> = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
     if cookies.len() > 1
         && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
     {
@@ -338,7 +444,10 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
 /// Drops the headers that are of one connection.
 pub(crate) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     // Most messages have none, and each removal parses and hashes its name.
-    if !headers.keys().any(|name| HOP_BY_HOP.contains(&name.as_str())) {
+    if !headers
+        .keys()
+        .any(|name| HOP_BY_HOP.contains(&name.as_str()))
+    {
         return;
     }
     let named: Vec<HeaderName> = headers
@@ -353,15 +462,22 @@ pub(crate) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// A redirection within the target stays behind the proxy's path. `hosts` are the names that the target may have for itself.
+/// A redirection within the target stays behind the proxy's path. `hosts` are the names that the
+/// target may have for itself.
 fn relocate(headers: &mut HeaderMap, own: &str, hosts: &[&str]) {
-    let location = headers.get(header::LOCATION).and_then(|value| value.to_str().ok());
-    if let Some(Ok(moved)) = location.and_then(|to| relocated(to, own, hosts)).map(|to| HeaderValue::from_str(&to)) {
+    let location = headers
+        .get(header::LOCATION)
+        .and_then(|value| value.to_str().ok());
+    if let Some(Ok(moved)) = location
+        .and_then(|to| relocated(to, own, hosts))
+        .map(|to| HeaderValue::from_str(&to))
+    {
         headers.insert(header::LOCATION, moved);
     }
 }
 
-/// Where a redirection leads behind the proxy; `None` when it stays as it is: it is relative, or leads elsewhere.
+/// Where a redirection leads behind the proxy; `None` when it stays as it is: it is relative, or
+/// leads elsewhere.
 fn relocated(to: &str, own: &str, hosts: &[&str]) -> Option<String> {
     let (scheme, rest) = match to.split_once("//") {
         Some((scheme, rest)) if scheme.is_empty() || is_scheme(scheme) => (Some(scheme), rest),
@@ -373,23 +489,41 @@ fn relocated(to: &str, own: &str, hosts: &[&str]) -> Option<String> {
             let (host, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
             let host = with_port(host, default_port(!scheme.eq_ignore_ascii_case("http:")));
             // The API server is reached by HTTPS, and the target's own name has its port.
-            let is_target = hosts.iter().any(|own| with_port(own, 443).eq_ignore_ascii_case(&host));
+            let is_target = hosts
+                .iter()
+                .any(|own| with_port(own, 443).eq_ignore_ascii_case(&host));
             if is_target { path } else { return None }
         }
     };
-    let is_behind = path.strip_prefix(own).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']));
-    path.starts_with('/').then(|| if is_behind { path.to_owned() } else { format!("{own}{path}") })
+    let is_behind = path
+        .strip_prefix(own)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']));
+    path.starts_with('/').then(|| {
+        if is_behind {
+            path.to_owned()
+        } else {
+            format!("{own}{path}")
+        }
+    })
 }
 
 fn is_scheme(text: &str) -> bool {
-    text.strip_suffix(':')
-        .is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte)))
+    text.strip_suffix(':').is_some_and(|name| {
+        name.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
+    })
 }
 
 /// A host with its port, which is this one where none is named.
 fn with_port(host: &str, port: u16) -> String {
-    let is_named = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    if is_named { host.to_owned() } else { format!("{host}:{port}") }
+    let is_named = host
+        .rsplit_once(':')
+        .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if is_named {
+        host.to_owned()
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 fn unavailable(message: impl Into<String>) -> Status {

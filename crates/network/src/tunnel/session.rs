@@ -1,7 +1,8 @@
 //! `exec` and `attach`: a client's terminal or pipes, joined to a program in a container.
 //!
-//! Two ways lead here: numbered channels in a WebSocket (kubectl from 1.31 on, kube-rs, the Python client), and streams of SPDY/3.1 (kubectl before).
-//! In both, an error channel tells at the end how the program ended, as a `Status`.
+//! Two ways lead here: numbered channels in a WebSocket (kubectl from 1.31 on, kube-rs, the Python
+//! client), and streams of SPDY/3.1 (kubectl before). In both, an error channel tells at the end
+//! how the program ended, as a `Status`.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -12,7 +13,9 @@ use axum::body::Body;
 use axum::extract::WebSocketUpgrade;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::{Reason, Status};
-use coracle_runtime::{ByteReader, ByteWriter, OpenError, Resize, Session, SessionSpec, TerminalSize};
+use coracle_runtime::{
+    ByteReader, ByteWriter, OpenError, Resize, Session, SessionSpec, TerminalSize,
+};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use http::Response;
@@ -33,17 +36,24 @@ use super::upgrade::{
 };
 use crate::DataPlane;
 
-/// The protocols of channels in a WebSocket, the newest first; a client that names none speaks the first version. Version 5 can close
-/// standard input. From version 4 on, a `Status` reports the program's exit.
-const WEBSOCKET_PROTOCOLS: [&str; 5] =
-    ["v5.channel.k8s.io", "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "channel.k8s.io", "base64.channel.k8s.io"];
+/// The protocols of channels in a WebSocket, the newest first; a client that names none speaks the
+/// first version. Version 5 can close standard input. From version 4 on, a `Status` reports the
+/// program's exit.
+const WEBSOCKET_PROTOCOLS: [&str; 5] = [
+    "v5.channel.k8s.io",
+    "v4.channel.k8s.io",
+    "v4.base64.channel.k8s.io",
+    "channel.k8s.io",
+    "base64.channel.k8s.io",
+];
 /// The protocol of streams in SPDY.
 const SPDY_PROTOCOL: &str = "v4.channel.k8s.io";
 /// How long a client has to open the streams that it asked for.
 const STREAMS_WAIT: Duration = Duration::from_secs(30);
 /// How long a stopping member waits for a client to take the last status.
 const STOP_WAIT: Duration = Duration::from_secs(1);
-/// How long an attached client gets output after the end of its input. containerd detaches it at once, and so loses the answer.
+/// How long an attached client gets output after the end of its input. containerd detaches it at
+/// once, and so loses the answer.
 const DETACH_WAIT: Duration = Duration::from_secs(1);
 /// The byte that closes a channel, followed by the channel's number.
 const CLOSE: u8 = 255;
@@ -70,7 +80,11 @@ enum LastWord {
 impl LastWord {
     /// The exit report of a protocol for channels in a WebSocket.
     fn of(protocol: &str) -> Self {
-        if protocol.starts_with('v') { Self::Status } else { Self::Failure }
+        if protocol.starts_with('v') {
+            Self::Status
+        } else {
+            Self::Failure
+        }
     }
 
     fn tell(self, exit: Result<i32, OpenError>) -> Vec<u8> {
@@ -117,24 +131,45 @@ struct Wanted {
 ///
 /// # Errors
 ///
-/// When the request is no upgrade, asks for a protocol that is not spoken here, or the runtime refuses the session.
+/// When the request is no upgrade, asks for a protocol that is not spoken here, or the runtime
+/// refuses the session.
 pub fn respond(
     target: Target,
     websocket: Option<WebSocketUpgrade>,
     parts: &Parts,
 ) -> BoxFuture<'_, Result<Response<Body>, Status>> {
     Box::pin(async move {
-        let websocket = websocket.map(|upgrade| upgrade::agree(upgrade, &WEBSOCKET_PROTOCOLS)).transpose()?;
+        let websocket = websocket
+            .map(|upgrade| upgrade::agree(upgrade, &WEBSOCKET_PROTOCOLS))
+            .transpose()?;
         if websocket.is_none() && !parts.headers.contains_key(http::header::UPGRADE) {
             return Err(Status::bad_request("Upgrade request required"));
         }
-        let Target { plane, node, session, permit } = target;
-        let SessionSpec { stdin, stdout, stderr, tty, .. } = session;
-        let wanted = Wanted { stdin, stdout, stderr, tty, detaches: stdin && keeps_input(&plane, &session) };
+        let Target {
+            plane,
+            node,
+            session,
+            permit,
+        } = target;
+        let SessionSpec {
+            stdin,
+            stdout,
+            stderr,
+            tty,
+            ..
+        } = session;
+        let wanted = Wanted {
+            stdin,
+            stdout,
+            stderr,
+            tty,
+            detaches: stdin && keeps_input(&plane, &session),
+        };
         let is_attach = matches!(session.kind, coracle_runtime::SessionKind::Attach);
         let mut session = open(&plane, &node, session).await?;
         if is_attach {
-            // A kubelet reports no exit code here. `kubectl run` would take one for a failed attach, and print the log again.
+            // A kubelet reports no exit code here. `kubectl run` would take one for a failed
+            // attach, and print the log again.
             let exit = session.exit;
             session.exit = Box::pin(async { exit.await.map(|_| 0) });
         }
@@ -154,16 +189,30 @@ pub fn respond(
         Ok(websocket.on_upgrade(move |socket| async move {
             let _permit = permit;
             let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
-            over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming), &shutdown).await;
+            over_channels(
+                session,
+                wanted,
+                LastWord::of(protocol),
+                (outgoing, incoming),
+                &shutdown,
+            )
+            .await;
         }))
     })
 }
 
 /// Whether a client attaches to a container whose input outlives its clients.
 fn keeps_input(plane: &DataPlane, session: &SessionSpec) -> bool {
-    let pod = plane.view().by_uid(&session.pod).map(|pod| pod.value(None)).unwrap_or_default();
+    let pod = plane
+        .view()
+        .by_uid(&session.pod)
+        .map(|pod| pod.value(None))
+        .unwrap_or_default();
     let spec = coracle_api::typed::Pod(&pod).spec();
-    let mut containers = spec.containers().chain(spec.init_containers()).chain(spec.ephemeral_containers());
+    let mut containers = spec
+        .containers()
+        .chain(spec.init_containers())
+        .chain(spec.ephemeral_containers());
     matches!(session.kind, coracle_runtime::SessionKind::Attach)
         && containers.any(|it| it.name() == session.container && it.stdin() && !it.stdin_once())
 }
@@ -174,7 +223,10 @@ async fn open(plane: &DataPlane, node: &str, session: SessionSpec) -> Result<Ses
         let why = format!("node {node:?} has no containers that a client could be joined to");
         Status::failure(503, Some(Reason::ServiceUnavailable), why)
     })?;
-    runtime.session(session).await.map_err(|OpenError(why)| failed(&why))
+    runtime
+        .session(session)
+        .await
+        .map_err(|OpenError(why)| failed(&why))
 }
 
 /// A session over numbered channels.
@@ -204,12 +256,18 @@ async fn over_channels(
         return;
     }
     let said = incoming.filter_map(|mut message| {
-        std::future::ready((!message.is_empty()).then(|| message.split_to(1)[0]).and_then(|channel| match channel {
-            0 => Some(Said::Stdin(message)),
-            4 => size(&message).map(Said::Resize),
-            CLOSE if message.first() == Some(&(Channel::Stdin as u8)) => Some(Said::StdinEnds),
-            _ => None,
-        }))
+        std::future::ready(
+            (!message.is_empty())
+                .then(|| message.split_to(1)[0])
+                .and_then(|channel| match channel {
+                    0 => Some(Said::Stdin(message)),
+                    4 => size(&message).map(Said::Resize),
+                    CLOSE if message.first() == Some(&(Channel::Stdin as u8)) => {
+                        Some(Said::StdinEnds)
+                    }
+                    _ => None,
+                }),
+        )
     });
     join(session, wanted, said, &outgoing, last_word, frame, shutdown).await;
 }
@@ -235,52 +293,74 @@ async fn over_spdy(
     shutdown: &CancellationToken,
 ) {
     let mut decoder = Decoder::default();
-    let opened = tokio::time::timeout(STREAMS_WAIT, streams(wanted, &outgoing, &mut incoming, &mut decoder)).await;
+    let opened = tokio::time::timeout(
+        STREAMS_WAIT,
+        streams(wanted, &outgoing, &mut incoming, &mut decoder),
+    )
+    .await;
     let Ok(Some((channels, early))) = opened else {
         return tracing::debug!("a client did not open the streams of its session");
     };
     let of = channels.clone();
     let frame = move |channel: Channel, bytes: &[u8], fin: bool| {
         // Drop the output for a channel that the client did not open.
-        of.get(&channel).map_or_else(Bytes::new, |stream| spdy::data(*stream, fin, bytes))
+        of.get(&channel)
+            .map_or_else(Bytes::new, |stream| spdy::data(*stream, fin, bytes))
     };
-    let by_stream: BTreeMap<u32, Channel> = channels.into_iter().map(|(channel, stream)| (stream, channel)).collect();
+    let by_stream: BTreeMap<u32, Channel> = channels
+        .into_iter()
+        .map(|(channel, stream)| (stream, channel))
+        .collect();
     let pings = outgoing.clone();
-    let frames = futures_util::stream::unfold((decoder, incoming), |(mut decoder, mut incoming)| async move {
-        loop {
-            match decoder.next() {
-                Ok(Some(Frame::GoAway)) | Err(_) => return None,
-                Ok(Some(frame)) => return Some((frame, (decoder, incoming))),
-                Ok(None) => decoder.feed(&incoming.next().await?),
-            }
-        }
-    });
-    let said = futures_util::stream::iter(early).chain(frames).filter_map(move |frame| {
-        let by_stream = by_stream.clone();
-        let pings = pings.clone();
-        async move {
-            match frame {
-                Frame::Data { stream, fin, bytes } => match by_stream.get(&stream)? {
-                    Channel::Stdin if fin && bytes.is_empty() => Some(vec![Said::StdinEnds]),
-                    Channel::Stdin if fin => Some(vec![Said::Stdin(bytes), Said::StdinEnds]),
-                    Channel::Stdin => Some(vec![Said::Stdin(bytes)]),
-                    Channel::Resize => Some(vec![Said::Resize(size(&bytes)?)]),
-                    _ => None,
-                },
-                Frame::Ping(id) => {
-                    let _ = pings.send(spdy::ping(id)).await;
-                    None
+    let frames = futures_util::stream::unfold(
+        (decoder, incoming),
+        |(mut decoder, mut incoming)| async move {
+            loop {
+                match decoder.next() {
+                    Ok(Some(Frame::GoAway)) | Err(_) => return None,
+                    Ok(Some(frame)) => return Some((frame, (decoder, incoming))),
+                    Ok(None) => decoder.feed(&incoming.next().await?),
                 }
-                _ => None,
             }
-        }
-    });
+        },
+    );
+    let said = futures_util::stream::iter(early)
+        .chain(frames)
+        .filter_map(move |frame| {
+            let by_stream = by_stream.clone();
+            let pings = pings.clone();
+            async move {
+                match frame {
+                    Frame::Data { stream, fin, bytes } => match by_stream.get(&stream)? {
+                        Channel::Stdin if fin && bytes.is_empty() => Some(vec![Said::StdinEnds]),
+                        Channel::Stdin if fin => Some(vec![Said::Stdin(bytes), Said::StdinEnds]),
+                        Channel::Stdin => Some(vec![Said::Stdin(bytes)]),
+                        Channel::Resize => Some(vec![Said::Resize(size(&bytes)?)]),
+                        _ => None,
+                    },
+                    Frame::Ping(id) => {
+                        let _ = pings.send(spdy::ping(id)).await;
+                        None
+                    }
+                    _ => None,
+                }
+            }
+        });
     let said = said.flat_map(futures_util::stream::iter);
-    join(session, wanted, Box::pin(said), &outgoing, LastWord::Status, frame, shutdown).await;
+    join(
+        session,
+        wanted,
+        Box::pin(said),
+        &outgoing,
+        LastWord::Status,
+        frame,
+        shutdown,
+    )
+    .await;
 }
 
-/// Accepts the client's streams until all requested ones exist, and returns any early frames. `None`: the client left or broke the
-/// protocol.
+/// Accepts the client's streams until all requested ones exist, and returns any early frames.
+/// `None`: the client left or broke the protocol.
 async fn streams(
     wanted: Wanted,
     outgoing: &Outgoing,
@@ -309,8 +389,12 @@ async fn streams(
             }
         };
         match frame {
-            Frame::SynStream { stream, headers, .. } => {
-                let kind = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("streamtype"));
+            Frame::SynStream {
+                stream, headers, ..
+            } => {
+                let kind = headers
+                    .iter()
+                    .find(|(name, _)| name.eq_ignore_ascii_case("streamtype"));
                 let channel = match kind.map_or("", |(_, value)| value.as_str()) {
                     "error" => Channel::Error,
                     "stdin" => Channel::Stdin,
@@ -318,7 +402,10 @@ async fn streams(
                     "stderr" => Channel::Stderr,
                     "resize" => Channel::Resize,
                     _ => {
-                        outgoing.send(spdy::reset(stream, ResetStatus::ProtocolError)).await.ok()?;
+                        outgoing
+                            .send(spdy::reset(stream, ResetStatus::ProtocolError))
+                            .await
+                            .ok()?;
                         continue;
                     }
                 };
@@ -329,7 +416,8 @@ async fn streams(
             }
             Frame::Ping(id) => outgoing.send(spdy::ping(id)).await.ok()?,
             Frame::GoAway => return None,
-            // A quick client may send data while it opens its five streams. The buffer for that is bounded.
+            // A quick client may send data while it opens its five streams. The buffer for that is
+            // bounded.
             frame if early.len() < PIECES_MAX => early.push(frame),
             _ => return None,
         }
@@ -347,7 +435,13 @@ async fn join(
     frame: impl Fn(Channel, &[u8], bool) -> Bytes,
     shutdown: &CancellationToken,
 ) {
-    let Session { stdin, stdout, stderr, resize, exit } = session;
+    let Session {
+        stdin,
+        stdout,
+        stderr,
+        resize,
+        exit,
+    } = session;
     let (pieces, waiting) = mpsc::channel(PIECES_MAX);
     let detached = CancellationToken::new();
     let ends = async {
@@ -357,7 +451,10 @@ async fn join(
                 carry(stderr, Channel::Stderr, outgoing, &frame)
             )
         };
-        let code = detached.run_until_cancelled(async { tokio::join!(outputs, exit).1 }).await.unwrap_or(Ok(0));
+        let code = detached
+            .run_until_cancelled(async { tokio::join!(outputs, exit).1 })
+            .await
+            .unwrap_or(Ok(0));
         // The exit status follows all output of the program.
         let last = frame(Channel::Error, &last_word.tell(code), true);
         if !last.is_empty() {
@@ -387,13 +484,18 @@ async fn join(
 }
 
 /// Passes the client's input to the program until the client leaves.
-async fn hear(mut said: impl Stream<Item = Said> + Unpin, pieces: mpsc::Sender<Bytes>, mut resize: Option<Resize>) {
+async fn hear(
+    mut said: impl Stream<Item = Said> + Unpin,
+    pieces: mpsc::Sender<Bytes>,
+    mut resize: Option<Resize>,
+) {
     let mut pieces = Some(pieces);
     while let Some(said) = said.next().await {
         match said {
             Said::Stdin(bytes) => {
                 if let Some(pieces) = pieces.as_ref().filter(|_| !bytes.is_empty()) {
-                    // A program that reads nothing more has closed its end; how it ends is told elsewhere.
+                    // A program that reads nothing more has closed its end; how it ends is told
+                    // elsewhere.
                     let _ = pieces.send(bytes).await;
                 }
             }
@@ -407,7 +509,11 @@ async fn hear(mut said: impl Stream<Item = Said> + Unpin, pieces: mpsc::Sender<B
     }
 }
 
-async fn feed(stdin: Option<ByteWriter>, mut pieces: mpsc::Receiver<Bytes>, detached: Option<&CancellationToken>) {
+async fn feed(
+    stdin: Option<ByteWriter>,
+    mut pieces: mpsc::Receiver<Bytes>,
+    detached: Option<&CancellationToken>,
+) {
     let Some(stdin) = stdin else { return };
     let mut stdin = stdin.compat_write();
     while let Some(piece) = pieces.recv().await {
@@ -464,14 +570,28 @@ mod tests {
     #[test]
     fn an_exit_code_is_told_as_a_cause() {
         let status = status(Ok(3));
-        assert_eq!(status["details"]["causes"][0], json!({"reason": "ExitCode", "message": "3"}));
-        assert_eq!(super::status(Ok(0)), json!({"metadata": {}, "status": "Success"}));
-        assert_eq!(super::status(Err(OpenError("gone".into())))["reason"], "InternalError");
+        assert_eq!(
+            status["details"]["causes"][0],
+            json!({"reason": "ExitCode", "message": "3"})
+        );
+        assert_eq!(
+            super::status(Ok(0)),
+            json!({"metadata": {}, "status": "Success"})
+        );
+        assert_eq!(
+            super::status(Err(OpenError("gone".into())))["reason"],
+            "InternalError"
+        );
     }
 
     /// The client's last message for this exit code.
     async fn heard(protocol: &str, code: i32) -> Vec<u8> {
-        heard_until(protocol, Box::pin(std::future::ready(Ok(code))), &CancellationToken::new()).await
+        heard_until(
+            protocol,
+            Box::pin(std::future::ready(Ok(code))),
+            &CancellationToken::new(),
+        )
+        .await
     }
 
     async fn heard_until(
@@ -479,11 +599,30 @@ mod tests {
         exit: BoxFuture<'static, Result<i32, OpenError>>,
         shutdown: &CancellationToken,
     ) -> Vec<u8> {
-        let session = Session { stdin: None, stdout: None, stderr: None, resize: None, exit };
-        let wanted = Wanted { stdin: false, stdout: true, stderr: false, tty: false, detaches: false };
+        let session = Session {
+            stdin: None,
+            stdout: None,
+            stderr: None,
+            resize: None,
+            exit,
+        };
+        let wanted = Wanted {
+            stdin: false,
+            stdout: true,
+            stderr: false,
+            tty: false,
+            detaches: false,
+        };
         let (outgoing, mut pieces) = mpsc::channel(PIECES_MAX);
         let incoming: Incoming = Box::pin(futures_util::stream::pending());
-        over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming), shutdown).await;
+        over_channels(
+            session,
+            wanted,
+            LastWord::of(protocol),
+            (outgoing, incoming),
+            shutdown,
+        )
+        .await;
         let mut last = Bytes::new();
         while let Some(piece) = pieces.recv().await {
             last = piece;
@@ -495,11 +634,27 @@ mod tests {
     async fn the_first_protocols_tell_a_failure_as_a_sentence_and_success_not_at_all() {
         let sentence = "command terminated with non-zero exit code: exit status 3";
         for protocol in ["", "channel.k8s.io", "base64.channel.k8s.io"] {
-            assert_eq!(heard(protocol, 3).await, [b"\x03", sentence.as_bytes()].concat(), "{protocol}");
-            assert_eq!(heard(protocol, 0).await, b"\x01", "{protocol}: only that the session is open");
+            assert_eq!(
+                heard(protocol, 3).await,
+                [b"\x03", sentence.as_bytes()].concat(),
+                "{protocol}"
+            );
+            assert_eq!(
+                heard(protocol, 0).await,
+                b"\x01",
+                "{protocol}: only that the session is open"
+            );
         }
-        for protocol in ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", "v5.channel.k8s.io"] {
-            assert_eq!(heard(protocol, 0).await, b"\x03{\"metadata\":{},\"status\":\"Success\"}", "{protocol}");
+        for protocol in [
+            "v4.channel.k8s.io",
+            "v4.base64.channel.k8s.io",
+            "v5.channel.k8s.io",
+        ] {
+            assert_eq!(
+                heard(protocol, 0).await,
+                b"\x03{\"metadata\":{},\"status\":\"Success\"}",
+                "{protocol}"
+            );
         }
     }
 
@@ -509,13 +664,22 @@ mod tests {
         shutdown.cancel();
         for protocol in ["channel.k8s.io", "v5.channel.k8s.io"] {
             let last = heard_until(protocol, Box::pin(std::future::pending()), &shutdown).await;
-            assert!(last[0] == 3 && String::from_utf8_lossy(&last).contains("the member stops"), "{last:?}");
+            assert!(
+                last[0] == 3 && String::from_utf8_lossy(&last).contains("the member stops"),
+                "{last:?}"
+            );
         }
     }
 
     #[test]
     fn a_size_is_read_as_clients_write_it() {
-        assert_eq!(size(br#"{"Width":80,"Height":24}"#), Some(TerminalSize { width: 80, height: 24 }));
+        assert_eq!(
+            size(br#"{"Width":80,"Height":24}"#),
+            Some(TerminalSize {
+                width: 80,
+                height: 24
+            })
+        );
         assert_eq!(size(b"80x24"), None);
     }
 }

@@ -1,6 +1,7 @@
 //! SPDY/3.1 frames, as far as port-forwards speak it: a codec without any input or output.
 //!
-//! Header blocks are one zlib stream a direction, with the dictionary of the specification, flushed at the end of each block.
+//! Header blocks are one zlib stream a direction, with the dictionary of the specification, flushed
+//! at the end of each block.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use flate2::{Decompress, FlushDecompress, Status};
@@ -55,11 +56,16 @@ pub(super) enum SpdyError {
     Headers,
 }
 
-/// A frame from the client. The decoder skips frames that need no answer: settings, window updates and replies.
+/// A frame from the client. The decoder skips frames that need no answer: settings, window updates
+/// and replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Frame {
     /// A stream opens.
-    SynStream { stream: u32, fin: bool, headers: Vec<(String, String)> },
+    SynStream {
+        stream: u32,
+        fin: bool,
+        headers: Vec<(String, String)>,
+    },
     /// A stream is given up.
     Reset(u32),
     /// To be sent back.
@@ -67,7 +73,11 @@ pub(super) enum Frame {
     /// The session ends.
     GoAway,
     /// A piece of a stream; of a long frame as much as has come.
-    Data { stream: u32, fin: bool, bytes: Bytes },
+    Data {
+        stream: u32,
+        fin: bool,
+        bytes: Bytes,
+    },
 }
 
 /// Why a stream is reset.
@@ -90,7 +100,11 @@ pub(super) struct Decoder {
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self { buffer: BytesMut::new(), data: None, inflate: Decompress::new(true) }
+        Self {
+            buffer: BytesMut::new(),
+            data: None,
+            inflate: Decompress::new(true),
+        }
     }
 }
 
@@ -114,7 +128,11 @@ impl Decoder {
                 let bytes = self.buffer.split_to(left.min(self.buffer.len())).freeze();
                 let left = left - bytes.len();
                 self.data = (left > 0).then_some((stream, fin, left));
-                return Ok(Some(Frame::Data { stream, fin: fin && left == 0, bytes }));
+                return Ok(Some(Frame::Data {
+                    stream,
+                    fin: fin && left == 0,
+                    bytes,
+                }));
             }
             if self.buffer.len() < 8 {
                 return Ok(None);
@@ -147,7 +165,12 @@ impl Decoder {
         }
     }
 
-    fn control(&mut self, kind: u16, flags: u8, mut body: Bytes) -> Result<Option<Frame>, SpdyError> {
+    fn control(
+        &mut self,
+        kind: u16,
+        flags: u8,
+        mut body: Bytes,
+    ) -> Result<Option<Frame>, SpdyError> {
         // The fixed part of each type, before a header block.
         let fixed = match kind {
             1 => 10,
@@ -158,15 +181,24 @@ impl Decoder {
         if body.len() < fixed {
             return Err(SpdyError::Length(kind, body.len()));
         }
-        let id = if fixed > 0 { (&body[..4]).get_u32() & 0x7fff_ffff } else { 0 };
+        let id = if fixed > 0 {
+            (&body[..4]).get_u32() & 0x7fff_ffff
+        } else {
+            0
+        };
         Ok(match kind {
             1 => {
                 body.advance(fixed);
                 let headers = self.headers(&body)?;
-                Some(Frame::SynStream { stream: id, fin: flags & FLAG_FIN != 0, headers })
+                Some(Frame::SynStream {
+                    stream: id,
+                    fin: flags & FLAG_FIN != 0,
+                    headers,
+                })
             }
             2 | 8 => {
-                // The headers are not used, but the next block is inflated with the state that these leave behind.
+                // The headers are not used, but the next block is inflated with the state that
+                // these leave behind.
                 body.advance(fixed);
                 self.headers(&body)?;
                 None
@@ -189,7 +221,11 @@ impl Decoder {
         for _ in 0..count {
             headers.push((text(&mut rest)?, text(&mut rest)?));
         }
-        if rest.is_empty() { Ok(headers) } else { Err(SpdyError::Headers) }
+        if rest.is_empty() {
+            Ok(headers)
+        } else {
+            Err(SpdyError::Headers)
+        }
     }
 
     fn inflate(&mut self, mut block: &[u8]) -> Result<Vec<u8>, SpdyError> {
@@ -197,11 +233,15 @@ impl Decoder {
         loop {
             let before = self.inflate.total_in();
             let had = out.len();
-            let result = self.inflate.decompress_vec(block, &mut out, FlushDecompress::Sync);
+            let result = self
+                .inflate
+                .decompress_vec(block, &mut out, FlushDecompress::Sync);
             block = &block[(self.inflate.total_in() - before) as usize..];
             match result {
                 Err(error) if error.needs_dictionary().is_some() => {
-                    self.inflate.set_dictionary(&dictionary()).map_err(|_| SpdyError::Headers)?;
+                    self.inflate
+                        .set_dictionary(&dictionary())
+                        .map_err(|_| SpdyError::Headers)?;
                     continue;
                 }
                 Err(_) | Ok(Status::StreamEnd) => return Err(SpdyError::Headers),
@@ -222,7 +262,9 @@ impl Decoder {
 }
 
 fn number(rest: &mut &[u8]) -> Result<usize, SpdyError> {
-    rest.try_get_u32().map(|number| number as usize).map_err(|_| SpdyError::Headers)
+    rest.try_get_u32()
+        .map(|number| number as usize)
+        .map_err(|_| SpdyError::Headers)
 }
 
 fn text(rest: &mut &[u8]) -> Result<String, SpdyError> {
@@ -240,8 +282,8 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    /// Accepts a stream. The empty header list is a stored zlib block, which needs no compressor. An empty block follows,
-    /// which makes readers flush.
+    /// Accepts a stream. The empty header list is a stored zlib block, which needs no compressor.
+    /// An empty block follows, which makes readers flush.
     pub(super) fn syn_reply(&mut self, stream: u32) -> Bytes {
         let mut body = BytesMut::new();
         body.put_u32(stream);

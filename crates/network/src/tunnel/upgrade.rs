@@ -1,4 +1,5 @@
-//! Connections that stop speaking HTTP: a WebSocket's messages and SPDY's bytes, both as pieces each way, and WebSockets that only tell.
+//! Connections that stop speaking HTTP: a WebSocket's messages and SPDY's bytes, both as pieces
+//! each way, and WebSockets that only tell.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -47,23 +48,30 @@ pub fn agree(
 ) -> Result<(WebSocketUpgrade, &'static str), Status> {
     let websocket = bounded(websocket).protocols(protocols.iter().copied());
     let chosen = websocket.selected_protocol();
-    match protocols.iter().find(|protocol| chosen.is_some_and(|chosen| *chosen == **protocol)) {
+    match protocols
+        .iter()
+        .find(|protocol| chosen.is_some_and(|chosen| *chosen == **protocol))
+    {
         Some(protocol) => Ok((websocket, *protocol)),
         None if websocket.requested_protocols().all(HeaderValue::is_empty) => Ok((websocket, "")),
         None => {
             let spoken = protocols.join(" or ");
-            let why = format!("unable to upgrade: none of the requested subprotocols is supported: want {spoken}");
+            let why = format!(
+                "unable to upgrade: none of the requested subprotocols is supported: want {spoken}"
+            );
             Err(Status::bad_request(why))
         }
     }
 }
 
 fn bounded(websocket: WebSocketUpgrade) -> WebSocketUpgrade {
-    websocket.max_message_size(MESSAGE_MAX).max_frame_size(MESSAGE_MAX)
+    websocket
+        .max_message_size(MESSAGE_MAX)
+        .max_frame_size(MESSAGE_MAX)
 }
 
-/// Sends messages over a WebSocket on which the client only reads. The WebSocket is closed after the last message, and when the
-/// client takes nothing for `stall`. The place is dropped with it.
+/// Sends messages over a WebSocket on which the client only reads. The WebSocket is closed after
+/// the last message, and when the client takes nothing for `stall`. The place is dropped with it.
 pub fn tell(
     websocket: WebSocketUpgrade,
     said: impl Stream<Item = Message> + Send + 'static,
@@ -97,7 +105,10 @@ pub fn tell(
 
 /// The end of a WebSocket. Without a code clients take it for a broken connection.
 fn ended() -> Message {
-    Message::Close(Some(CloseFrame { code: close_code::NORMAL, reason: "".into() }))
+    Message::Close(Some(CloseFrame {
+        code: close_code::NORMAL,
+        reason: "".into(),
+    }))
 }
 
 /// How a piece is written in a message of a WebSocket.
@@ -112,7 +123,11 @@ pub(super) enum Coding {
 impl Coding {
     /// The coding of a protocol for numbered channels.
     pub(super) fn of(protocol: &str) -> Self {
-        if protocol.contains("base64.") { Self::Base64 } else { Self::Binary }
+        if protocol.contains("base64.") {
+            Self::Base64
+        } else {
+            Self::Binary
+        }
     }
 
     fn encode(self, piece: Bytes) -> Message {
@@ -160,11 +175,14 @@ pub(super) fn messages(socket: WebSocket, coding: Coding) -> (Outgoing, Incoming
     });
     let incoming = source
         .take_while(|message| std::future::ready(message.is_ok()))
-        .filter_map(move |message| std::future::ready(message.ok().and_then(|message| coding.decode(message))));
+        .filter_map(move |message| {
+            std::future::ready(message.ok().and_then(|message| coding.decode(message)))
+        });
     (outgoing, Box::pin(incoming))
 }
 
-/// The upgrade of a whole connection to SPDY/3.1, in the first of these protocols that the client speaks.
+/// The upgrade of a whole connection to SPDY/3.1, in the first of these protocols that the client
+/// speaks.
 pub(super) fn to_spdy<Run, Running>(
     parts: &Parts,
     protocols: &[&'static str],
@@ -175,17 +193,32 @@ where
     Run: FnOnce(&'static str, Outgoing, Incoming) -> Running + Send + 'static,
     Running: Future<Output = ()> + Send,
 {
-    let text = |name: &str| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let text = |name: &str| {
+        parts
+            .headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default()
+    };
     let upgrade = parts.extensions.get::<OnUpgrade>().cloned();
     let Some(upgrade) = upgrade.filter(|_| text("upgrade").eq_ignore_ascii_case("SPDY/3.1")) else {
         return Err(Status::bad_request("Upgrade request required"));
     };
     let versions = parts.headers.get_all("x-stream-protocol-version");
-    let asked: Vec<&str> =
-        versions.iter().filter_map(|value| value.to_str().ok()).flat_map(|v| v.split(',').map(str::trim)).collect();
-    let Some(protocol) = protocols.iter().copied().find(|protocol| asked.contains(protocol)) else {
+    let asked: Vec<&str> = versions
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|v| v.split(',').map(str::trim))
+        .collect();
+    let Some(protocol) = protocols
+        .iter()
+        .copied()
+        .find(|protocol| asked.contains(protocol))
+    else {
         let spoken = protocols.join(" and ");
-        return Err(Status::bad_request(format!("unable to upgrade: the server speaks {spoken} only")));
+        return Err(Status::bad_request(format!(
+            "unable to upgrade: the server speaks {spoken} only"
+        )));
     };
     tokio::spawn(async move {
         let connection = match upgrade.await {
@@ -209,14 +242,19 @@ where
                 Ok(_) => Some((piece.freeze(), reader)),
             }
         }));
-        shutdown.run_until_cancelled(run(protocol, outgoing, incoming)).await;
+        shutdown
+            .run_until_cancelled(run(protocol, outgoing, incoming))
+            .await;
     });
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"));
-    headers.insert("x-stream-protocol-version", HeaderValue::from_static(protocol));
+    headers.insert(
+        "x-stream-protocol-version",
+        HeaderValue::from_static(protocol),
+    );
     Ok(response)
 }
 
@@ -235,14 +273,23 @@ mod tests {
             .header("sec-websocket-key", "MTIzNDU2Nzg5MDEyMzQ1Ng==")
             .header("sec-websocket-protocol", protocols);
         let mut parts = request.body(()).unwrap().into_parts().0;
-        parts.extensions.insert(hyper::upgrade::on(Request::new(())));
-        let websocket = WebSocketUpgrade::from_request_parts(&mut parts, &()).await.unwrap();
-        agree(websocket, &["v5.channel.k8s.io", "channel.k8s.io"]).ok().map(|(_, protocol)| protocol)
+        parts
+            .extensions
+            .insert(hyper::upgrade::on(Request::new(())));
+        let websocket = WebSocketUpgrade::from_request_parts(&mut parts, &())
+            .await
+            .unwrap();
+        agree(websocket, &["v5.channel.k8s.io", "channel.k8s.io"])
+            .ok()
+            .map(|(_, protocol)| protocol)
     }
 
     #[tokio::test]
     async fn the_first_protocol_that_a_client_speaks_is_agreed_on_and_none_where_it_names_none() {
-        assert_eq!(agreed("channel.k8s.io, v5.channel.k8s.io").await, Some("v5.channel.k8s.io"));
+        assert_eq!(
+            agreed("channel.k8s.io, v5.channel.k8s.io").await,
+            Some("v5.channel.k8s.io")
+        );
         assert_eq!(agreed("channel.k8s.io").await, Some("channel.k8s.io"));
         assert_eq!(agreed("").await, Some(""));
         assert_eq!(agreed("v6.channel.k8s.io").await, None);
@@ -252,10 +299,23 @@ mod tests {
     fn channels_are_written_as_text_for_browsers() {
         let coding = Coding::of("v4.base64.channel.k8s.io");
         let piece = Bytes::from_static(b"\x01foo\n");
-        assert_eq!(coding.encode(piece.clone()), Message::Text("1Zm9vCg==".into()));
-        assert_eq!(coding.decode(Message::Text("1Zm9vCg==".into())), Some(piece.clone()));
-        assert_eq!(coding.encode(Bytes::from_static(b"\x01")), Message::Text("1".into()), "nothing is said on it");
+        assert_eq!(
+            coding.encode(piece.clone()),
+            Message::Text("1Zm9vCg==".into())
+        );
+        assert_eq!(
+            coding.decode(Message::Text("1Zm9vCg==".into())),
+            Some(piece.clone())
+        );
+        assert_eq!(
+            coding.encode(Bytes::from_static(b"\x01")),
+            Message::Text("1".into()),
+            "nothing is said on it"
+        );
         assert_eq!(coding.decode(Message::Text("0no base64".into())), None);
-        assert_eq!(Coding::of("v4.channel.k8s.io").encode(piece.clone()), Message::Binary(piece));
+        assert_eq!(
+            Coding::of("v4.channel.k8s.io").encode(piece.clone()),
+            Message::Binary(piece)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The pods of a node: their workers, which worker an input goes to, and when each wants to be woken.
+//! The pods of a node: their workers, which worker an input goes to, and when each wants to be
+//! woken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +17,12 @@ use crate::pod_worker::PodWorker;
 use crate::spec::pod_spec::PodView;
 use crate::{Checkpoint, PodCheckpoint, RequestId, admission, reasons};
 
-/// How long checkpointed pods wait for the API server, which may want other pods by now. Then they run without it.
+/// How long checkpointed pods wait for the API server, which may want other pods by now. Then they
+/// run without it.
 const API_WAIT: Duration = Duration::from_secs(5);
 
-/// How many pods are advanced in one step at most, so that a step stays short; the others have their turn in the next.
+/// How many pods are advanced in one step at most, so that a step stays short; the others have
+/// their turn in the next.
 const ADVANCED_MAX: usize = 16;
 
 /// The pods.
@@ -31,7 +34,8 @@ pub(super) struct Pods {
     touched: Touched,
     /// The pods' total requests.
     ledger: admission::Ledger,
-    /// The pods whose resize waits for room, the highest priority and then the oldest request first.
+    /// The pods whose resize waits for room, the highest priority and then the oldest request
+    /// first.
     deferred: Vec<Uid>,
     /// The time of the last step.
     now: Instant,
@@ -48,7 +52,8 @@ pub(super) struct Pods {
     listing: bool,
     /// Whether the agent has looked for surplus pods.
     compared: bool,
-    /// The pods seen during a listing. At the start they stay until the agent has compared them with the running ones.
+    /// The pods seen during a listing. At the start they stay until the agent has compared them
+    /// with the running ones.
     seen: BTreeSet<Uid>,
     /// The objects seen during a listing. The agent forgets all others.
     seen_objects: BTreeSet<ObjectKey>,
@@ -72,7 +77,11 @@ impl Touched {
     }
 
     /// Brings the ledger up to date.
-    fn update_ledger(&mut self, workers: &BTreeMap<Uid, Box<PodWorker>>, ledger: &mut admission::Ledger) {
+    fn update_ledger(
+        &mut self,
+        workers: &BTreeMap<Uid, Box<PodWorker>>,
+        ledger: &mut admission::Ledger,
+    ) {
         while let Some(uid) = self.to_recount.pop_first() {
             match workers.get(&uid).filter(|worker| worker.counts()) {
                 Some(worker) => ledger.add(worker.pod()),
@@ -109,7 +118,8 @@ impl Pods {
         self.offline_at = now + API_WAIT;
     }
 
-    /// Whether the runtime has reported and no pod waits for adoption. Until then a checkpoint has nothing new.
+    /// Whether the runtime has reported and no pod waits for adoption. Until then a checkpoint has
+    /// nothing new.
     pub(super) fn has_begun(&self) -> bool {
         self.existing.is_some() && self.kept.is_empty()
     }
@@ -119,16 +129,22 @@ impl Pods {
         self.compared && self.leftovers.is_empty()
     }
 
-    /// Whether a node that was silent waits for a deleted pod. Its taint stays meanwhile, so it must not wait if that could evict another pod.
+    /// Whether a node that was silent waits for a deleted pod. Its taint stays meanwhile, so it
+    /// must not wait if that could evict another pod.
     pub(super) fn delay_return(&self) -> bool {
-        let taint = Taint { key: UNREACHABLE.into(), effect: "NoExecute".into(), ..Taint::default() };
+        let taint = Taint {
+            key: UNREACHABLE.into(),
+            effect: "NoExecute".into(),
+            ..Taint::default()
+        };
         let is_safe = |worker: &PodWorker| {
             !worker.counts() || worker.is_deleting() || {
                 let tolerations = tolerations_of(&worker.pod().object);
                 taint.is_tolerated(&tolerations) && taint.toleration_seconds(&tolerations).is_none()
             }
         };
-        self.workers.values().any(|worker| worker.is_deleting()) && self.workers.values().all(|worker| is_safe(worker))
+        self.workers.values().any(|worker| worker.is_deleting())
+            && self.workers.values().all(|worker| is_safe(worker))
     }
 
     /// Advances every pod.
@@ -139,49 +155,80 @@ impl Pods {
     }
 
     pub(super) fn has_running_container(&self) -> bool {
-        self.workers.values().any(|worker| worker.has_running_container())
+        self.workers
+            .values()
+            .any(|worker| worker.has_running_container())
     }
 
     /// The pods whose use of the disk is to be measured.
     pub(super) fn limiting_storage(&self) -> impl Iterator<Item = &Uid> {
-        self.workers.iter().filter(|(_, worker)| worker.limits_storage()).map(|(uid, _)| uid)
+        self.workers
+            .iter()
+            .filter(|(_, worker)| worker.limits_storage())
+            .map(|(uid, _)| uid)
     }
 
-    /// The pods that an eviction could end. A stopping pod is among them, because its grace period may be long.
+    /// The pods that an eviction could end. A stopping pod is among them, because its grace period
+    /// may be long.
     pub(super) fn evictable(&self) -> impl Iterator<Item = &PodView> {
-        self.workers.values().filter(|worker| worker.is_evictable()).map(|worker| worker.pod())
+        self.workers
+            .values()
+            .filter(|worker| worker.is_evictable())
+            .map(|worker| worker.pod())
     }
 
     /// Whether a pod's containers and files are gone.
     pub(super) fn is_cleaned_up(&self, uid: &Uid) -> bool {
-        self.workers.get(uid).is_none_or(|worker| worker.is_cleaned_up())
+        self.workers
+            .get(uid)
+            .is_none_or(|worker| worker.is_cleaned_up())
     }
 
     /// The ids of the images that containers have.
     pub(super) fn images(&self) -> BTreeSet<String> {
-        self.workers.values().flat_map(|worker| worker.images()).map(str::to_owned).collect()
+        self.workers
+            .values()
+            .flat_map(|worker| worker.images())
+            .map(str::to_owned)
+            .collect()
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         let backlog = (!self.touched.waiting.is_empty()).then_some(self.now);
         let offline = (!self.kept.is_empty() && self.existing.is_some()).then_some(self.offline_at);
-        [self.timers.next(), backlog, offline].into_iter().flatten().min()
+        [self.timers.next(), backlog, offline]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// A pod changed in the API.
     pub(super) fn watch(&mut self, object: &Arc<Object>, deleted: bool, context: &mut Context<'_>) {
-        let mut worker = object.metadata().uid.as_ref().and_then(|uid| self.workers.get_mut(uid));
-        if self.compared && !self.listing && !deleted && worker.as_mut().is_some_and(|worker| worker.take_echo(object))
+        let mut worker = object
+            .metadata()
+            .uid
+            .as_ref()
+            .and_then(|uid| self.workers.get_mut(uid));
+        if self.compared
+            && !self.listing
+            && !deleted
+            && worker
+                .as_mut()
+                .is_some_and(|worker| worker.take_echo(object))
         {
             return;
         }
         let known = worker.as_ref().map(|worker| worker.pod());
         // A listing repeats every pod, and must not decode the unchanged ones.
-        if let Some(known) = known.filter(|known| self.listing && !deleted && known.object == *object) {
+        if let Some(known) =
+            known.filter(|known| self.listing && !deleted && known.object == *object)
+        {
             self.seen.insert(known.uid.clone());
             return;
         }
-        let Some(pod) = PodView::new(Arc::clone(object)) else { return };
+        let Some(pod) = PodView::new(Arc::clone(object)) else {
+            return;
+        };
         if pod.spec().node_name() != context.shared.config.name {
             return;
         }
@@ -196,7 +243,9 @@ impl Pods {
                 worker.update(pod, context);
                 worker.removed_from_api(context);
             }
-            (Some(worker), false) if worker.pod().revision <= pod.revision => worker.update(pod, context),
+            (Some(worker), false) if worker.pod().revision <= pod.revision => {
+                worker.update(pod, context)
+            }
             (Some(_), false) => {}
             (None, true) => _ = self.arrived.remove(&uid),
             (None, false) => _ = self.arrived.insert(uid, pod),
@@ -213,7 +262,11 @@ impl Pods {
         }
         let claim = coracle_api::storage::claim_of(object);
         let key = claim.as_ref().unwrap_or(object.key());
-        for (uid, worker) in self.workers.iter_mut().filter(|(_, worker)| worker.reads(key)) {
+        for (uid, worker) in self
+            .workers
+            .iter_mut()
+            .filter(|(_, worker)| worker.reads(key))
+        {
             worker.object_changed();
             self.touched.insert(uid.clone());
         }
@@ -279,32 +332,46 @@ impl Pods {
 
     /// Creates the possible workers, and once looks for surplus pods.
     fn admit(&mut self, context: &mut Context<'_>) {
-        let Some(existing) = &self.existing else { return };
+        let Some(existing) = &self.existing else {
+            return;
+        };
         if !self.synced && self.offline_at > context.now.mono {
             return;
         }
         for kept in std::mem::take(&mut self.kept) {
             let newest = self.arrived.remove(&kept.uid);
-            let Some(pod) = newest.or_else(|| PodView::new(Arc::clone(&kept.pod)).map(Arc::new)) else {
+            let Some(pod) = newest.or_else(|| PodView::new(Arc::clone(&kept.pod)).map(Arc::new))
+            else {
                 continue;
             };
             self.touched.insert(pod.uid.clone());
-            self.workers.insert(pod.uid.clone(), Box::new(PodWorker::new(pod, Some(kept), existing, context)));
+            self.workers.insert(
+                pod.uid.clone(),
+                Box::new(PodWorker::new(pod, Some(kept), existing, context)),
+            );
         }
         if !self.synced || (self.compared && self.arrived.is_empty()) {
             return;
         }
         let mut arrived: Vec<_> = std::mem::take(&mut self.arrived).into_iter().collect();
         // The oldest pod gets the room.
-        arrived
-            .sort_by(|(a, x), (b, y)| (x.metadata().creation_timestamp, a).cmp(&(y.metadata().creation_timestamp, b)));
+        arrived.sort_by(|(a, x), (b, y)| {
+            (x.metadata().creation_timestamp, a).cmp(&(y.metadata().creation_timestamp, b))
+        });
         for (uid, pod) in arrived {
             let mut worker = PodWorker::new(pod, None, existing, context);
             if worker.is_new() {
                 self.touched.update_ledger(&self.workers, &mut self.ledger);
                 let shared = &*context.shared;
-                let checked = admission::check_pressure(worker.pod(), &shared.pressure)
-                    .and_then(|()| admission::check(worker.pod(), &self.ledger, &shared.config, &shared.node_labels));
+                let checked =
+                    admission::check_pressure(worker.pod(), &shared.pressure).and_then(|()| {
+                        admission::check(
+                            worker.pod(),
+                            &self.ledger,
+                            &shared.config,
+                            &shared.node_labels,
+                        )
+                    });
                 if let Err(rejection) = checked {
                     worker.reject(rejection, context);
                 }
@@ -319,13 +386,25 @@ impl Pods {
 
     fn find_leftovers(&mut self, context: &mut Context<'_>) {
         let seen = std::mem::take(&mut self.seen);
-        for (uid, worker) in self.workers.iter_mut().filter(|(uid, _)| !seen.contains(*uid)) {
+        for (uid, worker) in self
+            .workers
+            .iter_mut()
+            .filter(|(uid, _)| !seen.contains(*uid))
+        {
             worker.removed_from_api(context);
             self.leftovers.insert(uid.clone());
             self.touched.insert(uid.clone());
         }
-        let existing: BTreeSet<Uid> = self.existing.iter().flatten().map(|(id, _)| id.pod.clone()).collect();
-        for uid in existing.into_iter().filter(|uid| !self.workers.contains_key(uid)) {
+        let existing: BTreeSet<Uid> = self
+            .existing
+            .iter()
+            .flatten()
+            .map(|(id, _)| id.pod.clone())
+            .collect();
+        for uid in existing
+            .into_iter()
+            .filter(|uid| !self.workers.contains_key(uid))
+        {
             context.command(RuntimeCommand::RemoveSandbox(uid.clone()));
             self.leftovers.insert(uid);
         }
@@ -337,11 +416,15 @@ impl Pods {
     pub(super) fn runtime(&mut self, event: RuntimeEvent, context: &mut Context<'_>) {
         match event {
             RuntimeEvent::Existing(containers) => {
-                let by_id = containers.into_iter().map(|container| (container.id.clone(), container));
+                let by_id = containers
+                    .into_iter()
+                    .map(|container| (container.id.clone(), container));
                 self.existing.get_or_insert_with(|| by_id.collect());
             }
             RuntimeEvent::ImagePulling { pull } => {
-                let Some(known) = context.shared.pulls.get_mut(&pull) else { return };
+                let Some(known) = context.shared.pulls.get_mut(&pull) else {
+                    return;
+                };
                 known.fetching = true;
                 for uid in known.pods.clone() {
                     if let Some(worker) = self.workers.get_mut(&uid) {
@@ -350,7 +433,9 @@ impl Pods {
                 }
             }
             RuntimeEvent::ImageReady { pull, result, .. } => {
-                let Some(known) = context.shared.pulls.remove(&pull) else { return };
+                let Some(known) = context.shared.pulls.remove(&pull) else {
+                    return;
+                };
                 for uid in known.pods {
                     self.with(&uid, |worker| worker.image_answered(pull, &result, context));
                 }
@@ -367,20 +452,32 @@ impl Pods {
             RuntimeEvent::KeyValueFailed { pod, message } => {
                 self.with(&pod, |worker| worker.key_value_failed(message, context));
             }
-            RuntimeEvent::VolumeWritten { pod, volume, result } => {
-                self.with(&pod, |worker| worker.volume_written(&volume, result, context));
+            RuntimeEvent::VolumeWritten {
+                pod,
+                volume,
+                result,
+            } => {
+                self.with(&pod, |worker| {
+                    worker.volume_written(&volume, result, context)
+                });
             }
             RuntimeEvent::Compiling { id, message } => {
                 self.with(&id.pod, |worker| worker.compiling(&id, message, context));
             }
             RuntimeEvent::MissingImports { id, message } => {
-                self.with(&id.pod, |worker| worker.warn(&id, reasons::MISSING_IMPORTS, message, context));
+                self.with(&id.pod, |worker| {
+                    worker.warn(&id, reasons::MISSING_IMPORTS, message, context)
+                });
             }
             RuntimeEvent::SettingIgnored { id, message } => {
-                self.with(&id.pod, |worker| worker.warn(&id, reasons::SETTING_IGNORED, message, context));
+                self.with(&id.pod, |worker| {
+                    worker.warn(&id, reasons::SETTING_IGNORED, message, context)
+                });
             }
             RuntimeEvent::HandlerFailed { id, message } => {
-                self.with(&id.pod, |worker| worker.warn(&id, reasons::HANDLER_FAILED, message, context));
+                self.with(&id.pod, |worker| {
+                    worker.warn(&id, reasons::HANDLER_FAILED, message, context)
+                });
             }
             RuntimeEvent::ContainerCreated { id, result } => {
                 self.with(&id.pod, |worker| worker.created(&id, result, context));
@@ -393,7 +490,10 @@ impl Pods {
             }
             RuntimeEvent::ContainerExited { id, exit } => {
                 // The worker that later adopts the container must find it ended.
-                let found = self.existing.as_mut().and_then(|existing| existing.get_mut(&id));
+                let found = self
+                    .existing
+                    .as_mut()
+                    .and_then(|existing| existing.get_mut(&id));
                 if let Some(found) = found.filter(|_| !self.workers.contains_key(&id.pod)) {
                     found.exit = Some(exit.clone());
                 }
@@ -412,7 +512,9 @@ impl Pods {
                 self.with(&pod, |worker| worker.storage_measured(&used, context));
             }
             RuntimeEvent::ClaimsMeasured { pod, used } => {
-                self.with(&pod, |worker| worker.note_measurement(used.error.as_deref(), context));
+                self.with(&pod, |worker| {
+                    worker.note_measurement(used.error.as_deref(), context)
+                });
             }
             RuntimeEvent::ContainerRemoved { .. }
             | RuntimeEvent::Stats(_)
@@ -430,7 +532,9 @@ impl Pods {
         result: &Result<(), String>,
         context: &mut Context<'_>,
     ) {
-        self.with(&id.pod, |worker| worker.checkpoint_saved(id, result, context));
+        self.with(&id.pod, |worker| {
+            worker.checkpoint_saved(id, result, context)
+        });
     }
 
     /// Gives an input to the worker of a pod, if it has one.
@@ -442,8 +546,16 @@ impl Pods {
     }
 
     /// The API server answered a pod's request.
-    pub(super) fn answered(&mut self, uid: &Uid, id: RequestId, response: &Response, context: &Context<'_>) {
-        let Some(worker) = self.workers.get_mut(uid) else { return };
+    pub(super) fn answered(
+        &mut self,
+        uid: &Uid,
+        id: RequestId,
+        response: &Response,
+        context: &Context<'_>,
+    ) {
+        let Some(worker) = self.workers.get_mut(uid) else {
+            return;
+        };
         worker.answered(id, response, context);
         if worker.is_steady() {
             worker.rest();
@@ -461,13 +573,21 @@ impl Pods {
             self.touched.insert(uid);
         }
         for _ in 0..ADVANCED_MAX {
-            let Some(uid) = self.touched.waiting.pop_first() else { return };
-            if self.workers.get(&uid).is_some_and(|worker| worker.has_new_resize()) {
+            let Some(uid) = self.touched.waiting.pop_first() else {
+                return;
+            };
+            if self
+                .workers
+                .get(&uid)
+                .is_some_and(|worker| worker.has_new_resize())
+            {
                 self.deferred.retain(|other| *other != uid);
                 self.try_resize(uid.clone(), context);
             }
             self.touched.to_recount.insert(uid.clone());
-            let Some(worker) = self.workers.get_mut(&uid) else { continue };
+            let Some(worker) = self.workers.get_mut(&uid) else {
+                continue;
+            };
             worker.advance(context);
             if worker.is_over() {
                 self.workers.remove(&uid);
@@ -503,9 +623,19 @@ impl Pods {
 
     fn try_resize(&mut self, uid: Uid, context: &mut Context<'_>) {
         self.touched.update_ledger(&self.workers, &mut self.ledger);
-        if self.workers.get_mut(&uid).is_some_and(|worker| !worker.allocate(&mut self.ledger, context)) {
-            let priority = |uid: &Uid| self.workers.get(uid).and_then(|worker| worker.pod().spec().priority());
-            let place = self.deferred.partition_point(|other| priority(other) >= priority(&uid));
+        if self
+            .workers
+            .get_mut(&uid)
+            .is_some_and(|worker| !worker.allocate(&mut self.ledger, context))
+        {
+            let priority = |uid: &Uid| {
+                self.workers
+                    .get(uid)
+                    .and_then(|worker| worker.pod().spec().priority())
+            };
+            let place = self
+                .deferred
+                .partition_point(|other| priority(other) >= priority(&uid));
             self.deferred.insert(place, uid);
         }
     }
@@ -517,7 +647,11 @@ impl Pods {
                 || self.workers.values().any(|worker| worker.reads(key))
         };
         Checkpoint {
-            pods: self.workers.values().filter_map(|worker| worker.checkpoint(now)).collect(),
+            pods: self
+                .workers
+                .values()
+                .filter_map(|worker| worker.checkpoint(now))
+                .collect(),
             objects: objects.checkpoint(wanted),
         }
     }

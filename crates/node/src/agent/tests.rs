@@ -1,5 +1,8 @@
 //! The agent with a scripted runtime and a recorded API server, under virtual time.
-#![expect(clippy::needless_raw_string_hashes, reason = "that is how expect-test writes them")]
+#![expect(
+    clippy::needless_raw_string_hashes,
+    reason = "that is how expect-test writes them"
+)]
 
 mod agent_restart;
 mod bounds;

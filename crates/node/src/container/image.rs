@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use coracle_api::events::EventType;
 use coracle_base::Instant;
-use coracle_runtime::{ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind, canonical_image_name};
+use coracle_runtime::{
+    ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind, canonical_image_name,
+};
 
 use super::{Container, Step};
 use crate::context::Context;
@@ -25,17 +27,29 @@ impl Container {
         match self.step {
             Step::Idle => self.begin_pull(pod, context),
             Step::PullBackOff { until, .. } if until <= now => self.begin_pull(pod, context),
-            Step::PullBackOff { failed, said: false, until } if failed + ERR_IMAGE_PULL_SHOWN <= now => {
-                self.step = Step::PullBackOff { failed, until, said: true };
+            Step::PullBackOff {
+                failed,
+                said: false,
+                until,
+            } if failed + ERR_IMAGE_PULL_SHOWN <= now => {
+                self.step = Step::PullBackOff {
+                    failed,
+                    until,
+                    said: true,
+                };
                 self.say_pull_back_off(pod, context);
             }
             _ => {}
         }
     }
 
-    /// Whether the container's image can still decide the sandbox's runtime, because the container is not created yet.
+    /// Whether the container's image can still decide the sandbox's runtime, because the container
+    /// is not created yet.
     pub(crate) fn may_decide(&self) -> bool {
-        matches!(self.step, Step::Idle | Step::Pulling { .. } | Step::PullBackOff { .. } | Step::Pulled)
+        matches!(
+            self.step,
+            Step::Idle | Step::Pulling { .. } | Step::PullBackOff { .. } | Step::Pulled
+        )
     }
 
     /// The runtime that its image is for, while that can decide something.
@@ -45,14 +59,23 @@ impl Container {
 
     /// Asks for the image.
     pub(super) fn begin_pull(&mut self, pod: &PodView, context: &mut Context<'_>) {
-        let policy = PullPolicy::of(non_empty(self.spec.fields().image_pull_policy()), self.image());
+        let policy = PullPolicy::of(
+            non_empty(self.spec.fields().image_pull_policy()),
+            self.image(),
+        );
         let (logins, missing) = context.logins(pod, self.image());
         if !missing.is_empty() {
             let message = format!(
                 "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
                 missing.join(", ")
             );
-            context.event(pod, None, EventType::Warning, reasons::FAILED_TO_RETRIEVE_IMAGE_PULL_SECRET, message);
+            context.event(
+                pod,
+                None,
+                EventType::Warning,
+                reasons::FAILED_TO_RETRIEVE_IMAGE_PULL_SECRET,
+                message,
+            );
         }
         let (pull, fetching) = context.pull(&pod.uid, self.image(), policy, &logins, self.only);
         self.logins = logins;
@@ -64,7 +87,8 @@ impl Container {
         }
     }
 
-    /// Pulls again without a back-off, if the container waits for the image of this canonical name. Returns whether it does.
+    /// Pulls again without a back-off, if the container waits for the image of this canonical name.
+    /// Returns whether it does.
     pub(crate) fn image_changed(&mut self, name: &str, now: Instant) -> bool {
         let waits = matches!(self.step, Step::Pulling { .. } | Step::PullBackOff { .. })
             && canonical_image_name(self.image()).is_ok_and(|own| own == name);
@@ -114,13 +138,19 @@ impl Container {
     }
 
     fn say_pulled(&mut self, pod: &PodView, info: &ImageInfo, context: &mut Context<'_>) {
-        // Even with the policy Always, a runtime asks no registry for an image that was built or imported here.
+        // Even with the policy Always, a runtime asks no registry for an image that was built or
+        // imported here.
         let message = if info.present && !self.said_pulling {
-            format!("Container image {:?} already present on machine", self.image())
+            format!(
+                "Container image {:?} already present on machine",
+                self.image()
+            )
         } else {
             self.say_pulling(pod, context);
             let took = go_duration(Duration::from_millis(info.pull_millis));
-            let waited = go_duration(Duration::from_millis(info.waited_millis.max(info.pull_millis)));
+            let waited = go_duration(Duration::from_millis(
+                info.waited_millis.max(info.pull_millis),
+            ));
             format!(
                 "Successfully pulled image {:?} in {took} ({waited} including waiting). Image size: {} bytes.",
                 self.image(),
@@ -136,35 +166,65 @@ impl Container {
         let (reason, message) = match error {
             ImageError::InvalidName(why) => {
                 let message = format!("Failed to apply default image tag {image:?}: {why}");
-                (reasons::INVALID_IMAGE_NAME, Some((reasons::INSPECT_FAILED, message.clone(), message)))
+                (
+                    reasons::INVALID_IMAGE_NAME,
+                    Some((reasons::INSPECT_FAILED, message.clone(), message)),
+                )
             }
             ImageError::NeverPull => {
-                let message = format!("Container image {image:?} is not present with pull policy of Never");
-                (reasons::ERR_IMAGE_NEVER_PULL, Some((reasons::ERR_IMAGE_NEVER_PULL, message.clone(), message)))
+                let message =
+                    format!("Container image {image:?} is not present with pull policy of Never");
+                (
+                    reasons::ERR_IMAGE_NEVER_PULL,
+                    Some((reasons::ERR_IMAGE_NEVER_PULL, message.clone(), message)),
+                )
             }
             ImageError::Pull(why) | ImageError::OtherKind(_, why) => {
                 self.say_pulling(pod, context);
                 let event = format!("Failed to pull image {image:?}: {why}");
-                (reasons::ERR_IMAGE_PULL, Some((reasons::FAILED, event, why.clone())))
+                (
+                    reasons::ERR_IMAGE_PULL,
+                    Some((reasons::FAILED, event, why.clone())),
+                )
             }
         };
-        let Some((event_reason, event, message)) = message else { return };
+        let Some((event_reason, event, message)) = message else {
+            return;
+        };
         let now = context.now.mono;
         // A permanent error is reported once, a failed pull each time.
         let is_pull = matches!(error, ImageError::Pull(_) | ImageError::OtherKind(..));
         if is_pull || before != Some(reason) {
             self.event(pod, context, EventType::Warning, event_reason, event);
-            self.event(pod, context, EventType::Warning, reasons::FAILED, format!("Error: {reason}"));
+            self.event(
+                pod,
+                context,
+                EventType::Warning,
+                reasons::FAILED,
+                format!("Error: {reason}"),
+            );
         }
         self.waiting = Some((reason, message));
-        let wait = if self.is_pull_outdated { Duration::ZERO } else { self.pull_backoff.next_wait() };
-        self.step = Step::PullBackOff { failed: now, until: now + wait, said: !is_pull };
+        let wait = if self.is_pull_outdated {
+            Duration::ZERO
+        } else {
+            self.pull_backoff.next_wait()
+        };
+        self.step = Step::PullBackOff {
+            failed: now,
+            until: now + wait,
+            said: !is_pull,
+        };
     }
 
     /// Turns `ErrImagePull` into `ImagePullBackOff`.
     pub(super) fn say_pull_back_off(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let back_off = format!("Back-off pulling image {:?}", self.image());
-        let why = self.waiting.take().map(|(reason, message)| format!("{reason}: {message}")).unwrap_or_default();
+        let why = self
+            .waiting
+            .take()
+            .map(|(reason, message)| format!("{reason}: {message}"))
+            .unwrap_or_default();
         self.waiting = Some((reasons::IMAGE_PULL_BACK_OFF, format!("{back_off}: {why}")));
         self.event(pod, context, EventType::Normal, reasons::BACK_OFF, back_off);
         let message = format!("Error: {}", reasons::IMAGE_PULL_BACK_OFF);

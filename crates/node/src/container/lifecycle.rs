@@ -6,8 +6,8 @@ use coracle_api::typed::{
 use coracle_runtime::{ProbeAction, RuntimeCommand};
 
 use super::{
-    Container, Context, Duration, EventType, Instant, IpAddr, PodView, PostStart, ProbeId, ProbeKind, ProbeResult,
-    READY_AFTER, Spec, Step, Stop, StopReason, StopStep, Verdict, reasons,
+    Container, Context, Duration, EventType, Instant, IpAddr, PodView, PostStart, ProbeId,
+    ProbeKind, ProbeResult, READY_AFTER, Spec, Step, Stop, StopReason, StopStep, Verdict, reasons,
 };
 
 use crate::probe;
@@ -16,7 +16,8 @@ use crate::spec::pod_spec::Role;
 /// The least time that a container has to exit after its `preStop` hook.
 const LEAST_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
 
-/// How long a `postStart` hook over HTTP may take; Kubernetes names no limit, but a hook without one would never be reported.
+/// How long a `postStart` hook over HTTP may take; Kubernetes names no limit, but a hook without
+/// one would never be reported.
 const POST_START_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long a container may run after its stop signal before an Event explains the wait.
@@ -30,17 +31,28 @@ enum Hook {
 
 impl Container {
     /// Begins the `postStart` hook, or goes on without one.
-    pub(super) fn begin_post_start(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
+    pub(super) fn begin_post_start(
+        &mut self,
+        pod: &PodView,
+        address: IpAddr,
+        context: &mut Context<'_>,
+    ) {
         let handler = self.spec.fields().lifecycle().post_start().present();
         match handler.map(|handler| self.hook(handler)) {
             None => self.begin_probing(context.now.mono),
             Some(Ok(Hook::Sleep(time))) => {
-                self.post_start = Some(PostStart { id: None, until: Some(context.now.mono + time) });
+                self.post_start = Some(PostStart {
+                    id: None,
+                    until: Some(context.now.mono + time),
+                });
             }
             Some(Ok(Hook::Run(action))) => {
                 let Some(id) = self.id(pod) else { return };
                 let id = context.probe(id, address, action, POST_START_TIMEOUT);
-                self.post_start = Some(PostStart { id: Some(id), until: None });
+                self.post_start = Some(PostStart {
+                    id: Some(id),
+                    until: None,
+                });
             }
             Some(Err(_)) => self.post_start_failed(pod, address, context),
         }
@@ -52,7 +64,9 @@ impl Container {
         } else if let Some(sleep) = handler.sleep().present() {
             Ok(Hook::Sleep(seconds(sleep.seconds())))
         } else if let Some(exec) = handler.exec().present() {
-            Ok(Hook::Run(ProbeAction::Exec { command: exec.command().map(str::to_owned).collect() }))
+            Ok(Hook::Run(ProbeAction::Exec {
+                command: exec.command().map(str::to_owned).collect(),
+            }))
         } else {
             Err("the hook has no handler that this node knows".into())
         }
@@ -60,24 +74,51 @@ impl Container {
 
     fn post_start_failed(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
         self.post_start = None;
-        self.event(pod, context, EventType::Warning, reasons::FAILED_POST_START_HOOK, "PostStartHook failed".into());
-        self.waiting = Some((reasons::POST_START_HOOK_ERROR, "PostStartHook failed".into()));
+        self.event(
+            pod,
+            context,
+            EventType::Warning,
+            reasons::FAILED_POST_START_HOOK,
+            "PostStartHook failed".into(),
+        );
+        self.waiting = Some((
+            reasons::POST_START_HOOK_ERROR,
+            "PostStartHook failed".into(),
+        ));
         let message = format!("Container {} failed its PostStartHook", self.name());
-        self.stop(pod, address, StopReason::HookFailed, pod.grace(), message, context);
+        self.stop(
+            pod,
+            address,
+            StopReason::HookFailed,
+            pod.grace(),
+            message,
+            context,
+        );
     }
 
     /// From here on the container counts as running: probes begin, or it is started at once.
     fn begin_probing(&mut self, now: Instant) {
         let ran = self.ran(now);
-        if let Some(startup) = self.probers.iter_mut().find(|prober| prober.kind == ProbeKind::Startup) {
+        if let Some(startup) = self
+            .probers
+            .iter_mut()
+            .find(|prober| prober.kind == ProbeKind::Startup)
+        {
             startup.begin(ran, now);
         } else {
             self.become_started(now);
         }
     }
 
-    /// Adopts a running container. Its last probe results hold until new ones arrive, so an agent's restart removes no endpoint.
-    pub(super) fn resume_probing(&mut self, now: Instant, ran: Duration, started: bool, ready: bool) {
+    /// Adopts a running container. Its last probe results hold until new ones arrive, so an agent's
+    /// restart removes no endpoint.
+    pub(super) fn resume_probing(
+        &mut self,
+        now: Instant,
+        ran: Duration,
+        started: bool,
+        ready: bool,
+    ) {
         self.began = now;
         self.ran_before = ran;
         if started {
@@ -99,7 +140,10 @@ impl Container {
     fn become_started(&mut self, now: Instant) {
         self.started = true;
         let ran = self.ran(now);
-        let is_probed = self.probers.iter().any(|prober| prober.kind == ProbeKind::Readiness);
+        let is_probed = self
+            .probers
+            .iter()
+            .any(|prober| prober.kind == ProbeKind::Readiness);
         let left = READY_AFTER.saturating_sub(ran);
         self.ready = !is_probed && (self.listens || left.is_zero());
         self.ready_at = (!is_probed && !self.ready).then(|| now + left);
@@ -112,9 +156,18 @@ impl Container {
     }
 
     /// Time has passed while it runs.
-    pub(super) fn advance_running(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
+    pub(super) fn advance_running(
+        &mut self,
+        pod: &PodView,
+        address: IpAddr,
+        context: &mut Context<'_>,
+    ) {
         let now = context.now.mono;
-        if self.post_start.and_then(|hook| hook.until).is_some_and(|until| until <= now) {
+        if self
+            .post_start
+            .and_then(|hook| hook.until)
+            .is_some_and(|until| until <= now)
+        {
             self.post_start = None;
             self.begin_probing(now);
         }
@@ -151,14 +204,28 @@ impl Container {
         }
     }
 
-    fn say_unhealthy(&self, pod: &PodView, kind: ProbeKind, result: &ProbeResult, context: &mut Context<'_>) {
+    fn say_unhealthy(
+        &self,
+        pod: &PodView,
+        kind: ProbeKind,
+        result: &ProbeResult,
+        context: &mut Context<'_>,
+    ) {
         let title = kind.title();
         let message = match result {
             ProbeResult::Success => return,
             ProbeResult::Failure(why) => format!("{title} probe failed: {why}"),
-            ProbeResult::Error(why) => format!("{title} probe errored and resulted in unknown state: {why}"),
+            ProbeResult::Error(why) => {
+                format!("{title} probe errored and resulted in unknown state: {why}")
+            }
         };
-        self.event(pod, context, EventType::Warning, reasons::UNHEALTHY, message);
+        self.event(
+            pod,
+            context,
+            EventType::Warning,
+            reasons::UNHEALTHY,
+            message,
+        );
     }
 
     /// A probe or a hook was answered; whether it was one of this container's.
@@ -179,7 +246,10 @@ impl Container {
             }
             return true;
         }
-        if let Some(Stop { step: StopStep::Hook { id: Some(hook), .. }, .. }) = self.stop
+        if let Some(Stop {
+            step: StopStep::Hook { id: Some(hook), .. },
+            ..
+        }) = self.stop
             && hook == id
         {
             if *result != ProbeResult::Success {
@@ -188,7 +258,9 @@ impl Container {
             self.ask_to_end(pod, context);
             return true;
         }
-        let Some(index) = self.probers.iter_mut().position(|prober| prober.takes(id)) else { return false };
+        let Some(index) = self.probers.iter_mut().position(|prober| prober.takes(id)) else {
+            return false;
+        };
         let kind = self.probers[index].kind;
         self.say_unhealthy(pod, kind, result, context);
         let verdict = self.probers[index].count(result);
@@ -214,16 +286,23 @@ impl Container {
             (ProbeKind::Readiness, Some(verdict)) => self.ready = verdict == Verdict::Passed,
             (ProbeKind::Startup, Some(Verdict::Passed)) => self.become_started(context.now.mono),
             (ProbeKind::Startup | ProbeKind::Liveness, Some(Verdict::Failed)) => {
-                let which = if kind == ProbeKind::Startup { "startup" } else { "liveness" };
-                let message = format!("Container {} failed {which} probe, will be restarted", self.name());
+                let which = if kind == ProbeKind::Startup {
+                    "startup"
+                } else {
+                    "liveness"
+                };
+                let message = format!(
+                    "Container {} failed {which} probe, will be restarted",
+                    self.name()
+                );
                 let grace = grace.unwrap_or_else(|| pod.grace());
                 self.stop(pod, address, StopReason::Unhealthy, grace, message, context);
             }
         }
     }
 
-    /// Stops it, unless it is being stopped already; then only a shorter grace counts, and that its pod ends.
-    /// A container without a process will not start any more if its pod ends.
+    /// Stops it, unless it is being stopped already; then only a shorter grace counts, and that its
+    /// pod ends. A container without a process will not start any more if its pod ends.
     pub(crate) fn stop(
         &mut self,
         pod: &PodView,
@@ -240,7 +319,11 @@ impl Container {
             }
             return;
         }
-        for prober in self.probers.iter_mut().filter(|prober| prober.kind != ProbeKind::Readiness) {
+        for prober in self
+            .probers
+            .iter_mut()
+            .filter(|prober| prober.kind != ProbeKind::Readiness)
+        {
             prober.end();
         }
         if let Some(stop) = &mut self.stop {
@@ -256,20 +339,42 @@ impl Container {
         }
         self.post_start = None;
         self.event(pod, context, EventType::Normal, reasons::KILLING, message);
-        let step = StopStep::Hook { id: None, until: None };
+        let step = StopStep::Hook {
+            id: None,
+            until: None,
+        };
         let deadline = now + grace;
-        self.stop = Some(Stop { reason, step, asked: deadline, deadline });
+        self.stop = Some(Stop {
+            reason,
+            step,
+            asked: deadline,
+            deadline,
+        });
         self.begin_pre_stop(pod, address, grace, context);
     }
 
-    fn begin_pre_stop(&mut self, pod: &PodView, address: IpAddr, grace: Duration, context: &mut Context<'_>) {
+    fn begin_pre_stop(
+        &mut self,
+        pod: &PodView,
+        address: IpAddr,
+        grace: Duration,
+        context: &mut Context<'_>,
+    ) {
         let handler = self.spec.fields().lifecycle().pre_stop().present();
-        let hook = handler.filter(|_| grace > Duration::ZERO).map(|handler| self.hook(handler));
+        let hook = handler
+            .filter(|_| grace > Duration::ZERO)
+            .map(|handler| self.hook(handler));
         let step = match hook {
-            Some(Ok(Hook::Sleep(time))) => StopStep::Hook { id: None, until: Some(context.now.mono + time) },
+            Some(Ok(Hook::Sleep(time))) => StopStep::Hook {
+                id: None,
+                until: Some(context.now.mono + time),
+            },
             Some(Ok(Hook::Run(action))) => {
                 let Some(id) = self.id(pod) else { return };
-                StopStep::Hook { id: Some(context.probe(id, address, action, grace)), until: None }
+                StopStep::Hook {
+                    id: Some(context.probe(id, address, action, grace)),
+                    until: None,
+                }
             }
             Some(Err(_)) => {
                 self.say_pre_stop_failed(pod, context);
@@ -283,7 +388,13 @@ impl Container {
     }
 
     fn say_pre_stop_failed(&self, pod: &PodView, context: &mut Context<'_>) {
-        self.event(pod, context, EventType::Warning, reasons::FAILED_PRE_STOP_HOOK, "PreStopHook failed".into());
+        self.event(
+            pod,
+            context,
+            EventType::Warning,
+            reasons::FAILED_PRE_STOP_HOOK,
+            "PreStopHook failed".into(),
+        );
     }
 
     /// Asks it to end, after the hook; kills it at once when there is no grace at all.
@@ -295,7 +406,9 @@ impl Container {
         if had_hook {
             stop.deadline = stop.deadline.max(now + LEAST_GRACE_AFTER_HOOK);
         }
-        stop.step = StopStep::Asked { warn: Some(now + SLOW_STOP) };
+        stop.step = StopStep::Asked {
+            warn: Some(now + SLOW_STOP),
+        };
         if stop.deadline > now {
             context.command(RuntimeCommand::StopContainer(id));
         } else {
@@ -321,7 +434,10 @@ impl Container {
                 context.command(RuntimeCommand::KillContainer(id));
             }
             StopStep::Asked { warn: Some(warn) } if warn <= now => {
-                self.stop = Some(Stop { step: StopStep::Asked { warn: None }, ..stop });
+                self.stop = Some(Stop {
+                    step: StopStep::Asked { warn: None },
+                    ..stop
+                });
                 let signal = self.spec.fields().lifecycle().stop_signal();
                 let message = format!(
                     "Container {} still runs {}s after {}; the node kills it when its grace period ends, in {:.0}s",
@@ -330,20 +446,38 @@ impl Container {
                     signal.unwrap_or("SIGTERM"),
                     stop.deadline.saturating_since(now).as_secs_f64()
                 );
-                self.event(pod, context, EventType::Warning, reasons::STILL_RUNNING, message);
+                self.event(
+                    pod,
+                    context,
+                    EventType::Warning,
+                    reasons::STILL_RUNNING,
+                    message,
+                );
             }
             StopStep::Asked { .. } | StopStep::Killed => {}
         }
     }
 
-    /// Brings it back to its beginning for a restart of all containers; `false` while it still has an instance.
+    /// Brings it back to its beginning for a restart of all containers; `false` while it still has
+    /// an instance.
     ///
     /// As in Kubernetes, the instance gets neither its `preStop` hook nor a grace period.
     pub(crate) fn reset(&mut self, pod: &PodView, context: &mut Context<'_>) -> bool {
         if let Some(id) = self.id(pod).filter(|_| self.is_alive()) {
             let now = context.now.mono;
-            let kill = Stop { reason: StopReason::PodRestarts, step: StopStep::Killed, asked: now, deadline: now };
-            if !matches!(self.stop.replace(kill), Some(Stop { step: StopStep::Killed, .. })) {
+            let kill = Stop {
+                reason: StopReason::PodRestarts,
+                step: StopStep::Killed,
+                asked: now,
+                deadline: now,
+            };
+            if !matches!(
+                self.stop.replace(kill),
+                Some(Stop {
+                    step: StopStep::Killed,
+                    ..
+                })
+            ) {
                 context.command(RuntimeCommand::KillContainer(id));
             }
             self.probers.iter_mut().for_each(probe::Prober::end);
@@ -366,9 +500,12 @@ impl Container {
         true
     }
 
-    /// Whether [`Self::reset`] ended its latest instance. The mark outlasts the agent, in the checkpoint and in the status.
+    /// Whether [`Self::reset`] ended its latest instance. The mark outlasts the agent, in the
+    /// checkpoint and in the status.
     pub(crate) fn was_reset(&self) -> bool {
-        self.terminated.as_ref().is_some_and(|end| end.reason == reasons::RESTARTING_ALL_CONTAINERS)
+        self.terminated
+            .as_ref()
+            .is_some_and(|end| end.reason == reasons::RESTARTING_ALL_CONTAINERS)
     }
 
     /// Whether it is being stopped.
@@ -376,8 +513,14 @@ impl Container {
         self.stop.is_some()
     }
 
-    /// Time has passed while its pod ends: probes, hooks and its own stop go on, and nothing begins.
-    pub(crate) fn advance_if_running(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
+    /// Time has passed while its pod ends: probes, hooks and its own stop go on, and nothing
+    /// begins.
+    pub(crate) fn advance_if_running(
+        &mut self,
+        pod: &PodView,
+        address: IpAddr,
+        context: &mut Context<'_>,
+    ) {
         match self.step {
             Step::Running => self.advance_running(pod, address, context),
             Step::Starting => self.advance_stop(pod, context),
@@ -385,7 +528,8 @@ impl Container {
         }
     }
 
-    /// Handles a new image in the spec: replaces a running container, and retries a failed one at once.
+    /// Handles a new image in the spec: replaces a running container, and retries a failed one at
+    /// once.
     pub(crate) fn change_image(
         &mut self,
         spec: typed::Container<'_>,
@@ -396,10 +540,23 @@ impl Container {
         self.spec = Spec::new(spec);
         match self.step {
             Step::Starting | Step::Running => {
-                let message = format!("Container {} definition changed, will be restarted", self.name());
-                self.stop(pod, address, StopReason::Changed, pod.grace(), message, context);
+                let message = format!(
+                    "Container {} definition changed, will be restarted",
+                    self.name()
+                );
+                self.stop(
+                    pod,
+                    address,
+                    StopReason::Changed,
+                    pod.grace(),
+                    message,
+                    context,
+                );
             }
-            Step::Pulling { .. } | Step::PullBackOff { .. } | Step::CreateBackOff { .. } | Step::BackOff { .. } => {
+            Step::Pulling { .. }
+            | Step::PullBackOff { .. }
+            | Step::CreateBackOff { .. }
+            | Step::BackOff { .. } => {
                 self.pull_backoff.reset();
                 self.create_backoff.reset();
                 self.crash_loop.restart();
@@ -407,7 +564,11 @@ impl Container {
                 self.step = Step::Idle;
             }
             Step::Pulled => self.step = Step::Idle,
-            Step::Idle | Step::ConfigError | Step::Creating { .. } | Step::Created | Step::Ended => {}
+            Step::Idle
+            | Step::ConfigError
+            | Step::Creating { .. }
+            | Step::Created
+            | Step::Ended => {}
         }
     }
 }

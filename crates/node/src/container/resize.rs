@@ -1,4 +1,5 @@
-//! Brings a running container to its allocated size: in place, or by a restart where its `resizePolicy` asks for one.
+//! Brings a running container to its allocated size: in place, or by a restart where its
+//! `resizePolicy` asks for one.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -29,8 +30,15 @@ pub(super) struct Resizing {
 impl Container {
     /// The size that the node has allocated.
     pub(crate) fn allocated(&self, pod: &PodView) -> Size {
-        let own = pod.containers().find(|(_, container)| container.name() == self.name());
-        Size::of(own.map_or(ResourceRequirements(&Value::Null), |(_, own)| own.resources()), pod.spec().resources())
+        let own = pod
+            .containers()
+            .find(|(_, container)| container.name() == self.name());
+        Size::of(
+            own.map_or(ResourceRequirements(&Value::Null), |(_, own)| {
+                own.resources()
+            }),
+            pod.spec().resources(),
+        )
     }
 
     /// The size of the instance, while it differs from the allocated size.
@@ -49,7 +57,14 @@ impl Container {
 
     /// Notes a size that the instance has, unless a resize is under way.
     pub(super) fn resize_from(&mut self, applied: Size) -> &mut Resizing {
-        self.resizing.get_or_insert_with(|| Box::new(Resizing { applied, sent: None, error: None, retry: None }))
+        self.resizing.get_or_insert_with(|| {
+            Box::new(Resizing {
+                applied,
+                sent: None,
+                error: None,
+                retry: None,
+            })
+        })
     }
 
     /// The node allocated the size of `pod` in place of that of `before`.
@@ -72,26 +87,46 @@ impl Container {
         }
     }
 
-    pub(super) fn advance_resize(&mut self, pod: &PodView, address: IpAddr, context: &mut Context<'_>) {
+    pub(super) fn advance_resize(
+        &mut self,
+        pod: &PodView,
+        address: IpAddr,
+        context: &mut Context<'_>,
+    ) {
         let now = context.now.mono;
-        let is_due = |resizing: &Resizing| resizing.sent.is_none() && resizing.retry.is_none_or(|retry| retry <= now);
+        let is_due = |resizing: &Resizing| {
+            resizing.sent.is_none() && resizing.retry.is_none_or(|retry| retry <= now)
+        };
         if self.is_stopping() || !self.resizing.as_deref().is_some_and(is_due) {
             return;
         }
         let wanted = self.allocated(pod);
-        let (Some(id), Some(resizing)) = (self.id(pod), &mut self.resizing) else { return };
+        let (Some(id), Some(resizing)) = (self.id(pod), &mut self.resizing) else {
+            return;
+        };
         resizing.retry = None;
         let restarts = self.spec.fields().resize_policy().any(|policy| {
             let resource = policy.resource_name();
-            policy.restart_policy() == "RestartContainer" && resizing.applied.range(resource) != wanted.range(resource)
+            policy.restart_policy() == "RestartContainer"
+                && resizing.applied.range(resource) != wanted.range(resource)
         });
         if resizing.applied == wanted {
             self.resizing = None;
         } else if restarts {
             let message = format!("Container {} resize requires restart", self.name());
-            self.stop(pod, address, StopReason::Changed, pod.grace(), message, context);
+            self.stop(
+                pod,
+                address,
+                StopReason::Changed,
+                pod.grace(),
+                message,
+                context,
+            );
         } else {
-            context.command(RuntimeCommand::ResizeContainer(id, wanted.limits(pod, &context.shared.config)));
+            context.command(RuntimeCommand::ResizeContainer(
+                id,
+                wanted.limits(pod, &context.shared.config),
+            ));
             resizing.sent = Some(wanted);
         }
     }
@@ -104,13 +139,22 @@ impl Container {
         result: Result<(), String>,
         context: &mut Context<'_>,
     ) {
-        let Some(resizing) = self.resizing.as_mut().filter(|_| self.instance == Some(id.instance)) else { return };
-        let Some(sent) = resizing.sent.take() else { return };
+        let Some(resizing) = self
+            .resizing
+            .as_mut()
+            .filter(|_| self.instance == Some(id.instance))
+        else {
+            return;
+        };
+        let Some(sent) = resizing.sent.take() else {
+            return;
+        };
         match result {
             Ok(()) => (resizing.applied, resizing.error) = (sent, None),
             Err(why) => {
                 resizing.retry = Some(context.now.mono + RETRY);
-                // The first sentence stays: the bytes in use differ at each try, and each new text would be a write.
+                // The first sentence stays: the bytes in use differ at each try, and each new text
+                // would be a write.
                 if resizing.error.is_none() {
                     resizing.error = Some(why.clone());
                     self.event(pod, context, EventType::Warning, reasons::RESIZE_ERROR, why);

@@ -20,7 +20,10 @@ impl Container {
     /// The container's checkpoint.
     pub(crate) fn checkpoint(&self, now: Now) -> ContainerCheckpoint {
         let backoff = self.crash_loop.entry().map(|(wait, charged)| {
-            (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), now.wall - now.mono.saturating_since(charged))
+            (
+                u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
+                now.wall - now.mono.saturating_since(charged),
+            )
         });
         ContainerCheckpoint {
             name: self.spec.name.clone(),
@@ -37,8 +40,8 @@ impl Container {
         }
     }
 
-    /// Restores the container. The agent adopts it if the runtime still runs it. A lost container restarts by its
-    /// policy without back-off, because it did not fail.
+    /// Restores the container. The agent adopts it if the runtime still runs it. A lost container
+    /// restarts by its policy without back-off, because it did not fail.
     pub(crate) fn restore(
         &mut self,
         kept: ContainerCheckpoint,
@@ -49,10 +52,14 @@ impl Container {
         let now = context.now;
         self.instance = kept.instance;
         self.runtime = existing.map(|existing| existing.runtime).or(kept.runtime);
-        self.runtime_id = existing.and_then(|existing| existing.runtime_id.clone()).or(kept.runtime_id);
+        self.runtime_id = existing
+            .and_then(|existing| existing.runtime_id.clone())
+            .or(kept.runtime_id);
         self.image_id = kept.image_id;
         self.last = kept.last_termination;
-        let Some(instance) = kept.instance else { return };
+        let Some(instance) = kept.instance else {
+            return;
+        };
         if let Some((millis, charged)) = kept.backoff {
             let wait = Duration::from_millis(millis);
             let max = context.shared.config.crash_loop_max;
@@ -62,26 +69,44 @@ impl Container {
             (Some(existing), None) if existing.exit.is_none() => {
                 self.step = Step::Running;
                 self.running_since = existing.started_at.or(kept.running_since);
-                let ran = self.running_since.map_or(Duration::ZERO, |since| now.wall.saturating_since(since));
+                let ran = self
+                    .running_since
+                    .map_or(Duration::ZERO, |since| now.wall.saturating_since(since));
                 self.resume_probing(now.mono, ran, kept.started, kept.ready);
                 let status = pod.status();
-                // The last agent may have ended between the allocation of a size and the runtime's answer.
-                let reported = status_of(status, self.name()).filter(|own| own.restart_count() == i64::from(instance));
+                // The last agent may have ended between the allocation of a size and the runtime's
+                // answer.
+                let reported = status_of(status, self.name())
+                    .filter(|own| own.restart_count() == i64::from(instance));
                 let reported = reported.map(|own| Size::of(own.resources(), status.resources()));
                 if let Some(applied) = reported.filter(|size| *size != self.allocated(pod)) {
                     self.resize_from(applied);
                 }
             }
-            (Some(ExistingContainer { id, exit: Some(exit), .. }), None) => {
+            (
+                Some(ExistingContainer {
+                    id,
+                    exit: Some(exit),
+                    ..
+                }),
+                None,
+            ) => {
                 self.step = Step::Running;
                 self.running_since = kept.running_since;
                 self.exited(pod, &id.clone(), exit.clone(), context);
             }
             (_, None) => {
                 let end = lost(instance, kept.running_since, NOT_FOUND, now.wall);
-                let end = Termination { runtime_id: self.runtime_id.clone(), ..end };
+                let end = Termination {
+                    runtime_id: self.runtime_id.clone(),
+                    ..end
+                };
                 self.finished = now.mono;
-                self.step = if self.restart_rules.restarts(end.exit_code, false) { Step::Idle } else { Step::Ended };
+                self.step = if self.restart_rules.restarts(end.exit_code, false) {
+                    Step::Idle
+                } else {
+                    Step::Ended
+                };
                 self.terminated = Some(end);
             }
             (_, Some(end)) => self.restore_ended(end, pod, now),
@@ -89,8 +114,10 @@ impl Container {
         if self.was_reset() {
             self.reset(pod, context);
         } else {
-            self.restarts_all =
-                self.terminated.as_ref().is_some_and(|end| self.restart_rules.restarts_all(end.exit_code));
+            self.restarts_all = self
+                .terminated
+                .as_ref()
+                .is_some_and(|end| self.restart_rules.restarts_all(end.exit_code));
         }
     }
 
@@ -110,20 +137,31 @@ impl Container {
             self.waiting = Some((reasons::CRASH_LOOP_BACK_OFF, self.crash_loop_message(pod)));
             self.step = Step::BackOff { until, say: None };
         } else {
-            self.step = Step::BackOff { until: now.mono, say: None };
+            self.step = Step::BackOff {
+                until: now.mono,
+                say: None,
+            };
         }
     }
 
-    /// Runs again from the beginning, as init containers do in a new sandbox, unless its policy is `Never`.
+    /// Runs again from the beginning, as init containers do in a new sandbox, unless its policy is
+    /// `Never`.
     pub(crate) fn run_again(&mut self) {
-        if self.role.is_init() && self.step == Step::Ended && self.restart_rules.policy() != RestartPolicy::Never {
+        if self.role.is_init()
+            && self.step == Step::Ended
+            && self.restart_rules.policy() != RestartPolicy::Never
+        {
             self.step = Step::Idle;
         }
     }
 }
 
 /// A container as its pod's status in the API has it; `None` when that says nothing of it.
-pub(crate) fn from_status(status: PodStatus<'_>, name: &str, config: &NodeConfig) -> Option<ContainerCheckpoint> {
+pub(crate) fn from_status(
+    status: PodStatus<'_>,
+    name: &str,
+    config: &NodeConfig,
+) -> Option<ContainerCheckpoint> {
     let status = status_of(status, name)?;
     let restarts = u32::try_from(status.restart_count()).ok()?;
 
@@ -133,7 +171,9 @@ pub(crate) fn from_status(status: PodStatus<'_>, name: &str, config: &NodeConfig
             instance,
             runtime_id: runtime_id(ended.container_id()),
             exit_code: ended.exit_code() as i32,
-            signal: Some(ended.signal()).filter(|signal| *signal != 0).map(|signal| signal as i32),
+            signal: Some(ended.signal())
+                .filter(|signal| *signal != 0)
+                .map(|signal| signal as i32),
             reason: ended.reason().into(),
             message: non_empty(ended.message()).map(str::to_owned),
             started_at: ended.started_at(),
@@ -150,7 +190,13 @@ pub(crate) fn from_status(status: PodStatus<'_>, name: &str, config: &NodeConfig
     let (terminated, last_termination) = if running.is_some() || state.is_some() {
         (state, last)
     } else {
-        (last.map(|end| Termination { instance: restarts, ..end }), None)
+        (
+            last.map(|end| Termination {
+                instance: restarts,
+                ..end
+            }),
+            None,
+        )
     };
     Some(ContainerCheckpoint {
         name: name.into(),
@@ -168,17 +214,31 @@ pub(crate) fn from_status(status: PodStatus<'_>, name: &str, config: &NodeConfig
 }
 
 fn status_of<'a>(status: PodStatus<'a>, name: &str) -> Option<ContainerStatus<'a>> {
-    status.init_and_main_statuses().chain(status.ephemeral_container_statuses()).find(|own| own.name() == name)
+    status
+        .init_and_main_statuses()
+        .chain(status.ephemeral_container_statuses())
+        .find(|own| own.name() == name)
 }
 
 /// What ran a container, by its status.
-pub(crate) fn runtime_of_container(status: ContainerStatus<'_>, config: &NodeConfig) -> Option<RuntimeKind> {
-    let ids = [status.container_id(), status.state().terminated().container_id()];
+pub(crate) fn runtime_of_container(
+    status: ContainerStatus<'_>,
+    config: &NodeConfig,
+) -> Option<RuntimeKind> {
+    let ids = [
+        status.container_id(),
+        status.state().terminated().container_id(),
+    ];
     let (scheme, _) = ids.into_iter().find_map(|id| id.split_once("://"))?;
-    config.runtimes.iter().find(|(_, info)| info.scheme == scheme).map(|(runtime, _)| *runtime)
+    config
+        .runtimes
+        .iter()
+        .find(|(_, info)| info.scheme == scheme)
+        .map(|(runtime, _)| *runtime)
 }
 
-/// The runtime's own id in a `containerID`; one that only says which instance it is has several parts.
+/// The runtime's own id in a `containerID`; one that only says which instance it is has several
+/// parts.
 fn runtime_id(text: &str) -> Option<String> {
     let (_, id) = text.split_once("://")?;
     (!id.contains('/')).then(|| id.to_owned())

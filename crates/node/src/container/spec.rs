@@ -17,11 +17,18 @@ pub(crate) struct Spec {
 impl Spec {
     pub(crate) fn new(container: Container<'_>) -> Self {
         let value = OnceLock::from(Box::new(container.json().clone()));
-        Self { name: container.name().into(), text: Box::default(), value }
+        Self {
+            name: container.name().into(),
+            text: Box::default(),
+            value,
+        }
     }
 
     pub(crate) fn fields(&self) -> Container<'_> {
-        Container(self.value.get_or_init(|| serde_json::from_slice(&self.text).expect("`rest` wrote the text")))
+        Container(
+            self.value
+                .get_or_init(|| serde_json::from_slice(&self.text).expect("`rest` wrote the text")),
+        )
     }
 
     /// Replaces the resources alone, because a new image needs a restart.
@@ -34,7 +41,9 @@ impl Spec {
     /// Drops the decoded form until its next use.
     pub(crate) fn rest(&mut self) {
         if let Some(value) = self.value.take().filter(|_| self.text.is_empty()) {
-            self.text = serde_json::to_vec(&value).expect("a container is JSON").into();
+            self.text = serde_json::to_vec(&value)
+                .expect("a container is JSON")
+                .into();
         }
     }
 }

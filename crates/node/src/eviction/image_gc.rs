@@ -1,7 +1,8 @@
-//! Which images to remove when the disk fills: the kubelet's thresholds, never one that a container has.
+//! Which images to remove when the disk fills: the kubelet's thresholds, never one that a container
+//! has.
 //!
-//! This module only decides. The runtime lists and removes images. Of an imported image it offers only the compiled code, because the
-//! node could not fetch the image again.
+//! This module only decides. The runtime lists and removes images. Of an imported image it offers
+//! only the compiled code, because the node could not fetch the image again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,12 +14,13 @@ use crate::Signal;
 
 /// The interval between checks of the disk.
 const INTERVAL: Duration = Duration::from_mins(5);
-/// Removal begins when the free space falls to this percentage of the disk's eviction threshold. With a threshold of 10 %, that is
-/// the kubelet's `imageGCHighThresholdPercent` of 85.
+/// Removal begins when the free space falls to this percentage of the disk's eviction threshold.
+/// With a threshold of 10 %, that is the kubelet's `imageGCHighThresholdPercent` of 85.
 const BEGIN_PERCENT: u64 = 150;
 /// Removal stops at this percentage, which matches `imageGCLowThresholdPercent` of 80.
 const END_PERCENT: u64 = 200;
-/// How old an image has to be (`imageMinimumGCAge`): it may have been fetched for a container that is about to be created.
+/// How old an image has to be (`imageMinimumGCAge`): it may have been fetched for a container that
+/// is about to be created.
 const AGE_MIN: Duration = Duration::from_mins(2);
 
 /// When each image was first seen and last in use.
@@ -40,7 +42,8 @@ pub(crate) struct Listing<'a> {
     pub(crate) threshold: u64,
     pub(crate) images: &'a [StoredImage],
     pub(crate) in_use: &'a BTreeSet<String>,
-    /// Whether `in_use` may lack images: the agent has not taken over its pods yet, or a container waits for a pull.
+    /// Whether `in_use` may lack images: the agent has not taken over its pods yet, or a container
+    /// waits for a pull.
     pub(crate) is_starting: bool,
 }
 
@@ -52,7 +55,12 @@ struct Record {
 
 impl ImageCollector {
     pub(crate) fn new() -> Self {
-        Self { next: Instant::ZERO + INTERVAL, known: BTreeMap::new(), removing: BTreeSet::new(), reclaims: false }
+        Self {
+            next: Instant::ZERO + INTERVAL,
+            known: BTreeMap::new(),
+            removing: BTreeSet::new(),
+            reclaims: false,
+        }
     }
 
     /// The node begins: the first look is an interval away.
@@ -73,7 +81,8 @@ impl ImageCollector {
         Some(RuntimeCommand::ListImages)
     }
 
-    /// Asks for the image list at once, in order to remove all unused images before a pod is evicted.
+    /// Asks for the image list at once, in order to remove all unused images before a pod is
+    /// evicted.
     pub(crate) fn reclaim(&mut self) -> RuntimeCommand {
         self.reclaims = true;
         RuntimeCommand::ListImages
@@ -84,9 +93,20 @@ impl ImageCollector {
         self.reclaims || !self.removing.is_empty()
     }
 
-    /// Takes the image list. Returns the removals, and a warning if a periodic check frees too little.
-    pub(crate) fn listed(&mut self, now: Instant, listing: &Listing<'_>) -> (Vec<RuntimeCommand>, Option<String>) {
-        let Listing { disk, threshold, images, in_use, is_starting } = *listing;
+    /// Takes the image list. Returns the removals, and a warning if a periodic check frees too
+    /// little.
+    pub(crate) fn listed(
+        &mut self,
+        now: Instant,
+        listing: &Listing<'_>,
+    ) -> (Vec<RuntimeCommand>, Option<String>) {
+        let Listing {
+            disk,
+            threshold,
+            images,
+            in_use,
+            is_starting,
+        } = *listing;
         self.remember(now, images, in_use);
         let reclaims = std::mem::take(&mut self.reclaims);
         // A node without eviction still collects.
@@ -95,16 +115,30 @@ impl ImageCollector {
         if !reclaims && (disk.capacity == 0 || disk.available > mark(BEGIN_PERCENT)) {
             return (Vec::new(), None);
         }
-        let wanted = if reclaims { u64::MAX } else { mark(END_PERCENT).saturating_sub(disk.available) };
-        let age_min = if reclaims && !is_starting { Duration::ZERO } else { AGE_MIN };
+        let wanted = if reclaims {
+            u64::MAX
+        } else {
+            mark(END_PERCENT).saturating_sub(disk.available)
+        };
+        let age_min = if reclaims && !is_starting {
+            Duration::ZERO
+        } else {
+            AGE_MIN
+        };
         let mut unused: Vec<&StoredImage> = images
             .iter()
             .filter(|image| !in_use.contains(&image.id) && !self.removing.contains(&image.id))
-            .filter(|image| self.known.get(&image.id).is_some_and(|known| known.first_seen + age_min <= now))
+            .filter(|image| {
+                self.known
+                    .get(&image.id)
+                    .is_some_and(|known| known.first_seen + age_min <= now)
+            })
             .collect();
         // The least recently used image goes first, then the oldest.
         unused.sort_by_key(|image| {
-            self.known.get(&image.id).map(|known| (known.last_used, known.first_seen, image.id.clone()))
+            self.known
+                .get(&image.id)
+                .map(|known| (known.last_used, known.first_seen, image.id.clone()))
         });
         let mut freed = 0_u64;
         let mut commands = Vec::new();
@@ -131,11 +165,14 @@ impl ImageCollector {
     }
 
     fn remember(&mut self, now: Instant, images: &[StoredImage], in_use: &BTreeSet<String>) {
-        self.known.retain(|id, _| images.iter().any(|image| image.id == *id));
+        self.known
+            .retain(|id, _| images.iter().any(|image| image.id == *id));
         for image in images {
             // An image from before the agent's start has an unknown, earlier time of last use.
-            let record =
-                self.known.entry(image.id.clone()).or_insert(Record { first_seen: now, last_used: Instant::ZERO });
+            let record = self.known.entry(image.id.clone()).or_insert(Record {
+                first_seen: now,
+                last_used: Instant::ZERO,
+            });
             if in_use.contains(&image.id) {
                 record.last_used = now;
             }
@@ -156,17 +193,32 @@ mod tests {
             images: &[StoredImage],
             in_use: &BTreeSet<String>,
         ) -> (Vec<RuntimeCommand>, Option<String>) {
-            let listing = Listing { disk, threshold: 0, images, in_use, is_starting: false };
+            let listing = Listing {
+                disk,
+                threshold: 0,
+                images,
+                in_use,
+                is_starting: false,
+            };
             self.listed(Instant::ZERO + Duration::from_mins(minute), &listing)
         }
     }
 
     fn disk(used: u64) -> DiskUse {
-        DiskUse { capacity: 1000, available: 1000 - used }
+        DiskUse {
+            capacity: 1000,
+            available: 1000 - used,
+        }
     }
 
     fn images(names: &[&str]) -> Vec<StoredImage> {
-        names.iter().map(|name| StoredImage { id: (*name).to_owned(), size: 60 }).collect()
+        names
+            .iter()
+            .map(|name| StoredImage {
+                id: (*name).to_owned(),
+                size: 60,
+            })
+            .collect()
     }
 
     fn names(names: &[&str]) -> BTreeSet<String> {
@@ -190,7 +242,11 @@ mod tests {
         collector.at(5, disk(100), &there, &names(&["a", "b", "c"]));
         collector.at(10, disk(100), &there, &names(&["a", "b"]));
         let (commands, shortfall) = collector.at(15, disk(850), &there, &names(&["a"]));
-        assert_eq!(removals(&commands), ["d"], "it was never used, and is enough to come down to 80 percent");
+        assert_eq!(
+            removals(&commands),
+            ["d"],
+            "it was never used, and is enough to come down to 80 percent"
+        );
         assert_eq!(shortfall, None);
         let (commands, _) = collector.at(20, disk(900), &images(&["a", "b", "c"]), &names(&["a"]));
         assert_eq!(removals(&commands), ["c", "b"]);
@@ -200,7 +256,8 @@ mod tests {
     fn an_image_in_use_or_just_fetched_stays_and_the_lack_is_told() {
         let mut collector = ImageCollector::new();
         collector.at(5, disk(100), &images(&["used"]), &names(&["used"]));
-        let (commands, shortfall) = collector.at(6, disk(950), &images(&["used", "new"]), &names(&["used"]));
+        let (commands, shortfall) =
+            collector.at(6, disk(950), &images(&["used", "new"]), &names(&["used"]));
         assert_eq!(removals(&commands), [""; 0]);
         assert!(shortfall.is_some_and(|message| message.contains("Attempted to free 150 bytes")));
     }
@@ -217,10 +274,19 @@ mod tests {
     fn a_large_disk_with_gigabytes_left_keeps_its_images() {
         let mut collector = ImageCollector::new();
         let there = images(&["a"]);
-        let large = |gibibytes: u64| DiskUse { capacity: 1 << 40, available: gibibytes << 30 };
+        let large = |gibibytes: u64| DiskUse {
+            capacity: 1 << 40,
+            available: gibibytes << 30,
+        };
         collector.at(0, large(4), &there, &names(&[]));
-        assert_eq!(removals(&collector.at(10, large(4), &there, &names(&[])).0), [""; 0]);
-        assert_eq!(removals(&collector.at(15, large(3), &there, &names(&[])).0), ["a"]);
+        assert_eq!(
+            removals(&collector.at(10, large(4), &there, &names(&[])).0),
+            [""; 0]
+        );
+        assert_eq!(
+            removals(&collector.at(15, large(3), &there, &names(&[])).0),
+            ["a"]
+        );
     }
 
     #[test]

@@ -1,7 +1,9 @@
-//! The signals of a machine that runs short, their measurements, and the thresholds below which a node is under pressure.
+//! The signals of a machine that runs short, their measurements, and the thresholds below which a
+//! node is under pressure.
 //!
-//! Source: <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/>. The default thresholds are the kubelet's
-//! shares, each with an absolute cap: a tenth of a large disk is far more than a node needs.
+//! Source: <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/>. The
+//! default thresholds are the kubelet's shares, each with an absolute cap: a tenth of a large disk
+//! is far more than a node needs.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -22,9 +24,11 @@ const PIDS_MAX: u64 = 1_000;
 pub enum Signal {
     /// `memory.available`: the bytes that pods can still get.
     Memory,
-    /// `nodefs.available`: the free bytes of the file system with the node's state and the pods' volumes.
+    /// `nodefs.available`: the free bytes of the file system with the node's state and the pods'
+    /// volumes.
     NodeDisk,
-    /// `imagefs.available`: the free bytes of the file system with Docker Engine's images and containers.
+    /// `imagefs.available`: the free bytes of the file system with Docker Engine's images and
+    /// containers.
     ImageDisk,
     /// `nodefs.inodesFree`: the files that the node's file system can still take.
     Inodes,
@@ -33,7 +37,13 @@ pub enum Signal {
 }
 
 impl Signal {
-    const ALL: [Self; 5] = [Self::Memory, Self::NodeDisk, Self::ImageDisk, Self::Inodes, Self::Pids];
+    const ALL: [Self; 5] = [
+        Self::Memory,
+        Self::NodeDisk,
+        Self::ImageDisk,
+        Self::Inodes,
+        Self::Pids,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -98,7 +108,11 @@ enum Threshold {
 
 impl Threshold {
     fn parse(text: &str) -> Option<Self> {
-        let number = |text: &str| text.parse::<Quantity>().ok().filter(|number| number.millis() >= 0);
+        let number = |text: &str| {
+            text.parse::<Quantity>()
+                .ok()
+                .filter(|number| number.millis() >= 0)
+        };
         match text.strip_suffix('%') {
             Some(percent) => {
                 let points = u64::try_from(number(percent)?.millis() / 10).ok()?;
@@ -111,21 +125,28 @@ impl Threshold {
     fn of(self, capacity: u64) -> u64 {
         match self {
             Self::Amount(amount) => amount,
-            Self::BasisPoints(points) => (u128::from(capacity) * u128::from(points) / 10_000) as u64,
+            Self::BasisPoints(points) => {
+                (u128::from(capacity) * u128::from(points) / 10_000) as u64
+            }
         }
     }
 }
 
-/// The hard eviction thresholds of a node, parsed from the syntax of the kubelet's `--eviction-hard`.
+/// The hard eviction thresholds of a node, parsed from the syntax of the kubelet's
+/// `--eviction-hard`.
 ///
-/// An example is `memory.available<200Mi,nodefs.available<5%`. A signal that the text does not name keeps its default, and 0 turns it off.
+/// An example is `memory.available<200Mi,nodefs.available<5%`. A signal that the text does not name
+/// keeps its default, and 0 turns it off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EvictionThresholds(BTreeMap<Signal, Threshold>);
 
 impl EvictionThresholds {
     /// The available amount below which a signal of this capacity means pressure.
     pub fn of(&self, signal: Signal, capacity: u64) -> u64 {
-        self.0.get(&signal).map_or_else(|| signal.default_threshold(capacity), |threshold| threshold.of(capacity))
+        self.0.get(&signal).map_or_else(
+            || signal.default_threshold(capacity),
+            |threshold| threshold.of(capacity),
+        )
     }
 }
 
@@ -134,16 +155,29 @@ impl FromStr for EvictionThresholds {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let parse = |part: &str| {
-            let (name, amount) =
-                part.split_once('<').ok_or_else(|| format!("{part:?} is not of the form nodefs.available<5%"))?;
-            let signal = Signal::ALL.into_iter().find(|signal| signal.name() == name.trim()).ok_or_else(|| {
-                format!("{name:?} is no eviction signal: use {}", Signal::ALL.map(Signal::name).join(", "))
+            let (name, amount) = part
+                .split_once('<')
+                .ok_or_else(|| format!("{part:?} is not of the form nodefs.available<5%"))?;
+            let signal = Signal::ALL
+                .into_iter()
+                .find(|signal| signal.name() == name.trim())
+                .ok_or_else(|| {
+                    format!(
+                        "{name:?} is no eviction signal: use {}",
+                        Signal::ALL.map(Signal::name).join(", ")
+                    )
+                })?;
+            let threshold = Threshold::parse(amount.trim()).ok_or_else(|| {
+                format!(
+                    "{amount:?} is neither a quantity such as 500Mi nor a percentage below 100%"
+                )
             })?;
-            let threshold = Threshold::parse(amount.trim())
-                .ok_or_else(|| format!("{amount:?} is neither a quantity such as 500Mi nor a percentage below 100%"))?;
             Ok((signal, threshold))
         };
-        text.split(',').map(parse).collect::<Result<_, String>>().map(Self)
+        text.split(',')
+            .map(parse)
+            .collect::<Result<_, String>>()
+            .map(Self)
     }
 }
 
@@ -154,13 +188,25 @@ mod tests {
     #[test]
     fn a_default_is_the_kubelets_share_of_a_small_machine_and_capped_on_a_large_one() {
         let of = |signal, capacity| EvictionThresholds::default().of(signal, capacity);
-        assert_eq!([of(Signal::NodeDisk, 200 << 20), of(Signal::NodeDisk, 1 << 40)], [20 << 20, 2 << 30]);
-        assert_eq!([of(Signal::Memory, 500 << 20), of(Signal::Memory, 64 << 30)], [50 << 20, 100 << 20]);
+        assert_eq!(
+            [
+                of(Signal::NodeDisk, 200 << 20),
+                of(Signal::NodeDisk, 1 << 40)
+            ],
+            [20 << 20, 2 << 30]
+        );
+        assert_eq!(
+            [of(Signal::Memory, 500 << 20), of(Signal::Memory, 64 << 30)],
+            [50 << 20, 100 << 20]
+        );
     }
 
     #[test]
     fn a_given_threshold_has_no_cap_and_leaves_the_other_defaults() {
-        let given: EvictionThresholds = "nodefs.available<12.5%, memory.available<1Gi,pid.available<0".parse().unwrap();
+        let given: EvictionThresholds =
+            "nodefs.available<12.5%, memory.available<1Gi,pid.available<0"
+                .parse()
+                .unwrap();
         let of = |signal| given.of(signal, 1 << 40);
         assert_eq!(Signal::ALL.map(of), [1 << 30, 1 << 37, 2 << 30, 100_000, 0]);
     }
@@ -174,7 +220,12 @@ mod tests {
             ("nodefs.available<100%", "\"100%\" is neither"),
             ("nodefs.available<much", "\"much\" is neither"),
         ] {
-            assert!(text.parse::<EvictionThresholds>().unwrap_err().contains(part), "{text}");
+            assert!(
+                text.parse::<EvictionThresholds>()
+                    .unwrap_err()
+                    .contains(part),
+                "{text}"
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! A pod's disk limits: the limits of its empty volumes and of its containers' `ephemeral-storage`.
 //!
-//! Texts and order are those of the kubelet's eviction manager. Logs do not count: they have a bound of their own.
+//! Texts and order are those of the kubelet's eviction manager. Logs do not count: they have a
+//! bound of their own.
 
 use coracle_api::Quantity;
 use coracle_api::typed::Container;
@@ -13,7 +14,10 @@ const STORAGE: &str = "ephemeral-storage";
 
 /// Whether there is anything to measure.
 pub(crate) fn has_limits(pod: &PodView) -> bool {
-    volume_limits(pod).next().is_some() || pod.containers().any(|(_, container)| limit(container).is_some())
+    volume_limits(pod).next().is_some()
+        || pod
+            .containers()
+            .any(|(_, container)| limit(container).is_some())
 }
 
 /// A limit as Kubernetes writes it, and in bytes.
@@ -22,31 +26,51 @@ type Limit = (String, u64);
 /// The reason to evict a pod with this usage, if any.
 pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
     let beyond = |used: Option<&u64>, limit: u64| used.is_some_and(|used| *used > limit);
-    let volume = volume_limits(pod).find(|(name, (_, limit))| beyond(used.volumes.get(*name), *limit));
+    let volume =
+        volume_limits(pod).find(|(name, (_, limit))| beyond(used.volumes.get(*name), *limit));
     if let Some((name, (limit, _))) = volume {
-        return Some(format!("Usage of EmptyDir volume {name:?} exceeds the limit {limit:?}. "));
+        return Some(format!(
+            "Usage of EmptyDir volume {name:?} exceeds the limit {limit:?}. "
+        ));
     }
     if let Some((total, _)) = pod_limit(pod).filter(|(_, total)| used.total() > *total) {
-        return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {total}. "));
+        return Some(format!(
+            "Pod ephemeral local storage usage exceeds the total limit of containers {total}. "
+        ));
     }
-    let limits = pod.containers().filter_map(|(_, container)| Some((container.name(), limit(container)?)));
-    let (name, (limit, _)) = { limits }.find(|(name, (_, limit))| beyond(used.containers.get(*name), *limit))?;
-    Some(format!("Container {name} exceeded its local ephemeral storage limit {limit:?}. "))
+    let limits = pod
+        .containers()
+        .filter_map(|(_, container)| Some((container.name(), limit(container)?)));
+    let (name, (limit, _)) =
+        { limits }.find(|(name, (_, limit))| beyond(used.containers.get(*name), *limit))?;
+    Some(format!(
+        "Container {name} exceeded its local ephemeral storage limit {limit:?}. "
+    ))
 }
 
 /// The limits of a container, for a runtime that enforces them.
 pub(crate) fn limits(pod: &PodView, container: Container<'_>) -> StorageLimits {
-    StorageLimits { container: limit(container).map(|(_, bytes)| bytes), pod: pod_limit(pod).map(|(_, bytes)| bytes) }
+    StorageLimits {
+        container: limit(container).map(|(_, bytes)| bytes),
+        pod: pod_limit(pod).map(|(_, bytes)| bytes),
+    }
 }
 
 /// The pod's own limit is the sum of its containers', where each has one.
 fn pod_limit(pod: &PodView) -> Option<Limit> {
-    let mains = pod.containers().filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar));
-    let limits: Vec<Limit> = mains.map(|(_, container)| limit(container)).collect::<Option<_>>()?;
+    let mains = pod
+        .containers()
+        .filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar));
+    let limits: Vec<Limit> = mains
+        .map(|(_, container)| limit(container))
+        .collect::<Option<_>>()?;
     if let [only] = limits.as_slice() {
         return Some(only.clone());
     }
-    let total = limits.iter().map(|(_, limit)| *limit).fold(0, u64::saturating_add);
+    let total = limits
+        .iter()
+        .map(|(_, limit)| *limit)
+        .fold(0, u64::saturating_add);
     Some((total.to_string(), total))
 }
 
@@ -64,5 +88,8 @@ fn limit(container: Container<'_>) -> Option<Limit> {
 fn parse(limit: &Value) -> Option<Limit> {
     let text = limit.as_str()?;
     let quantity = text.parse::<Quantity>().ok()?;
-    Some((Quantity::canonical(text).ok()?, u64::try_from(quantity.units()).unwrap_or(0)))
+    Some((
+        Quantity::canonical(text).ok()?,
+        u64::try_from(quantity.units()).unwrap_or(0),
+    ))
 }

@@ -1,4 +1,5 @@
-//! The default behaviour of a container on a fake node, derived from its pod's spec and annotations.
+//! The default behaviour of a container on a fake node, derived from its pod's spec and
+//! annotations.
 //!
 //! The names of time and use are kwok's, so that manifests for its nodes work here
 //! (<https://kwok.sigs.k8s.io/docs/user/resource-usage-configuration/>).
@@ -34,24 +35,39 @@ pub(super) struct Load {
 }
 
 /// The script of a container. The error names the annotation that cannot be read.
-pub(super) fn script(course: Course, annotations: &BTreeMap<String, String>) -> Result<Script, String> {
+pub(super) fn script(
+    course: Course,
+    annotations: &BTreeMap<String, String>,
+) -> Result<Script, String> {
     let delay = read(annotations, DELAY, "duration", duration)?;
-    let code = read(annotations, EXIT_CODE, "exit code", |text| text.parse::<u8>().ok())?;
+    let code = read(annotations, EXIT_CODE, "exit code", |text| {
+        text.parse::<u8>().ok()
+    })?;
     let said = delay.is_some() || code.is_some();
-    let exits = Script::exits(delay.unwrap_or(COMPLETES_AFTER), code.unwrap_or_default().into());
+    let exits = Script::exits(
+        delay.unwrap_or(COMPLETES_AFTER),
+        code.unwrap_or_default().into(),
+    );
     Ok(match course {
         Course::Prepares => Script::exits(Duration::ZERO, 0),
         Course::Serves if !said => Script::runs(),
         Course::Accompanies => Script::runs(),
         Course::Serves => exits,
         // Ready at once, because the node would report nothing of a run of one second.
-        Course::Completes => Script { ready_after: Duration::ZERO, ..exits },
+        Course::Completes => Script {
+            ready_after: Duration::ZERO,
+            ..exits
+        },
     })
 }
 
 /// The usage of each container by its pod's annotations; `None` without any.
 pub(super) fn load(annotations: &BTreeMap<String, String>) -> Result<Option<Load>, String> {
-    let amount = |text: &str| text.parse::<Quantity>().ok().filter(|amount| *amount >= Quantity::ZERO);
+    let amount = |text: &str| {
+        text.parse::<Quantity>()
+            .ok()
+            .filter(|amount| *amount >= Quantity::ZERO)
+    };
     let cpu = read(annotations, CPU, "quantity", amount)?;
     let memory = read(annotations, MEMORY, "quantity", amount)?;
     let unsigned = |number: i64| u64::try_from(number).unwrap_or_default();
@@ -68,8 +84,12 @@ fn read<T>(
     what: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<Option<T>, String> {
-    let Some(text) = annotations.get(name) else { return Ok(None) };
-    parse(text).map(Some).ok_or_else(|| format!("annotation {name}: {text:?} is no {what}"))
+    let Some(text) = annotations.get(name) else {
+        return Ok(None);
+    };
+    parse(text)
+        .map(Some)
+        .ok_or_else(|| format!("annotation {name}: {text:?} is no {what}"))
 }
 
 /// A duration as Go writes it, without a sign.
@@ -78,7 +98,9 @@ fn duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     while !rest.is_empty() {
         let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let unit = rest[number..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |end| number + end);
+        let unit = rest[number..]
+            .find(|c: char| c.is_ascii_digit())
+            .map_or(rest.len(), |end| number + end);
         let seconds = match &rest[number..unit] {
             "h" => 3600.0,
             "m" => 60.0,
@@ -88,7 +110,8 @@ fn duration(text: &str) -> Option<Duration> {
             "ns" => 1e-9,
             _ => return None,
         };
-        let part = Duration::try_from_secs_f64(rest[..number].parse::<f64>().ok()? * seconds).ok()?;
+        let part =
+            Duration::try_from_secs_f64(rest[..number].parse::<f64>().ok()? * seconds).ok()?;
         sum = sum.checked_add(part)?;
         rest = &rest[unit..];
     }
@@ -101,10 +124,27 @@ mod tests {
 
     #[test]
     fn durations_are_read_as_go_writes_them() {
-        for (text, seconds) in [("90s", 90.0), ("1h30m", 5400.0), ("1m0.5s", 60.5), ("250ms", 0.25)] {
-            assert_eq!(duration(text), Some(Duration::from_secs_f64(seconds)), "{text}");
+        for (text, seconds) in [
+            ("90s", 90.0),
+            ("1h30m", 5400.0),
+            ("1m0.5s", 60.5),
+            ("250ms", 0.25),
+        ] {
+            assert_eq!(
+                duration(text),
+                Some(Duration::from_secs_f64(seconds)),
+                "{text}"
+            );
         }
-        for text in ["", "soon", "5", "5 s", "-5s", "1e9h", "9999999999999999999h"] {
+        for text in [
+            "",
+            "soon",
+            "5",
+            "5 s",
+            "-5s",
+            "1e9h",
+            "9999999999999999999h",
+        ] {
             assert_eq!(duration(text), None, "{text}");
         }
     }

@@ -1,4 +1,5 @@
-//! Rebuilds fake containers from their pods' statuses, so that they outlast the process that pretended them.
+//! Rebuilds fake containers from their pods' statuses, so that they outlast the process that
+//! pretended them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +14,38 @@ use crate::container::from_status;
 use crate::spec::pod_spec::PodView;
 
 impl FakeRuntime {
-    /// Takes over the containers that a pod's status shows as running, and returns their remaining events, each with a delay.
+    /// Takes over the containers that a pod's status shows as running, and returns their remaining
+    /// events, each with a delay.
     ///
     /// Call it before the agent's first step, which lists the existing containers.
-    pub fn resume(&mut self, pod: &Arc<Object>, config: &NodeConfig, now: Now) -> Vec<(Duration, RuntimeEvent)> {
+    pub fn resume(
+        &mut self,
+        pod: &Arc<Object>,
+        config: &NodeConfig,
+        now: Now,
+    ) -> Vec<(Duration, RuntimeEvent)> {
         let mut events = Vec::new();
-        let Some(pod) = PodView::new(Arc::clone(pod)).filter(|pod| !pod.is_terminal()) else { return events };
+        let Some(pod) = PodView::new(Arc::clone(pod)).filter(|pod| !pod.is_terminal()) else {
+            return events;
+        };
         let annotations = pod.told_metadata(&config.name).annotations;
-        let load = annotations::load(&annotations).ok().flatten().map(|load| (load, now));
+        let load = annotations::load(&annotations)
+            .ok()
+            .flatten()
+            .map(|load| (load, now));
         self.has_had_load |= load.is_some();
         for (role, spec) in pod.containers() {
-            let Some(known) = from_status(pod.status(), spec.name(), config) else { continue };
-            let (Some(instance), Some(since)) = (known.instance, known.running_since) else { continue };
-            let id = ContainerId { pod: pod.uid.clone(), container: known.name, instance };
+            let Some(known) = from_status(pod.status(), spec.name(), config) else {
+                continue;
+            };
+            let (Some(instance), Some(since)) = (known.instance, known.running_since) else {
+                continue;
+            };
+            let id = ContainerId {
+                pod: pod.uid.clone(),
+                container: known.name,
+                instance,
+            };
             let ran = now.wall.saturating_since(since);
             let pretends = annotations::script(role.course(pod.restart_policy()), &annotations);
             let container = Container {
@@ -40,16 +60,29 @@ impl FakeRuntime {
             };
             let script = self.script_of(&container);
             // The resolved environment is lost, so only a literal variable heals.
-            let healed = script
-                .healed_by
-                .as_ref()
-                .is_some_and(|(name, value)| spec.env().any(|own| own.name() == name && own.value() == value));
+            let healed = script.healed_by.as_ref().is_some_and(|(name, value)| {
+                spec.env()
+                    .any(|own| own.name() == name && own.value() == value)
+            });
             let exit = script.exit.filter(|_| !healed);
-            if !known.ready && exit.as_ref().is_none_or(|(after, _)| script.ready_after < *after) {
-                events.push((script.ready_after.saturating_sub(ran), RuntimeEvent::Listening { id: id.clone() }));
+            if !known.ready
+                && exit
+                    .as_ref()
+                    .is_none_or(|(after, _)| script.ready_after < *after)
+            {
+                events.push((
+                    script.ready_after.saturating_sub(ran),
+                    RuntimeEvent::Listening { id: id.clone() },
+                ));
             }
             if let Some((after, exit)) = exit {
-                events.push((after.saturating_sub(ran), RuntimeEvent::ContainerExited { id: id.clone(), exit }));
+                events.push((
+                    after.saturating_sub(ran),
+                    RuntimeEvent::ContainerExited {
+                        id: id.clone(),
+                        exit,
+                    },
+                ));
             }
             self.containers.insert(id, container);
         }

@@ -20,7 +20,10 @@ const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// The fields to read of an answer.
-const VERSION: Fields = Fields::Only(&[("metadata", Fields::Only(&[("resourceVersion", Fields::All)]))]);
+const VERSION: Fields = Fields::Only(&[(
+    "metadata",
+    Fields::Only(&[("resourceVersion", Fields::All)]),
+)]);
 
 /// The text before the revision in a pod from Coracle's API server.
 const BEFORE_VERSION: &[u8] = br#"{"kind":"Pod","apiVersion":"v1","metadata":{"resourceVersion":""#;
@@ -28,19 +31,31 @@ const BEFORE_VERSION: &[u8] = br#"{"kind":"Pod","apiVersion":"v1","metadata":{"r
 /// The revision of the pod in an answer. Only an answer with another order of fields needs a scan.
 fn revision_of(pod: &[u8]) -> Option<Revision> {
     match pod.strip_prefix(BEFORE_VERSION) {
-        Some(rest) => Revision::parse(std::str::from_utf8(rest.split(|byte| *byte == b'"').next()?).ok()?),
+        Some(rest) => {
+            Revision::parse(std::str::from_utf8(rest.split(|byte| *byte == b'"').next()?).ok()?)
+        }
         None => Revision::parse(Pod(&VERSION.read(pod).ok()?).metadata().resource_version()),
     }
 }
 
-/// Whether a patch of `status` would leave `stored` as it is. Conditions merge by type, and the patch may delete those of a resize.
+/// Whether a patch of `status` would leave `stored` as it is. Conditions merge by type, and the
+/// patch may delete those of a resize.
 fn is_stored(status: &Value, stored: PodStatus<'_>) -> bool {
     let covers = |own: &Value, theirs: &Value| {
-        own.as_object().into_iter().flatten().all(|(name, value)| name == "conditions" || theirs[name] == *value)
+        own.as_object()
+            .into_iter()
+            .flatten()
+            .all(|(name, value)| name == "conditions" || theirs[name] == *value)
     };
     covers(status, stored.json())
-        && PodStatus(status).conditions().all(|own| stored.conditions().any(|theirs| covers(own.json(), theirs.json())))
-        && RESIZE_CONDITIONS.into_iter().all(|kind| !stored.conditions().of_type(kind).exists())
+        && PodStatus(status).conditions().all(|own| {
+            stored
+                .conditions()
+                .any(|theirs| covers(own.json(), theirs.json()))
+        })
+        && RESIZE_CONDITIONS
+            .into_iter()
+            .all(|kind| !stored.conditions().of_type(kind).exists())
 }
 
 /// The state of a pod's status reports.
@@ -54,7 +69,8 @@ pub(super) struct Report {
     is_overwritten: bool,
     /// The request without an answer.
     in_flight: Option<(RequestId, Sent)>,
-    /// The worker advanced while that request was in flight or the report was held back, so the status may have changed.
+    /// The worker advanced while that request was in flight or the report was held back, so the
+    /// status may have changed.
     outdated: bool,
     backoff: Backoff,
     /// When the next patch is due: once nothing else happens, or after a refusal.
@@ -73,7 +89,8 @@ enum Sent {
     Delete,
 }
 
-/// The parts of a sent status that the agent compares later. A whole status would be most of an idle pod's memory.
+/// The parts of a sent status that the agent compares later. A whole status would be most of an
+/// idle pod's memory.
 #[derive(Debug, PartialEq, Eq)]
 struct Summary {
     digest: u64,
@@ -83,8 +100,16 @@ struct Summary {
 impl Summary {
     fn of(status: &Value, conditions: &[Condition]) -> Self {
         // The status of a rejected pod has no conditions.
-        let sent = status.get("conditions").map(|_| conditions.iter().map(Condition::summary).collect::<Vec<_>>());
-        Self { digest: digest(status), conditions: sent.unwrap_or_default() }
+        let sent = status.get("conditions").map(|_| {
+            conditions
+                .iter()
+                .map(Condition::summary)
+                .collect::<Vec<_>>()
+        });
+        Self {
+            digest: digest(status),
+            conditions: sent.unwrap_or_default(),
+        }
     }
 }
 
@@ -110,11 +135,23 @@ impl Report {
         self.frozen = true;
     }
 
-    /// Restores the node's conditions if another writer changed them. A controller marks a pod as not Ready after its node's silence.
+    /// Restores the node's conditions if another writer changed them. A controller marks a pod as
+    /// not Ready after its node's silence.
     pub(super) fn compare(&mut self, revision: Revision, status: PodStatus<'_>) {
-        let Some(own) = self.acknowledged.as_ref().filter(|_| revision > self.revision) else { return };
-        let is_there = |kind: &str, holds: &str| status.conditions().of_type(kind).status() == holds;
-        if !own.conditions.iter().all(|&(kind, holds)| is_there(kind, holds)) {
+        let Some(own) = self
+            .acknowledged
+            .as_ref()
+            .filter(|_| revision > self.revision)
+        else {
+            return;
+        };
+        let is_there =
+            |kind: &str, holds: &str| status.conditions().of_type(kind).status() == holds;
+        if !own
+            .conditions
+            .iter()
+            .all(|&(kind, holds)| is_there(kind, holds))
+        {
             self.is_overwritten = true;
         }
     }
@@ -136,7 +173,8 @@ impl Report {
 }
 
 impl PodWorker {
-    /// Whether the pod is deleted, and the agent has yet to stop it or to confirm that. A finalizer does not count.
+    /// Whether the pod is deleted, and the agent has yet to stop it or to confirm that. A finalizer
+    /// does not count.
     pub(crate) fn is_deleting(&self) -> bool {
         self.deleting && !self.report.deleted
     }
@@ -153,22 +191,28 @@ impl PodWorker {
             return;
         }
         self.report.due = None;
-        // Without a readiness probe a kubelet reports `Running` and `Ready` in one status, and clients rely on that.
-        let is_early = self.step == Step::Running && self.containers.iter().any(Container::is_about_to_be_ready);
-        // Until the Node is Ready, the node lifecycle controller would undo each report of a ready pod.
+        // Without a readiness probe a kubelet reports `Running` and `Ready` in one status, and
+        // clients rely on that.
+        let is_early = self.step == Step::Running
+            && self.containers.iter().any(Container::is_about_to_be_ready);
+        // Until the Node is Ready, the node lifecycle controller would undo each report of a ready
+        // pod.
         if is_early || (context.shared.is_returning && self.step != Step::Ended) {
             self.report.outdated = true;
             return;
         }
         if !self.report.frozen {
             let mut conditions = std::mem::take(&mut self.report.conditions);
-            let status = self.status_parts(&context.shared.config).build(&mut conditions, now.wall);
+            let status = self
+                .status_parts(&context.shared.config)
+                .build(&mut conditions, now.wall);
             let summary = Summary::of(&status, &conditions);
             conditions.shrink_to_fit();
             self.report.conditions = conditions;
             self.report.inherited = self.report.inherited && is_stored(&status, self.pod.status());
             let has_changed = self.report.acknowledged.as_ref() != Some(&summary);
-            // While the Node is not Ready, the agent and the node lifecycle controller would undo each other's writes without end.
+            // While the Node is not Ready, the agent and the node lifecycle controller would undo
+            // each other's writes without end.
             let restores = self.report.is_overwritten && !context.shared.is_unready;
             if !self.report.inherited && (has_changed || restores) {
                 return self.send_status(status, summary, context);
@@ -192,21 +236,29 @@ impl PodWorker {
                 || (self.sandbox == Sandbox::Creating && self.has_running_container()),
             initialized: self.initialized || self.initializes_again(),
             resize_pending: self.resize.pending.as_ref(),
-            restarting: self.restart.has_happened.then_some(self.restart.until.is_some()),
+            restarting: self
+                .restart
+                .has_happened
+                .then_some(self.restart.until.is_some()),
             ended: self.step == Step::Ended,
             verdict: self.verdict.as_ref(),
         }
     }
 
     fn path(&self) -> String {
-        format!("/api/v1/namespaces/{}/pods/{}", self.pod.namespace(), self.pod.name())
+        format!(
+            "/api/v1/namespaces/{}/pods/{}",
+            self.pod.namespace(),
+            self.pod.name()
+        )
     }
 
     fn send_status(&mut self, status: Value, summary: Summary, context: &mut Context<'_>) {
         let user = UserInfo::node(&context.shared.config.name);
         let mut patch = json!({"metadata": {"uid": self.pod.uid.as_str()}});
         patch["status"] = status;
-        // Conditions merge by type, so a condition goes only by a directive. A pod of the first generation was never resized.
+        // Conditions merge by type, so a condition goes only by a directive. A pod of the first
+        // generation was never resized.
         if self.pod.metadata().generation > 1
             && let Some(Value::Array(conditions)) = patch["status"].get_mut("conditions")
         {
@@ -236,13 +288,16 @@ impl PodWorker {
         self.report.in_flight = Some((id, Sent::Delete));
     }
 
-    /// The API server answered. 404 and 409 mean that it has another pod of this name or none: the watch will say so.
+    /// The API server answered. 404 and 409 mean that it has another pod of this name or none: the
+    /// watch will say so.
     pub(crate) fn answered(&mut self, id: RequestId, response: &Response, context: &Context<'_>) {
         if self.tokens.answered(id, response, context.now) {
             self.objects_changed = true;
             return;
         }
-        let Some((_, sent)) = self.report.in_flight.take_if(|(sent, _)| *sent == id) else { return };
+        let Some((_, sent)) = self.report.in_flight.take_if(|(sent, _)| *sent == id) else {
+            return;
+        };
         let is_final = response.is_success() || response.status == 404 || response.status == 409;
         if !is_final {
             tracing::warn!(pod = %self.pod.key, status = response.status, "the API server refused a report");

@@ -1,6 +1,8 @@
-//! Resizing a pod in place. A size is first wanted by the spec, then allocated by the node, then applied by the runtime.
+//! Resizing a pod in place. A size is first wanted by the spec, then allocated by the node, then
+//! applied by the runtime.
 //!
-//! The worker's own pod always has the allocated size, so containers, the downward API and checkpoints never see a size without room.
+//! The worker's own pod always has the allocated size, so containers, the downward API and
+//! checkpoints never see a size without room.
 
 use std::sync::Arc;
 
@@ -28,7 +30,11 @@ impl Resize {
 
     /// Takes a pod from the API, and returns it with the size of `allocated`.
     pub(super) fn hold_back(&mut self, pod: Arc<PodView>, allocated: &Value) -> Arc<PodView> {
-        if !self.wanted.take().is_some_and(|before| before.is_sized_as(pod.value())) {
+        if !self
+            .wanted
+            .take()
+            .is_some_and(|before| before.is_sized_as(pod.value()))
+        {
             self.pending = None;
         }
         if pod.is_sized_as(allocated) {
@@ -48,28 +54,53 @@ impl PodWorker {
     /// Takes the room of the wanted size from the ledger; `false`: the resize has to wait.
     pub(crate) fn allocate(&mut self, ledger: &mut Ledger, context: &mut Context<'_>) -> bool {
         let goes_on = matches!(self.step, Step::Preparing | Step::Running);
-        let Some(wanted) = self.resize.wanted.clone().filter(|_| goes_on) else { return true };
+        let Some(wanted) = self.resize.wanted.clone().filter(|_| goes_on) else {
+            return true;
+        };
         if let Err(why) = ledger.resize(&wanted, &context.shared.config) {
             if self.resize.pending.is_none() {
-                let reason =
-                    if why.reason == INFEASIBLE { reasons::RESIZE_INFEASIBLE } else { reasons::RESIZE_DEFERRED };
-                context.event(&wanted, None, EventType::Warning, reason, why.message.clone());
+                let reason = if why.reason == INFEASIBLE {
+                    reasons::RESIZE_INFEASIBLE
+                } else {
+                    reasons::RESIZE_DEFERRED
+                };
+                context.event(
+                    &wanted,
+                    None,
+                    EventType::Warning,
+                    reason,
+                    why.message.clone(),
+                );
             }
             self.resize.pending = Some(why);
             return false;
         }
-        context.event(&wanted, None, EventType::Normal, reasons::RESIZE_STARTED, "Pod resize started".into());
+        context.event(
+            &wanted,
+            None,
+            EventType::Normal,
+            reasons::RESIZE_STARTED,
+            "Pod resize started".into(),
+        );
         for ((_, spec), container) in wanted.containers().zip(&mut self.containers) {
             container.allocate(spec, &self.pod, &wanted);
         }
-        self.resize = Resize { has_started: true, ..Resize::default() };
+        self.resize = Resize {
+            has_started: true,
+            ..Resize::default()
+        };
         self.pod = wanted;
         self.objects_changed = true;
         true
     }
 
     /// The runtime changed a container's limits, or says why not.
-    pub(crate) fn resized(&mut self, id: &ContainerId, result: Result<(), String>, context: &mut Context<'_>) {
+    pub(crate) fn resized(
+        &mut self,
+        id: &ContainerId,
+        result: Result<(), String>,
+        context: &mut Context<'_>,
+    ) {
         let pod = Arc::clone(&self.pod);
         if let Some(container) = self.container(&id.container) {
             container.resized(&pod, id, result, context);
@@ -79,7 +110,13 @@ impl PodWorker {
     pub(super) fn finish_resize(&mut self, context: &mut Context<'_>) {
         if self.resize.has_started && !self.containers.iter().any(Container::is_resizing) {
             self.resize.has_started = false;
-            context.event(&self.pod, None, EventType::Normal, reasons::RESIZE_COMPLETED, "Pod resize completed".into());
+            context.event(
+                &self.pod,
+                None,
+                EventType::Normal,
+                reasons::RESIZE_COMPLETED,
+                "Pod resize completed".into(),
+            );
         }
     }
 }

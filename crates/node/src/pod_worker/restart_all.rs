@@ -1,6 +1,8 @@
-//! The restart action `RestartAllContainers`: the pod begins again with its first init container, and keeps its sandbox and volumes.
+//! The restart action `RestartAllContainers`: the pod begins again with its first init container,
+//! and keeps its sandbox and volumes.
 //!
-//! Source: <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#restart-all-containers>.
+//! Source:
+//! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#restart-all-containers>.
 
 use std::time::Duration;
 
@@ -12,7 +14,8 @@ use crate::restart::CrashLoop;
 /// The state of a pod's restarts.
 #[derive(Debug)]
 pub(super) struct RestartAll {
-    /// WebAssembly starts within a millisecond, so a pod without a back-off would take a whole core.
+    /// WebAssembly starts within a millisecond, so a pod without a back-off would take a whole
+    /// core.
     crash_loop: CrashLoop,
     /// While a restart is under way: the earliest time at which the pod begins again.
     pub(super) until: Option<Instant>,
@@ -21,7 +24,11 @@ pub(super) struct RestartAll {
 
 impl RestartAll {
     pub(super) const fn new(wait_max: Duration) -> Self {
-        Self { crash_loop: CrashLoop::new(wait_max), until: None, has_happened: false }
+        Self {
+            crash_loop: CrashLoop::new(wait_max),
+            until: None,
+            has_happened: false,
+        }
     }
 }
 
@@ -38,11 +45,22 @@ impl PodWorker {
                 restart.has_happened = true;
                 self.initialized = false;
                 let code = container.terminated.as_ref().map_or(0, |end| end.exit_code);
-                let message = format!("Container {} exited with code {code}, all containers restart", container.name());
-                container.event(&self.pod, context, EventType::Normal, reasons::RESTARTING_ALL_CONTAINERS, message);
+                let message = format!(
+                    "Container {} exited with code {code}, all containers restart",
+                    container.name()
+                );
+                container.event(
+                    &self.pod,
+                    context,
+                    EventType::Normal,
+                    reasons::RESTARTING_ALL_CONTAINERS,
+                    message,
+                );
             }
         }
-        let Some(until) = restart.until else { return false };
+        let Some(until) = restart.until else {
+            return false;
+        };
         let mut waits = until > now;
         for container in &mut self.containers {
             waits |= !container.reset(&self.pod, context);
@@ -51,10 +69,14 @@ impl PodWorker {
         waits
     }
 
-    /// Whether the pod repeats its init containers after its main containers ran. Its phase does not go back to `Pending`.
+    /// Whether the pod repeats its init containers after its main containers ran. Its phase does
+    /// not go back to `Pending`.
     pub(super) fn initializes_again(&self) -> bool {
-        let ran =
-            || self.containers.iter().any(|container| container.role == Role::Main && container.instance.is_some());
+        let ran = || {
+            self.containers
+                .iter()
+                .any(|container| container.role == Role::Main && container.instance.is_some())
+        };
         self.restart.has_happened && self.step != Step::Ended && ran()
     }
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use coracle_api::typed::{PodStatus, PortProtocol};
 use coracle_base::{Backoff, Instant};
-use coracle_runtime::{HostPort, Namespaces, RuntimeCommand, RuntimeKind, Sandbox as SandboxSpec, VolumeSource};
+use coracle_runtime::{
+    HostPort, Namespaces, RuntimeCommand, RuntimeKind, Sandbox as SandboxSpec, VolumeSource,
+};
 
 use super::{Container, Context, EventType, PodWorker, Step, reasons};
 use crate::container::runtime_of_container;
@@ -55,10 +57,18 @@ impl PodWorker {
             Sandbox::BackOff { until } => Some(until),
             _ => None,
         };
-        let volumes = self.volumes.values().filter_map(|volume| volume.retry).min();
+        let volumes = self
+            .volumes
+            .values()
+            .filter_map(|volume| volume.retry)
+            .min();
         // A pod that waits for its sandbox asks for no token, so a due one must not wake it.
-        let asks = self.step != Step::Preparing || matches!(self.sandbox, Sandbox::Creating | Sandbox::Ready);
-        [sandbox, volumes, self.tokens.next_wakeup().filter(|_| asks)].into_iter().flatten().min()
+        let asks = self.step != Step::Preparing
+            || matches!(self.sandbox, Sandbox::Creating | Sandbox::Ready);
+        [sandbox, volumes, self.tokens.next_wakeup().filter(|_| asks)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Makes the sandbox and meanwhile the volumes, then lets the containers begin.
@@ -70,10 +80,15 @@ impl PodWorker {
                 Err(why) => self.sandbox_failed(&why, context),
             }
         }
-        if !matches!(self.sandbox, Sandbox::Creating | Sandbox::Ready) || !self.request_tokens(context) {
+        if !matches!(self.sandbox, Sandbox::Creating | Sandbox::Ready)
+            || !self.request_tokens(context)
+        {
             return;
         }
-        let has_failed = self.volumes.values().any(|volume| volume.wanted.is_err() || volume.retry.is_some());
+        let has_failed = self
+            .volumes
+            .values()
+            .any(|volume| volume.wanted.is_err() || volume.retry.is_some());
         if std::mem::take(&mut self.objects_changed) || has_failed || self.volumes.is_empty() {
             self.refresh_volumes(context);
         }
@@ -85,7 +100,10 @@ impl PodWorker {
     pub(super) fn take_address(&mut self, address: IpAddr, context: &mut Context<'_>) {
         self.address = Some(address);
         self.holds_address = true;
-        context.out.push(Output::RouteChanged { address, pod: Some(self.pod.uid.clone()) });
+        context.out.push(Output::RouteChanged {
+            address,
+            pod: Some(self.pod.uid.clone()),
+        });
     }
 
     fn sandbox_is_due(&self, context: &Context<'_>) -> bool {
@@ -103,8 +121,13 @@ impl PodWorker {
             Err(why) => return self.sandbox_failed(&why, context),
         };
         let features = config.runtimes.get(&runtime).map(|info| &info.features);
-        let shares_host = features.is_some_and(|features| features.contains(&RuntimeFeature::HostNamespaces));
-        let namespaces = if shares_host { namespaces(&self.pod) } else { Namespaces::default() };
+        let shares_host =
+            features.is_some_and(|features| features.contains(&RuntimeFeature::HostNamespaces));
+        let namespaces = if shares_host {
+            namespaces(&self.pod)
+        } else {
+            Namespaces::default()
+        };
         if namespaces.host_network {
             self.address = Some(config.address);
         } else if !self.holds_address {
@@ -130,16 +153,23 @@ impl PodWorker {
             resolver: resolver::of(&self.pod, &context.shared.config),
             hosts: resolver::host_aliases(&self.pod),
             host_ports: host_ports(&self.pod),
-            sysctls: security.sysctls().map(|sysctl| (sysctl.name().into(), sysctl.value().into())).collect(),
-            fs_group: security.fs_group().and_then(|group| u32::try_from(group).ok()),
+            sysctls: security
+                .sysctls()
+                .map(|sysctl| (sysctl.name().into(), sysctl.value().into()))
+                .collect(),
+            fs_group: security
+                .fs_group()
+                .and_then(|group| u32::try_from(group).ok()),
         };
         context.command(RuntimeCommand::CreateSandbox(sandbox));
     }
 
-    /// Chooses the sandbox's runtime. The RuntimeClass or annotation decides, then the node's only runtime, an earlier choice, and
-    /// finally the images. `None` while the images are unknown.
+    /// Chooses the sandbox's runtime. The RuntimeClass or annotation decides, then the node's only
+    /// runtime, an earlier choice, and finally the images. `None` while the images are unknown.
     fn decide_runtime(&mut self, context: &Context<'_>) -> Result<Option<RuntimeKind>, String> {
-        let asked = self.asked_runtime(context)?.or_else(|| context.shared.config.only_runtime());
+        let asked = self
+            .asked_runtime(context)?
+            .or_else(|| context.shared.config.only_runtime());
         if let Some(runtime) = asked {
             self.set_runtime(runtime, true);
         } else if self.runtime.is_none()
@@ -150,8 +180,8 @@ impl PodWorker {
         Ok(self.runtime)
     }
 
-    /// Records the sandbox's runtime. A requested runtime runs all containers. So does a runtime inside this process, because no other
-    /// container can join its network.
+    /// Records the sandbox's runtime. A requested runtime runs all containers. So does a runtime
+    /// inside this process, because no other container can join its network.
     pub(super) fn set_runtime(&mut self, runtime: RuntimeKind, is_asked: bool) {
         self.runtime = Some(runtime);
         self.only = (is_asked || runtime != RuntimeKind::Container).then_some(runtime);
@@ -160,10 +190,15 @@ impl PodWorker {
         }
     }
 
-    /// The runtime whose sandbox fits all containers. The first OCI image decides at once. WebAssembly needs all images to be known. If
-    /// no image can decide any more, the node's first runtime wins.
+    /// The runtime whose sandbox fits all containers. The first OCI image decides at once.
+    /// WebAssembly needs all images to be known. If no image can decide any more, the node's first
+    /// runtime wins.
     fn runtime_of_images(&self, context: &Context<'_>) -> Option<RuntimeKind> {
-        let mut deciding = self.containers.iter().filter(|container| container.may_decide()).peekable();
+        let mut deciding = self
+            .containers
+            .iter()
+            .filter(|container| container.may_decide())
+            .peekable();
         if deciding.peek().is_none() {
             return context.shared.config.runtimes.keys().next().copied();
         }
@@ -171,13 +206,19 @@ impl PodWorker {
         if known.contains(&Some(RuntimeKind::Container)) {
             return Some(RuntimeKind::Container);
         }
-        known.into_iter().collect::<Option<Vec<_>>>()?.into_iter().max()
+        known
+            .into_iter()
+            .collect::<Option<Vec<_>>>()?
+            .into_iter()
+            .max()
     }
 
     /// Asks for the first unknown image, because the images choose the sandbox's runtime.
     fn ask_image(&mut self, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
-        let unknown = |container: &&mut Container| container.may_decide() && container.runtime_of_image().is_none();
+        let unknown = |container: &&mut Container| {
+            container.may_decide() && container.runtime_of_image().is_none()
+        };
         if let Some(container) = self.containers.iter_mut().find(unknown) {
             container.advance_pull(&pod, context);
         }
@@ -195,10 +236,21 @@ impl PodWorker {
         };
         let mut asked = None;
         for handler in of_class.as_deref().into_iter().chain(annotation) {
-            let takes = |info: &RuntimeInfo| info.handlers.as_ref().is_none_or(|handlers| handlers.contains(handler));
-            let found =
-                context.shared.config.runtimes.iter().find(|(_, info)| takes(info)).map(|(runtime, _)| *runtime);
-            let unknown = || format!("failed to get sandbox runtime: no runtime for {handler:?} is configured");
+            let takes = |info: &RuntimeInfo| {
+                info.handlers
+                    .as_ref()
+                    .is_none_or(|handlers| handlers.contains(handler))
+            };
+            let found = context
+                .shared
+                .config
+                .runtimes
+                .iter()
+                .find(|(_, info)| takes(info))
+                .map(|(runtime, _)| *runtime);
+            let unknown = || {
+                format!("failed to get sandbox runtime: no runtime for {handler:?} is configured")
+            };
             let found = found.ok_or_else(unknown)?;
             if asked.replace(found).is_some_and(|before| before != found) {
                 return Err(format!(
@@ -210,7 +262,11 @@ impl PodWorker {
     }
 
     /// Takes the result of creating the sandbox.
-    pub(crate) fn sandbox_created(&mut self, result: Result<(), String>, context: &mut Context<'_>) {
+    pub(crate) fn sandbox_created(
+        &mut self,
+        result: Result<(), String>,
+        context: &mut Context<'_>,
+    ) {
         if self.sandbox != Sandbox::Creating {
             return;
         }
@@ -222,10 +278,18 @@ impl PodWorker {
 
     fn sandbox_failed(&mut self, why: &str, context: &mut Context<'_>) {
         let message = format!("Failed to create pod sandbox: {why}");
-        context.event(&self.pod, None, EventType::Warning, reasons::FAILED_CREATE_POD_SANDBOX, message);
+        context.event(
+            &self.pod,
+            None,
+            EventType::Warning,
+            reasons::FAILED_CREATE_POD_SANDBOX,
+            message,
+        );
         // There are none without a sandbox.
         self.volumes.clear();
-        self.sandbox = Sandbox::BackOff { until: context.now.mono + RETRY };
+        self.sandbox = Sandbox::BackOff {
+            until: context.now.mono + RETRY,
+        };
     }
 
     /// Asks for the tokens of the pod's volumes; says whether each is there or refused.
@@ -239,18 +303,41 @@ impl PodWorker {
         let now = context.now.mono;
         let budget = Budget::of_volumes();
         for volume in pod.spec().volumes() {
-            let downward = Downward { pod: &pod, config: &context.shared.config, address: self.address };
-            let tokens = context.shared.config.service_account_tokens.then_some(&self.tokens);
-            let runtime = self.runtime.and_then(|runtime| context.shared.config.runtimes.get(&runtime));
-            let host_paths = runtime.is_some_and(|info| info.features.contains(&RuntimeFeature::HostPaths));
-            let wanted = contents(volume, &context.shared.objects, tokens, host_paths, downward, &budget);
+            let downward = Downward {
+                pod: &pod,
+                config: &context.shared.config,
+                address: self.address,
+            };
+            let tokens = context
+                .shared
+                .config
+                .service_account_tokens
+                .then_some(&self.tokens);
+            let runtime = self
+                .runtime
+                .and_then(|runtime| context.shared.config.runtimes.get(&runtime));
+            let host_paths =
+                runtime.is_some_and(|info| info.features.contains(&RuntimeFeature::HostPaths));
+            let wanted = contents(
+                volume,
+                &context.shared.objects,
+                tokens,
+                host_paths,
+                downward,
+                &budget,
+            );
             let known = self.volumes.get(volume.name());
-            let again = known.and_then(|known| known.retry).is_some_and(|retry| retry <= now);
+            let again = known
+                .and_then(|known| known.retry)
+                .is_some_and(|retry| retry <= now);
             if known.is_some_and(|known| known.wanted == wanted) && !again {
                 continue;
             }
             let written = known.is_some_and(|known| known.written);
-            let backoff = known.map_or_else(|| Backoff::new(RETRY, PULL_RETRY_MAX), |known| known.backoff);
+            let backoff = known.map_or_else(
+                || Backoff::new(RETRY, PULL_RETRY_MAX),
+                |known| known.backoff,
+            );
             match &wanted {
                 Ok(source) => context.command(RuntimeCommand::WriteVolume {
                     pod: pod.uid.clone(),
@@ -260,23 +347,56 @@ impl PodWorker {
                 Err(why) if why == crate::volume::claim::FOLDER_PENDING => {}
                 Err(why) => self.mount_failed(volume.name(), why, context),
             }
-            self.volumes.insert(volume.name().into(), Box::new(VolumeState { wanted, written, retry: None, backoff }));
+            self.volumes.insert(
+                volume.name().into(),
+                Box::new(VolumeState {
+                    wanted,
+                    written,
+                    retry: None,
+                    backoff,
+                }),
+            );
         }
     }
 
     fn mount_failed(&self, volume: &str, why: &str, context: &mut Context<'_>) {
         let message = format!("MountVolume.SetUp failed for volume {volume:?} : {why}");
-        context.event(&self.pod, None, EventType::Warning, reasons::FAILED_MOUNT, message);
+        context.event(
+            &self.pod,
+            None,
+            EventType::Warning,
+            reasons::FAILED_MOUNT,
+            message,
+        );
     }
 
     /// Takes the result of writing a volume.
-    pub(crate) fn volume_written(&mut self, name: &str, result: Result<(), String>, context: &mut Context<'_>) {
-        let Some(volume) = self.volumes.get_mut(name) else { return };
+    pub(crate) fn volume_written(
+        &mut self,
+        name: &str,
+        result: Result<(), String>,
+        context: &mut Context<'_>,
+    ) {
+        let Some(volume) = self.volumes.get_mut(name) else {
+            return;
+        };
         let is_image = matches!(volume.wanted, Ok(VolumeSource::Image { .. }));
         if is_image {
-            let failure = result.as_ref().err().map(|why| (reasons::ERR_IMAGE_PULL, format!("volume {name:?}: {why}")));
-            for container in self.containers.iter_mut().filter(|container| container.instance.is_none()) {
-                if container.spec.fields().volume_mounts().any(|mount| mount.name() == name) {
+            let failure = result
+                .as_ref()
+                .err()
+                .map(|why| (reasons::ERR_IMAGE_PULL, format!("volume {name:?}: {why}")));
+            for container in self
+                .containers
+                .iter_mut()
+                .filter(|container| container.instance.is_none())
+            {
+                if container
+                    .spec
+                    .fields()
+                    .volume_mounts()
+                    .any(|mount| mount.name() == name)
+                {
                     container.waiting.clone_from(&failure);
                 }
             }
@@ -284,7 +404,14 @@ impl PodWorker {
         match result {
             Ok(()) => volume.written = true,
             Err(why) => {
-                volume.retry = Some(context.now.mono + if is_image { volume.backoff.next_wait() } else { RETRY });
+                volume.retry = Some(
+                    context.now.mono
+                        + if is_image {
+                            volume.backoff.next_wait()
+                        } else {
+                            RETRY
+                        },
+                );
                 self.mount_failed(name, &why, context);
             }
         }
@@ -312,14 +439,20 @@ impl PodWorker {
         if let Some(address) = self.address.filter(|_| self.holds_address) {
             self.holds_address = false;
             context.shared.addresses.free(address);
-            context.out.push(Output::RouteChanged { address, pod: None });
+            context
+                .out
+                .push(Output::RouteChanged { address, pod: None });
         }
     }
 }
 
-/// The runtime of a pod's sandbox, by the container ids in its status. The pod may mix both runtimes.
+/// The runtime of a pod's sandbox, by the container ids in its status. The pod may mix both
+/// runtimes.
 pub(super) fn runtime_of(status: PodStatus<'_>, config: &NodeConfig) -> Option<RuntimeKind> {
-    status.init_and_main_statuses().filter_map(|found| runtime_of_container(found, config)).max()
+    status
+        .init_and_main_statuses()
+        .filter_map(|found| runtime_of_container(found, config))
+        .max()
 }
 
 fn namespaces(pod: &PodView) -> Namespaces {
@@ -334,7 +467,10 @@ fn namespaces(pod: &PodView) -> Namespaces {
 
 /// The ports of the node that the runtime opens for the pod.
 fn host_ports(pod: &PodView) -> Vec<HostPort> {
-    let forwarded = pod.spec().host_ports().filter(|port| port.protocol != PortProtocol::Sctp);
+    let forwarded = pod
+        .spec()
+        .host_ports()
+        .filter(|port| port.protocol != PortProtocol::Sctp);
     let opened = forwarded.map(|port| HostPort {
         address: port.address,
         host_port: port.number,

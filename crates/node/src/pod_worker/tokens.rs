@@ -1,4 +1,5 @@
-//! The ServiceAccount tokens of a pod's projected volumes: the node requests them before it writes the volumes, and renews them before they expire.
+//! The ServiceAccount tokens of a pod's projected volumes: the node requests them before it writes
+//! the volumes, and renews them before they expire.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,17 +56,31 @@ struct Token {
 
 /// The key of the token that a projection requests.
 pub(crate) fn key_of(source: ServiceAccountTokenProjection<'_>) -> TokenKey {
-    (source.audience().into(), source.expiration_seconds().unwrap_or(SECONDS_DEFAULT))
+    (
+        source.audience().into(),
+        source.expiration_seconds().unwrap_or(SECONDS_DEFAULT),
+    )
 }
 
 impl Tokens {
-    /// The tokens that were kept. They are due at once, because the cluster may have replaced its key meanwhile.
+    /// The tokens that were kept. They are due at once, because the cluster may have replaced its
+    /// key meanwhile.
     pub(super) fn restore(kept: Vec<TokenCheckpoint>, now: Now) -> Self {
         let token = |kept: TokenCheckpoint| {
             let key = (kept.audience, kept.seconds);
-            (key, Token { text: Ok(kept.token), since: kept.since, due: now.mono, asked: None })
+            (
+                key,
+                Token {
+                    text: Ok(kept.token),
+                    since: kept.since,
+                    due: now.mono,
+                    asked: None,
+                },
+            )
         };
-        Self { by_key: kept.into_iter().map(token).collect() }
+        Self {
+            by_key: kept.into_iter().map(token).collect(),
+        }
     }
 
     /// Follows the wall clock, by which tokens expire.
@@ -75,7 +90,8 @@ impl Tokens {
         }
     }
 
-    /// Makes every token due. The answer to an open request may have the old key's signature, so it does not count.
+    /// Makes every token due. The answer to an open request may have the old key's signature, so it
+    /// does not count.
     pub(super) fn renew(&mut self, now: Instant) {
         for token in self.by_key.values_mut() {
             token.due = now;
@@ -85,8 +101,18 @@ impl Tokens {
 
     pub(super) fn checkpoint(&self) -> Vec<TokenCheckpoint> {
         let kept = |((audience, seconds), token): (&TokenKey, &Token)| {
-            let text = token.text.as_ref().ok().filter(|text| !text.is_empty())?.clone();
-            Some(TokenCheckpoint { audience: audience.clone(), seconds: *seconds, token: text, since: token.since })
+            let text = token
+                .text
+                .as_ref()
+                .ok()
+                .filter(|text| !text.is_empty())?
+                .clone();
+            Some(TokenCheckpoint {
+                audience: audience.clone(),
+                seconds: *seconds,
+                token: text,
+                since: token.since,
+            })
         };
         self.by_key.iter().filter_map(kept).collect()
     }
@@ -101,18 +127,28 @@ impl Tokens {
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
-        self.by_key.values().filter(|token| token.asked.is_none()).map(|token| token.due).min()
+        self.by_key
+            .values()
+            .filter(|token| token.asked.is_none())
+            .map(|token| token.due)
+            .min()
     }
 
     /// Requests missing and due tokens. Returns whether every token is present or refused.
     pub(super) fn request(&mut self, pod: &PodView, context: &mut Context<'_>) -> bool {
         for key in keys(pod) {
             let now = context.now;
-            let unknown = || Token { text: Ok(String::new()), since: now.wall, due: now.mono, asked: None };
+            let unknown = || Token {
+                text: Ok(String::new()),
+                since: now.wall,
+                due: now.mono,
+                asked: None,
+            };
             let token = self.by_key.entry(key.clone()).or_insert_with(unknown);
             if token.asked.is_none() && token.due <= now.mono {
                 let user = UserInfo::node(&context.shared.config.name);
-                token.asked = Some(context.request(Purpose::Pod(pod.uid.clone()), request(pod, &key, user)));
+                token.asked =
+                    Some(context.request(Purpose::Pod(pod.uid.clone()), request(pod, &key, user)));
             }
         }
         self.by_key.iter().all(|(key, _)| self.text(key).is_some())
@@ -120,8 +156,13 @@ impl Tokens {
 
     /// Takes the answer to one of its requests; false when it is none of them.
     pub(super) fn answered(&mut self, id: RequestId, response: &Response, now: Now) -> bool {
-        let found = self.by_key.iter_mut().find(|(_, token)| token.asked == Some(id));
-        let Some(((_, seconds), token)) = found else { return false };
+        let found = self
+            .by_key
+            .iter_mut()
+            .find(|(_, token)| token.asked == Some(id));
+        let Some(((_, seconds), token)) = found else {
+            return false;
+        };
         token.asked = None;
         let failure = response.failure().map(|status| status.message);
         let value = response.value();
@@ -150,20 +191,38 @@ fn refresh(seconds: i64) -> Duration {
     (whole * REFRESH_PERCENT / 100).min(REFRESH_MAX)
 }
 
-/// When to renew a token that came at `since`. A token from the future is not valid yet, so the node replaces it at once.
+/// When to renew a token that came at `since`. A token from the future is not valid yet, so the
+/// node replaces it at once.
 fn due(seconds: i64, since: Timestamp, now: Now) -> Instant {
-    if since > now.wall { now.mono } else { now.mono + (since + refresh(seconds)).saturating_since(now.wall) }
+    if since > now.wall {
+        now.mono
+    } else {
+        now.mono + (since + refresh(seconds)).saturating_since(now.wall)
+    }
 }
 
 /// The tokens that the pod's volumes ask for.
 fn keys(pod: &PodView) -> impl Iterator<Item = TokenKey> {
-    let sources = pod.spec().volumes().flat_map(|volume| volume.projected().sources());
-    sources.filter_map(|source| source.service_account_token().present()).map(key_of)
+    let sources = pod
+        .spec()
+        .volumes()
+        .flat_map(|volume| volume.projected().sources());
+    sources
+        .filter_map(|source| source.service_account_token().present())
+        .map(key_of)
 }
 
 fn request(pod: &PodView, (audience, seconds): &TokenKey, user: UserInfo) -> Request {
-    let path = format!("/api/v1/namespaces/{}/serviceaccounts/{}/token", pod.namespace(), pod.service_account());
-    let audiences = if audience.is_empty() { Vec::new() } else { vec![audience] };
+    let path = format!(
+        "/api/v1/namespaces/{}/serviceaccounts/{}/token",
+        pod.namespace(),
+        pod.service_account()
+    );
+    let audiences = if audience.is_empty() {
+        Vec::new()
+    } else {
+        vec![audience]
+    };
     let body = json!({
         "kind": "TokenRequest", "apiVersion": "authentication.k8s.io/v1",
         "spec": {

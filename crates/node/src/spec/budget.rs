@@ -1,4 +1,5 @@
-//! Bounds on the expansion of a pod's spec. References multiply: a spec of a kilobyte can name gigabytes.
+//! Bounds on the expansion of a pod's spec. References multiply: a spec of a kilobyte can name
+//! gigabytes.
 
 use std::cell::Cell;
 
@@ -23,19 +24,30 @@ impl Budget {
     /// For the variables and arguments of one container, in a pod with this many containers.
     pub(crate) fn of_container(containers: usize) -> Self {
         let limit = CONTAINER_BYTES_MAX.min(POD_BYTES_MAX / containers.max(1));
-        Self { subject: "the container's variables and arguments", limit, spent: Cell::new(0) }
+        Self {
+            subject: "the container's variables and arguments",
+            limit,
+            spent: Cell::new(0),
+        }
     }
 
     /// For all volumes of a pod.
     pub(crate) fn of_volumes() -> Self {
-        Self { subject: "the files of the pod's volumes", limit: VOLUMES_BYTES_MAX, spent: Cell::new(0) }
+        Self {
+            subject: "the files of the pod's volumes",
+            limit: VOLUMES_BYTES_MAX,
+            spent: Cell::new(0),
+        }
     }
 
     /// Pays bytes. After the first error every call fails.
     pub(crate) fn spend(&self, bytes: usize) -> Result<(), String> {
         self.spent.set(self.spent.get().saturating_add(bytes));
         if self.spent.get() > self.limit {
-            return Err(format!("{} take more than {} bytes", self.subject, self.limit));
+            return Err(format!(
+                "{} take more than {} bytes",
+                self.subject, self.limit
+            ));
         }
         Ok(())
     }
@@ -45,7 +57,9 @@ impl Budget {
 pub(crate) fn levels(path: &str) -> Result<usize, String> {
     let levels = path.split('/').count();
     if levels > PATH_LEVELS_MAX {
-        return Err(format!("a path in a volume must have at most {PATH_LEVELS_MAX} levels"));
+        return Err(format!(
+            "a path in a volume must have at most {PATH_LEVELS_MAX} levels"
+        ));
     }
     Ok(levels)
 }

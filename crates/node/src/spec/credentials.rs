@@ -1,7 +1,7 @@
 //! Registry credentials: `imagePullSecrets` and docker's configuration files.
 //!
-//! Entries match images by the kubelet's rule: `*` within a host part, equal ports, and a prefix of the repository. The longest match comes
-//! first.
+//! Entries match images by the kubelet's rule: `*` within a host part, equal ports, and a prefix of
+//! the repository. The longest match comes first.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,16 @@ use crate::objects::Objects;
 use crate::spec::pod_spec::PodView;
 
 /// The two types of Secrets with passwords of registries, and the key that each has them under.
-const PULL_SECRETS: [(&str, &str); 2] =
-    [("kubernetes.io/dockerconfigjson", ".dockerconfigjson"), ("kubernetes.io/dockercfg", ".dockercfg")];
+const PULL_SECRETS: [(&str, &str); 2] = [
+    ("kubernetes.io/dockerconfigjson", ".dockerconfigjson"),
+    ("kubernetes.io/dockercfg", ".dockercfg"),
+];
 /// The names of Docker Hub.
-const DOCKER_HUB: [&str; 3] = ["index.docker.io", "registry-1.docker.io", "registry.hub.docker.com"];
+const DOCKER_HUB: [&str; 3] = [
+    "index.docker.io",
+    "registry-1.docker.io",
+    "registry.hub.docker.com",
+];
 /// The logins of one keyring that are tried for an image.
 const LOGINS_MAX: usize = 16;
 
@@ -54,7 +60,8 @@ impl Keyring {
     ///
     /// When the file is invalid, or an entry is not a user and password.
     pub fn add_docker_config(&mut self, text: &[u8]) -> Result<(), String> {
-        let config: DockerConfig = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+        let config: DockerConfig =
+            serde_json::from_slice(text).map_err(|error| error.to_string())?;
         self.add_entries(config.auths)
     }
 
@@ -72,9 +79,14 @@ impl Keyring {
             let login = if !entry.identity_token.is_empty() {
                 Login::of_token(entry.identity_token)
             } else if entry.auth.is_empty() {
-                Login { username: entry.username, password: entry.password }
+                Login {
+                    username: entry.username,
+                    password: entry.password,
+                }
             } else {
-                decode(&entry.auth).ok_or_else(|| format!("the auth of {server:?} is not user:password in base64"))?
+                decode(&entry.auth).ok_or_else(|| {
+                    format!("the auth of {server:?} is not user:password in base64")
+                })?
             };
             if login.username.is_empty() && login.password.is_empty() {
                 continue; // only a helper may have this login
@@ -86,9 +98,15 @@ impl Keyring {
 
     /// The logins for an image, the most specific first. An invalid name has none.
     pub fn logins(&self, image: &str) -> Vec<Login> {
-        let Ok(canonical) = canonical_image_name(image) else { return Vec::new() };
+        let Ok(canonical) = canonical_image_name(image) else {
+            return Vec::new();
+        };
         let repository = repository_of(&canonical);
-        let matching = self.entries.iter().rev().filter(|(key, _)| matches(key, repository));
+        let matching = self
+            .entries
+            .iter()
+            .rev()
+            .filter(|(key, _)| matches(key, repository));
         let mut logins: Vec<Login> = Vec::new();
         for login in matching.flat_map(|(_, logins)| logins) {
             if logins.len() < LOGINS_MAX && !logins.contains(login) {
@@ -100,20 +118,45 @@ impl Keyring {
 }
 
 fn decode(auth: &str) -> Option<Login> {
-    let bytes = STANDARD.decode(auth).or_else(|_| STANDARD_NO_PAD.decode(auth)).ok()?;
+    let bytes = STANDARD
+        .decode(auth)
+        .or_else(|_| STANDARD_NO_PAD.decode(auth))
+        .ok()?;
     let text = String::from_utf8(bytes).ok()?;
     let (username, password) = text.split_once(':')?;
-    Some(Login { username: username.to_owned(), password: password.trim_matches('\0').to_owned() })
+    Some(Login {
+        username: username.to_owned(),
+        password: password.trim_matches('\0').to_owned(),
+    })
 }
 
-/// `host[:port][/path]` of a server as people write it: with or without a scheme, with the version of the API behind it.
+/// `host[:port][/path]` of a server as people write it: with or without a scheme, with the version
+/// of the API behind it.
 fn key_of(server: &str) -> String {
-    let server = server.strip_prefix("https://").or_else(|| server.strip_prefix("http://")).unwrap_or(server);
+    let server = server
+        .strip_prefix("https://")
+        .or_else(|| server.strip_prefix("http://"))
+        .unwrap_or(server);
     let (host, path) = server.split_once('/').unwrap_or((server, ""));
-    let path = path.strip_prefix("v1/").or_else(|| path.strip_prefix("v2/")).unwrap_or(path);
-    let path = if matches!(path, "v1" | "v2") { "" } else { path.trim_end_matches('/') };
-    let host = if DOCKER_HUB.contains(&host) { "docker.io" } else { host };
-    if path.is_empty() { host.to_owned() } else { format!("{host}/{path}") }
+    let path = path
+        .strip_prefix("v1/")
+        .or_else(|| path.strip_prefix("v2/"))
+        .unwrap_or(path);
+    let path = if matches!(path, "v1" | "v2") {
+        ""
+    } else {
+        path.trim_end_matches('/')
+    };
+    let host = if DOCKER_HUB.contains(&host) {
+        "docker.io"
+    } else {
+        host
+    };
+    if path.is_empty() {
+        host.to_owned()
+    } else {
+        format!("{host}/{path}")
+    }
 }
 
 /// Whether an entry is for a repository.
@@ -126,7 +169,10 @@ fn matches(key: &str, repository: &str) -> bool {
     let parts: Vec<&str> = name.split('.').collect();
     key_port == port
         && globs.len() == parts.len()
-        && globs.iter().zip(parts).all(|(glob, part)| glob_matches(glob, part))
+        && globs
+            .iter()
+            .zip(parts)
+            .all(|(glob, part)| glob_matches(glob, part))
         && path.starts_with(key_path)
 }
 
@@ -142,9 +188,13 @@ fn glob_matches(glob: &str, part: &str) -> bool {
             star = Some((glob.clone(), part.clone()));
             continue;
         }
-        let Some(found) = part.next() else { return wanted.is_none() };
+        let Some(found) = part.next() else {
+            return wanted.is_none();
+        };
         if wanted != Some(found) && wanted != Some('?') {
-            let Some((behind, from)) = &mut star else { return false };
+            let Some((behind, from)) = &mut star else {
+                return false;
+            };
             from.next();
             glob = behind.clone();
             part = from.clone();
@@ -154,7 +204,10 @@ fn glob_matches(glob: &str, part: &str) -> bool {
 
 /// The Secrets that a pod pulls with.
 pub(crate) fn pull_secrets(pod: &PodView) -> impl Iterator<Item = &str> {
-    pod.spec().image_pull_secrets().map(LocalObjectReference::name).filter(|name| !name.is_empty())
+    pod.spec()
+        .image_pull_secrets()
+        .map(LocalObjectReference::name)
+        .filter(|name| !name.is_empty())
 }
 
 /// As whom a pod asks for an image, and the names of the Secrets that cannot be used for it.
@@ -165,7 +218,10 @@ pub(crate) fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Logi
         let usable = match objects.secret_of_type(pod.namespace(), name) {
             None => false,
             Some((kind, data)) => {
-                let key = PULL_SECRETS.iter().find(|(known, _)| *known == kind).map(|(_, key)| *key);
+                let key = PULL_SECRETS
+                    .iter()
+                    .find(|(known, _)| *known == kind)
+                    .map(|(_, key)| *key);
                 match key.and_then(|key| Some((key, data.get(key)?))) {
                     Some((".dockercfg", text)) => keyring.add_dockercfg(text).is_ok(),
                     Some((_, text)) => keyring.add_docker_config(text).is_ok(),
@@ -176,7 +232,13 @@ pub(crate) fn of_pod(pod: &PodView, image: &str, objects: &Objects) -> (Vec<Logi
         if !usable {
             missing.push(name.to_owned());
         }
-        logins.extend(keyring.logins(image).into_iter().filter(|login| !logins.contains(login)).collect::<Vec<_>>());
+        logins.extend(
+            keyring
+                .logins(image)
+                .into_iter()
+                .filter(|login| !logins.contains(login))
+                .collect::<Vec<_>>(),
+        );
     }
     (logins, missing)
 }
@@ -196,19 +258,32 @@ mod tests {
 
     fn keyring(auths: serde_json::Value) -> Keyring {
         let mut keyring = Keyring::default();
-        keyring.add_docker_config(json!({ "auths": auths }).to_string().as_bytes()).unwrap();
+        keyring
+            .add_docker_config(json!({ "auths": auths }).to_string().as_bytes())
+            .unwrap();
         keyring
     }
 
     fn users(keyring: &Keyring, image: &str) -> Vec<String> {
-        keyring.logins(image).into_iter().map(|login| login.username).collect()
+        keyring
+            .logins(image)
+            .into_iter()
+            .map(|login| login.username)
+            .collect()
     }
 
     #[test]
     fn a_glob_of_many_stars_is_matched_without_going_back_to_each() {
-        assert!(!glob_matches(&format!("{}b", "*a".repeat(25)), &"a".repeat(60)));
+        assert!(!glob_matches(
+            &format!("{}b", "*a".repeat(25)),
+            &"a".repeat(60)
+        ));
         assert!(glob_matches(&"*".repeat(100_000), "a"));
-        assert!(glob_matches("*a?c*", "aabxabc") && !glob_matches("*a", "ab") && !glob_matches("a?", "a"));
+        assert!(
+            glob_matches("*a?c*", "aabxabc")
+                && !glob_matches("*a", "ab")
+                && !glob_matches("a?", "a")
+        );
     }
 
     #[test]
@@ -228,10 +303,18 @@ mod tests {
 
     #[test]
     fn dockers_own_registry_has_many_names() {
-        for name in ["https://index.docker.io/v1/", "docker.io", "index.docker.io", "registry-1.docker.io"] {
+        for name in [
+            "https://index.docker.io/v1/",
+            "docker.io",
+            "index.docker.io",
+            "registry-1.docker.io",
+        ] {
             let auth = STANDARD.encode("me:p:w");
             let keyring = keyring(json!({name: {"auth": auth}}));
-            let login = Login { username: "me".into(), password: "p:w".into() };
+            let login = Login {
+                username: "me".into(),
+                password: "p:w".into(),
+            };
             assert_eq!(keyring.logins("me/web:1"), [login], "{name}");
         }
     }
@@ -241,22 +324,38 @@ mod tests {
         let auth = STANDARD.encode("00000000-0000-0000-0000-000000000000:");
         let keyring = keyring(json!({"r:1": {"auth": auth, "identitytoken": "t"}}));
         let logins = keyring.logins("r:1/web");
-        assert_eq!(logins.iter().map(Login::identity_token).collect::<Vec<_>>(), [Some("t")]);
+        assert_eq!(
+            logins.iter().map(Login::identity_token).collect::<Vec<_>>(),
+            [Some("t")]
+        );
     }
 
     #[test]
     fn what_is_no_configuration_is_refused() {
         assert!(Keyring::default().add_docker_config(b"{").is_err());
         let odd = json!({"auths": {"r": {"auth": "%"}}}).to_string();
-        assert!(Keyring::default().add_docker_config(odd.as_bytes()).unwrap_err().contains("\"r\""));
+        assert!(
+            Keyring::default()
+                .add_docker_config(odd.as_bytes())
+                .unwrap_err()
+                .contains("\"r\"")
+        );
         let mut old = Keyring::default();
-        old.add_dockercfg(json!({"r:1": {"username": "u", "password": "p"}}).to_string().as_bytes()).unwrap();
+        old.add_dockercfg(
+            json!({"r:1": {"username": "u", "password": "p"}})
+                .to_string()
+                .as_bytes(),
+        )
+        .unwrap();
         assert_eq!(users(&old, "r:1/web"), ["u"]);
     }
 
     #[test]
     fn a_password_is_not_printed() {
-        let login = Login { username: "me".into(), password: "hidden".into() };
+        let login = Login {
+            username: "me".into(),
+            password: "hidden".into(),
+        };
         assert!(!format!("{login:?}").contains("hidden"));
     }
 }

@@ -25,7 +25,9 @@ impl Downward<'_> {
         if let Some((map, key)) = subscript(path) {
             return match map {
                 "metadata.labels" => Ok(meta.labels().get(key).unwrap_or_default().into()),
-                "metadata.annotations" => Ok(meta.annotations().get(key).unwrap_or_default().into()),
+                "metadata.annotations" => {
+                    Ok(meta.annotations().get(key).unwrap_or_default().into())
+                }
                 _ => Err(format!("fieldPath {path:?} does not support subscript")),
             };
         }
@@ -38,13 +40,17 @@ impl Downward<'_> {
             "spec.nodeName" => Ok(self.pod.spec().node_name().into()),
             "spec.serviceAccountName" => Ok(self.pod.service_account().into()),
             "status.hostIP" | "status.hostIPs" => Ok(self.config.address.to_string()),
-            "status.podIP" | "status.podIPs" => Ok(self.address.map(|address| address.to_string()).unwrap_or_default()),
+            "status.podIP" | "status.podIPs" => Ok(self
+                .address
+                .map(|address| address.to_string())
+                .unwrap_or_default()),
             _ => Err(format!("unsupported fieldPath: {path}")),
         }
     }
 
-    /// The value of a `resourceFieldRef`; `own` is the container that it stands in, if it stands in one.
-    /// Where a container has no limit, its pod's limit or the node's allocatable amount stands for it.
+    /// The value of a `resourceFieldRef`; `own` is the container that it stands in, if it stands in
+    /// one. Where a container has no limit, its pod's limit or the node's allocatable amount stands
+    /// for it.
     pub(crate) fn resource(
         &self,
         field: ResourceFieldSelector<'_>,
@@ -55,11 +61,19 @@ impl Downward<'_> {
             (None, Some(own)) => own,
             (name, _) => {
                 let name = name.unwrap_or_default();
-                let found = self.pod.containers().find(|(_, container)| container.name() == name);
-                found.ok_or_else(|| format!("container {name} not found"))?.1
+                let found = self
+                    .pod
+                    .containers()
+                    .find(|(_, container)| container.name() == name);
+                found
+                    .ok_or_else(|| format!("container {name} not found"))?
+                    .1
             }
         };
-        let divisor = field.divisor().filter(|divisor| !divisor.is_zero()).unwrap_or(Quantity::from_units(1));
+        let divisor = field
+            .divisor()
+            .filter(|divisor| !divisor.is_zero())
+            .unwrap_or(Quantity::from_units(1));
         let (list, resource) = field
             .resource()
             .split_once('.')
@@ -71,14 +85,20 @@ impl Downward<'_> {
             _ => Quantity::ZERO,
         };
         let value = match list {
-            "limits" => {
-                container.resources().limits().get(resource).or(self.pod.spec().resources().limits().get(resource))
-            }
+            "limits" => container.resources().limits().get(resource).or(self
+                .pod
+                .spec()
+                .resources()
+                .limits()
+                .get(resource)),
             _ => container.resources().requests().get(resource),
         };
         let value = value.unwrap_or(fallback);
-        let (value, divisor) =
-            if resource == "cpu" { (value.millis(), divisor.millis()) } else { (value.units(), divisor.units()) };
+        let (value, divisor) = if resource == "cpu" {
+            (value.millis(), divisor.millis())
+        } else {
+            (value.units(), divisor.units())
+        };
         let divisor = divisor.max(1);
         Ok((value / divisor + i64::from(value % divisor != 0)).to_string())
     }
@@ -91,6 +111,9 @@ fn subscript(path: &str) -> Option<(&str, &str)> {
 
 /// A map as the volume shows it: `key="value"` lines in key order.
 fn map_lines(map: StringMap<'_>) -> String {
-    let lines: Vec<String> = map.entries().map(|(key, value)| format!("{key}={}", Value::from(value))).collect();
+    let lines: Vec<String> = map
+        .entries()
+        .map(|(key, value)| format!("{key}={}", Value::from(value)))
+        .collect();
     lines.join("\n")
 }

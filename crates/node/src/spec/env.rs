@@ -15,7 +15,8 @@ use crate::spec::downward::Downward;
 /// The bytes that a variable costs beside its name and value.
 const VARIABLE_BYTES: usize = 32;
 
-/// The environment in the order in which it was defined; a later definition of a name replaces an earlier one in its place.
+/// The environment in the order in which it was defined; a later definition of a name replaces an
+/// earlier one in its place.
 #[derive(Debug)]
 pub(crate) struct Environment {
     pairs: Vec<(String, String)>,
@@ -25,22 +26,38 @@ pub(crate) struct Environment {
 }
 
 impl Environment {
-    /// Resolves a container's environment. The error is the message of `CreateContainerConfigError`.
-    pub(crate) fn resolve(container: Container<'_>, objects: &Objects, downward: Downward<'_>) -> Result<Self, String> {
+    /// Resolves a container's environment. The error is the message of
+    /// `CreateContainerConfigError`.
+    pub(crate) fn resolve(
+        container: Container<'_>,
+        objects: &Objects,
+        downward: Downward<'_>,
+    ) -> Result<Self, String> {
         let namespace = downward.pod.namespace();
         let links = downward.pod.spec().enable_service_links().unwrap_or(true);
         let budget = Budget::of_container(downward.pod.containers().count());
         let services = service_variables(objects, links.then_some(namespace), &budget)?;
-        let mut environment = Self { pairs: Vec::new(), indexes: BTreeMap::new(), budget };
+        let mut environment = Self {
+            pairs: Vec::new(),
+            indexes: BTreeMap::new(),
+            budget,
+        };
         environment.add_sources(container, objects, namespace)?;
-        // `$(NAME)` in a value refers to a variable defined earlier: in `envFrom`, above it in `env`, or by a Service.
+        // `$(NAME)` in a value refers to a variable defined earlier: in `envFrom`, above it in
+        // `env`, or by a Service.
         for variable in container.env() {
             let value = if variable.value_from().exists() {
                 let value = value_from(variable, container, objects, downward)?;
-                environment.budget.spend(value.as_ref().map_or(0, String::len))?;
+                environment
+                    .budget
+                    .spend(value.as_ref().map_or(0, String::len))?;
                 value
             } else {
-                let lookup = |name: &str| environment.value(name).or_else(|| services.get(name).map(String::as_str));
+                let lookup = |name: &str| {
+                    environment
+                        .value(name)
+                        .or_else(|| services.get(name).map(String::as_str))
+                };
                 Some(expand(variable.value(), &environment.budget, lookup)?)
             };
             if let Some(value) = value {
@@ -57,7 +74,9 @@ impl Environment {
 
     /// The value of a variable.
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
-        self.indexes.get(name).map(|index| self.pairs[*index].1.as_str())
+        self.indexes
+            .get(name)
+            .map(|index| self.pairs[*index].1.as_str())
     }
 
     /// Expands `$(NAME)` in a text, as in `command` and `args`.
@@ -65,7 +84,8 @@ impl Environment {
         expand(text, &self.budget, |name| self.value(name))
     }
 
-    /// Expands `subPathExpr`, where every name must have a value: a path with a hole in it would be shared by pods that want one each.
+    /// Expands `subPathExpr`, where every name must have a value: a path with a hole in it would be
+    /// shared by pods that want one each.
     pub(crate) fn expand_path(&self, text: &str) -> Result<String, String> {
         let missing = RefCell::new(BTreeSet::new());
         let expanded = expand(text, &self.budget, |name| {
@@ -76,7 +96,11 @@ impl Environment {
             value
         })?;
         let missing: Vec<String> = missing.into_inner().into_iter().collect();
-        if missing.is_empty() { Ok(expanded) } else { Err(format!("missing value for {}", missing.join(", "))) }
+        if missing.is_empty() {
+            Ok(expanded)
+        } else {
+            Err(format!("missing value for {}", missing.join(", ")))
+        }
     }
 
     /// The pairs.
@@ -93,21 +117,31 @@ impl Environment {
         }
     }
 
-    fn add_sources(&mut self, container: Container<'_>, objects: &Objects, namespace: &str) -> Result<(), String> {
+    fn add_sources(
+        &mut self,
+        container: Container<'_>,
+        objects: &Objects,
+        namespace: &str,
+    ) -> Result<(), String> {
         for source in container.env_from() {
             let prefix = source.prefix();
             let data = if let Some(reference) = source.config_map_ref().present() {
                 let found = objects.config_map(namespace, reference.name());
-                present(found, reference.optional(), || format!("configmap {:?} not found", reference.name()))?
+                present(found, reference.optional(), || {
+                    format!("configmap {:?} not found", reference.name())
+                })?
             } else if let Some(reference) = source.secret_ref().present() {
                 let found = objects.secret(namespace, reference.name());
-                present(found, reference.optional(), || format!("secret {:?} not found", reference.name()))?
+                present(found, reference.optional(), || {
+                    format!("secret {:?} not found", reference.name())
+                })?
             } else {
                 None
             };
             for (key, value) in data.into_iter().flatten() {
                 let value = String::from_utf8_lossy(value);
-                self.budget.spend(VARIABLE_BYTES + prefix.len() + key.len() + value.len())?;
+                self.budget
+                    .spend(VARIABLE_BYTES + prefix.len() + key.len() + value.len())?;
                 self.set(&format!("{prefix}{key}"), value.into_owned());
             }
         }
@@ -116,7 +150,11 @@ impl Environment {
 }
 
 /// The found value. A missing one is `None` if optional, and otherwise an error.
-fn present<T>(found: Option<T>, optional: Option<bool>, error: impl FnOnce() -> String) -> Result<Option<T>, String> {
+fn present<T>(
+    found: Option<T>,
+    optional: Option<bool>,
+    error: impl FnOnce() -> String,
+) -> Result<Option<T>, String> {
     match found {
         None if optional != Some(true) => Err(error()),
         found => Ok(found),
@@ -129,10 +167,13 @@ fn value_from(
     objects: &Objects,
     downward: Downward<'_>,
 ) -> Result<Option<String>, String> {
-    let Some(source) = variable.value_from().present() else { return Ok(None) };
+    let Some(source) = variable.value_from().present() else {
+        return Ok(None);
+    };
     let namespace = downward.pod.namespace();
     let pick = |data: Option<&Data>, key: &str| {
-        data.and_then(|data| data.get(key)).map(|value| String::from_utf8_lossy(value).into_owned())
+        data.and_then(|data| data.get(key))
+            .map(|value| String::from_utf8_lossy(value).into_owned())
     };
     if let Some(field) = source.field_ref().present() {
         downward.field(field.field_path()).map(Some)
@@ -142,7 +183,9 @@ fn value_from(
         let name = reference.name();
         let key = reference.key();
         let data = objects.config_map(namespace, name);
-        let data = present(data, reference.optional(), || format!("configmap {name:?} not found"))?;
+        let data = present(data, reference.optional(), || {
+            format!("configmap {name:?} not found")
+        })?;
         present(pick(data, key), reference.optional(), || {
             format!("couldn't find key {key} in ConfigMap {namespace}/{name}")
         })
@@ -150,12 +193,17 @@ fn value_from(
         let name = reference.name();
         let key = reference.key();
         let data = objects.secret(namespace, name);
-        let data = present(data, reference.optional(), || format!("secret {name:?} not found"))?;
+        let data = present(data, reference.optional(), || {
+            format!("secret {name:?} not found")
+        })?;
         present(pick(data, key), reference.optional(), || {
             format!("couldn't find key {key} in Secret {namespace}/{name}")
         })
     } else {
-        Err(format!("the source of variable {} is not supported", variable.name()))
+        Err(format!(
+            "the source of variable {} is not supported",
+            variable.name()
+        ))
     }
 }
 
@@ -169,11 +217,19 @@ fn service_variables(
     if let Some(service) = objects.service("default", "kubernetes") {
         add_service(&mut variables, "kubernetes", &service);
     }
-    for (name, service) in namespace.into_iter().flat_map(|namespace| objects.services(namespace)) {
+    for (name, service) in namespace
+        .into_iter()
+        .flat_map(|namespace| objects.services(namespace))
+    {
         let mut own = BTreeMap::new();
         add_service(&mut own, name, &service);
-        let bytes = own.iter().map(|(name, value)| VARIABLE_BYTES + name.len() + value.len()).sum();
-        budget.spend(bytes).map_err(|why| format!("{why}: set enableServiceLinks to false"))?;
+        let bytes = own
+            .iter()
+            .map(|(name, value)| VARIABLE_BYTES + name.len() + value.len())
+            .sum();
+        budget
+            .spend(bytes)
+            .map_err(|why| format!("{why}: set enableServiceLinks to false"))?;
         variables.extend(own);
     }
     Ok(variables)
@@ -182,31 +238,60 @@ fn service_variables(
 fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &Value) {
     let address = Service(service).spec().cluster_ip();
     let ports = Service(service).spec().ports();
-    let Some(first) = ports.clone().next().filter(|_| !matches!(address, "" | "None")) else { return };
+    let Some(first) = ports
+        .clone()
+        .next()
+        .filter(|_| !matches!(address, "" | "None"))
+    else {
+        return;
+    };
     let upper = |text: &str| text.to_uppercase().replace('-', "_");
     let name = upper(name);
 
     let url = |port: ServicePort<'_>| {
-        let host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
-        format!("{}://{host}:{}", port.protocol_or_tcp().to_lowercase(), port.port())
+        let host = if address.contains(':') {
+            format!("[{address}]")
+        } else {
+            address.to_owned()
+        };
+        format!(
+            "{}://{host}:{}",
+            port.protocol_or_tcp().to_lowercase(),
+            port.port()
+        )
     };
     variables.insert(format!("{name}_SERVICE_HOST"), address.into());
     variables.insert(format!("{name}_SERVICE_PORT"), first.port().to_string());
     variables.insert(format!("{name}_PORT"), url(first));
     for port in ports {
         if !port.name().is_empty() {
-            variables.insert(format!("{name}_SERVICE_PORT_{}", upper(port.name())), port.port().to_string());
+            variables.insert(
+                format!("{name}_SERVICE_PORT_{}", upper(port.name())),
+                port.port().to_string(),
+            );
         }
-        let prefix = format!("{name}_PORT_{}_{}", port.port(), port.protocol_or_tcp().to_uppercase());
+        let prefix = format!(
+            "{name}_PORT_{}_{}",
+            port.port(),
+            port.protocol_or_tcp().to_uppercase()
+        );
         variables.insert(prefix.clone(), url(port));
-        variables.insert(format!("{prefix}_PROTO"), port.protocol_or_tcp().to_lowercase());
+        variables.insert(
+            format!("{prefix}_PROTO"),
+            port.protocol_or_tcp().to_lowercase(),
+        );
         variables.insert(format!("{prefix}_PORT"), port.port().to_string());
         variables.insert(format!("{prefix}_ADDR"), address.into());
     }
 }
 
-/// Replaces `$(NAME)` by the value of a known name; `$$` is one `$`, and an unknown reference stays.
-fn expand<'a>(text: &str, budget: &Budget, lookup: impl Fn(&str) -> Option<&'a str>) -> Result<String, String> {
+/// Replaces `$(NAME)` by the value of a known name; `$$` is one `$`, and an unknown reference
+/// stays.
+fn expand<'a>(
+    text: &str,
+    budget: &Budget,
+    lookup: impl Fn(&str) -> Option<&'a str>,
+) -> Result<String, String> {
     budget.spend(text.len())?;
     // A search for `)` from each `$(` behind the last one would be quadratic.
     let unclosed = text.rsplit(')').next().map_or(0, str::len);
@@ -218,8 +303,10 @@ fn expand<'a>(text: &str, budget: &Budget, lookup: impl Fn(&str) -> Option<&'a s
         if let Some(after) = rest.strip_prefix('$') {
             out.push('$');
             rest = after;
-        } else if let Some((name, after)) =
-            rest.strip_prefix('(').filter(|inner| inner.len() > unclosed).and_then(|inner| inner.split_once(')'))
+        } else if let Some((name, after)) = rest
+            .strip_prefix('(')
+            .filter(|inner| inner.len() > unclosed)
+            .and_then(|inner| inner.split_once(')'))
         {
             if let Some(value) = lookup(name) {
                 budget.spend(value.len())?;
@@ -254,7 +341,11 @@ mod tests {
             ("$(A", "$(A"),
             ("$$$(A)", "$1"),
         ] {
-            assert_eq!(expand(text, &Budget::of_container(1), lookup).unwrap(), expanded, "{text}");
+            assert_eq!(
+                expand(text, &Budget::of_container(1), lookup).unwrap(),
+                expanded,
+                "{text}"
+            );
         }
     }
 
@@ -264,7 +355,10 @@ mod tests {
             {"name": "http", "port": 80, "protocol": "TCP"}]}});
         let mut variables = BTreeMap::new();
         add_service(&mut variables, "my-web", &service);
-        let lines: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let lines: Vec<String> = variables
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
         assert_eq!(
             lines,
             [

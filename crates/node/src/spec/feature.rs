@@ -1,8 +1,10 @@
-//! The pod fields that need a feature of the runtime. Each field has a decision, so the node ignores none.
+//! The pod fields that need a feature of the runtime. Each field has a decision, so the node
+//! ignores none.
 //!
-//! Each [`coracle_runtime::RuntimeKind`] has its own features. A WebAssembly guest has no user, no system calls and no files but its
-//! own. So every field that only removes rights holds by construction. The node refuses a field that needs a missing feature. The
-//! container then waits with `CreateContainerConfigError` and a message that names the field.
+//! Each [`coracle_runtime::RuntimeKind`] has its own features. A WebAssembly guest has no user, no
+//! system calls and no files but its own. So every field that only removes rights holds by
+//! construction. The node refuses a field that needs a missing feature. The container then waits
+//! with `CreateContainerConfigError` and a message that names the field.
 //!
 //! | field | decision without features |
 //! |---|---|
@@ -75,8 +77,8 @@ impl RuntimeFeature {
     /// The features of Linux containers.
     pub fn of_linux() -> BTreeSet<Self> {
         use RuntimeFeature::{
-            HostNamespaces, HostPaths, HostPorts, Input, Privileges, Resolver, SecurityProfiles, SharedProcesses,
-            StopSignals, Terminal,
+            HostNamespaces, HostPaths, HostPorts, Input, Privileges, Resolver, SecurityProfiles,
+            SharedProcesses, StopSignals, Terminal,
         };
         BTreeSet::from([
             HostNamespaces,
@@ -94,7 +96,10 @@ impl RuntimeFeature {
 
     /// All of them, for a runtime that only pretends to run.
     pub fn all() -> BTreeSet<Self> {
-        Self::of_linux().into_iter().chain([Self::BlockDevices, Self::ResourceClaims, Self::Windows]).collect()
+        Self::of_linux()
+            .into_iter()
+            .chain([Self::BlockDevices, Self::ResourceClaims, Self::Windows])
+            .collect()
     }
 }
 
@@ -112,7 +117,8 @@ struct Rule {
 
 const NO_HOST: &str = "its containers see nothing of the host";
 const NO_PRIVILEGES: &str = "its containers have no user and no privileges to be given";
-const NO_PROFILES: &str = "its containers make no system calls that a profile of the node could judge";
+const NO_PROFILES: &str =
+    "its containers make no system calls that a profile of the node could judge";
 const NO_WINDOWS: &str = "it runs no Windows containers";
 const NO_INPUT: &str = "its containers have no standard input that anybody could attach to";
 const NO_TERMINAL: &str = "its containers have no terminal";
@@ -120,47 +126,183 @@ const NO_RESOLVER: &str = "names are found without a resolver that could be conf
 
 /// The rules for a pod's fields.
 const POD_RULES: &[Rule] = &[
-    rule("hostNetwork", is_true, RuntimeFeature::HostNamespaces, NO_HOST),
+    rule(
+        "hostNetwork",
+        is_true,
+        RuntimeFeature::HostNamespaces,
+        NO_HOST,
+    ),
     rule("hostPID", is_true, RuntimeFeature::HostNamespaces, NO_HOST),
     rule("hostIPC", is_true, RuntimeFeature::HostNamespaces, NO_HOST),
-    rule("shareProcessNamespace", is_true, RuntimeFeature::SharedProcesses, "its containers are no processes"),
-    rule("securityContext.sysctls", is_given, RuntimeFeature::Privileges, "a pod has no kernel parameters of its own"),
-    rule("securityContext.runAsUser", is_root, RuntimeFeature::Privileges, NO_PRIVILEGES),
-    rule("securityContext.seLinuxOptions", is_given, RuntimeFeature::SecurityProfiles, NO_PROFILES),
-    rule("securityContext.seccompProfile.type", is_local, RuntimeFeature::SecurityProfiles, NO_PROFILES),
-    rule("securityContext.appArmorProfile.type", is_local, RuntimeFeature::SecurityProfiles, NO_PROFILES),
-    rule("securityContext.windowsOptions", is_given, RuntimeFeature::Windows, NO_WINDOWS),
-    rule("dnsPolicy", is_none_policy, RuntimeFeature::Resolver, NO_RESOLVER),
-    rule("dnsConfig.nameservers", is_given, RuntimeFeature::Resolver, NO_RESOLVER),
-    rule("dnsConfig.searches", is_given, RuntimeFeature::Resolver, NO_RESOLVER),
-    rule("dnsConfig.options", is_given, RuntimeFeature::Resolver, NO_RESOLVER),
-    rule("resourceClaims", is_given, RuntimeFeature::ResourceClaims, "it has no devices to allocate"),
+    rule(
+        "shareProcessNamespace",
+        is_true,
+        RuntimeFeature::SharedProcesses,
+        "its containers are no processes",
+    ),
+    rule(
+        "securityContext.sysctls",
+        is_given,
+        RuntimeFeature::Privileges,
+        "a pod has no kernel parameters of its own",
+    ),
+    rule(
+        "securityContext.runAsUser",
+        is_root,
+        RuntimeFeature::Privileges,
+        NO_PRIVILEGES,
+    ),
+    rule(
+        "securityContext.seLinuxOptions",
+        is_given,
+        RuntimeFeature::SecurityProfiles,
+        NO_PROFILES,
+    ),
+    rule(
+        "securityContext.seccompProfile.type",
+        is_local,
+        RuntimeFeature::SecurityProfiles,
+        NO_PROFILES,
+    ),
+    rule(
+        "securityContext.appArmorProfile.type",
+        is_local,
+        RuntimeFeature::SecurityProfiles,
+        NO_PROFILES,
+    ),
+    rule(
+        "securityContext.windowsOptions",
+        is_given,
+        RuntimeFeature::Windows,
+        NO_WINDOWS,
+    ),
+    rule(
+        "dnsPolicy",
+        is_none_policy,
+        RuntimeFeature::Resolver,
+        NO_RESOLVER,
+    ),
+    rule(
+        "dnsConfig.nameservers",
+        is_given,
+        RuntimeFeature::Resolver,
+        NO_RESOLVER,
+    ),
+    rule(
+        "dnsConfig.searches",
+        is_given,
+        RuntimeFeature::Resolver,
+        NO_RESOLVER,
+    ),
+    rule(
+        "dnsConfig.options",
+        is_given,
+        RuntimeFeature::Resolver,
+        NO_RESOLVER,
+    ),
+    rule(
+        "resourceClaims",
+        is_given,
+        RuntimeFeature::ResourceClaims,
+        "it has no devices to allocate",
+    ),
 ];
 
 /// The rules for a container's fields.
 const CONTAINER_RULES: &[Rule] = &[
-    rule("securityContext.privileged", is_true, RuntimeFeature::Privileges, NO_PRIVILEGES),
-    rule("securityContext.capabilities.add[]", is_capability, RuntimeFeature::Privileges, NO_PRIVILEGES),
-    rule("securityContext.runAsUser", is_root, RuntimeFeature::Privileges, NO_PRIVILEGES),
-    rule("securityContext.procMount", is_unmasked, RuntimeFeature::Privileges, NO_PRIVILEGES),
-    rule("securityContext.seLinuxOptions", is_given, RuntimeFeature::SecurityProfiles, NO_PROFILES),
-    rule("securityContext.seccompProfile.type", is_local, RuntimeFeature::SecurityProfiles, NO_PROFILES),
-    rule("securityContext.appArmorProfile.type", is_local, RuntimeFeature::SecurityProfiles, NO_PROFILES),
-    rule("securityContext.windowsOptions", is_given, RuntimeFeature::Windows, NO_WINDOWS),
+    rule(
+        "securityContext.privileged",
+        is_true,
+        RuntimeFeature::Privileges,
+        NO_PRIVILEGES,
+    ),
+    rule(
+        "securityContext.capabilities.add[]",
+        is_capability,
+        RuntimeFeature::Privileges,
+        NO_PRIVILEGES,
+    ),
+    rule(
+        "securityContext.runAsUser",
+        is_root,
+        RuntimeFeature::Privileges,
+        NO_PRIVILEGES,
+    ),
+    rule(
+        "securityContext.procMount",
+        is_unmasked,
+        RuntimeFeature::Privileges,
+        NO_PRIVILEGES,
+    ),
+    rule(
+        "securityContext.seLinuxOptions",
+        is_given,
+        RuntimeFeature::SecurityProfiles,
+        NO_PROFILES,
+    ),
+    rule(
+        "securityContext.seccompProfile.type",
+        is_local,
+        RuntimeFeature::SecurityProfiles,
+        NO_PROFILES,
+    ),
+    rule(
+        "securityContext.appArmorProfile.type",
+        is_local,
+        RuntimeFeature::SecurityProfiles,
+        NO_PROFILES,
+    ),
+    rule(
+        "securityContext.windowsOptions",
+        is_given,
+        RuntimeFeature::Windows,
+        NO_WINDOWS,
+    ),
     rule("stdin", is_true, RuntimeFeature::Input, NO_INPUT),
     rule("stdinOnce", is_true, RuntimeFeature::Input, NO_INPUT),
     rule("tty", is_true, RuntimeFeature::Terminal, NO_TERMINAL),
-    rule("volumeDevices", is_given, RuntimeFeature::BlockDevices, "its volumes are folders"),
-    rule("ports[].hostPort", is_number, RuntimeFeature::HostPorts, "it opens no ports of the node for a pod"),
-    rule("volumeMounts[].mountPropagation", is_propagation, RuntimeFeature::HostNamespaces, NO_HOST),
-    rule("lifecycle.stopSignal", is_other_signal, RuntimeFeature::StopSignals, "its containers take no signals"),
+    rule(
+        "volumeDevices",
+        is_given,
+        RuntimeFeature::BlockDevices,
+        "its volumes are folders",
+    ),
+    rule(
+        "ports[].hostPort",
+        is_number,
+        RuntimeFeature::HostPorts,
+        "it opens no ports of the node for a pod",
+    ),
+    rule(
+        "volumeMounts[].mountPropagation",
+        is_propagation,
+        RuntimeFeature::HostNamespaces,
+        NO_HOST,
+    ),
+    rule(
+        "lifecycle.stopSignal",
+        is_other_signal,
+        RuntimeFeature::StopSignals,
+        "its containers take no signals",
+    ),
 ];
 
-const fn rule(path: &'static str, asks: fn(&Value) -> bool, needs: RuntimeFeature, why: &'static str) -> Rule {
-    Rule { path, asks, needs, why }
+const fn rule(
+    path: &'static str,
+    asks: fn(&Value) -> bool,
+    needs: RuntimeFeature,
+    why: &'static str,
+) -> Rule {
+    Rule {
+        path,
+        asks,
+        needs,
+        why,
+    }
 }
 
-/// Why a container of a pod cannot be made by a runtime with these features: the message of `CreateContainerConfigError`.
+/// Why a container of a pod cannot be made by a runtime with these features: the message of
+/// `CreateContainerConfigError`.
 ///
 /// # Errors
 ///
@@ -173,16 +315,33 @@ pub(crate) fn check(
 ) -> Result<(), String> {
     refusal(spec, POD_RULES, "spec", features)?;
     let containers = spec[list].as_array().map(Vec::as_slice).unwrap_or_default();
-    for (index, found) in containers.iter().enumerate().filter(|(_, found)| Container(found).name() == container) {
-        refusal(found, CONTAINER_RULES, &format!("spec.{list}[{index}]"), features)?;
+    for (index, found) in containers
+        .iter()
+        .enumerate()
+        .filter(|(_, found)| Container(found).name() == container)
+    {
+        refusal(
+            found,
+            CONTAINER_RULES,
+            &format!("spec.{list}[{index}]"),
+            features,
+        )?;
     }
     Ok(())
 }
 
-fn refusal(value: &Value, rules: &[Rule], at: &str, features: &BTreeSet<RuntimeFeature>) -> Result<(), String> {
+fn refusal(
+    value: &Value,
+    rules: &[Rule],
+    at: &str,
+    features: &BTreeSet<RuntimeFeature>,
+) -> Result<(), String> {
     for rule in rules.iter().filter(|rule| !features.contains(&rule.needs)) {
         if let Some(path) = find(value, rule.path, rule.asks) {
-            return Err(format!("{at}.{path} is not supported by this node: {}", rule.why));
+            return Err(format!(
+                "{at}.{path} is not supported by this node: {}",
+                rule.why
+            ));
         }
     }
     Ok(())
@@ -190,7 +349,9 @@ fn refusal(value: &Value, rules: &[Rule], at: &str, features: &BTreeSet<RuntimeF
 
 /// The path of the first value at `path` that `asks`, with the indexes of lists filled in.
 fn find(value: &Value, path: &str, asks: fn(&Value) -> bool) -> Option<String> {
-    let (first, rest) = path.split_once('.').map_or((path, None), |(first, rest)| (first, Some(rest)));
+    let (first, rest) = path
+        .split_once('.')
+        .map_or((path, None), |(first, rest)| (first, Some(rest)));
     let below = |value: &Value| match rest {
         Some(rest) => find(value, rest, asks).map(|path| format!(".{path}")),
         None => asks(value).then(String::new),
@@ -199,8 +360,13 @@ fn find(value: &Value, path: &str, asks: fn(&Value) -> bool) -> Option<String> {
         return below(value.get(first)?).map(|path| format!("{first}{path}"));
     };
     let items = value.get(list)?.as_array()?;
-    let mut found = items.iter().enumerate().filter_map(|(index, item)| Some((index, below(item)?)));
-    found.next().map(|(index, path)| format!("{list}[{index}]{path}"))
+    let mut found = items
+        .iter()
+        .enumerate()
+        .filter_map(|(index, item)| Some((index, below(item)?)));
+    found
+        .next()
+        .map(|(index, path)| format!("{list}[{index}]{path}"))
 }
 
 fn is_true(value: &Value) -> bool {
@@ -237,16 +403,24 @@ fn is_none_policy(value: &Value) -> bool {
 }
 
 fn is_propagation(value: &Value) -> bool {
-    value.as_str().is_some_and(|propagation| propagation != "None")
+    value
+        .as_str()
+        .is_some_and(|propagation| propagation != "None")
 }
 
 fn is_other_signal(value: &Value) -> bool {
     value.as_str().is_some_and(|signal| signal != "SIGTERM")
 }
 
-/// Whether a capability would grant a new right. Every container may listen on a low port, and a guest has no processes to trace.
+/// Whether a capability would grant a new right. Every container may listen on a low port, and a
+/// guest has no processes to trace.
 fn is_capability(value: &Value) -> bool {
-    value.as_str().is_some_and(|name| !matches!(name.trim_start_matches("CAP_"), "NET_BIND_SERVICE" | "SYS_PTRACE"))
+    value.as_str().is_some_and(|name| {
+        !matches!(
+            name.trim_start_matches("CAP_"),
+            "NET_BIND_SERVICE" | "SYS_PTRACE"
+        )
+    })
 }
 
 #[cfg(test)]
@@ -260,8 +434,14 @@ mod tests {
         let mut spec = pod;
         spec["containers"] = json!([{"name": "other"}, container]);
         spec["containers"][1]["name"] = json!("c");
-        assert_eq!(check(&spec, "containers", "c", &BTreeSet::new()), expected.map_err(str::to_owned));
-        assert_eq!(check(&spec, "containers", "c", &RuntimeFeature::all()), Ok(()));
+        assert_eq!(
+            check(&spec, "containers", "c", &BTreeSet::new()),
+            expected.map_err(str::to_owned)
+        );
+        assert_eq!(
+            check(&spec, "containers", "c", &RuntimeFeature::all()),
+            Ok(())
+        );
     }
 
     #[test]
@@ -277,8 +457,13 @@ mod tests {
 
     #[test]
     fn what_asks_for_more_is_refused_by_the_name_of_its_field() {
-        let refused = |path: &str, why: &str| format!("{path} is not supported by this node: {why}");
-        check_one(json!({"hostNetwork": true}), json!({}), Err(&refused("spec.hostNetwork", NO_HOST)));
+        let refused =
+            |path: &str, why: &str| format!("{path} is not supported by this node: {why}");
+        check_one(
+            json!({"hostNetwork": true}),
+            json!({}),
+            Err(&refused("spec.hostNetwork", NO_HOST)),
+        );
         check_one(
             json!({"securityContext": {"runAsUser": 0}}),
             json!({}),
@@ -287,14 +472,24 @@ mod tests {
         check_one(
             json!({}),
             json!({"securityContext": {"capabilities": {"add": ["NET_BIND_SERVICE", "SYS_ADMIN"]}}}),
-            Err(&refused("spec.containers[1].securityContext.capabilities.add[1]", NO_PRIVILEGES)),
+            Err(&refused(
+                "spec.containers[1].securityContext.capabilities.add[1]",
+                NO_PRIVILEGES,
+            )),
         );
         check_one(
             json!({}),
             json!({"ports": [{"containerPort": 80}, {"containerPort": 81, "hostPort": 81}]}),
-            Err(&refused("spec.containers[1].ports[1].hostPort", "it opens no ports of the node for a pod")),
+            Err(&refused(
+                "spec.containers[1].ports[1].hostPort",
+                "it opens no ports of the node for a pod",
+            )),
         );
-        check_one(json!({}), json!({"tty": true}), Err(&refused("spec.containers[1].tty", NO_TERMINAL)));
+        check_one(
+            json!({}),
+            json!({"tty": true}),
+            Err(&refused("spec.containers[1].tty", NO_TERMINAL)),
+        );
     }
 
     #[test]

@@ -32,7 +32,8 @@ pub(crate) enum Role {
     Sidecar,
     /// One of `spec.containers`.
     Main,
-    /// One of `spec.ephemeralContainers`, which come while the others run: it runs once, and nothing waits for it.
+    /// One of `spec.ephemeralContainers`, which come while the others run: it runs once, and
+    /// nothing waits for it.
     Ephemeral,
 }
 
@@ -53,9 +54,16 @@ impl Role {
     }
 }
 
-/// The fields to read of a pod. Managed fields are larger than all the rest, and no node reads owners or tolerations.
+/// The fields to read of a pod. Managed fields are larger than all the rest, and no node reads
+/// owners or tolerations.
 const READ: Fields = Fields::Except(&[
-    ("metadata", Fields::Except(&[("managedFields", Fields::Nothing), ("ownerReferences", Fields::Nothing)])),
+    (
+        "metadata",
+        Fields::Except(&[
+            ("managedFields", Fields::Nothing),
+            ("ownerReferences", Fields::Nothing),
+        ]),
+    ),
     ("spec", Fields::Except(&[("tolerations", Fields::Nothing)])),
 ]);
 
@@ -63,10 +71,14 @@ const READ: Fields = Fields::Except(&[
 const ANNOTATED: (&str, Fields) = ("metadata", Fields::Only(&[("annotations", Fields::All)]));
 pub(crate) const ANNOTATIONS: Fields = Fields::Only(&[ANNOTATED]);
 /// The fields to read of a pod whose spec has not changed.
-const OUTLINE: Fields = Fields::Only(&[ANNOTATED, ("status", Fields::Only(&[("conditions", CONDITION)]))]);
+const OUTLINE: Fields = Fields::Only(&[
+    ANNOTATED,
+    ("status", Fields::Only(&[("conditions", CONDITION)])),
+]);
 const CONDITION: Fields = Fields::Only(&[("type", Fields::All), ("status", Fields::All)]);
 
-/// A pod, decoded on demand. The decoded form is many times larger than the object, which the node shares with the store.
+/// A pod, decoded on demand. The decoded form is many times larger than the object, which the node
+/// shares with the store.
 #[derive(Debug)]
 pub(crate) struct PodView {
     pub(crate) key: ObjectKey,
@@ -104,12 +116,22 @@ impl PodView {
         let revision = object.revision();
         let value = value_of(&object);
         let annotations = digest(Pod(&value).metadata().annotations().json());
-        Some(Self { key, uid, revision, object, annotations, value: OnceLock::from(value) })
+        Some(Self {
+            key,
+            uid,
+            revision,
+            object,
+            annotations,
+            value: OnceLock::from(value),
+        })
     }
 
-    /// A later state of this pod, if only its status differs. The value is a pod with only the types and states of its conditions.
+    /// A later state of this pod, if only its status differs. The value is a pod with only the
+    /// types and states of its conditions.
     pub(crate) fn with_status_of(&self, object: &Arc<Object>) -> Option<(Self, Value)> {
-        if object.revision() < self.revision || self.metadata().generation == 0 || object.metadata() != self.metadata()
+        if object.revision() < self.revision
+            || self.metadata().generation == 0
+            || object.metadata() != self.metadata()
         {
             return None;
         }
@@ -162,8 +184,11 @@ impl PodView {
     pub(crate) fn is_sized_as(&self, other: &Value) -> bool {
         let own = self.spec();
         let other = Pod(other).spec();
-        let mut pairs = own.init_and_main_containers().zip(other.init_and_main_containers());
-        own.resources() == other.resources() && pairs.all(|(own, other)| own.resources() == other.resources())
+        let mut pairs = own
+            .init_and_main_containers()
+            .zip(other.init_and_main_containers());
+        own.resources() == other.resources()
+            && pairs.all(|(own, other)| own.resources() == other.resources())
     }
 
     /// This pod with the resources of another state of it.
@@ -173,7 +198,13 @@ impl PodView {
         let other = &other["spec"];
         own["resources"] = other["resources"].clone();
         for (list, _) in CONTAINER_LISTS {
-            for (index, own) in own.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten().enumerate() {
+            for (index, own) in own
+                .get_mut(list)
+                .and_then(Value::as_array_mut)
+                .into_iter()
+                .flatten()
+                .enumerate()
+            {
                 own["resources"] = other[list][index]["resources"].clone();
             }
         }
@@ -193,17 +224,28 @@ impl PodView {
         format!("{}_{}({})", self.name(), self.namespace(), self.uid)
     }
 
-    /// Whether the parts that programs see equal those of an earlier state: labels, annotations and container resources.
+    /// Whether the parts that programs see equal those of an earlier state: labels, annotations and
+    /// container resources.
     pub(crate) fn is_told_as(&self, before: &Self) -> bool {
         let now = self.metadata();
         let then = before.metadata();
-        now.generation == then.generation && now.labels == then.labels && self.annotations() == before.annotations()
+        now.generation == then.generation
+            && now.labels == then.labels
+            && self.annotations() == before.annotations()
     }
 
     /// The metadata that the pod's programs may read on this node.
     pub(crate) fn told_metadata(&self, node: &str) -> PodMetadata {
-        let annotations = self.annotations().entries().map(|(key, value)| (key.into(), value.into())).collect();
-        PodMetadata { node: node.into(), labels: self.metadata().labels.clone(), annotations }
+        let annotations = self
+            .annotations()
+            .entries()
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect();
+        PodMetadata {
+            node: node.into(),
+            labels: self.metadata().labels.clone(),
+            annotations,
+        }
     }
 
     pub(crate) fn service_account(&self) -> &str {
@@ -216,8 +258,12 @@ impl PodView {
     ///
     /// With `setHostnameAsFQDN`, when the whole name is longer than Linux lets a hostname be.
     pub(crate) fn hostname(&self, cluster_domain: &str) -> Result<String, String> {
-        let full = self.full_hostname(cluster_domain).filter(|_| self.spec().set_hostname_as_fqdn() == Some(true));
-        let Some(full) = full else { return Ok(self.short_hostname().to_owned()) };
+        let full = self
+            .full_hostname(cluster_domain)
+            .filter(|_| self.spec().set_hostname_as_fqdn() == Some(true));
+        let Some(full) = full else {
+            return Ok(self.short_hostname().to_owned());
+        };
         if full.len() > FQDN_MAX {
             let length = full.len();
             return Err(format!(
@@ -228,9 +274,13 @@ impl PodView {
         Ok(full)
     }
 
-    /// The names of its own address in its hosts file: the first is the one that `hostname -f` shows.
+    /// The names of its own address in its hosts file: the first is the one that `hostname -f`
+    /// shows.
     pub(crate) fn host_names(&self, cluster_domain: &str) -> Vec<String> {
-        self.full_hostname(cluster_domain).into_iter().chain([self.short_hostname().to_owned()]).collect()
+        self.full_hostname(cluster_domain)
+            .into_iter()
+            .chain([self.short_hostname().to_owned()])
+            .collect()
     }
 
     fn hostname_override(&self) -> Option<&str> {
@@ -242,14 +292,23 @@ impl PodView {
             return name;
         }
         let name = non_empty(self.spec().hostname()).unwrap_or(self.name());
-        let short = name.char_indices().nth(HOSTNAME_MAX).map_or(name, |(end, _)| &name[..end]);
+        let short = name
+            .char_indices()
+            .nth(HOSTNAME_MAX)
+            .map_or(name, |(end, _)| &name[..end]);
         short.trim_end_matches(['-', '.'])
     }
 
     /// The hostname below the pod's subdomain, where it has one.
     fn full_hostname(&self, cluster_domain: &str) -> Option<String> {
         let subdomain = non_empty(self.spec().subdomain())?;
-        let full = || format!("{}.{subdomain}.{}.svc.{cluster_domain}", self.short_hostname(), self.namespace());
+        let full = || {
+            format!(
+                "{}.{subdomain}.{}.svc.{cluster_domain}",
+                self.short_hostname(),
+                self.namespace()
+            )
+        };
         self.hostname_override().is_none().then(full)
     }
 
@@ -258,7 +317,9 @@ impl PodView {
         let class = self.spec().runtime_class_name().and_then(non_empty);
         let annotations = self.annotations();
         let variant = annotations.get("module.wasm.image/variant");
-        let by_variant = variant.filter(|variant| variant.starts_with("compat")).map(|_| "wasm");
+        let by_variant = variant
+            .filter(|variant| variant.starts_with("compat"))
+            .map(|_| "wasm");
         (class, annotations.get("run.oci.handler").or(by_variant))
     }
 
@@ -268,17 +329,23 @@ impl PodView {
 
     /// The grace of the spec.
     pub(crate) fn grace(&self) -> Duration {
-        self.spec().termination_grace_period_seconds().map_or(DEFAULT_GRACE, seconds)
+        self.spec()
+            .termination_grace_period_seconds()
+            .map_or(DEFAULT_GRACE, seconds)
     }
 
     /// The grace period of a deletion: the deletion's own, or else the spec's.
     pub(crate) fn deletion_grace(&self) -> Duration {
-        self.metadata().deletion_grace_period_seconds.map_or_else(|| self.grace(), seconds)
+        self.metadata()
+            .deletion_grace_period_seconds
+            .map_or_else(|| self.grace(), seconds)
     }
 
     /// Whether a node under pressure admits the pod, and never evicts it.
     pub(crate) fn is_critical(&self) -> bool {
-        self.spec().priority().is_some_and(|priority| priority >= CRITICAL_PRIORITY)
+        self.spec()
+            .priority()
+            .is_some_and(|priority| priority >= CRITICAL_PRIORITY)
     }
 
     /// Whether the API server has it as ended.
@@ -288,10 +355,25 @@ impl PodView {
 
     /// Its containers with their roles, init containers first, ephemeral ones last.
     pub(crate) fn containers(&self) -> impl Iterator<Item = (Role, Container<'_>)> {
-        let role = |init: Container<'_>| if init.is_sidecar() { Role::Sidecar } else { Role::Init };
-        let init = self.spec().init_containers().map(move |container| (role(container), container));
-        let mains = self.spec().containers().map(|container| (Role::Main, container));
-        let ephemeral = self.spec().ephemeral_containers().map(|container| (Role::Ephemeral, container));
+        let role = |init: Container<'_>| {
+            if init.is_sidecar() {
+                Role::Sidecar
+            } else {
+                Role::Init
+            }
+        };
+        let init = self
+            .spec()
+            .init_containers()
+            .map(move |container| (role(container), container));
+        let mains = self
+            .spec()
+            .containers()
+            .map(|container| (Role::Main, container));
+        let ephemeral = self
+            .spec()
+            .ephemeral_containers()
+            .map(|container| (Role::Ephemeral, container));
         init.chain(mains).chain(ephemeral)
     }
 
@@ -307,7 +389,8 @@ impl PodView {
                 let request = container.resources().requests().get(name);
                 let limit = container.resources().limits().get(name);
                 any |= request.or(limit).is_some_and(|amount| !amount.is_zero());
-                guaranteed &= limit.is_some() && request.is_none_or(|request| Some(request) == limit);
+                guaranteed &=
+                    limit.is_some() && request.is_none_or(|request| Some(request) == limit);
             }
         }
         match (any, guaranteed) {

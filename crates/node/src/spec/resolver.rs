@@ -1,6 +1,7 @@
 //! A pod's resolver configuration: `dnsPolicy`, then `dnsConfig` on top.
 //!
-//! Source of the rules: <https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/>; of the bounds: the kubelet's validation.
+//! Source of the rules: <https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/>;
+//! of the bounds: the kubelet's validation.
 
 use std::net::IpAddr;
 
@@ -26,15 +27,21 @@ pub(crate) fn of(pod: &PodView, config: &NodeConfig) -> Resolver {
         _ => cluster(pod, config),
     };
     let own = spec.dns_config();
-    resolver.nameservers.extend(own.nameservers().map(str::to_owned));
+    resolver
+        .nameservers
+        .extend(own.nameservers().map(str::to_owned));
     resolver.searches.extend(own.searches().map(str::to_owned));
     for option in own.options() {
         let name = option.name();
-        resolver.options.retain(|known| known.split(':').next() != Some(name));
-        resolver.options.push(match option.value().filter(|value| !value.is_empty()) {
-            Some(value) => format!("{name}:{value}"),
-            None => name.to_owned(),
-        });
+        resolver
+            .options
+            .retain(|known| known.split(':').next() != Some(name));
+        resolver
+            .options
+            .push(match option.value().filter(|value| !value.is_empty()) {
+                Some(value) => format!("{name}:{value}"),
+                None => name.to_owned(),
+            });
     }
     dedup(&mut resolver.nameservers);
     dedup(&mut resolver.searches);
@@ -43,14 +50,22 @@ pub(crate) fn of(pod: &PodView, config: &NodeConfig) -> Resolver {
     resolver
 }
 
-/// The node's resolver for a pod with a network of its own, which cannot reach the machine's loopback.
+/// The node's resolver for a pod with a network of its own, which cannot reach the machine's
+/// loopback.
 ///
-/// systemd-resolved listens only there. The cluster's DNS then stands in, because it asks the machine's resolver.
+/// systemd-resolved listens only there. The cluster's DNS then stands in, because it asks the
+/// machine's resolver.
 fn of_node(config: &NodeConfig) -> Resolver {
     let mut resolver = config.resolver.clone();
-    resolver.nameservers.retain(|server| !server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()));
+    resolver.nameservers.retain(|server| {
+        !server
+            .parse::<IpAddr>()
+            .is_ok_and(|address| address.is_loopback())
+    });
     if resolver.nameservers.is_empty() {
-        resolver.nameservers.extend(config.cluster_dns.iter().map(IpAddr::to_string));
+        resolver
+            .nameservers
+            .extend(config.cluster_dns.iter().map(IpAddr::to_string));
     }
     resolver
 }
@@ -61,7 +76,11 @@ fn cluster(pod: &PodView, config: &NodeConfig) -> Resolver {
         return of_node(config);
     }
     let domain = &config.cluster_domain;
-    let mut searches = vec![format!("{}.svc.{domain}", pod.namespace()), format!("svc.{domain}"), domain.clone()];
+    let mut searches = vec![
+        format!("{}.svc.{domain}", pod.namespace()),
+        format!("svc.{domain}"),
+        domain.clone(),
+    ];
     searches.extend(config.resolver.searches.iter().cloned());
     Resolver {
         nameservers: config.cluster_dns.iter().map(IpAddr::to_string).collect(),
@@ -74,7 +93,10 @@ fn cluster(pod: &PodView, config: &NodeConfig) -> Resolver {
 pub(crate) fn host_aliases(pod: &PodView) -> Vec<HostAlias> {
     let aliases = pod.spec().host_aliases();
     let alias = |alias: typed::HostAlias<'_>| {
-        Some(HostAlias { address: alias.ip().parse().ok()?, names: alias.hostnames().map(str::to_owned).collect() })
+        Some(HostAlias {
+            address: alias.ip().parse().ok()?,
+            names: alias.hostnames().map(str::to_owned).collect(),
+        })
     };
     aliases.filter_map(alias).collect()
 }
@@ -99,8 +121,11 @@ mod tests {
         let pod = json!({"metadata": {"name": "p", "namespace": "shop", "uid": "u"}, "spec": spec});
         let mut config = NodeConfig::new("n");
         config.cluster_dns = dns.iter().map(|address| address.parse().unwrap()).collect();
-        config.resolver =
-            Resolver { nameservers: vec![machine.into()], searches: vec!["lan".into()], options: Vec::new() };
+        config.resolver = Resolver {
+            nameservers: vec![machine.into()],
+            searches: vec!["lan".into()],
+            options: Vec::new(),
+        };
         of(&PodView::of_value(pod).unwrap(), &config)
     }
 
@@ -108,7 +133,15 @@ mod tests {
     fn the_clusters_names_come_first_and_the_nodes_domains_behind_them() {
         let found = resolver(json!({}), &["10.42.0.1"]);
         assert_eq!(found.nameservers, ["10.42.0.1"]);
-        assert_eq!(found.searches, ["shop.svc.cluster.local", "svc.cluster.local", "cluster.local", "lan"]);
+        assert_eq!(
+            found.searches,
+            [
+                "shop.svc.cluster.local",
+                "svc.cluster.local",
+                "cluster.local",
+                "lan"
+            ]
+        );
         assert_eq!(found.options, ["ndots:5"]);
     }
 
@@ -116,7 +149,10 @@ mod tests {
     fn pods_that_ask_for_the_nodes_resolver_or_find_no_other_get_it() {
         for (spec, dns) in [
             (json!({"dnsPolicy": "Default"}), &["10.42.0.1"][..]),
-            (json!({"dnsPolicy": "ClusterFirst", "hostNetwork": true}), &["10.42.0.1"]),
+            (
+                json!({"dnsPolicy": "ClusterFirst", "hostNetwork": true}),
+                &["10.42.0.1"],
+            ),
             (json!({"dnsPolicy": "ClusterFirst"}), &[]),
         ] {
             assert_eq!(resolver(spec, dns).nameservers, ["192.0.2.1"]);
@@ -134,7 +170,10 @@ mod tests {
         assert_eq!(found.searches.last().unwrap(), "example");
         assert_eq!(found.options, ["ndots:2", "edns0"]);
         let own = json!({"dnsPolicy": "None", "dnsConfig": {"nameservers": ["192.0.2.9"]}});
-        let only = Resolver { nameservers: vec!["192.0.2.9".into()], ..Resolver::default() };
+        let only = Resolver {
+            nameservers: vec!["192.0.2.9".into()],
+            ..Resolver::default()
+        };
         assert_eq!(resolver(own, &["10.42.0.1"]), only);
     }
 
@@ -142,7 +181,13 @@ mod tests {
     fn a_resolver_on_the_machines_loopback_is_asked_directly_only_from_the_machines_network() {
         let servers = |spec| resolver_beside("127.0.0.53", spec, &["10.42.0.1"]).nameservers;
         assert_eq!(servers(json!({"dnsPolicy": "Default"})), ["10.42.0.1"]);
-        assert_eq!(servers(json!({"dnsPolicy": "Default", "hostNetwork": true})), ["127.0.0.53"]);
-        assert_eq!(servers(json!({"dnsPolicy": "ClusterFirst", "hostNetwork": true})), ["127.0.0.53"]);
+        assert_eq!(
+            servers(json!({"dnsPolicy": "Default", "hostNetwork": true})),
+            ["127.0.0.53"]
+        );
+        assert_eq!(
+            servers(json!({"dnsPolicy": "ClusterFirst", "hostNetwork": true})),
+            ["127.0.0.53"]
+        );
     }
 }

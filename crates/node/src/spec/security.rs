@@ -1,4 +1,5 @@
-//! A container's rights, from its `securityContext` and then its pod's, and the checks that forbid it to run.
+//! A container's rights, from its `securityContext` and then its pod's, and the checks that forbid
+//! it to run.
 //!
 //! Source of the sentences: the kubelet's `verifyRunAsNonRoot`; of the scores: its `qos` policy.
 
@@ -9,13 +10,20 @@ use coracle_runtime::{Profile, Security};
 
 use crate::spec::pod_spec::PodView;
 
-/// The `runAsUser` of all containers, if they have the same. Ephemeral containers do not count, as under a kubelet.
+/// The `runAsUser` of all containers, if they have the same. Ephemeral containers do not count, as
+/// under a kubelet.
 pub(crate) fn only_user(pod: &PodView) -> Option<u32> {
     let spec = pod.spec();
     let containers = spec.init_containers().chain(spec.containers());
-    let mut users = containers.map(|it| it.security_context().run_as_user().or(spec.security_context().run_as_user()));
+    let mut users = containers.map(|it| {
+        it.security_context()
+            .run_as_user()
+            .or(spec.security_context().run_as_user())
+    });
     let first = users.next()??;
-    u32::try_from(first).ok().filter(|_| users.all(|user| user == Some(first)))
+    u32::try_from(first)
+        .ok()
+        .filter(|_| users.all(|user| user == Some(first)))
 }
 
 /// The rights of a container of a pod; `image_user` is its image's user (empty: root).
@@ -23,7 +31,11 @@ pub(crate) fn only_user(pod: &PodView) -> Option<u32> {
 /// # Errors
 ///
 /// The message of `CreateContainerConfigError`, when it would run as root and must not.
-pub(crate) fn of(pod: &PodView, container: Container<'_>, image_user: &str) -> Result<Security, String> {
+pub(crate) fn of(
+    pod: &PodView,
+    container: Container<'_>,
+    image_user: &str,
+) -> Result<Security, String> {
     let of_pod = pod.spec().security_context();
     let own = container.security_context();
     let id = |number: i64| u32::try_from(number).ok();
@@ -34,15 +46,31 @@ pub(crate) fn of(pod: &PodView, container: Container<'_>, image_user: &str) -> R
     Ok(Security {
         user,
         group: own.run_as_group().or(of_pod.run_as_group()).and_then(id),
-        groups: of_pod.supplemental_groups().chain(of_pod.fs_group()).filter_map(id).collect(),
+        groups: of_pod
+            .supplemental_groups()
+            .chain(of_pod.fs_group())
+            .filter_map(id)
+            .collect(),
         privileged: own.privileged() == Some(true),
         added_capabilities: own.capabilities().add().map(str::to_owned).collect(),
         dropped_capabilities: own.capabilities().drop().map(str::to_owned).collect(),
         no_new_privileges: own.allow_privilege_escalation() == Some(false),
         read_only_root: own.read_only_root_filesystem() == Some(true),
-        seccomp: profile(own.seccomp_profile().present().unwrap_or(of_pod.seccomp_profile())),
-        app_armor: profile(own.app_armor_profile().present().unwrap_or(of_pod.app_armor_profile())),
-        se_linux: labels(own.se_linux_options().present().unwrap_or(of_pod.se_linux_options())),
+        seccomp: profile(
+            own.seccomp_profile()
+                .present()
+                .unwrap_or(of_pod.seccomp_profile()),
+        ),
+        app_armor: profile(
+            own.app_armor_profile()
+                .present()
+                .unwrap_or(of_pod.app_armor_profile()),
+        ),
+        se_linux: labels(
+            own.se_linux_options()
+                .present()
+                .unwrap_or(of_pod.se_linux_options()),
+        ),
         unmasked: own.proc_mount() == Some("Unmasked"),
     })
 }
@@ -56,15 +84,23 @@ fn must_not_be_root(
     let name = container.name();
     let place = format!("(pod: {:?}, container: {name})", pod.full_name());
     if let Some(user) = user {
-        return if user == 0 { Err(format!("container's runAsUser breaks non-root policy {place}")) } else { Ok(()) };
+        return if user == 0 {
+            Err(format!(
+                "container's runAsUser breaks non-root policy {place}"
+            ))
+        } else {
+            Ok(())
+        };
     }
     let image_user = image_user.split(':').next().unwrap_or_default();
     match image_user.parse::<u32>() {
-        Ok(0) => Err(format!("container has runAsNonRoot and image will run as root {place}")),
+        Ok(0) => Err(format!(
+            "container has runAsNonRoot and image will run as root {place}"
+        )),
         Ok(_) => Ok(()),
-        Err(_) if image_user.is_empty() => {
-            Err(format!("container has runAsNonRoot and image will run as root {place}"))
-        }
+        Err(_) if image_user.is_empty() => Err(format!(
+            "container has runAsNonRoot and image will run as root {place}"
+        )),
         Err(_) => Err(format!(
             "container has runAsNonRoot and image has non-numeric user ({image_user}), cannot verify user is non-root {place}"
         )),
@@ -74,25 +110,41 @@ fn must_not_be_root(
 fn profile(profile: typed::Profile<'_>) -> Profile {
     match profile.r#type() {
         "Unconfined" => Profile::Unconfined,
-        "Localhost" => Profile::Localhost(profile.localhost_profile().unwrap_or_default().to_owned()),
+        "Localhost" => {
+            Profile::Localhost(profile.localhost_profile().unwrap_or_default().to_owned())
+        }
         _ => Profile::RuntimeDefault,
     }
 }
 
 fn labels(options: SELinuxOptions<'_>) -> Vec<String> {
-    let given =
-        [("user", options.user()), ("role", options.role()), ("type", options.r#type()), ("level", options.level())];
-    given.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}:{value}")).collect()
+    let given = [
+        ("user", options.user()),
+        ("role", options.role()),
+        ("type", options.r#type()),
+        ("level", options.level()),
+    ];
+    given
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(name, value)| format!("{name}:{value}"))
+        .collect()
 }
 
-/// `oom_score_adj` of a container: a container without requests is killed first, and a guaranteed one last.
+/// `oom_score_adj` of a container: a container without requests is killed first, and a guaranteed
+/// one last.
 pub(crate) fn oom_score_adjust(pod: &PodView, memory_request: u64, node_memory: u64) -> i16 {
     match pod.qos_class() {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
         _ => {
-            let share = memory_request.saturating_mul(1000).checked_div(node_memory).unwrap_or(0);
-            i16::try_from(1000_u64.saturating_sub(share)).unwrap_or(999).clamp(3, 999)
+            let share = memory_request
+                .saturating_mul(1000)
+                .checked_div(node_memory)
+                .unwrap_or(0);
+            i16::try_from(1000_u64.saturating_sub(share))
+                .unwrap_or(999)
+                .clamp(3, 999)
         }
     }
 }
@@ -107,14 +159,21 @@ mod tests {
         let value = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"},
             "spec": {"securityContext": pod, "containers": []}});
         let pod = PodView::of_value(value).unwrap();
-        of(&pod, Container(&json!({"name": "c", "securityContext": container})), image_user)
+        of(
+            &pod,
+            Container(&json!({"name": "c", "securityContext": container})),
+            image_user,
+        )
     }
 
     #[test]
     fn a_containers_own_word_comes_before_its_pods() {
         let pod = json!({"runAsUser": 1, "runAsGroup": 2, "fsGroup": 3, "supplementalGroups": [4]});
         let found = resolved(pod, json!({"runAsUser": 9}), "").unwrap();
-        assert_eq!((found.user, found.group, found.groups), (Some(9), Some(2), vec![4, 3]));
+        assert_eq!(
+            (found.user, found.group, found.groups),
+            (Some(9), Some(2), vec![4, 3])
+        );
     }
 
     #[test]
@@ -123,10 +182,19 @@ mod tests {
         let place = "(pod: \"p_n(u)\", container: c)";
         for (user, why) in [
             ("", "container has runAsNonRoot and image will run as root"),
-            ("0:5", "container has runAsNonRoot and image will run as root"),
-            ("web", "container has runAsNonRoot and image has non-numeric user (web), cannot verify user is non-root"),
+            (
+                "0:5",
+                "container has runAsNonRoot and image will run as root",
+            ),
+            (
+                "web",
+                "container has runAsNonRoot and image has non-numeric user (web), cannot verify user is non-root",
+            ),
         ] {
-            assert_eq!(resolved(must(), json!({}), user).unwrap_err(), format!("{why} {place}"));
+            assert_eq!(
+                resolved(must(), json!({}), user).unwrap_err(),
+                format!("{why} {place}")
+            );
         }
         assert!(resolved(must(), json!({}), "1000").is_ok());
         assert!(resolved(must(), json!({"runAsUser": 7}), "").is_ok());

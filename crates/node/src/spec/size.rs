@@ -22,35 +22,60 @@ pub(crate) struct Size {
 impl Size {
     /// Copies the resources of a container and of its pod's spec, or those of the statuses of both.
     pub(crate) fn of(own: ResourceRequirements<'_>, pod: ResourceRequirements<'_>) -> Self {
-        Self { own: own.json().clone(), pod: pod.json().clone() }
+        Self {
+            own: own.json().clone(),
+            pod: pod.json().clone(),
+        }
     }
 
     /// The request and the limit of one resource. A container without a limit has its pod's.
     pub(crate) fn range(&self, resource: &str) -> (Option<u64>, Option<u64>) {
         let limit = limit(&self.own, resource).or_else(|| limit(&self.pod, resource));
-        (number(ResourceRequirements(&self.own).requests(), resource), limit)
+        (
+            number(ResourceRequirements(&self.own).requests(), resource),
+            limit,
+        )
     }
 
     pub(crate) fn limits(&self, pod: &PodView, config: &NodeConfig) -> Limits {
         let (cpu_request, cpu_millis) = self.range("cpu");
         let (memory_request, memory) = self.range("memory");
-        let together = pod.containers().filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar)).count().max(1);
+        let together = pod
+            .containers()
+            .filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar))
+            .count()
+            .max(1);
         let share = |resource| {
-            number(ResourceRequirements(&self.pod).requests(), resource).map(|whole| whole / together as u64)
+            number(ResourceRequirements(&self.pod).requests(), resource)
+                .map(|whole| whole / together as u64)
         };
         let memory_request = memory_request.or_else(|| share("memory")).unwrap_or(0);
-        // A lone container's own limits are those of its pod, which spares the runtime a second account.
+        // A lone container's own limits are those of its pod, which spares the runtime a second
+        // account.
         let shared = |resource| limit(&self.pod, resource).filter(|_| together > 1);
         Limits {
             memory,
             memory_request,
             cpu_millis,
-            cpu_weight: cpu_request.or_else(|| share("cpu")).or(cpu_millis).unwrap_or(0),
+            cpu_weight: cpu_request
+                .or_else(|| share("cpu"))
+                .or(cpu_millis)
+                .unwrap_or(0),
             fuel: number(ResourceRequirements(&self.own).limits(), "coracle.dev/fuel"),
-            fuel_per_second: number(ResourceRequirements(&self.own).limits(), "coracle.dev/fuel-per-second"),
-            oom_score_adjust: security::oom_score_adjust(pod, memory_request, config.capacity.memory),
+            fuel_per_second: number(
+                ResourceRequirements(&self.own).limits(),
+                "coracle.dev/fuel-per-second",
+            ),
+            oom_score_adjust: security::oom_score_adjust(
+                pod,
+                memory_request,
+                config.capacity.memory,
+            ),
             processes: config.processes_max,
-            shared: SharedLimits { memory: shared("memory"), cpu_millis: shared("cpu") },
+            shared: SharedLimits {
+                memory: shared("memory"),
+                cpu_millis: shared("cpu"),
+            },
         }
     }
 }
@@ -66,5 +91,9 @@ fn number(list: ResourceList<'_>, resource: &str) -> Option<u64> {
 
 /// Thousandths for `cpu`, else whole units.
 pub(crate) fn count(resource: &str, amount: Quantity) -> i64 {
-    if resource == "cpu" { amount.millis() } else { amount.units() }
+    if resource == "cpu" {
+        amount.millis()
+    } else {
+        amount.units()
+    }
 }

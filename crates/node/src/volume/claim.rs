@@ -1,4 +1,5 @@
-//! From a pod's volume over its claim to a path of the node. Runtimes see a `hostPath`, which may have a size.
+//! From a pod's volume over its claim to a path of the node. Runtimes see a `hostPath`, which may
+//! have a size.
 
 use std::path::PathBuf;
 
@@ -16,31 +17,47 @@ use crate::spec::pod_spec::{PodView, non_empty};
 pub(crate) const FOLDER_PENDING: &str = "the node has not made the folder yet";
 
 fn key_of(pod: &PodView, volume: Volume<'_>) -> Option<ObjectKey> {
-    Some(ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, pod.namespace(), &storage::claim_name(pod.name(), volume)?))
+    Some(ObjectKey::new(
+        PERSISTENT_VOLUME_CLAIMS,
+        pod.namespace(),
+        &storage::claim_name(pod.name(), volume)?,
+    ))
 }
 
 /// The claims of a pod.
 pub(crate) fn keys(pod: &PodView) -> impl Iterator<Item = ObjectKey> {
-    pod.spec().volumes().filter_map(|volume| key_of(pod, volume))
+    pod.spec()
+        .volumes()
+        .filter_map(|volume| key_of(pod, volume))
 }
 
 /// The names of the pod's volumes that force their mounts to be read-only.
 pub(crate) fn read_only(pod: &PodView) -> impl Iterator<Item = &str> {
-    pod.spec().volumes().filter(|volume| volume.persistent_volume_claim().read_only()).map(Volume::name)
+    pod.spec()
+        .volumes()
+        .filter(|volume| volume.persistent_volume_claim().read_only())
+        .map(Volume::name)
 }
 
 /// The folders of the pod's writable claims of the class `local`.
 pub(crate) fn local_folders(pod: &PodView, objects: &Objects) -> Vec<PathBuf> {
     let is_written = |name: &str| {
-        let mut mounts = pod.containers().flat_map(|(_, container)| container.volume_mounts());
+        let mut mounts = pod
+            .containers()
+            .flat_map(|(_, container)| container.volume_mounts());
         mounts.any(|mount| mount.name() == name && !mount.read_only())
     };
-    let writable =
-        pod.spec().volumes().filter(|item| !item.persistent_volume_claim().read_only() && is_written(item.name()));
+    let writable = pod
+        .spec()
+        .volumes()
+        .filter(|item| !item.persistent_volume_claim().read_only() && is_written(item.name()));
     let bound = writable.filter_map(|item| bound_volume(pod, item, objects).ok());
     let folder = |volume: Value| {
         let volume = PersistentVolume(&volume);
-        volume.local_node().and(volume.metadata().annotations().get(storage::FOLDER)).map(PathBuf::from)
+        volume
+            .local_node()
+            .and(volume.metadata().annotations().get(storage::FOLDER))
+            .map(PathBuf::from)
     };
     bound.filter_map(folder).collect()
 }
@@ -56,7 +73,10 @@ pub(super) fn source(
     let volume = bound_volume(pod, item, objects)?;
     let volume = PersistentVolume(&volume);
     if config.pretends_volumes {
-        return Ok(VolumeSource::EmptyDir { size_limit: None, in_memory: false });
+        return Ok(VolumeSource::EmptyDir {
+            size_limit: None,
+            in_memory: false,
+        });
     }
     if !host_paths {
         return Err("a node under virtual time has no persistent volumes".into());
@@ -69,33 +89,67 @@ pub(super) fn source(
     }
     let spec = volume.spec();
     let (path, expects) = match (volume.local_node(), non_empty(spec.csi().driver())) {
-        (Some(node), _) if node != config.name => return Err(format!("the volume is on node {node:?}")),
-        // A folder that is gone must not come back empty, so a mount never creates it.
-        (Some(_), _) => (volume.metadata().annotations().get(storage::FOLDER).ok_or(FOLDER_PENDING)?, "Directory"),
-        (None, Some(driver)) => {
-            return Err(format!("driver name {driver} not found in the list of registered CSI drivers"));
+        (Some(node), _) if node != config.name => {
+            return Err(format!("the volume is on node {node:?}"));
         }
-        (None, None) => match (non_empty(spec.local().path()), non_empty(spec.host_path().path())) {
+        // A folder that is gone must not come back empty, so a mount never creates it.
+        (Some(_), _) => (
+            volume
+                .metadata()
+                .annotations()
+                .get(storage::FOLDER)
+                .ok_or(FOLDER_PENDING)?,
+            "Directory",
+        ),
+        (None, Some(driver)) => {
+            return Err(format!(
+                "driver name {driver} not found in the list of registered CSI drivers"
+            ));
+        }
+        (None, None) => match (
+            non_empty(spec.local().path()),
+            non_empty(spec.host_path().path()),
+        ) {
             (Some(path), _) => (path, "Directory"),
             (None, Some(path)) => (path, spec.host_path().r#type().unwrap_or_default()),
-            (None, None) => return Err("this node mounts only PersistentVolumes of type local or hostPath".into()),
+            (None, None) => {
+                return Err(
+                    "this node mounts only PersistentVolumes of type local or hostPath".into(),
+                );
+            }
         },
     };
     if spec.volume_mode() == Some("Block") || !spec.mount_options().is_empty() {
         return Err("this node supports neither volumeMode: Block nor mountOptions".into());
     }
-    // A client may edit the annotation and choose any path, so only this volume's own folder is exempt.
-    let own = config.volumes_dir.as_ref().map(|dir| dir.join(volume.metadata().name()));
+    // A client may edit the annotation and choose any path, so only this volume's own folder is
+    // exempt.
+    let own = config
+        .volumes_dir
+        .as_ref()
+        .map(|dir| dir.join(volume.metadata().name()));
     let is_own = volume.local_node().is_some() && own.is_some_and(|own| own.as_os_str() == path);
-    let protected = if is_own { Vec::new() } else { config.protected_paths.clone() };
+    let protected = if is_own {
+        Vec::new()
+    } else {
+        config.protected_paths.clone()
+    };
     let is_local = volume.local_node().is_some() || spec.local().exists();
     let policy = match pod.spec().security_context().fs_group_change_policy() {
         Some("OnRootMismatch") => FsGroupChangePolicy::OnRootMismatch,
         _ => FsGroupChangePolicy::Always,
     };
     let fs_group = (is_local && !item.persistent_volume_claim().read_only()).then_some(policy);
-    let size_limit = u64::try_from(volume.capacity().units()).ok().filter(|bytes| is_own && *bytes > 0);
-    Ok(VolumeSource::HostPath { path: path.to_owned(), expects: expects.to_owned(), protected, fs_group, size_limit })
+    let size_limit = u64::try_from(volume.capacity().units())
+        .ok()
+        .filter(|bytes| is_own && *bytes > 0);
+    Ok(VolumeSource::HostPath {
+        path: path.to_owned(),
+        expects: expects.to_owned(),
+        protected,
+        fs_group,
+        size_limit,
+    })
 }
 
 fn bound_volume(pod: &PodView, item: Volume<'_>, objects: &Objects) -> Result<Value, String> {
@@ -106,7 +160,9 @@ fn bound_volume(pod: &PodView, item: Volume<'_>, objects: &Objects) -> Result<Va
     if item.ephemeral().exists() && !owners.any(|owner| owner.uid() == pod.uid.as_str()) {
         return Err(refusal("was not created for this pod's ephemeral volume"));
     }
-    let volume = PersistentVolumeClaim(&claim).volume_key().and_then(|key| objects.value(&key));
+    let volume = PersistentVolumeClaim(&claim)
+        .volume_key()
+        .and_then(|key| objects.value(&key));
     volume
         .filter(|volume| PersistentVolume(volume).is_reserved_for(PersistentVolumeClaim(&claim)))
         .ok_or_else(|| refusal("is not bound"))

@@ -1,4 +1,5 @@
-//! The facts of Linux, from `/proc`. Memory and process ids are the machine's, or less in a cgroup of version 1 or 2.
+//! The facts of Linux, from `/proc`. Memory and process ids are the machine's, or less in a cgroup
+//! of version 1 or 2.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,10 +12,12 @@ const TICKS: u64 = 100;
 
 /// The files of a cgroup's memory controller.
 struct MemoryFiles {
-    /// The lowest one applies. Beyond `memory.high` the kernel all but stops a process that has no swap.
+    /// The lowest one applies. Beyond `memory.high` the kernel all but stops a process that has no
+    /// swap.
     limits: &'static [&'static str],
     usage: &'static str,
-    /// The lines of `memory.stat` with the file pages that the kernel can reclaim, descendants included.
+    /// The lines of `memory.stat` with the file pages that the kernel can reclaim, descendants
+    /// included.
     reclaimable: [&'static str; 2],
 }
 
@@ -34,7 +37,12 @@ const MEMORY_FILES: [MemoryFiles; 2] = [
 
 /// The machine's names.
 pub fn names() -> Names {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+    let read = |path: &str| {
+        fs::read_to_string(path)
+            .unwrap_or_default()
+            .trim()
+            .to_owned()
+    };
     Names {
         host: read("/proc/sys/kernel/hostname"),
         kernel: read("/proc/sys/kernel/osrelease"),
@@ -49,11 +57,21 @@ pub fn cpu_nanos() -> Option<u64> {
 }
 
 fn work_in(stat: &str) -> Option<u64> {
-    // user, nice, system, idle, waiting, interrupts, soft interrupts (`proc_stat(5)`); all but the fourth and fifth are work.
-    let counts = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().map(|count| count.parse::<u64>().ok());
+    // user, nice, system, idle, waiting, interrupts, soft interrupts (`proc_stat(5)`); all but the
+    // fourth and fifth are work.
+    let counts = stat
+        .lines()
+        .next()?
+        .strip_prefix("cpu ")?
+        .split_whitespace()
+        .map(|count| count.parse::<u64>().ok());
     let counts = counts.take(7).collect::<Option<Vec<u64>>>()?;
-    let ticks: u64 =
-        counts.iter().enumerate().filter(|(place, _)| !matches!(place, 3 | 4)).map(|(_, ticks)| ticks).sum();
+    let ticks: u64 = counts
+        .iter()
+        .enumerate()
+        .filter(|(place, _)| !matches!(place, 3 | 4))
+        .map(|(_, ticks)| ticks)
+        .sum();
     Some(ticks * (1_000_000_000 / TICKS))
 }
 
@@ -64,16 +82,30 @@ pub fn memory() -> Option<Amount> {
 
 fn memory_below(root: &Path) -> Option<Amount> {
     let info = fs::read_to_string(root.join("proc/meminfo")).ok()?;
-    let mut memory =
-        Amount { capacity: field(&info, "MemTotal:")? << 10, available: field(&info, "MemAvailable:")? << 10 };
+    let mut memory = Amount {
+        capacity: field(&info, "MemTotal:")? << 10,
+        available: field(&info, "MemAvailable:")? << 10,
+    };
     let machine = memory.capacity;
     for cgroup in cgroups(root, "memory") {
         for files in &MEMORY_FILES {
-            let limit = files.limits.iter().filter_map(|name| number(&cgroup.join(name))).min();
-            let Some(limit) = limit.filter(|limit| *limit < machine) else { continue };
+            let limit = files
+                .limits
+                .iter()
+                .filter_map(|name| number(&cgroup.join(name)))
+                .min();
+            let Some(limit) = limit.filter(|limit| *limit < machine) else {
+                continue;
+            };
             let stat = fs::read_to_string(cgroup.join("memory.stat")).unwrap_or_default();
-            let reclaimable = files.reclaimable.iter().filter_map(|name| field(&stat, name)).sum();
-            let used = number(&cgroup.join(files.usage)).unwrap_or(0).saturating_sub(reclaimable);
+            let reclaimable = files
+                .reclaimable
+                .iter()
+                .filter_map(|name| field(&stat, name))
+                .sum();
+            let used = number(&cgroup.join(files.usage))
+                .unwrap_or(0)
+                .saturating_sub(reclaimable);
             memory.capacity = memory.capacity.min(limit);
             memory.available = memory.available.min(limit.saturating_sub(used));
         }
@@ -92,21 +124,40 @@ pub fn process_ids() -> Option<Amount> {
 }
 
 fn process_ids_below(root: &Path) -> Option<Amount> {
-    let supply = |capacity: u64, used: u64| Amount { capacity, available: capacity.saturating_sub(used) };
+    let supply = |capacity: u64, used: u64| Amount {
+        capacity,
+        available: capacity.saturating_sub(used),
+    };
     // The fourth field is `running/all` (`proc_loadavg(5)`).
     let load = fs::read_to_string(root.join("proc/loadavg")).ok()?;
     let used = load.split(' ').nth(3)?.split_once('/')?.1.parse().ok()?;
-    let of_kernel = |name: &str| Some(supply(number(&root.join("proc/sys/kernel").join(name))?, used));
-    let of_cgroup = |path: PathBuf| Some(supply(number(&path.join("pids.max"))?, number(&path.join("pids.current"))?));
+    let of_kernel = |name: &str| {
+        Some(supply(
+            number(&root.join("proc/sys/kernel").join(name))?,
+            used,
+        ))
+    };
+    let of_cgroup = |path: PathBuf| {
+        Some(supply(
+            number(&path.join("pids.max"))?,
+            number(&path.join("pids.current"))?,
+        ))
+    };
     let of_cgroups = cgroups(root, "pids").into_iter().filter_map(of_cgroup);
-    ["pid_max", "threads-max"].into_iter().filter_map(of_kernel).chain(of_cgroups).min_by_key(|ids| ids.available)
+    ["pid_max", "threads-max"]
+        .into_iter()
+        .filter_map(of_kernel)
+        .chain(of_cgroups)
+        .min_by_key(|ids| ids.available)
 }
 
-/// The folders of the process's cgroup and of its visible ancestors, in each hierarchy that may have the controller.
+/// The folders of the process's cgroup and of its visible ancestors, in each hierarchy that may
+/// have the controller.
 ///
 /// The formats are those of `cgroups(7)` and `proc_pid_mountinfo(5)`.
 fn cgroups(root: &Path, controller: &str) -> Vec<PathBuf> {
-    let read = |name: &str| fs::read_to_string(root.join("proc/self").join(name)).unwrap_or_default();
+    let read =
+        |name: &str| fs::read_to_string(root.join("proc/self").join(name)).unwrap_or_default();
     let memberships = read("cgroup");
     let mounts = read("mountinfo");
     let has_controller = |list: &str| list.split(',').any(|name| name == controller);
@@ -119,14 +170,24 @@ fn cgroups(root: &Path, controller: &str) -> Vec<PathBuf> {
         };
         let own = memberships.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            (if is_unified { controllers.is_empty() } else { has_controller(controllers) }).then_some(path)
+            (if is_unified {
+                controllers.is_empty()
+            } else {
+                has_controller(controllers)
+            })
+            .then_some(path)
         })?;
         // A container's mount shows only a subtree of the hierarchy.
         let mut place = place.split(' ').skip(3);
         let subtree = place.next()?;
         let mount_point = root.join(place.next()?.trim_start_matches('/'));
         let below = Path::new(own).strip_prefix(subtree).ok()?;
-        Some(below.ancestors().map(|path| mount_point.join(path)).collect::<Vec<_>>())
+        Some(
+            below
+                .ancestors()
+                .map(|path| mount_point.join(path))
+                .collect::<Vec<_>>(),
+        )
     };
     mounts.lines().filter_map(of_mount).flatten().collect()
 }
@@ -138,7 +199,13 @@ fn number(path: &Path) -> Option<u64> {
 
 /// The first number of the line that begins with `name`.
 fn field(text: &str, name: &str) -> Option<u64> {
-    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
+    text.lines().find_map(|line| {
+        line.strip_prefix(name)?
+            .split_whitespace()
+            .next()?
+            .parse()
+            .ok()
+    })
 }
 
 #[cfg(test)]
@@ -147,12 +214,16 @@ mod tests {
 
     const VERSION_1: &str = "40 36 0:36 / /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory\n\
         41 36 0:37 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu";
-    const VERSION_2: &str = "35 24 0:30 / /sys/fs/cgroup rw shared:9 - cgroup2 cgroup2 rw,nsdelegate";
+    const VERSION_2: &str =
+        "35 24 0:30 / /sys/fs/cgroup rw shared:9 - cgroup2 cgroup2 rw,nsdelegate";
 
     /// A machine of 1,024,000 bytes, of which 819,200 are available, with these further files.
     fn machine(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
-        let info = ("proc/meminfo", "MemTotal:  1000 kB\nMemFree:  100 kB\nMemAvailable:  800 kB\n");
+        let info = (
+            "proc/meminfo",
+            "MemTotal:  1000 kB\nMemFree:  100 kB\nMemAvailable:  800 kB\n",
+        );
         for (name, text) in [info].iter().chain(files) {
             let path = root.path().join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -168,7 +239,10 @@ mod tests {
 
     #[test]
     fn idle_and_waiting_processors_do_no_work() {
-        assert_eq!(work_in("cpu  100 1 50 5000 9 2 3 0 0 0\ncpu0 1 1 1 1 1 1 1 0 0 0\n"), Some(1_560_000_000));
+        assert_eq!(
+            work_in("cpu  100 1 50 5000 9 2 3 0 0 0\ncpu0 1 1 1 1 1 1 1 0 0 0\n"),
+            Some(1_560_000_000)
+        );
         assert_eq!(work_in("intr 1"), None);
     }
 
@@ -177,9 +251,15 @@ mod tests {
         let unlimited = [
             ("proc/self/mountinfo", VERSION_1),
             ("proc/self/cgroup", "4:memory:/"),
-            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            (
+                "sys/fs/cgroup/memory/memory.limit_in_bytes",
+                "9223372036854771712\n",
+            ),
         ];
-        assert_eq!([memory_of(&[]), memory_of(&unlimited)], [(1_024_000, 819_200); 2]);
+        assert_eq!(
+            [memory_of(&[]), memory_of(&unlimited)],
+            [(1_024_000, 819_200); 2]
+        );
         assert_eq!(memory_below(&machine(&[]).path().join("proc")), None);
     }
 
@@ -190,7 +270,10 @@ mod tests {
             ("proc/self/cgroup", "5:cpu:/other\n4:memory:/a/b\n0::/"),
             ("sys/fs/cgroup/memory/a/memory.limit_in_bytes", "5000\n"),
             ("sys/fs/cgroup/memory/a/memory.usage_in_bytes", "4000\n"),
-            ("sys/fs/cgroup/memory/a/memory.stat", "inactive_file 1\ntotal_inactive_file 700\ntotal_active_file 300"),
+            (
+                "sys/fs/cgroup/memory/a/memory.stat",
+                "inactive_file 1\ntotal_inactive_file 700\ntotal_active_file 300",
+            ),
         ];
         assert_eq!(memory_of(&files), (5_000, 2_000));
     }
@@ -202,7 +285,10 @@ mod tests {
             ("proc/self/cgroup", "0::/a/b/c\n"),
             ("sys/fs/cgroup/a/memory.max", "9000\n"),
             ("sys/fs/cgroup/a/memory.current", "8500\n"),
-            ("sys/fs/cgroup/a/memory.stat", "active_file 100\ninactive_file 200\n"),
+            (
+                "sys/fs/cgroup/a/memory.stat",
+                "active_file 100\ninactive_file 200\n",
+            ),
             ("sys/fs/cgroup/a/b/memory.max", "max\n"),
             ("sys/fs/cgroup/a/b/memory.high", "6000\n"),
             ("sys/fs/cgroup/a/b/c/memory.max", "7000\n"),
@@ -221,14 +307,22 @@ mod tests {
             ("sys/fs/cgroup/a/pids.current", "40\n"),
             ("sys/fs/cgroup/a/pids.max", "50\n"),
         ];
-        let ids = |files| process_ids_below(machine(files).path()).map(|ids| (ids.capacity, ids.available));
-        assert_eq!([ids(&files[..6]), ids(&files)], [Some((1_000, 700)), Some((50, 10))]);
+        let ids = |files| {
+            process_ids_below(machine(files).path()).map(|ids| (ids.capacity, ids.available))
+        };
+        assert_eq!(
+            [ids(&files[..6]), ids(&files)],
+            [Some((1_000, 700)), Some((50, 10))]
+        );
     }
 
     #[test]
     fn a_container_finds_its_limit_at_the_top_of_its_mount() {
         let files = [
-            ("proc/self/mountinfo", "40 36 0:36 /docker/ab /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory"),
+            (
+                "proc/self/mountinfo",
+                "40 36 0:36 /docker/ab /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory",
+            ),
             ("proc/self/cgroup", "4:memory:/docker/ab"),
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "5000\n"),
         ];

@@ -18,7 +18,8 @@ use crate::win32::checked;
 use crate::win32::nanos;
 
 fn system() -> Option<MutexGuard<'static, System>> {
-    static SYSTEM: LazyLock<Option<Mutex<System>>> = LazyLock::new(|| System::new().ok().map(Mutex::new));
+    static SYSTEM: LazyLock<Option<Mutex<System>>> =
+        LazyLock::new(|| System::new().ok().map(Mutex::new));
     SYSTEM.as_ref()?.lock().ok()
 }
 
@@ -26,7 +27,12 @@ fn system() -> Option<MutexGuard<'static, System>> {
 pub fn names() -> Names {
     Names {
         // macOS appends the domain of the current network.
-        host: System::host_name().unwrap_or_default().split('.').next().unwrap_or_default().to_owned(),
+        host: System::host_name()
+            .unwrap_or_default()
+            .split('.')
+            .next()
+            .unwrap_or_default()
+            .to_owned(),
         kernel: System::kernel_version().unwrap_or_default(),
         machine_id: Product::uuid().unwrap_or_default(),
         boot_id: String::new(),
@@ -39,7 +45,10 @@ pub fn memory() -> Option<Amount> {
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
     // On macOS `available_memory` includes the pages that programs are using.
     let capacity = system.total_memory();
-    (capacity > 0).then(|| Amount { capacity, available: capacity.saturating_sub(system.used_memory()) })
+    (capacity > 0).then(|| Amount {
+        capacity,
+        available: capacity.saturating_sub(system.used_memory()),
+    })
 }
 
 /// Only Linux reports a limit of process ids.
@@ -59,13 +68,22 @@ pub fn resident() -> Option<u64> {
 
 /// The resident memory of this process, in bytes.
 #[cfg(windows)]
-#[expect(unsafe_code, reason = "sysinfo would list all processes for each measurement")]
+#[expect(
+    unsafe_code,
+    reason = "sysinfo would list all processes for each measurement"
+)]
 pub fn resident() -> Option<u64> {
     let mut counters = ProcessStatus::PROCESS_MEMORY_COUNTERS::default();
     let size = size_of_val(&counters) as u32;
     // SAFETY: the place for the answer has the given size.
-    checked(unsafe { ProcessStatus::K32GetProcessMemoryInfo(Threading::GetCurrentProcess(), &raw mut counters, size) })
-        .ok()?;
+    checked(unsafe {
+        ProcessStatus::K32GetProcessMemoryInfo(
+            Threading::GetCurrentProcess(),
+            &raw mut counters,
+            size,
+        )
+    })
+    .ok()?;
     Some(counters.WorkingSetSize as u64)
 }
 
@@ -81,7 +99,9 @@ pub fn cpu_nanos() -> Option<u64> {
     // sysinfo reports only the percentage since its previous reading.
     system.refresh_cpu_usage();
     let cores = f64::from(system.global_cpu_usage()) / 100.0 * system.cpus().len() as f64;
-    let sum = last.map_or(0, |(at, sum)| sum + (now.duration_since(at).as_nanos() as f64 * cores) as u64);
+    let sum = last.map_or(0, |(at, sum)| {
+        sum + (now.duration_since(at).as_nanos() as f64 * cores) as u64
+    });
     *last = Some((now, sum));
     Some(sum)
 }
@@ -92,7 +112,8 @@ pub fn cpu_nanos() -> Option<u64> {
 pub fn cpu_nanos() -> Option<u64> {
     let [mut idle, mut kernel, mut user] = [FILETIME::default(); 3];
     // SAFETY: each answer has a valid place.
-    checked(unsafe { Threading::GetSystemTimes(&raw mut idle, &raw mut kernel, &raw mut user) }).ok()?;
+    checked(unsafe { Threading::GetSystemTimes(&raw mut idle, &raw mut kernel, &raw mut user) })
+        .ok()?;
     // The kernel's time includes the idle time.
     Some(nanos(kernel).saturating_sub(nanos(idle)) + nanos(user))
 }

@@ -1,6 +1,10 @@
-//! An access control list for this user and the system, which inherits nothing from the folder above.
+//! An access control list for this user and the system, which inherits nothing from the folder
+//! above.
 
-#![expect(unsafe_code, reason = "the standard library creates no file with a security descriptor")]
+#![expect(
+    unsafe_code,
+    reason = "the standard library creates no file with a security descriptor"
+)]
 
 use std::ffi::c_void;
 use std::fs::File;
@@ -14,12 +18,12 @@ use windows_sys::Win32::Security::Authorization::{
     ConvertSidToStringSidW, ConvertStringSecurityDescriptorToSecurityDescriptorW, SDDL_REVISION_1,
 };
 use windows_sys::Win32::Security::{
-    DACL_SECURITY_INFORMATION, GetTokenInformation, SECURITY_ATTRIBUTES, SetFileSecurityW, TOKEN_QUERY, TOKEN_USER,
-    TokenUser,
+    DACL_SECURITY_INFORMATION, GetTokenInformation, SECURITY_ATTRIBUTES, SetFileSecurityW,
+    TOKEN_QUERY, TOKEN_USER, TokenUser,
 };
 use windows_sys::Win32::Storage::FileSystem::{
-    CREATE_NEW, CreateDirectoryW, CreateFileW, FILE_FLAG_OPEN_REPARSE_POINT, FILE_SHARE_DELETE, FILE_SHARE_READ,
-    FILE_SHARE_WRITE,
+    CREATE_NEW, CreateDirectoryW, CreateFileW, FILE_FLAG_OPEN_REPARSE_POINT, FILE_SHARE_DELETE,
+    FILE_SHARE_READ, FILE_SHARE_WRITE,
 };
 use windows_sys::Win32::System::Threading::{GetCurrentProcess, OpenProcessToken};
 
@@ -32,7 +36,8 @@ pub(super) fn create_new(path: &Path) -> io::Result<File> {
     let name = long_name(path)?;
     let shared = FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE;
     with_attributes("", |attributes| {
-        // SAFETY: the name ends with a zero, the attributes outlive the call, and a valid handle has no other owner.
+        // SAFETY: the name ends with a zero, the attributes outlive the call, and a valid handle
+        // has no other owner.
         unsafe {
             match CreateFileW(
                 name.as_ptr(),
@@ -53,27 +58,44 @@ pub(super) fn create_new(path: &Path) -> io::Result<File> {
 pub(super) fn create_dir(path: &Path) -> io::Result<()> {
     let name = long_name(path)?;
     // SAFETY: the name ends with a zero, and the attributes outlive the call.
-    with_attributes(INHERITED, |attributes| checked(unsafe { CreateDirectoryW(name.as_ptr(), attributes) }))
+    with_attributes(INHERITED, |attributes| {
+        checked(unsafe { CreateDirectoryW(name.as_ptr(), attributes) })
+    })
 }
 
 pub(super) fn restrict_dir(path: &Path) -> io::Result<()> {
     let name = wide(path.canonicalize()?);
     with_attributes(INHERITED, |attributes| {
         // SAFETY: the name ends with a zero, and the descriptor outlives the call.
-        checked(unsafe { SetFileSecurityW(name.as_ptr(), DACL_SECURITY_INFORMATION, attributes.lpSecurityDescriptor) })
+        checked(unsafe {
+            SetFileSecurityW(
+                name.as_ptr(),
+                DACL_SECURITY_INFORMATION,
+                attributes.lpSecurityDescriptor,
+            )
+        })
     })
 }
 
 /// The path of a new file, in the form that may exceed 260 characters.
 fn long_name(path: &Path) -> io::Result<Vec<u16>> {
     let path = std::path::absolute(path)?;
-    let (folder, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::NotFound)?;
+    let (folder, name) = path
+        .parent()
+        .zip(path.file_name())
+        .ok_or(io::ErrorKind::NotFound)?;
     crate::names::check(name)?;
     Ok(wide(folder.canonicalize()?.join(name)))
 }
 
-fn with_attributes<T>(flags: &str, call: impl FnOnce(&SECURITY_ATTRIBUTES) -> io::Result<T>) -> io::Result<T> {
-    let text = wide(format!("D:P(A;{flags};FA;;;{})(A;{flags};FA;;;SY)", user()?));
+fn with_attributes<T>(
+    flags: &str,
+    call: impl FnOnce(&SECURITY_ATTRIBUTES) -> io::Result<T>,
+) -> io::Result<T> {
+    let text = wide(format!(
+        "D:P(A;{flags};FA;;;{})(A;{flags};FA;;;SY)",
+        user()?
+    ));
     let mut descriptor = Allocated(null_mut());
     // SAFETY: the text ends with a zero, one place takes the answer, and the other is optional.
     checked(unsafe {
@@ -96,7 +118,11 @@ fn user() -> io::Result<String> {
     let mut token = null_mut();
     // SAFETY: the place takes a new handle, which has no other owner.
     let token = unsafe {
-        checked(OpenProcessToken(GetCurrentProcess(), TOKEN_QUERY, &raw mut token))?;
+        checked(OpenProcessToken(
+            GetCurrentProcess(),
+            TOKEN_QUERY,
+            &raw mut token,
+        ))?;
         OwnedHandle::from_raw_handle(token)
     };
     // The identifier follows the structure, and has at most 68 bytes.
@@ -105,11 +131,24 @@ fn user() -> io::Result<String> {
     let mut text = Allocated(null_mut());
     let size = size_of_val(&buffer) as u32;
     let answer = buffer.as_mut_ptr();
-    // SAFETY: the buffer is aligned for the structure, and the first call fills it. The second returns a text that ends with a zero.
+    // SAFETY: the buffer is aligned for the structure, and the first call fills it. The second
+    // returns a text that ends with a zero.
     let letters: Vec<u16> = unsafe {
-        checked(GetTokenInformation(token.as_raw_handle(), TokenUser, answer.cast(), size, &raw mut length))?;
-        checked(ConvertSidToStringSidW((*answer.cast::<TOKEN_USER>()).User.Sid, (&raw mut text.0).cast()))?;
-        (0..usize::MAX).map(|index| *text.0.cast::<u16>().add(index)).take_while(|letter| *letter != 0).collect()
+        checked(GetTokenInformation(
+            token.as_raw_handle(),
+            TokenUser,
+            answer.cast(),
+            size,
+            &raw mut length,
+        ))?;
+        checked(ConvertSidToStringSidW(
+            (*answer.cast::<TOKEN_USER>()).User.Sid,
+            (&raw mut text.0).cast(),
+        ))?;
+        (0..usize::MAX)
+            .map(|index| *text.0.cast::<u16>().add(index))
+            .take_while(|letter| *letter != 0)
+            .collect()
     };
     Ok(String::from_utf16_lossy(&letters))
 }

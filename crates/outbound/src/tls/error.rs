@@ -1,4 +1,5 @@
-//! Why a handshake failed. Where the cause is a limit of the TLS library, the text names the limit and the fix.
+//! Why a handshake failed. Where the cause is a limit of the TLS library, the text names the limit
+//! and the fix.
 //!
 //! The other texts are Go's, because users search for those.
 
@@ -12,7 +13,8 @@ use x509_parser::prelude::FromDer as _;
 use super::verifier::ShortKey;
 
 /// The fix for an algorithm that ring lacks.
-const ALGORITHMS: &str = "use RSA from 2048 bits, Ed25519, or ECDSA on P-256 or P-384, with SHA-256 or SHA-384";
+const ALGORITHMS: &str =
+    "use RSA from 2048 bits, Ed25519, or ECDSA on P-256 or P-384, with SHA-256 or SHA-384";
 const UNVERIFIED: &str = "tls: failed to verify certificate";
 
 /// Why a TLS handshake failed.
@@ -25,16 +27,23 @@ pub enum HandshakeError {
     #[error("{UNVERIFIED}: it has CA:TRUE; issue it without that, or trust this very certificate")]
     MarkedAsCa,
     /// A certificate of the chain is of X.509 version 1 or 2.
-    #[error("{UNVERIFIED}: Coracle verifies only X.509 version 3; issue it again with a subjectAltName")]
+    #[error(
+        "{UNVERIFIED}: Coracle verifies only X.509 version 3; issue it again with a subjectAltName"
+    )]
     OldVersion,
     /// The certificate has no names. Like Go, webpki ignores the common name.
     #[error("{UNVERIFIED}: it has no subjectAltName; issue it again with the server's name there")]
     NoNames,
     /// A certificate of the chain has a critical extension that webpki does not know.
-    #[error("{UNVERIFIED}: it has a critical extension that Coracle does not know; issue it again without that")]
+    #[error(
+        "{UNVERIFIED}: it has a critical extension that Coracle does not know; issue it again without that"
+    )]
     CriticalExtension,
-    /// A certificate of the chain is signed with this algorithm, which ring lacks for the signer's key.
-    #[error("tls: Coracle cannot verify a certificate that is signed by {0} with this key; {ALGORITHMS}")]
+    /// A certificate of the chain is signed with this algorithm, which ring lacks for the signer's
+    /// key.
+    #[error(
+        "tls: Coracle cannot verify a certificate that is signed by {0} with this key; {ALGORITHMS}"
+    )]
     Algorithm(String),
     /// The server's RSA key has only this many bits.
     #[error("tls: Coracle cannot verify a server whose RSA key has {0} bits; {ALGORITHMS}")]
@@ -65,25 +74,42 @@ pub enum HandshakeError {
 impl HandshakeError {
     /// Whether the client refused the server's certificate.
     pub fn is_about_certificate(&self) -> bool {
-        !matches!(self, Self::NothingInCommon | Self::OldProtocol | Self::NotTls | Self::Name(_) | Self::Io(_))
+        !matches!(
+            self,
+            Self::NothingInCommon | Self::OldProtocol | Self::NotTls | Self::Name(_) | Self::Io(_)
+        )
     }
 
     fn of_certificate(error: &CertificateError) -> Self {
         match error {
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::UnknownAuthority,
-            CertificateError::UnsupportedSignatureAlgorithmContext { signature_algorithm_id: id, .. }
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+                Self::UnknownAuthority
+            }
+            CertificateError::UnsupportedSignatureAlgorithmContext {
+                signature_algorithm_id: id,
+                ..
+            }
             | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext {
-                signature_algorithm_id: id, ..
-            } => Self::Algorithm(Oid::from_der(id).map_or("an unknown algorithm".into(), |(_, oid)| name_of(&oid))),
-            CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => Self::NoNames,
+                signature_algorithm_id: id,
+                ..
+            } => Self::Algorithm(
+                Oid::from_der(id).map_or("an unknown algorithm".into(), |(_, oid)| name_of(&oid)),
+            ),
+            CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => {
+                Self::NoNames
+            }
             // rustls has no variants for these errors.
-            CertificateError::Other(other) => match (other.0.downcast_ref(), other.0.downcast_ref()) {
-                (Some(webpki::Error::CaUsedAsEndEntity), _) => Self::MarkedAsCa,
-                (Some(webpki::Error::UnsupportedCertVersion), _) => Self::OldVersion,
-                (Some(webpki::Error::UnsupportedCriticalExtension), _) => Self::CriticalExtension,
-                (_, Some(ShortKey(bits))) => Self::ShortKey(*bits),
-                _ => Self::Certificate(error.clone()),
-            },
+            CertificateError::Other(other) => {
+                match (other.0.downcast_ref(), other.0.downcast_ref()) {
+                    (Some(webpki::Error::CaUsedAsEndEntity), _) => Self::MarkedAsCa,
+                    (Some(webpki::Error::UnsupportedCertVersion), _) => Self::OldVersion,
+                    (Some(webpki::Error::UnsupportedCriticalExtension), _) => {
+                        Self::CriticalExtension
+                    }
+                    (_, Some(ShortKey(bits))) => Self::ShortKey(*bits),
+                    _ => Self::Certificate(error.clone()),
+                }
+            }
             _ => Self::Certificate(error.clone()),
         }
     }
@@ -93,7 +119,10 @@ impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {
         use rustls::PeerIncompatible::ServerDoesNotSupportTls12Or13;
 
-        match error.get_ref().and_then(|source| source.downcast_ref::<Error>()) {
+        match error
+            .get_ref()
+            .and_then(|source| source.downcast_ref::<Error>())
+        {
             Some(Error::InvalidCertificate(why)) => Self::of_certificate(why),
             Some(Error::AlertReceived(AlertDescription::HandshakeFailure)) => Self::NothingInCommon,
             Some(
@@ -121,7 +150,11 @@ mod tests {
             signature_algorithm_id: vec![6, 8, 42, 134, 72, 206, 61, 4, 3, 4],
             supported_algorithms: Vec::new(),
         };
-        let text = HandshakeError::from(io::Error::other(Error::InvalidCertificate(why))).to_string();
-        assert!(text.contains("ecdsa-with-SHA512") && text.ends_with(ALGORITHMS), "{text}");
+        let text =
+            HandshakeError::from(io::Error::other(Error::InvalidCertificate(why))).to_string();
+        assert!(
+            text.contains("ecdsa-with-SHA512") && text.ends_with(ALGORITHMS),
+            "{text}"
+        );
     }
 }

@@ -29,11 +29,14 @@ pub struct Pem<'a> {
 /// The text may be a private key.
 impl std::fmt::Debug for Pem<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pem").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Pem")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 
-/// Why a certificate and a key cannot be used. Each variant begins with the name of the [`Pem`] at fault.
+/// Why a certificate and a key cannot be used. Each variant begins with the name of the [`Pem`] at
+/// fault.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// There is no PEM block of a certificate.
@@ -61,13 +64,16 @@ pub enum IdentityError {
     )]
     DamagedKey(&'static str),
     /// The key is that of another certificate.
-    #[error("{0} does not belong to the first certificate in {1}; the CAs' certificates come after that one")]
+    #[error(
+        "{0} does not belong to the first certificate in {1}; the CAs' certificates come after that one"
+    )]
     Mismatch(&'static str, &'static str),
 }
 
 /// Reads a certificate chain and the private key of its first certificate.
 ///
-/// The certificate may be of any X.509 version. Only the other side interprets it, and rustls' own loader parses it just to compare the keys.
+/// The certificate may be of any X.509 version. Only the other side interprets it, and rustls' own
+/// loader parses it just to compare the keys.
 ///
 /// # Errors
 ///
@@ -76,23 +82,32 @@ pub fn certified_key(certificates: Pem<'_>, key: Pem<'_>) -> Result<CertifiedKey
     let damaged = || IdentityError::DamagedCertificate(certificates.name);
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificates.text).collect();
     let chain = chain.map_err(|_| damaged())?;
-    let first = chain.first().ok_or(IdentityError::NoCertificate(certificates.name))?;
+    let first = chain
+        .first()
+        .ok_or(IdentityError::NoCertificate(certificates.name))?;
     let (_, first) = x509_parser::parse_x509_certificate(first).map_err(|_| damaged())?;
     let public_key = first.public_key();
 
     let private_key = PrivateKeyDer::from_pem_slice(key.text).map_err(|error| match error {
         // The word is in the label of PKCS #8, and in a header of OpenSSL's older format.
-        _ if String::from_utf8_lossy(key.text).contains("ENCRYPTED") => IdentityError::EncryptedKey(key.name),
+        _ if String::from_utf8_lossy(key.text).contains("ENCRYPTED") => {
+            IdentityError::EncryptedKey(key.name)
+        }
         pem::Error::NoItemsFound => IdentityError::NoKey(key.name),
         _ => IdentityError::DamagedKey(key.name),
     })?;
     // ring does not say why it refuses a key, but the certificate names the algorithm.
-    let signer =
-        provider().key_provider.load_private_key(private_key).map_err(|_| match missing_algorithm(public_key) {
+    let signer = provider()
+        .key_provider
+        .load_private_key(private_key)
+        .map_err(|_| match missing_algorithm(public_key) {
             Some(algorithm) => IdentityError::Algorithm(key.name, algorithm),
             None => IdentityError::DamagedKey(key.name),
         })?;
-    if signer.public_key().is_none_or(|own| own.as_ref() != public_key.raw) {
+    if signer
+        .public_key()
+        .is_none_or(|own| own.as_ref() != public_key.raw)
+    {
         return Err(IdentityError::Mismatch(key.name, certificates.name));
     }
     Ok(CertifiedKey::new(chain, signer))
@@ -100,7 +115,9 @@ pub fn certified_key(certificates: Pem<'_>, key: Pem<'_>) -> Result<CertifiedKey
 
 /// The size of an RSA key, rounded up to whole bytes. `None` for another algorithm.
 pub(super) fn rsa_bits(key: &SubjectPublicKeyInfo<'_>) -> Option<usize> {
-    let Ok(PublicKey::RSA(rsa)) = key.parsed() else { return None };
+    let Ok(PublicKey::RSA(rsa)) = key.parsed() else {
+        return None;
+    };
     Some(8 * rsa.modulus.iter().skip_while(|byte| **byte == 0).count())
 }
 
@@ -111,9 +128,15 @@ fn missing_algorithm(key: &SubjectPublicKeyInfo<'_>) -> Option<String> {
     }
     let algorithm = &key.algorithm.algorithm;
     if *algorithm != OID_KEY_TYPE_EC_PUBLIC_KEY {
-        return (*algorithm != OID_SIG_ED25519).then(|| format!("a key for {}", name_of(algorithm)));
+        return (*algorithm != OID_SIG_ED25519)
+            .then(|| format!("a key for {}", name_of(algorithm)));
     }
-    match key.algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok()) {
+    match key
+        .algorithm
+        .parameters
+        .as_ref()
+        .and_then(|curve| curve.as_oid().ok())
+    {
         Some(curve) if curve == OID_EC_P256 || curve == OID_NIST_EC_P384 => None,
         Some(curve) if curve == OID_NIST_EC_P521 => Some("ECDSA on P-521".into()),
         Some(curve) => Some(format!("ECDSA on the curve {}", name_of(&curve))),

@@ -1,12 +1,14 @@
-//! Verifies servers. It accepts two things that Go accepts and webpki does not: a trusted certificate as the server's own, and, when
-//! verification is off, a certificate of X.509 version 1.
+//! Verifies servers. It accepts two things that Go accepts and webpki does not: a trusted
+//! certificate as the server's own, and, when verification is off, a certificate of X.509
+//! version 1.
 
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{
-    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key,
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+    verify_tls13_signature_with_raw_key,
 };
 use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -19,7 +21,8 @@ use super::{Authorities, Trust};
 /// The smallest RSA key that ring verifies.
 const RSA_BITS_MIN: usize = 2048;
 
-/// A server's RSA key has only this many bits. ring would report a wrong signature, which looks like an unknown CA.
+/// A server's RSA key has only this many bits. ring would report a wrong signature, which looks
+/// like an unknown CA.
 #[derive(Debug, thiserror::Error)]
 #[error("an RSA key of {0} bits")]
 pub(super) struct ShortKey(pub(super) usize);
@@ -39,10 +42,18 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         for set in sets {
-            match verify_server_cert_signed_by_trust_anchor(shown, &set.roots, intermediates, now, self.algorithms.all)
-            {
-                Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {}
-                // Another error, such as an expired certificate, comes from the right set and says more.
+            match verify_server_cert_signed_by_trust_anchor(
+                shown,
+                &set.roots,
+                intermediates,
+                now,
+                self.algorithms.all,
+            ) {
+                Err(Error::InvalidCertificate(
+                    CertificateError::UnknownIssuer | CertificateError::BadSignature,
+                )) => {}
+                // Another error, such as an expired certificate, comes from the right set and says
+                // more.
                 verified => return verified,
             }
         }
@@ -51,7 +62,8 @@ impl Verifier {
 }
 
 fn check_validity(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), CertificateError> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|_| CertificateError::BadEncoding)?;
     let now = now.as_secs() as i64;
     if now < parsed.validity().not_before.timestamp() {
         return Err(CertificateError::NotValidYet);
@@ -65,7 +77,9 @@ fn check_validity(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(),
 fn check_key_size(certificate: &CertificateDer<'_>) -> Result<(), CertificateError> {
     let parsed = x509_parser::parse_x509_certificate(certificate).ok();
     match parsed.and_then(|(_, parsed)| rsa_bits(parsed.public_key())) {
-        Some(bits) if bits < RSA_BITS_MIN => Err(CertificateError::Other(OtherError(Arc::new(ShortKey(bits))))),
+        Some(bits) if bits < RSA_BITS_MIN => Err(CertificateError::Other(OtherError(Arc::new(
+            ShortKey(bits),
+        )))),
         _ => Ok(()),
     }
 }
@@ -86,10 +100,17 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         check_key_size(shown)?;
-        let Trust::Authorities(sets) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+        let Trust::Authorities(sets) = &self.trust else {
+            return Ok(ServerCertVerified::assertion());
+        };
         let parsed = ParsedCertificate::try_from(shown)?;
-        // `openssl req -x509` marks its self-signed certificate as a CA, and webpki refuses a CA as a server.
-        if sets.iter().flat_map(|set| &set.certificates).any(|trusted| trusted.as_ref() == shown.as_ref()) {
+        // `openssl req -x509` marks its self-signed certificate as a CA, and webpki refuses a CA as
+        // a server.
+        if sets
+            .iter()
+            .flat_map(|set| &set.certificates)
+            .any(|trusted| trusted.as_ref() == shown.as_ref())
+        {
             check_validity(shown, now)?;
         } else {
             self.verify_chain(sets, &parsed, intermediates, now)?;
@@ -107,11 +128,20 @@ impl ServerCertVerifier for Verifier {
         let Some(key) = version_1_key(certificate) else {
             return verify_tls12_signature(message, certificate, signed, &self.algorithms);
         };
-        // rustls has this for a bare key only in TLS 1.3. In TLS 1.2 a scheme stands for one algorithm for each curve.
-        let key = webpki::RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
-        let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        // rustls has this for a bare key only in TLS 1.3. In TLS 1.2 a scheme stands for one
+        // algorithm for each curve.
+        let key = webpki::RawPublicKeyEntity::try_from(&key)
+            .map_err(|_| CertificateError::BadEncoding)?;
+        let of_scheme = self
+            .algorithms
+            .mapping
+            .iter()
+            .filter(|(scheme, _)| *scheme == signed.scheme);
         let mut algorithms = of_scheme.flat_map(|(_, algorithms)| *algorithms);
-        if algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok()) {
+        if algorithms.any(|algorithm| {
+            key.verify_signature(*algorithm, message, signed.signature())
+                .is_ok()
+        }) {
             Ok(HandshakeSignatureValid::assertion())
         } else {
             Err(CertificateError::BadSignature.into())
@@ -125,7 +155,9 @@ impl ServerCertVerifier for Verifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         match version_1_key(certificate) {
-            Some(key) => verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms),
+            Some(key) => {
+                verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+            }
             None => verify_tls13_signature(message, certificate, signed, &self.algorithms),
         }
     }

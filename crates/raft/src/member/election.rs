@@ -7,7 +7,8 @@ use raft::StateRole;
 
 use super::Member;
 
-/// The shortest time in which a leader must hear a majority. A new lead costs a resync, and neither reads nor writes rely on this check.
+/// The shortest time in which a leader must hear a majority. A new lead costs a resync, and neither
+/// reads nor writes rely on this check.
 pub(super) const QUORUM_WAIT: Duration = Duration::from_millis(600);
 
 impl Member {
@@ -20,30 +21,40 @@ impl Member {
     /// Whether this member is the only voter and does not lead yet. It waits only for its own disk.
     pub(super) fn is_due_to_lead(&self) -> bool {
         let log = &self.node.raft.raft_log;
-        self.decides_alone() && !self.is_leader() && log.persisted == log.last_index() && self.installing.is_none()
+        self.decides_alone()
+            && !self.is_leader()
+            && log.persisted == log.last_index()
+            && self.installing.is_none()
     }
 
     fn decides_alone(&self) -> bool {
         self.membership().is_decided_by(self.config.id)
     }
 
-    /// When the next tick with an effect is due; the earlier ticks then run together. It is within the shortest election timeout,
-    /// so other deadlines get checked too.
+    /// When the next tick with an effect is due; the earlier ticks then run together. It is within
+    /// the shortest election timeout, so other deadlines get checked too.
     pub(super) fn next_due(&self) -> Instant {
         let raft = &self.node.raft;
         let elapsed = raft.election_elapsed;
         let left = if self.is_leader() {
-            let heartbeat = raft.heartbeat_timeout().saturating_sub(raft.heartbeat_elapsed());
+            let heartbeat = raft
+                .heartbeat_timeout()
+                .saturating_sub(raft.heartbeat_elapsed());
             heartbeat.min(raft.election_timeout().saturating_sub(elapsed))
         } else {
-            self.drawn.saturating_sub(elapsed).min(raft.election_timeout())
+            self.drawn
+                .saturating_sub(elapsed)
+                .min(raft.election_timeout())
         };
-        self.next_tick + self.config.tick() * u32::try_from(left.saturating_sub(1)).unwrap_or(u32::MAX)
+        self.next_tick
+            + self.config.tick() * u32::try_from(left.saturating_sub(1)).unwrap_or(u32::MAX)
     }
 
-    /// Runs the ticks since the last step before the input. If the input is from the current leader, those ticks do not count as silence.
+    /// Runs the ticks since the last step before the input. If the input is from the current
+    /// leader, those ticks do not count as silence.
     pub(super) fn pass_time(&mut self, now: Now, input: &super::Input) {
-        let of_leader = |from: &super::MemberId| from.0 == self.node.raft.leader_id && !self.is_leader();
+        let of_leader =
+            |from: &super::MemberId| from.0 == self.node.raft.leader_id && !self.is_leader();
         match input {
             _ if self.is_quiescent() => self.next_tick = now.mono + self.config.tick(),
             super::Input::Message(from, _) if of_leader(from) => {
@@ -70,8 +81,10 @@ impl Member {
             self.next_tick = self.next_tick + late;
         }
         while self.next_tick <= now.mono {
-            // The raft crate must not stand for election while the log is not durable up to its end.
-            let must_wait = self.installing.is_some() || (self.decides_alone() && !self.is_leader());
+            // The raft crate must not stand for election while the log is not durable up to its
+            // end.
+            let must_wait =
+                self.installing.is_some() || (self.decides_alone() && !self.is_leader());
             let stands = !must_wait && self.tick_node() && !self.is_leader();
             if stands {
                 // It stands for election, perhaps once more in the same role and term.
@@ -80,13 +93,15 @@ impl Member {
             self.pin_election_timeout();
             self.next_tick = self.next_tick + self.config.tick();
             if now.mono.saturating_since(self.next_tick) > self.config.election.1 {
-                // The process was suspended. Replaying the missed ticks would count them as missed heartbeats.
+                // The process was suspended. Replaying the missed ticks would count them as missed
+                // heartbeats.
                 self.next_tick = now.mono + self.config.tick();
             }
         }
     }
 
-    /// One tick of the raft crate, which would check the majority after each election timeout, however short.
+    /// One tick of the raft crate, which would check the majority after each election timeout,
+    /// however short.
     fn tick_node(&mut self) -> bool {
         let raft = &mut self.node.raft;
         if raft.state != StateRole::Leader {
@@ -103,8 +118,8 @@ impl Member {
         acted
     }
 
-    /// The leader's process has ended. Skips the rest of the election timeout, and campaigns within a heartbeat. A random delay keeps
-    /// the followers from campaigning together.
+    /// The leader's process has ended. Skips the rest of the election timeout, and campaigns within
+    /// a heartbeat. A random delay keeps the followers from campaigning together.
     pub(super) fn gone(&mut self, member: super::MemberId) {
         let raft = &mut self.node.raft;
         if raft.leader_id != member.0 || member == self.config.id || !raft.promotable() {
@@ -112,7 +127,9 @@ impl Member {
         }
         // The raft crate panics on a timeout beyond its range, so a longer silence does not count.
         raft.election_elapsed = raft.election_timeout();
-        self.drawn = raft.election_elapsed + 1 + self.rng.below(u64::from(super::io::TICKS_PER_HEARTBEAT)) as usize;
+        self.drawn = raft.election_elapsed
+            + 1
+            + self.rng.below(u64::from(super::io::TICKS_PER_HEARTBEAT)) as usize;
         raft.set_randomized_election_timeout(self.drawn);
     }
 
@@ -121,8 +138,9 @@ impl Member {
         self.drawn = low + self.rng.below((high - low) as u64) as usize;
     }
 
-    /// The raft crate draws from the thread's generator; a run must replay from its seed, so its draw is overwritten. The value
-    /// may repeat by chance, so only a new role, term or leader shows that the crate drew.
+    /// The raft crate draws from the thread's generator; a run must replay from its seed, so its
+    /// draw is overwritten. The value may repeat by chance, so only a new role, term or leader
+    /// shows that the crate drew.
     pub(super) fn pin_election_timeout(&mut self) {
         let raft = &self.node.raft;
         let standing = (raft.term, raft.state, raft.leader_id);
@@ -137,14 +155,20 @@ impl Member {
         let leading = role == StateRole::Leader;
         if leading != self.leading {
             self.leading = leading;
-            self.out.push(if leading { super::Output::Leading(self.node.raft.term) } else { super::Output::Following });
+            self.out.push(if leading {
+                super::Output::Leading(self.node.raft.term)
+            } else {
+                super::Output::Following
+            });
         }
     }
 
     pub(super) fn leader_changed(&mut self, leader: u64) {
         if leader != self.leader {
             self.leader = leader;
-            self.out.push(super::Output::Leader((leader != 0).then_some(super::MemberId(leader))));
+            self.out.push(super::Output::Leader(
+                (leader != 0).then_some(super::MemberId(leader)),
+            ));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Filters peer messages before the raft crate, which trusts its input and panics on inconsistent messages. The filter changes no
-//! state, and a refused message counts as lost.
+//! Filters peer messages before the raft crate, which trusts its input and panics on inconsistent
+//! messages. The filter changes no state, and a refused message counts as lost.
 
 use raft::GetEntriesContext;
 use raft::eraftpb::{
@@ -23,11 +23,13 @@ impl Member {
     fn bears_entries(&self, Message(m): &Message) -> bool {
         let log = &self.node.raft.raft_log;
         // Terms never fall along a log: an entry after a committed one has its term or a later one.
-        let falls = m.index >= log.committed && log.term(log.committed).is_ok_and(|term| m.log_term < term);
+        let falls =
+            m.index >= log.committed && log.term(log.committed).is_ok_and(|term| m.log_term < term);
         !falls && self.bears_changes(m)
     }
 
-    /// Whether the group can take each change that would be appended, after those that are still to be applied.
+    /// Whether the group can take each change that would be appended, after those that are still to
+    /// be applied.
     fn bears_changes(&self, m: &eraftpb::Message) -> bool {
         let log = &self.node.raft.raft_log;
         let is_change = |entry: &LogEntry| entry.kind == EntryKind::Membership;
@@ -39,7 +41,13 @@ impl Member {
             return false; // the group is not known yet
         }
         let waiting = if log.applied < m.index {
-            log.slice(log.applied + 1, m.index + 1, None, GetEntriesContext::empty(false)).unwrap_or_default()
+            log.slice(
+                log.applied + 1,
+                m.index + 1,
+                None,
+                GetEntriesContext::empty(false),
+            )
+            .unwrap_or_default()
         } else {
             Vec::new()
         };
@@ -47,7 +55,9 @@ impl Member {
         let new = new.filter(|entry| entry.index > log.applied);
         let mut group = self.membership().clone();
         waiting.chain(new).all(|entry| {
-            let after = Step::decode(&entry.data).ok().and_then(|step| group.after(&step));
+            let after = Step::decode(&entry.data)
+                .ok()
+                .and_then(|step| group.after(&step));
             after.map(|after| group = after).is_some()
         })
     }

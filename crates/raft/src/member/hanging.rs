@@ -1,5 +1,5 @@
-//! A disk that no longer answers: it fails nothing, it just never ends a write. Heartbeats need no disk, so a leader would keep a lead in
-//! which nothing is committed here any more.
+//! A disk that no longer answers: it fails nothing, it just never ends a write. Heartbeats need no
+//! disk, so a leader would keep a lead in which nothing is committed here any more.
 
 use std::time::Duration;
 
@@ -8,11 +8,13 @@ use raft::eraftpb::MessageType;
 
 use super::{Member, MemberId, Output};
 
-/// How long a disk may take for one write before it counts as hanging. A disk that works takes milliseconds, and a slow one below a second.
+/// How long a disk may take for one write before it counts as hanging. A disk that works takes
+/// milliseconds, and a slow one below a second.
 const DISK_WAIT: Duration = Duration::from_secs(3);
 
 impl Member {
-    /// The time at which the disk counts as hanging, unless a write completes first; `None` while no write is pending.
+    /// The time at which the disk counts as hanging, unless a write completes first; `None` while
+    /// no write is pending.
     pub fn hangs_from(&self) -> Option<Instant> {
         self.awaited.map(|(_, since)| since + DISK_WAIT)
     }
@@ -30,10 +32,13 @@ impl Member {
         }
     }
 
-    /// A heartbeat's answer promises only the term, so it waits for no entries. Otherwise one slow sync would depose the leader.
-    /// A member whose disk hangs still falls silent.
+    /// A heartbeat's answer promises only the term, so it waits for no entries. Otherwise one slow
+    /// sync would depose the leader. A member whose disk hangs still falls silent.
     pub(super) fn answer_heartbeats_early(&mut self, now: Now) {
-        let term_is_owed = self.persisting.front().is_some_and(|(first, _)| Some(*first) <= self.term_batch);
+        let term_is_owed = self
+            .persisting
+            .front()
+            .is_some_and(|(first, _)| Some(*first) <= self.term_batch);
         if term_is_owed || self.installing.is_some() || self.disk_hangs(now) {
             return;
         }
@@ -58,9 +63,12 @@ impl Member {
 
     fn others_decide(&self) -> bool {
         let peers = self.status().peers;
-        let is_there = |voter: &&MemberId| peers.iter().any(|peer| peer.id == **voter && peer.active);
-        let decide = |voters: &[MemberId]| voters.iter().filter(is_there).count() > voters.len() / 2;
+        let is_there =
+            |voter: &&MemberId| peers.iter().any(|peer| peer.id == **voter && peer.active);
+        let decide =
+            |voters: &[MemberId]| voters.iter().filter(is_there).count() > voters.len() / 2;
         let membership = self.membership();
-        decide(&membership.voters) && (membership.outgoing.is_empty() || decide(&membership.outgoing))
+        decide(&membership.voters)
+            && (membership.outgoing.is_empty() || decide(&membership.outgoing))
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{ChangeRefused, Membership, MembershipChange, Message, PersistId, ReadId, SnapshotMark, WalBatch};
+use crate::{
+    ChangeRefused, Membership, MembershipChange, Message, PersistId, ReadId, SnapshotMark, WalBatch,
+};
 
 /// Ticks in a heartbeat interval: fine enough that drawn election timeouts differ.
 pub(super) const TICKS_PER_HEARTBEAT: u32 = 10;
@@ -28,17 +30,19 @@ pub struct ProposalId(pub u64);
 pub struct Config {
     /// This member.
     pub id: MemberId,
-    /// The voters of a new group, this member among them, and the same on all of them; none for a member that joins a group. A
-    /// member that had a log before does not look at them.
+    /// The voters of a new group, this member among them, and the same on all of them; none for a
+    /// member that joins a group. A member that had a log before does not look at them.
     pub voters: Vec<MemberId>,
     /// The interval of a leader's heartbeats.
     pub heartbeat: Duration,
-    /// How long a follower waits for a leader before it stands for election: a time between these is drawn each time.
+    /// How long a follower waits for a leader before it stands for election: a time between these
+    /// is drawn each time.
     pub election: (Duration, Duration),
     /// How many entries stay in the log behind a snapshot, for members that are a little late.
     pub tail: u64,
-    /// Whether an idle group stops its heartbeats. All members must agree, and their links must lose and reorder nothing unreported.
-    /// The driver gives every member [`Input::LinksChanged`] as soon as a member starts or stops, or a link fails or heals.
+    /// Whether an idle group stops its heartbeats. All members must agree, and their links must
+    /// lose and reorder nothing unreported. The driver gives every member [`Input::LinksChanged`]
+    /// as soon as a member starts or stops, or a link fails or heals.
     pub quiesce: bool,
 }
 
@@ -57,14 +61,22 @@ impl Config {
 
     /// A member that joins a group: it waits for the leader's first message.
     pub fn joining(id: MemberId) -> Self {
-        Self { voters: Vec::new(), ..Self::single(id) }
+        Self {
+            voters: Vec::new(),
+            ..Self::single(id)
+        }
     }
 
-    /// Uses the shorter timings of a wired network, where an election takes less than half a second.
+    /// Uses the shorter timings of a wired network, where an election takes less than half a
+    /// second.
     #[must_use]
     pub fn lan(self) -> Self {
         let election = (Duration::from_millis(200), Duration::from_millis(350));
-        Self { heartbeat: Duration::from_millis(50), election, ..self }
+        Self {
+            heartbeat: Duration::from_millis(50),
+            election,
+            ..self
+        }
     }
 
     pub(super) fn tick(&self) -> Duration {
@@ -73,7 +85,8 @@ impl Config {
 
     /// The election range in ticks.
     pub(super) fn election_ticks(&self) -> (usize, usize) {
-        let ticks = |duration: Duration| (duration.as_nanos() / self.tick().as_nanos().max(1)) as usize;
+        let ticks =
+            |duration: Duration| (duration.as_nanos() / self.tick().as_nanos().max(1)) as usize;
         (ticks(self.election.0), ticks(self.election.1))
     }
 }
@@ -88,14 +101,16 @@ pub enum Input {
     Message(MemberId, Message),
     /// The state that goes with this message of another member is here, complete and durable.
     Snapshot(MemberId, Message),
-    /// The state that [`Output::SendSnapshot`] asked to be moved is complete on the other member, or did not get there.
+    /// The state that [`Output::SendSnapshot`] asked to be moved is complete on the other member,
+    /// or did not get there.
     SnapshotSent(MemberId, bool),
     /// Recent messages to a member may be lost.
     Unreachable(MemberId),
-    /// A member's process appears to have ended: its connection broke, and its port is closed. Its followers skip the election
-    /// timeout. A false report only costs an election.
+    /// A member's process appears to have ended: its connection broke, and its port is closed. Its
+    /// followers skip the election timeout. A false report only costs an election.
     Gone(MemberId),
-    /// A member has started or stopped, or a link between any two has failed or healed: see [`Config::quiesce`].
+    /// A member has started or stopped, or a link between any two has failed or healed: see
+    /// [`Config::quiesce`].
     LinksChanged,
     /// Everything up to this batch is durable.
     Persisted(PersistId),
@@ -103,12 +118,14 @@ pub enum Input {
     Propose(ProposalId, Bytes),
     /// Changes the group, if this member leads.
     ChangeMembership(ProposalId, MembershipChange),
-    /// Transfers the leadership. It has no effect unless this member leads, and the target is a voter that catches up within
-    /// an election timeout.
+    /// Transfers the leadership. It has no effect unless this member leads, and the target is a
+    /// voter that catches up within an election timeout.
     TransferLead(MemberId),
-    /// This member is about to stop. If it leads, it transfers the leadership to the most up-to-date active voter.
+    /// This member is about to stop. If it leads, it transfers the leadership to the most
+    /// up-to-date active voter.
     HandOver,
-    /// This member no longer trusts its lead, because it may have slept: if others can lead it follows.
+    /// This member no longer trusts its lead, because it may have slept: if others can lead it
+    /// follows.
     GiveUpLead,
     /// A read wants to see everything that was committed before it was asked for.
     ReadIndex(ReadId),
@@ -136,8 +153,8 @@ pub enum Output {
         /// The batch that must be durable first. A leader's replication waits for none.
         after: Option<PersistId>,
     },
-    /// A member lags beyond the log. Send it the last saved snapshot, and let it step `message` with [`Input::Snapshot`]. Then
-    /// give [`Input::SnapshotSent`] here, also after a failure.
+    /// A member lags beyond the log. Send it the last saved snapshot, and let it step `message`
+    /// with [`Input::Snapshot`]. Then give [`Input::SnapshotSent`] here, also after a failure.
     SendSnapshot {
         /// The receiver.
         to: MemberId,
@@ -146,16 +163,19 @@ pub enum Output {
         /// The snapshot that is meant.
         mark: SnapshotMark,
     },
-    /// A member needs a snapshot, and the last one does not know it: save one soon, and tell [`Input::SnapshotSaved`].
+    /// A member needs a snapshot, and the last one does not know it: save one soon, and tell
+    /// [`Input::SnapshotSaved`].
     SnapshotWanted,
-    /// The state is now the one that came with [`Input::Snapshot`]; the batch that follows makes that durable.
+    /// The state is now the one that came with [`Input::Snapshot`]; the batch that follows makes
+    /// that durable.
     Install {
         /// The snapshot's place.
         mark: SnapshotMark,
         /// The group at the snapshot.
         membership: Membership,
     },
-    /// A proposal is in this member's log, not committed: its outcome is known when this index is applied, with this term or another.
+    /// A proposal is in this member's log, not committed: its outcome is known when this index is
+    /// applied, with this term or another.
     Appended {
         /// Which.
         proposal: ProposalId,
@@ -164,7 +184,8 @@ pub enum Output {
         /// The entry's index.
         index: u64,
     },
-    /// Apply this committed entry; they come in the order of their indexes, those of [`Output::Membership`] among them.
+    /// Apply this committed entry; they come in the order of their indexes, those of
+    /// [`Output::Membership`] among them.
     Apply {
         /// The entry's term.
         term: u64,
@@ -183,7 +204,8 @@ pub enum Output {
         index: u64,
         /// Which proposal of this member it is.
         proposal: Option<ProposalId>,
-        /// The new group. A member that is in none of its lists was removed, or is not yet told that it was added.
+        /// The new group. A member that is in none of its lists was removed, or is not yet told
+        /// that it was added.
         membership: Membership,
     },
     /// A proposal was refused or overwritten, and will never take effect.

@@ -1,8 +1,10 @@
-//! Quiescence: an idle group stops its heartbeats and its timers, as CockroachDB's and TiKV's groups do.
+//! Quiescence: an idle group stops its heartbeats and its timers, as CockroachDB's and TiKV's
+//! groups do.
 //!
-//! Heartbeats only detect failures, so a driver that reports every failure itself needs none ([`super::Config::quiesce`]).
-//! The leader marks its last heartbeat. From then on no ticks pass, as if each further heartbeat had arrived in time.
-//! Safety does not depend on this, because neither reads nor writes rely on time.
+//! Heartbeats only detect failures, so a driver that reports every failure itself needs none
+//! ([`super::Config::quiesce`]). The leader marks its last heartbeat. From then on no ticks pass,
+//! as if each further heartbeat had arrived in time. Safety does not depend on this, because
+//! neither reads nor writes rely on time.
 
 use std::time::Duration;
 
@@ -24,7 +26,10 @@ pub(super) struct Quiescence {
 impl Quiescence {
     /// An awake member whose links have just changed.
     pub(super) fn awake(now: Now) -> Self {
-        Self { standing: None, links_changed: now.mono }
+        Self {
+            standing: None,
+            links_changed: now.mono,
+        }
     }
 }
 
@@ -44,7 +49,8 @@ impl Member {
         self.quiescence = Quiescence::awake(now);
     }
 
-    /// Notes a message that Raft has stepped. The leader's last message decides whether a follower is quiescent.
+    /// Notes a message that Raft has stepped. The leader's last message decides whether a follower
+    /// is quiescent.
     pub(super) fn heard(&mut self, now: Now, from: MemberId, is_last_heartbeat: bool) {
         let raft = &self.node.raft;
         if raft.leader_id != from.0 || self.is_leader() {
@@ -56,7 +62,8 @@ impl Member {
         self.quiescence.standing = quiesces.then_some((raft.term, raft.state, raft.leader_id));
     }
 
-    /// Ends a step: the member wakes if it has work, and an idle leader marks the heartbeats among its outputs.
+    /// Ends a step: the member wakes if it has work, and an idle leader marks the heartbeats among
+    /// its outputs.
     pub(super) fn quiesce_or_wake(&mut self, now: Now) {
         match self.quiescence.standing {
             Some(before @ (term, raft::StateRole::Leader, _))
@@ -74,8 +81,13 @@ impl Member {
     fn quiesce(&mut self, now: Now) {
         // The leader waits twice as long as its followers, so they accept its mark.
         let is_settled = now.mono >= self.quiescence.links_changed + self.settling() * 2;
-        let is_heartbeat = |(_, message): (_, &Message)| message.0.get_msg_type() == MessageType::MsgHeartbeat;
-        if !is_settled || self.sent().next().is_none() || !self.sent().all(is_heartbeat) || !self.is_idle() {
+        let is_heartbeat =
+            |(_, message): (_, &Message)| message.0.get_msg_type() == MessageType::MsgHeartbeat;
+        if !is_settled
+            || self.sent().next().is_none()
+            || !self.sent().all(is_heartbeat)
+            || !self.is_idle()
+        {
             return;
         }
         for output in &mut self.out {
@@ -86,7 +98,8 @@ impl Member {
         self.quiescence.standing = Some(self.standing);
     }
 
-    /// Whether the leader has nothing to replicate or confirm. A silent peer stays silent until the links change.
+    /// Whether the leader has nothing to replicate or confirm. A silent peer stays silent until the
+    /// links change.
     fn is_idle(&self) -> bool {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
@@ -94,15 +107,23 @@ impl Member {
             && self.persisting.is_empty()
             && raft.lead_transferee.is_none()
             && raft.pending_read_count() == 0
-            && raft.prs().iter().all(|(_, peer)| peer.matched == last || !peer.recent_active)
+            && raft
+                .prs()
+                .iter()
+                .all(|(_, peer)| peer.matched == last || !peer.recent_active)
     }
 
-    /// Sends a heartbeat to each peer that gets no other message. Otherwise a peer would never miss a leader that has stepped down.
+    /// Sends a heartbeat to each peer that gets no other message. Otherwise a peer would never miss
+    /// a leader that has stepped down.
     fn wake_followers(&mut self, term: u64) {
         let from = self.config.id;
         for to in self.membership().members() {
             if to != from && self.sent().all(|(receiver, _)| receiver != to) {
-                self.out.push(Output::Send { to, message: Message::heartbeat(from, to, term), after: None });
+                self.out.push(Output::Send {
+                    to,
+                    message: Message::heartbeat(from, to, term),
+                    after: None,
+                });
             }
         }
     }

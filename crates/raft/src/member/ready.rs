@@ -10,7 +10,10 @@ use raft::eraftpb::{
 use super::{Member, MemberId, Output};
 use crate::membership::Step;
 use crate::message::from_raft;
-use crate::{EntryKind, HardState, LogEntry, Membership, Message, PersistId, SnapshotMark, SnapshotPointer, WalBatch};
+use crate::{
+    EntryKind, HardState, LogEntry, Membership, Message, PersistId, SnapshotMark, SnapshotPointer,
+    WalBatch,
+};
 
 impl Member {
     /// Everything that the raft crate has ready, as outputs.
@@ -36,13 +39,14 @@ impl Member {
             let number = ready.number();
             self.node.advance_append_async(ready);
             if after.is_none() {
-                // Nothing is on its way: it is as durable as it will be. Kept until the next batch, the records of an idle
-                // leader's heartbeats would pile up.
+                // Nothing is on its way: it is as durable as it will be. Kept until the next batch,
+                // the records of an idle leader's heartbeats would pile up.
                 self.node.on_persist_ready(number);
             }
         }
         let applied = self.node.raft.raft_log.applied;
-        self.out.extend(self.reads.possible(applied).map(Output::Readable));
+        self.out
+            .extend(self.reads.possible(applied).map(Output::Readable));
     }
 
     pub(super) fn persisted(&mut self, id: PersistId) {
@@ -82,11 +86,15 @@ impl Member {
         }
         if let Some(state) = ready.hs() {
             self.node.mut_store().set_hard_state(state.clone());
-            self.hard_state = HardState { term: state.term, vote: state.vote, commit: state.commit };
+            self.hard_state = HardState {
+                term: state.term,
+                vote: state.vote,
+                commit: state.commit,
+            };
         }
-        // A commit index alone need not be durable, because the member learns it again. But every entry is written with the
-        // current commit index. The entry that ends a membership change implies that the change is committed. A member that
-        // forgot this would use the old group.
+        // A commit index alone need not be durable, because the member learns it again. But every
+        // entry is written with the current commit index. The entry that ends a membership change
+        // implies that the change is committed. A member that forgot this would use the old group.
         if ready.must_sync() && self.hard_state != self.written {
             if self.written.term != self.hard_state.term {
                 self.term_batch = Some(self.next_persist);
@@ -119,9 +127,15 @@ impl Member {
     /// Restarts the log after another member's snapshot.
     fn install(&mut self, snapshot: &Snapshot) -> SnapshotPointer {
         let metadata = snapshot.get_metadata();
-        let mark = SnapshotMark { index: metadata.index, term: metadata.term };
+        let mark = SnapshotMark {
+            index: metadata.index,
+            term: metadata.term,
+        };
         let membership = Membership::from_raft(metadata.get_conf_state());
-        let pointer = SnapshotPointer { mark, membership: membership.clone() };
+        let pointer = SnapshotPointer {
+            mark,
+            membership: membership.clone(),
+        };
         self.node.mut_store().restart(pointer.clone());
         self.memberships = VecDeque::from([(mark.index, membership.clone())]);
         self.out.push(Output::Install { mark, membership });
@@ -144,15 +158,32 @@ impl Member {
     }
 
     fn apply(&mut self, entries: Vec<Entry>) {
-        let Some(last) = entries.last().map(|entry| entry.index) else { return };
+        let Some(last) = entries.last().map(|entry| entry.index) else {
+            return;
+        };
         for entry in entries {
-            let LogEntry { index, term, kind, data } = from_raft(&entry);
+            let LogEntry {
+                index,
+                term,
+                kind,
+                data,
+            } = from_raft(&entry);
             let proposal = self.take_proposal(index, term);
             match kind {
-                EntryKind::Normal => self.out.push(Output::Apply { term, index, proposal, data }),
+                EntryKind::Normal => self.out.push(Output::Apply {
+                    term,
+                    index,
+                    proposal,
+                    data,
+                }),
                 EntryKind::Membership => {
                     let membership = self.change(index, &data);
-                    self.out.push(Output::Membership { term, index, proposal, membership });
+                    self.out.push(Output::Membership {
+                        term,
+                        index,
+                        proposal,
+                        membership,
+                    });
                 }
             }
         }
@@ -164,26 +195,36 @@ impl Member {
         }
     }
 
-    /// Which proposal of this member an entry is. Others that were proposed for its index are dropped, and those of an earlier term
-    /// behind it: terms never fall along a log.
+    /// Which proposal of this member an entry is. Others that were proposed for its index are
+    /// dropped, and those of an earlier term behind it: terms never fall along a log.
     fn take_proposal(&mut self, index: u64, term: u64) -> Option<super::ProposalId> {
         let own = self.proposals.remove(&(index, term));
-        let passed = self.proposals.extract_if(.., |(at, made), _| *at <= index || *made < term);
-        self.out.extend(passed.map(|(_, proposal)| Output::Dropped(proposal)));
+        let passed = self
+            .proposals
+            .extract_if(.., |(at, made), _| *at <= index || *made < term);
+        self.out
+            .extend(passed.map(|(_, proposal)| Output::Dropped(proposal)));
         own
     }
 
     fn change(&mut self, index: u64, data: &[u8]) -> Membership {
-        // A committed entry that cannot be read would split the group: stop here rather than go on without it.
+        // A committed entry that cannot be read would split the group: stop here rather than go on
+        // without it.
         let step = Step::decode(data).expect("a committed change of the group is readable");
         let raft = &mut self.node.raft;
-        let stays = self.memberships.back().is_some_and(|(_, now)| now.voters.contains(&self.config.id));
+        let stays = self
+            .memberships
+            .back()
+            .is_some_and(|(_, now)| now.voters.contains(&self.config.id));
         if step.is_leave() && !stays && raft.state == StateRole::Leader {
             // The raft crate does not bear a leader that is not in the group.
             let term = raft.term;
             raft.become_follower(term, 0);
         }
-        let state = self.node.apply_conf_change(&step.to_raft()).expect("a committed change of the group fits it");
+        let state = self
+            .node
+            .apply_conf_change(&step.to_raft())
+            .expect("a committed change of the group fits it");
         let membership = Membership::from_raft(&state);
         self.memberships.push_back((index, membership.clone()));
         membership

@@ -11,7 +11,8 @@ mod guard;
 mod quiescence;
 mod time;
 
-/// A group in memory whose disks are instant and whose network delivers everything between members that are up.
+/// A group in memory whose disks are instant and whose network delivers everything between members
+/// that are up.
 struct Group {
     now: Now,
     members: BTreeMap<MemberId, Member>,
@@ -24,7 +25,8 @@ struct Group {
     /// The member with a hanging disk, and its unconfirmed batches.
     stuck: Option<MemberId>,
     owed: Option<PersistId>,
-    /// Each member's applied entries by index: in its state, in its last snapshot, and in a snapshot on its way.
+    /// Each member's applied entries by index: in its state, in its last snapshot, and in a
+    /// snapshot on its way.
     applied: BTreeMap<MemberId, BTreeMap<u64, String>>,
     saved: BTreeMap<MemberId, BTreeMap<u64, String>>,
     coming: BTreeMap<MemberId, BTreeMap<u64, String>>,
@@ -73,8 +75,13 @@ impl Group {
             trace: Vec::new(),
         };
         for id in voters {
-            let config = Config { voters: voters.to_vec(), ..Config::single(*id) };
-            group.members.insert(*id, Member::new(group.now, config, None, Rng::seeded(id.0)));
+            let config = Config {
+                voters: voters.to_vec(),
+                ..Config::single(*id)
+            };
+            group
+                .members
+                .insert(*id, Member::new(group.now, config, None, Rng::seeded(id.0)));
         }
         group
     }
@@ -82,16 +89,29 @@ impl Group {
     /// A member that is in no group yet.
     fn newcomer(&mut self, id: u64) -> MemberId {
         let id = MemberId(id);
-        self.members.insert(id, Member::new(self.now, Config::joining(id), None, Rng::seeded(id.0)));
+        self.members.insert(
+            id,
+            Member::new(self.now, Config::joining(id), None, Rng::seeded(id.0)),
+        );
         id
     }
 
     /// Restarts a member from its disk.
     fn restart(&mut self, id: MemberId, seed: u64) {
         let restored = self.disks[&id].clone();
-        let state = self.saved.get(&id).filter(|_| restored.snapshot.mark.index > 0).cloned().unwrap_or_default();
+        let state = self
+            .saved
+            .get(&id)
+            .filter(|_| restored.snapshot.mark.index > 0)
+            .cloned()
+            .unwrap_or_default();
         self.applied.insert(id, state);
-        let member = Member::new(self.now, Config::joining(id), Some(restored), Rng::seeded(seed));
+        let member = Member::new(
+            self.now,
+            Config::joining(id),
+            Some(restored),
+            Rng::seeded(seed),
+        );
         self.members.insert(id, member);
     }
 
@@ -101,9 +121,12 @@ impl Group {
             if self.down.contains(&id) {
                 continue;
             }
-            let Some(member) = self.members.get_mut(&id) else { continue };
+            let Some(member) = self.members.get_mut(&id) else {
+                continue;
+            };
             for output in member.step(self.now, input) {
-                self.trace.push(format!("{:?} {id:?} {output:?}", self.now.mono));
+                self.trace
+                    .push(format!("{:?} {id:?} {output:?}", self.now.mono));
                 self.carry_out(id, output, &mut inbox);
             }
         }
@@ -122,7 +145,10 @@ impl Group {
             // The receiver is down by the time the disk answers.
             Output::Send { after: Some(_), .. } if self.stuck == Some(id) => {}
             Output::Send { to, message, .. } => {
-                if !self.cut.contains(&(id, to)) && !self.cut.contains(&(to, id)) && !self.one_way.contains(&(id, to)) {
+                if !self.cut.contains(&(id, to))
+                    && !self.cut.contains(&(to, id))
+                    && !self.one_way.contains(&(id, to))
+                {
                     inbox.push_back((to, Input::Message(id, message)));
                 }
             }
@@ -143,15 +169,31 @@ impl Group {
                 self.saved.insert(id, state.clone());
                 self.applied.insert(id, state);
             }
-            Output::Apply { term, index, proposal, data } => {
-                self.outcomes.extend(proposal.map(|proposal| (proposal, true)));
+            Output::Apply {
+                term,
+                index,
+                proposal,
+                data,
+            } => {
+                self.outcomes
+                    .extend(proposal.map(|proposal| (proposal, true)));
                 self.apply(id, index, term, String::from_utf8_lossy(&data).into_owned());
             }
-            Output::Membership { term, index, proposal, membership } => {
-                self.outcomes.extend(proposal.map(|proposal| (proposal, true)));
+            Output::Membership {
+                term,
+                index,
+                proposal,
+                membership,
+            } => {
+                self.outcomes
+                    .extend(proposal.map(|proposal| (proposal, true)));
                 self.apply(id, index, term, format!("{membership:?}"));
             }
-            Output::Appended { proposal, term, index } => self.appended.push((proposal, term, index)),
+            Output::Appended {
+                proposal,
+                term,
+                index,
+            } => self.appended.push((proposal, term, index)),
             Output::Dropped(proposal) => self.outcomes.push((proposal, false)),
             Output::Unknown(proposal) => self.unknown.push(proposal),
             Output::Refused(_, why) => self.refused.push(why),
@@ -159,15 +201,25 @@ impl Group {
             Output::Unreadable(read) => panic!("{read:?} was turned away"),
             Output::Leading(term) => {
                 let other = self.leaders.insert(term, id);
-                assert!(other.is_none_or(|other| other == id), "{other:?} and {id:?} lead in term {term}");
+                assert!(
+                    other.is_none_or(|other| other == id),
+                    "{other:?} and {id:?} lead in term {term}"
+                );
             }
             Output::Following | Output::Leader(_) => {}
         }
     }
 
     fn apply(&mut self, id: MemberId, index: u64, term: u64, data: String) {
-        let agreed = self.agreed.entry(index).or_insert_with(|| (term, data.clone()));
-        assert_eq!(*agreed, (term, data.clone()), "{id:?} applies something else at {index}");
+        let agreed = self
+            .agreed
+            .entry(index)
+            .or_insert_with(|| (term, data.clone()));
+        assert_eq!(
+            *agreed,
+            (term, data.clone()),
+            "{id:?} applies something else at {index}"
+        );
         self.applied.entry(id).or_default().insert(index, data);
     }
 
@@ -182,20 +234,36 @@ impl Group {
 
     fn propose(&mut self, number: u64, data: &str) {
         let leader = self.leader().expect("somebody leads");
-        self.step(leader, Input::Propose(ProposalId(number), Bytes::copy_from_slice(data.as_bytes())));
+        self.step(
+            leader,
+            Input::Propose(ProposalId(number), Bytes::copy_from_slice(data.as_bytes())),
+        );
     }
 
     fn change(&mut self, number: u64, suffrages: &[(u64, Suffrage)]) {
         let leader = self.leader().expect("somebody leads");
-        let change = MembershipChange(suffrages.iter().map(|(id, suffrage)| (MemberId(*id), *suffrage)).collect());
+        let change = MembershipChange(
+            suffrages
+                .iter()
+                .map(|(id, suffrage)| (MemberId(*id), *suffrage))
+                .collect(),
+        );
         self.step(leader, Input::ChangeMembership(ProposalId(number), change));
     }
 
     fn membership(&self, id: MemberId) -> String {
-        let ids = |ids: &[MemberId]| ids.iter().map(|id| id.0.to_string()).collect::<Vec<_>>().join(" ");
+        let ids = |ids: &[MemberId]| {
+            ids.iter()
+                .map(|id| id.0.to_string())
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
         let membership = self.members[&id].membership();
         let mut text = format!("voters {}", ids(&membership.voters));
-        for (what, list) in [("learners", &membership.learners), ("outgoing", &membership.outgoing)] {
+        for (what, list) in [
+            ("learners", &membership.learners),
+            ("outgoing", &membership.outgoing),
+        ] {
             if !list.is_empty() {
                 text = format!("{text}, {what} {}", ids(list));
             }
@@ -211,7 +279,10 @@ impl Group {
             }
             self.pass(1);
         }
-        panic!("it did not happen within 100 s: {}", self.trace[self.trace.len().saturating_sub(60)..].join("\n"));
+        panic!(
+            "it did not happen within 100 s: {}",
+            self.trace[self.trace.len().saturating_sub(60)..].join("\n")
+        );
     }
 
     /// Advances time by hundredths of a second.
@@ -225,20 +296,36 @@ impl Group {
     }
 
     fn leader(&self) -> Option<MemberId> {
-        let leads = |(id, member): &(&MemberId, &Member)| member.is_leader() && !self.down.contains(id);
-        self.members.iter().filter(leads).max_by_key(|(_, member)| member.term()).map(|(id, _)| *id)
+        let leads =
+            |(id, member): &(&MemberId, &Member)| member.is_leader() && !self.down.contains(id);
+        self.members
+            .iter()
+            .filter(leads)
+            .max_by_key(|(_, member)| member.term())
+            .map(|(id, _)| *id)
     }
 
     /// A member's applied entries, without membership changes.
     fn applied(&self, id: MemberId) -> Vec<&str> {
-        let all = self.applied.get(&id).into_iter().flat_map(BTreeMap::values).map(String::as_str);
-        all.filter(|data| !data.is_empty() && !data.starts_with("Membership")).collect()
+        let all = self
+            .applied
+            .get(&id)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .map(String::as_str);
+        all.filter(|data| !data.is_empty() && !data.starts_with("Membership"))
+            .collect()
     }
 }
 
 #[test]
 fn a_member_alone_leads_at_once_and_applies_only_what_is_durable() {
-    let mut member = Member::new(Now::default(), Config::single(MemberId(1)), None, Rng::seeded(1));
+    let mut member = Member::new(
+        Now::default(),
+        Config::single(MemberId(1)),
+        None,
+        Rng::seeded(1),
+    );
     assert_eq!(member.next_wakeup(), Some(Instant::ZERO));
     let mut persists = VecDeque::new();
     let mut applied = Vec::new();
@@ -247,7 +334,9 @@ fn a_member_alone_leads_at_once_and_applies_only_what_is_durable() {
         for output in member.step(Now::default(), input) {
             match output {
                 Output::Persist(id, _) => persists.push_back(id),
-                Output::Leading(term) => assert_eq!(term, 2, "the first is that of the group's founding"),
+                Output::Leading(term) => {
+                    assert_eq!(term, 2, "the first is that of the group's founding")
+                }
                 Output::Membership { index, .. } => assert_eq!(index, 1),
                 Output::Leader(leader) => assert_eq!(leader, Some(MemberId(1))),
                 Output::Apply { data, .. } => applied.push(data),
@@ -260,14 +349,30 @@ fn a_member_alone_leads_at_once_and_applies_only_what_is_durable() {
     assert_eq!(applied, [Bytes::new()], "the first entry of its term");
     assert_eq!(member.next_wakeup(), None);
 
-    let outputs = member.step(Now::default(), Input::Propose(ProposalId(7), Bytes::from_static(b"a")));
-    let [Output::Appended { term: 2, index: 3, .. }, Output::Persist(id, batch)] = outputs.as_slice() else {
+    let outputs = member.step(
+        Now::default(),
+        Input::Propose(ProposalId(7), Bytes::from_static(b"a")),
+    );
+    let [
+        Output::Appended {
+            term: 2, index: 3, ..
+        },
+        Output::Persist(id, batch),
+    ] = outputs.as_slice()
+    else {
         panic!("unexpected {outputs:?}")
     };
     assert_eq!(batch.entries[0].data, "a");
     let outputs = member.step(Now::default(), Input::Persisted(*id));
     assert!(
-        matches!(outputs.as_slice(), [Output::Apply { proposal: Some(ProposalId(7)), index: 3, .. }]),
+        matches!(
+            outputs.as_slice(),
+            [Output::Apply {
+                proposal: Some(ProposalId(7)),
+                index: 3,
+                ..
+            }]
+        ),
         "unexpected {outputs:?}"
     );
 }
@@ -287,13 +392,19 @@ fn three_members_agree_and_outlive_their_leader() {
     group.run_until(|group| group.applied(new) == ["a", "b"]);
     group.down.clear();
     group.run_until(|group| group.applied(old) == ["a", "b"]);
-    assert_eq!(group.outcomes, [(ProposalId(1), true), (ProposalId(2), true)]);
+    assert_eq!(
+        group.outcomes,
+        [(ProposalId(1), true), (ProposalId(2), true)]
+    );
 }
 
 #[test]
 fn who_does_not_lead_drops_proposals() {
     let mut group = Group::new(3);
-    group.step(MemberId(1), Input::Propose(ProposalId(1), Bytes::from_static(b"a")));
+    group.step(
+        MemberId(1),
+        Input::Propose(ProposalId(1), Bytes::from_static(b"a")),
+    );
     assert_eq!(group.outcomes, [(ProposalId(1), false)]);
 }
 
@@ -303,7 +414,13 @@ fn a_restarted_member_applies_its_log_again_behind_its_snapshot() {
     let id = MemberId(1);
     group.step(id, Input::Tick);
     for (number, data) in ["a", "b", "c"].into_iter().enumerate() {
-        group.step(id, Input::Propose(ProposalId(number as u64), Bytes::copy_from_slice(data.as_bytes())));
+        group.step(
+            id,
+            Input::Propose(
+                ProposalId(number as u64),
+                Bytes::copy_from_slice(data.as_bytes()),
+            ),
+        );
     }
     assert_eq!(group.applied(id), ["a", "b", "c"]);
     group.step(id, Input::SnapshotSaved { index: 4, term: 2 });
@@ -336,7 +453,10 @@ fn a_read_sees_what_was_committed_before_it_on_whichever_member() {
     let mut group = Group::new(3);
     group.run_until(|group| group.leader().is_some());
     let leader = group.leader().unwrap();
-    group.step(leader, Input::Propose(ProposalId(1), Bytes::from_static(b"a")));
+    group.step(
+        leader,
+        Input::Propose(ProposalId(1), Bytes::from_static(b"a")),
+    );
     let follower = (1..=3).map(MemberId).find(|id| *id != leader).unwrap();
     group.step(follower, Input::ReadIndex(ReadId(1)));
     group.step(leader, Input::ReadIndex(ReadId(2)));
@@ -357,7 +477,10 @@ fn a_leader_without_a_majority_serves_no_read() {
         group.step(leader, Input::Tick);
     }
     assert_eq!(group.readable, []);
-    assert!(!group.members[&leader].is_leader(), "it has heard of nobody");
+    assert!(
+        !group.members[&leader].is_leader(),
+        "it has heard of nobody"
+    );
     group.down.clear();
     group.run_until(|group| group.readable == [ReadId(1)]);
 }
@@ -365,7 +488,11 @@ fn a_leader_without_a_majority_serves_no_read() {
 /// The answer that `from` gives to a request of member 1 for its vote.
 fn granted(from: MemberId, outputs: &[Output]) -> Option<Input> {
     let request = outputs.iter().find_map(|output| match output {
-        Output::Send { to, message: Message(message), .. } if *to == from => Some(message),
+        Output::Send {
+            to,
+            message: Message(message),
+            ..
+        } if *to == from => Some(message),
         _ => None,
     })?;
     let answer = match request.get_msg_type() {
@@ -392,7 +519,10 @@ fn last_batch(outputs: &[Output]) -> PersistId {
 #[test]
 fn a_member_whose_disk_is_slow_does_not_lead_before_its_log_is_durable() {
     let [id, leader, third] = [1, 2, 3].map(MemberId);
-    let config = Config { voters: vec![id, leader, third], ..Config::single(id) };
+    let config = Config {
+        voters: vec![id, leader, third],
+        ..Config::single(id)
+    };
     let mut now = Now::default();
     let mut member = Member::new(now, config, None, Rng::seeded(1));
     let mut append = eraftpb::Message::default();
@@ -402,7 +532,12 @@ fn a_member_whose_disk_is_slow_does_not_lead_before_its_log_is_durable() {
     append.term = 1;
     append.index = 3;
     append.log_term = 1;
-    let entry = LogEntry { index: 4, term: 1, data: Bytes::from_static(b"a"), ..LogEntry::default() };
+    let entry = LogEntry {
+        index: 4,
+        term: 1,
+        data: Bytes::from_static(b"a"),
+        ..LogEntry::default()
+    };
     append.set_entries(vec![to_raft(&entry)].into());
     let batch = last_batch(&member.step(now, Input::Message(leader, Message(append))));
 
@@ -412,11 +547,17 @@ fn a_member_whose_disk_is_slow_does_not_lead_before_its_log_is_durable() {
             break vote;
         }
     };
-    assert!(member.step(now, vote).is_empty(), "the entry is not durable yet");
+    assert!(
+        member.step(now, vote).is_empty(),
+        "the entry is not durable yet"
+    );
     let outputs = member.step(now, Input::Persisted(batch));
     let batch = last_batch(&outputs);
     let vote = granted(third, &outputs).unwrap();
-    assert!(member.step(now, vote).is_empty(), "its own vote is not durable yet");
+    assert!(
+        member.step(now, vote).is_empty(),
+        "its own vote is not durable yet"
+    );
     member.step(now, Input::Persisted(batch));
     assert!(member.is_leader());
 }
@@ -428,7 +569,10 @@ fn the_same_seeds_give_the_same_run() {
         for round in 0..5 {
             group.run_until(|group| group.leader().is_some());
             let leader = group.leader().unwrap();
-            group.step(leader, Input::Propose(ProposalId(round), Bytes::from_static(b"a")));
+            group.step(
+                leader,
+                Input::Propose(ProposalId(round), Bytes::from_static(b"a")),
+            );
             group.down = vec![leader];
         }
         group.trace
@@ -446,15 +590,24 @@ fn a_minority_cannot_commit_and_what_it_took_is_dropped() {
     let old = group.leader().unwrap();
     let others: Vec<MemberId> = (1..=3).map(MemberId).filter(|id| *id != old).collect();
     group.cut = others.iter().map(|other| (old, *other)).collect();
-    group.step(old, Input::Propose(ProposalId(1), Bytes::from_static(b"lost")));
+    group.step(
+        old,
+        Input::Propose(ProposalId(1), Bytes::from_static(b"lost")),
+    );
     assert_eq!(group.appended.len(), 1);
     group.run_until(|group| others.contains(&group.leader().unwrap_or(old)));
     group.propose(2, "kept");
     group.run_until(|group| others.iter().all(|id| group.applied(*id) == ["kept"]));
-    assert_eq!((group.applied(old).len(), group.outcomes.as_slice()), (0, [(ProposalId(2), true)].as_slice()));
+    assert_eq!(
+        (group.applied(old).len(), group.outcomes.as_slice()),
+        (0, [(ProposalId(2), true)].as_slice())
+    );
     group.cut.clear();
     group.run_until(|group| group.applied(old) == ["kept"]);
-    assert_eq!(group.outcomes, [(ProposalId(2), true), (ProposalId(1), false)]);
+    assert_eq!(
+        group.outcomes,
+        [(ProposalId(2), true), (ProposalId(1), false)]
+    );
 }
 
 #[test]
@@ -481,7 +634,12 @@ fn the_lead_is_handed_to_whoever_is_named() {
             "no election was waited for"
         );
     }
-    assert!(group.members.values().all(|member| member.status().leader == Some(MemberId(1))));
+    assert!(
+        group
+            .members
+            .values()
+            .all(|member| member.status().leader == Some(MemberId(1)))
+    );
 }
 
 #[test]
@@ -512,11 +670,20 @@ fn one_voter_and_two_learners_become_three_voters_at_once() {
     }
     group.propose(4, "b");
     group.run_until(|group| group.outcomes.contains(&(ProposalId(4), true)));
-    let lags: Vec<u64> = group.members[&first].status().peers.iter().map(|peer| peer.lag).collect();
+    let lags: Vec<u64> = group.members[&first]
+        .status()
+        .peers
+        .iter()
+        .map(|peer| peer.lag)
+        .collect();
     assert_eq!(lags, [0, 0]);
     group.change(5, &[(2, Suffrage::Voter), (3, Suffrage::Voter)]);
     group.run_until(|group| (1..=3).all(|id| group.membership(MemberId(id)) == "voters 1 2 3"));
-    let joint = group.trace.iter().filter(|line| line.contains("outgoing: [MemberId(1)]")).count();
+    let joint = group
+        .trace
+        .iter()
+        .filter(|line| line.contains("outgoing: [MemberId(1)]"))
+        .count();
     assert_eq!(joint, 3, "each member went through the joint group");
     group.down.push(first);
     group.run_until(|group| group.leader().is_some());
@@ -531,7 +698,12 @@ fn learners_neither_lead_nor_count() {
     for id in [2, 3] {
         group.newcomer(id);
         group.change(id, &[(id, Suffrage::Learner)]);
-        group.run_until(|group| group.members[&MemberId(id)].membership().learners.contains(&MemberId(id)));
+        group.run_until(|group| {
+            group.members[&MemberId(id)]
+                .membership()
+                .learners
+                .contains(&MemberId(id))
+        });
     }
     group.down = vec![MemberId(2), MemberId(3)];
     group.propose(4, "alone");
@@ -543,7 +715,10 @@ fn learners_neither_lead_nor_count() {
     group.down = vec![MemberId(2), MemberId(3)];
     let before = group.now;
     group.run_until(|group| group.leader() == Some(MemberId(1)));
-    assert!(group.now.mono.saturating_since(before.mono) < Duration::from_millis(50), "there is nobody to wait for");
+    assert!(
+        group.now.mono.saturating_since(before.mono) < Duration::from_millis(50),
+        "there is nobody to wait for"
+    );
 }
 
 #[test]
@@ -559,13 +734,19 @@ fn a_learner_catches_up_by_a_snapshot_and_keeps_it() {
     group.propose(5_000, "behind the snapshot");
     group.change(5_001, &[(2, Suffrage::Learner)]);
     group.run_until(|group| group.wanted == Some(first));
-    assert_eq!(group.snapshots_sent, 0, "the last snapshot does not know the new member");
+    assert_eq!(
+        group.snapshots_sent, 0,
+        "the last snapshot does not know the new member"
+    );
     group.save(first);
     group.run_until(|group| group.applied(second) == group.applied(first));
     assert_eq!(group.snapshots_sent, 1);
     assert_eq!(group.membership(second), "voters 1, learners 2");
     let disk = &group.disks[&second];
-    assert_eq!((disk.base, disk.snapshot.mark), (disk.snapshot.mark, group.disks[&first].snapshot.mark));
+    assert_eq!(
+        (disk.base, disk.snapshot.mark),
+        (disk.snapshot.mark, group.disks[&first].snapshot.mark)
+    );
     group.restart(second, 5);
     group.propose(5_002, "after its restart");
     group.run_until(|group| group.applied(second) == group.applied(first));
@@ -608,7 +789,12 @@ fn half_a_snapshot_is_not_taken() {
     group.step(MemberId(1), Input::Tick);
     group.propose(1, "a");
     group.save(MemberId(1));
-    let mut member = Member::new(group.now, Config::joining(MemberId(2)), None, Rng::seeded(2));
+    let mut member = Member::new(
+        group.now,
+        Config::joining(MemberId(2)),
+        None,
+        Rng::seeded(2),
+    );
     let mut descriptor = eraftpb::Message::default();
     descriptor.set_msg_type(MessageType::MsgSnapshot);
     descriptor.from = 1;
@@ -617,20 +803,38 @@ fn half_a_snapshot_is_not_taken() {
     let metadata = descriptor.mut_snapshot().mut_metadata();
     metadata.index = 3;
     metadata.term = 2;
-    let membership = Membership { learners: vec![MemberId(2)], ..Membership::of_voters(&[MemberId(1)]) };
+    let membership = Membership {
+        learners: vec![MemberId(2)],
+        ..Membership::of_voters(&[MemberId(1)])
+    };
     metadata.set_conf_state(membership.to_raft());
     let message = Message(descriptor);
     assert!(
-        member.step(group.now, Input::Message(MemberId(1), message.clone())).is_empty(),
+        member
+            .step(group.now, Input::Message(MemberId(1), message.clone()))
+            .is_empty(),
         "only the descriptor came"
     );
     let outputs = member.step(group.now, Input::Snapshot(MemberId(1), message));
-    let installed = outputs.iter().position(|output| matches!(output, Output::Install { .. })).unwrap();
-    let Output::Persist(id, batch) = &outputs[installed + 1] else { panic!("unexpected {outputs:?}") };
+    let installed = outputs
+        .iter()
+        .position(|output| matches!(output, Output::Install { .. }))
+        .unwrap();
+    let Output::Persist(id, batch) = &outputs[installed + 1] else {
+        panic!("unexpected {outputs:?}")
+    };
     assert!(batch.restart && batch.hard_state.is_some_and(|state| state.commit == 3));
-    assert_eq!(batch.snapshot.as_ref().map(|pointer| &pointer.membership), Some(&membership));
-    let held = |output: &&Output| matches!(output, Output::Send { after, .. } if *after == Some(*id));
-    assert_eq!(outputs.iter().filter(held).count(), 1, "the acknowledgement waits for the disk");
+    assert_eq!(
+        batch.snapshot.as_ref().map(|pointer| &pointer.membership),
+        Some(&membership)
+    );
+    let held =
+        |output: &&Output| matches!(output, Output::Send { after, .. } if *after == Some(*id));
+    assert_eq!(
+        outputs.iter().filter(held).count(),
+        1,
+        "the acknowledgement waits for the disk"
+    );
 }
 
 #[test]
@@ -662,9 +866,15 @@ fn a_removed_member_knows_it_and_disturbs_nobody() {
     assert_eq!(group.members[&gone].status().role, Role::Outside);
     let term = group.members[&leader].term();
     group.pass(1_000);
-    assert_eq!((group.leader(), group.members[&leader].term()), (Some(leader), term));
+    assert_eq!(
+        (group.leader(), group.members[&leader].term()),
+        (Some(leader), term)
+    );
     group.propose(2, "b");
-    assert_eq!(group.outcomes, [(ProposalId(1), true), (ProposalId(2), true)]);
+    assert_eq!(
+        group.outcomes,
+        [(ProposalId(1), true), (ProposalId(2), true)]
+    );
 }
 
 #[test]
@@ -673,16 +883,32 @@ fn changes_that_would_break_the_group_are_refused() {
     group.run_until(|group| group.leader().is_some());
     let leader = group.leader().unwrap();
     let other = (1..=3).map(MemberId).find(|id| *id != leader).unwrap();
-    group.step(other, Input::ChangeMembership(ProposalId(1), MembershipChange::one(leader, Suffrage::Outside)));
+    group.step(
+        other,
+        Input::ChangeMembership(
+            ProposalId(1),
+            MembershipChange::one(leader, Suffrage::Outside),
+        ),
+    );
     group.change(2, &[(leader.0, Suffrage::Learner)]);
-    group.change(3, &[(1, Suffrage::Outside), (2, Suffrage::Outside), (3, Suffrage::Learner)]);
+    group.change(
+        3,
+        &[
+            (1, Suffrage::Outside),
+            (2, Suffrage::Outside),
+            (3, Suffrage::Learner),
+        ],
+    );
     group.change(4, &[(other.0, Suffrage::Voter)]);
     group.down.push(other);
     group.cut = (1..=3).map(|id| (leader, MemberId(id))).collect();
     group.change(5, &[(4, Suffrage::Learner)]);
     group.change(6, &[(5, Suffrage::Learner)]);
     let names: Vec<String> = group.refused.iter().map(|why| format!("{why:?}")).collect();
-    assert_eq!(names, ["NotLeader", "Leader", "NoVoter", "Nothing", "UnderWay"]);
+    assert_eq!(
+        names,
+        ["NotLeader", "Leader", "NoVoter", "Nothing", "UnderWay"]
+    );
 }
 
 #[test]
@@ -701,9 +927,16 @@ fn whoever_leads_ends_a_change_that_another_leader_began() {
     group.step(others[0], Input::Persisted(owed));
     group.run_until(|group| group.leader().is_some_and(|leader| leader == others[0]));
     group.down.clear();
-    group.run_until(|group| group.membership(others[0]) == group.membership(old) && group.leader().is_some());
+    group.run_until(|group| {
+        group.membership(others[0]) == group.membership(old) && group.leader().is_some()
+    });
     group.run_until(|group| !group.membership(others[0]).contains("outgoing"));
-    assert!(!group.members[&others[0]].membership().voters.contains(&others[1]));
+    assert!(
+        !group.members[&others[0]]
+            .membership()
+            .voters
+            .contains(&others[1])
+    );
 }
 
 #[test]
@@ -723,13 +956,16 @@ fn who_leads_a_group_that_it_leaves_lets_another_end_the_change() {
     group.step(leaving, Input::Persisted(owed));
     group.run_until(|group| group.leaders.values().any(|leader| *leader == leaving));
     group.down.clear();
-    group.run_until(|group| group.members[&leaving].membership().suffrage(leaving) == Suffrage::Outside);
+    group.run_until(|group| {
+        group.members[&leaving].membership().suffrage(leaving) == Suffrage::Outside
+    });
     group.run_until(|group| group.leader().is_some_and(|leader| leader != leaving));
     group.propose(2, "b");
     group.run_until(|group| group.outcomes.contains(&(ProposalId(2), true)));
 }
 
-/// The founder of a group of three voters loses power. If it forgot that the change was committed, it would lead alone.
+/// The founder of a group of three voters loses power. If it forgot that the change was committed,
+/// it would lead alone.
 #[test]
 fn a_member_that_decided_alone_once_does_not_do_so_again_after_a_restart() {
     let mut group = Group::new(1);
@@ -769,7 +1005,14 @@ fn messages_that_no_member_would_send_are_ignored() {
     let mut committed = forge(MessageType::MsgHeartbeat, leader, other);
     committed.commit = 1_000;
     let mut gap = forge(MessageType::MsgAppend, leader, other);
-    gap.set_entries(vec![Entry { index: 9, term, ..Entry::default() }].into());
+    gap.set_entries(
+        vec![Entry {
+            index: 9,
+            term,
+            ..Entry::default()
+        }]
+        .into(),
+    );
     for message in [read, ahead, committed, gap] {
         let from = MemberId(message.from);
         let to = MemberId(message.to);

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use bollard::models::{
-    ContainerCreateBody, EndpointIpamConfig, EndpointSettings, HostConfig, HostConfigCgroupnsModeEnum,
-    HostConfigLogConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum, MountType, MountVolumeOptions,
-    NetworkingConfig, PortBinding,
+    ContainerCreateBody, EndpointIpamConfig, EndpointSettings, HostConfig,
+    HostConfigCgroupnsModeEnum, HostConfigLogConfig, Mount, MountBindOptions,
+    MountBindOptionsPropagationEnum, MountType, MountVolumeOptions, NetworkingConfig, PortBinding,
 };
 use coracle_runtime::{ContainerSpec, Limits, Profile, Propagation, Sandbox, Security};
 use sha2::{Digest as _, Sha256};
@@ -32,26 +32,46 @@ const MEMORY_MIN: u64 = 6 << 20;
 /// Where the node's seccomp profiles are, as kubelets have them.
 const SECCOMP_PROFILES: &str = "/var/lib/kubelet/seccomp";
 
-/// A digest of a sandbox's settings. If it changes, the runtime must recreate the sandbox. Names and resolver are in files.
+/// A digest of a sandbox's settings. If it changes, the runtime must recreate the sandbox. Names
+/// and resolver are in files.
 pub(crate) fn fingerprint(sandbox: &Sandbox) -> String {
-    let Sandbox { hostname, address, namespaces, host_ports, sysctls, .. } = sandbox;
-    let text = serde_json::to_vec(&(hostname, address, namespaces, host_ports, sysctls)).unwrap_or_default();
+    let Sandbox {
+        hostname,
+        address,
+        namespaces,
+        host_ports,
+        sysctls,
+        ..
+    } = sandbox;
+    let text = serde_json::to_vec(&(hostname, address, namespaces, host_ports, sysctls))
+        .unwrap_or_default();
     format!("{:x}", Sha256::digest(text))[..32].to_owned()
 }
 
-/// The container that holds a pod's namespaces. `protected`: the kernel ends it last when memory is short. It has a whole share of the
-/// processor: it only waits, and its start would be slow with less.
-pub(crate) fn sandbox(options: &DockerOptions, sandbox: &Sandbox, protected: bool) -> ContainerCreateBody {
+/// The container that holds a pod's namespaces. `protected`: the kernel ends it last when memory is
+/// short. It has a whole share of the processor: it only waits, and its start would be slow with
+/// less.
+pub(crate) fn sandbox(
+    options: &DockerOptions,
+    sandbox: &Sandbox,
+    protected: bool,
+) -> ContainerCreateBody {
     let spaces = sandbox.namespaces;
     let ports = || sandbox.host_ports.iter().filter(|_| !spaces.host_network);
-    let key = |port: &coracle_runtime::HostPort| format!("{}/{}", port.port, if port.udp { "udp" } else { "tcp" });
+    let key = |port: &coracle_runtime::HostPort| {
+        format!("{}/{}", port.port, if port.udp { "udp" } else { "tcp" })
+    };
     let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
     for port in ports() {
         let binding = PortBinding {
             host_ip: port.address.map(|address| address.to_string()),
             host_port: Some(port.host_port.to_string()),
         };
-        bindings.entry(key(port)).or_default().get_or_insert_default().push(binding);
+        bindings
+            .entry(key(port))
+            .or_default()
+            .get_or_insert_default()
+            .push(binding);
     }
     let endpoint = EndpointSettings {
         ipam_config: Some(EndpointIpamConfig {
@@ -60,8 +80,8 @@ pub(crate) fn sandbox(options: &DockerOptions, sandbox: &Sandbox, protected: boo
         }),
         ..EndpointSettings::default()
     };
-    // Its program is a few instructions of ours that wait. Building a seccomp filter takes a tenth of a pod's start. It helps only if
-    // the pod's containers can see and hijack the process.
+    // Its program is a few instructions of ours that wait. Building a seccomp filter takes a tenth
+    // of a pod's start. It helps only if the pod's containers can see and hijack the process.
     let mut security = vec!["no-new-privileges".to_owned()];
     if !spaces.shared_processes && !spaces.host_pid {
         security.push("seccomp=unconfined".into());
@@ -73,18 +93,31 @@ pub(crate) fn sandbox(options: &DockerOptions, sandbox: &Sandbox, protected: boo
         hostname: Some(sandbox.hostname.clone()).filter(|_| !spaces.host_network),
         labels: Some(labels::of_sandbox(options, sandbox, fingerprint(sandbox))),
         exposed_ports: Some(ports().map(key).collect()),
-        networking_config: (!spaces.host_network).then_some(NetworkingConfig { endpoints_config: Some(endpoints) }),
+        networking_config: (!spaces.host_network).then_some(NetworkingConfig {
+            endpoints_config: Some(endpoints),
+        }),
         host_config: Some(HostConfig {
-            network_mode: Some(if spaces.host_network { "host".into() } else { network }),
+            network_mode: Some(if spaces.host_network {
+                "host".into()
+            } else {
+                network
+            }),
             port_bindings: Some(bindings),
-            ipc_mode: Some(if spaces.host_ipc { "host".into() } else { "shareable".into() }),
+            ipc_mode: Some(if spaces.host_ipc {
+                "host".into()
+            } else {
+                "shareable".into()
+            }),
             pid_mode: spaces.host_pid.then(|| "host".into()),
             sysctls: Some(sandbox.sysctls.clone().into_iter().collect()),
             oom_score_adj: Some(if protected { SANDBOX_OOM_SCORE } else { 0 }),
             readonly_rootfs: Some(true),
             cap_drop: Some(vec!["ALL".into()]),
             security_opt: Some(security),
-            log_config: Some(HostConfigLogConfig { typ: Some("none".into()), config: None }),
+            log_config: Some(HostConfigLogConfig {
+                typ: Some("none".into()),
+                config: None,
+            }),
             ..HostConfig::default()
         }),
         ..ContainerCreateBody::default()
@@ -100,7 +133,12 @@ pub(crate) fn keeper(
 ) -> ContainerCreateBody {
     let mounted = |(index, name): (usize, &String)| {
         let path = format!("/{index}");
-        mount(Mounted::Volume { name: name.clone(), part: None, path, read_only: true })
+        mount(Mounted::Volume {
+            name: name.clone(),
+            part: None,
+            path,
+            read_only: true,
+        })
     };
     ContainerCreateBody {
         image: Some(sandbox_image::NAME.into()),
@@ -109,14 +147,18 @@ pub(crate) fn keeper(
             network_mode: Some("none".into()),
             mounts: Some(volumes.iter().enumerate().map(mounted).collect()),
             oom_score_adj: Some(if protected { SANDBOX_OOM_SCORE } else { 0 }),
-            log_config: Some(HostConfigLogConfig { typ: Some("none".into()), config: None }),
+            log_config: Some(HostConfigLogConfig {
+                typ: Some("none".into()),
+                config: None,
+            }),
             ..HostConfig::default()
         }),
         ..ContainerCreateBody::default()
     }
 }
 
-/// A container of a pod whose sandbox has this id; `image_user` is its image's user (empty: root), and `protected` as in [`sandbox`].
+/// A container of a pod whose sandbox has this id; `image_user` is its image's user (empty: root),
+/// and `protected` as in [`sandbox`].
 ///
 /// # Errors
 ///
@@ -138,7 +180,12 @@ pub(crate) fn container(
         entrypoint: list(&spec.command),
         // Docker drops the image's arguments where there is an entry point, as Kubernetes does.
         cmd: list(&spec.args),
-        env: Some(spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect()),
+        env: Some(
+            spec.env
+                .iter()
+                .map(|(name, value)| format!("{name}={value}"))
+                .collect(),
+        ),
         working_dir: spec.working_dir.clone(),
         user: user(&spec.security, image_user),
         tty: Some(spec.terminal.tty),
@@ -151,7 +198,10 @@ pub(crate) fn container(
             ..bollard::models::HealthConfig::default()
         }),
         labels: Some(labels::of_container(options, sandbox, &spec.id)),
-        host_config: Some(HostConfig { oom_score_adj: Some(score), ..host_config(sandbox, sandbox_id, spec, mounts)? }),
+        host_config: Some(HostConfig {
+            oom_score_adj: Some(score),
+            ..host_config(sandbox, sandbox_id, spec, mounts)?
+        }),
         ..ContainerCreateBody::default()
     })
 }
@@ -170,11 +220,19 @@ fn host_config(
         (false, true) => Some(of_sandbox()),
         (false, false) => None,
     };
-    let log = [("max-size", LOG_FILE_SIZE), ("max-file", LOG_FILES), ("compress", "false")];
+    let log = [
+        ("max-size", LOG_FILE_SIZE),
+        ("max-file", LOG_FILES),
+        ("compress", "false"),
+    ];
     let capability = |name: &String| name.trim_start_matches("CAP_").to_owned();
     let mut config = HostConfig {
         network_mode: Some(of_sandbox()),
-        ipc_mode: Some(if spaces.host_ipc { "host".into() } else { of_sandbox() }),
+        ipc_mode: Some(if spaces.host_ipc {
+            "host".into()
+        } else {
+            of_sandbox()
+        }),
         pid_mode,
         uts_mode: spaces.host_network.then(|| "host".into()),
         cgroupns_mode: Some(HostConfigCgroupnsModeEnum::PRIVATE).filter(|_| !security.privileged),
@@ -182,13 +240,30 @@ fn host_config(
         group_add: Some(security.groups.iter().map(u32::to_string).collect()),
         privileged: Some(security.privileged),
         cap_add: Some(security.added_capabilities.iter().map(capability).collect()),
-        cap_drop: Some(security.dropped_capabilities.iter().map(capability).collect()),
+        cap_drop: Some(
+            security
+                .dropped_capabilities
+                .iter()
+                .map(capability)
+                .collect(),
+        ),
         readonly_rootfs: Some(security.read_only_root),
         security_opt: Some(security_options(security)?),
         log_config: Some(HostConfigLogConfig {
-            // `json-file` replaces a character that its cut at 16 KiB splits. A terminal's log has no frames, so it needs the line ends that `local` loses.
-            typ: Some(if spec.terminal.tty { "json-file" } else { "local" }.into()),
-            config: Some(log.map(|(name, value)| (name.to_owned(), value.to_owned())).into()),
+            // `json-file` replaces a character that its cut at 16 KiB splits. A terminal's log has
+            // no frames, so it needs the line ends that `local` loses.
+            typ: Some(
+                if spec.terminal.tty {
+                    "json-file"
+                } else {
+                    "local"
+                }
+                .into(),
+            ),
+            config: Some(
+                log.map(|(name, value)| (name.to_owned(), value.to_owned()))
+                    .into(),
+            ),
         }),
         ..HostConfig::default()
     };
@@ -209,22 +284,30 @@ pub(crate) fn limit(config: &mut HostConfig, limits: &Limits) {
         // An equal limit with swap means no swap.
         config.memory_swap = Some(memory);
     }
-    // Not `NanoCpus`: the Engine refuses it above the machine's cores, and Kubernetes allows such a limit.
+    // Not `NanoCpus`: the Engine refuses it above the machine's cores, and Kubernetes allows such a
+    // limit.
     config.cpu_quota = limits.cpu_millis.map(|millis| cpu_quota(millis) as i64);
     config.cpu_period = config.cpu_quota.and(Some(CPU_PERIOD));
-    let shares = (limits.cpu_weight.saturating_mul(CPU_SHARES_A_CORE) / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX);
+    let shares = (limits.cpu_weight.saturating_mul(CPU_SHARES_A_CORE) / 1000)
+        .clamp(CPU_SHARES_MIN, CPU_SHARES_MAX);
     config.cpu_shares = i64::try_from(shares).ok();
     config.pids_limit = limits.processes.map(i64::from);
 }
 
 /// The microseconds of each period for a CPU limit, within the range that the kernel takes.
 pub(crate) fn cpu_quota(millis: u64) -> u64 {
-    millis.saturating_mul(CPU_PERIOD as u64 / 1000).clamp(1_000, 1 << 40)
+    millis
+        .saturating_mul(CPU_PERIOD as u64 / 1000)
+        .clamp(1_000, 1 << 40)
 }
 
 /// `user:group` as Docker takes it; `None`: as the image says.
 fn user(security: &Security, image_user: &str) -> Option<String> {
-    let of_image = image_user.split(':').next().filter(|user| !user.is_empty()).unwrap_or("0");
+    let of_image = image_user
+        .split(':')
+        .next()
+        .filter(|user| !user.is_empty())
+        .unwrap_or("0");
     match (security.user, security.group) {
         (Some(user), Some(group)) => Some(format!("{user}:{group}")),
         (Some(user), None) => Some(user.to_string()),
@@ -243,8 +326,12 @@ fn security_options(security: &Security) -> Result<Vec<String>, String> {
         Profile::Unconfined => options.push("seccomp=unconfined".into()),
         Profile::Localhost(name) => {
             let path = std::path::Path::new(SECCOMP_PROFILES).join(name);
-            let profile = std::fs::read_to_string(&path)
-                .map_err(|error| format!("the seccomp profile {} cannot be read: {error}", path.display()))?;
+            let profile = std::fs::read_to_string(&path).map_err(|error| {
+                format!(
+                    "the seccomp profile {} cannot be read: {error}",
+                    path.display()
+                )
+            })?;
             options.push(format!("seccomp={profile}"));
         }
     }
@@ -253,20 +340,31 @@ fn security_options(security: &Security) -> Result<Vec<String>, String> {
         Profile::Unconfined => options.push("apparmor=unconfined".into()),
         Profile::Localhost(name) => options.push(format!("apparmor={name}")),
     }
-    options.extend(security.se_linux.iter().map(|label| format!("label={label}")));
+    options.extend(
+        security
+            .se_linux
+            .iter()
+            .map(|label| format!("label={label}")),
+    );
     Ok(options)
 }
 
 fn mount(mounted: Mounted) -> Mount {
     match mounted {
-        Mounted::Path { host, path, read_only, propagation } => Mount {
+        Mounted::Path {
+            host,
+            path,
+            read_only,
+            propagation,
+        } => Mount {
             typ: Some(MountType::BIND),
             source: Some(host.to_string_lossy().into_owned()),
             target: Some(path),
             read_only: Some(read_only),
             bind_options: Some(MountBindOptions {
                 propagation: match propagation {
-                    // The Engine's default is private. It refuses that word for a path above its own folder, such as `/`.
+                    // The Engine's default is private. It refuses that word for a path above its
+                    // own folder, such as `/`.
                     Propagation::None => None,
                     Propagation::HostToContainer => Some(MountBindOptionsPropagationEnum::RSLAVE),
                     Propagation::Bidirectional => Some(MountBindOptionsPropagationEnum::RSHARED),
@@ -275,15 +373,24 @@ fn mount(mounted: Mounted) -> Mount {
             }),
             ..Mount::default()
         },
-        Mounted::Empty { path } => {
-            Mount { typ: Some(MountType::TMPFS), target: Some(path), read_only: Some(true), ..Mount::default() }
-        }
-        Mounted::Volume { name, part, path, read_only } => Mount {
+        Mounted::Empty { path } => Mount {
+            typ: Some(MountType::TMPFS),
+            target: Some(path),
+            read_only: Some(true),
+            ..Mount::default()
+        },
+        Mounted::Volume {
+            name,
+            part,
+            path,
+            read_only,
+        } => Mount {
             typ: Some(MountType::VOLUME),
             source: Some(name),
             target: Some(path),
             read_only: Some(read_only),
-            // Without `no_copy` the Engine fills an empty volume with the image's files at that path.
+            // Without `no_copy` the Engine fills an empty volume with the image's files at that
+            // path.
             volume_options: Some(MountVolumeOptions {
                 no_copy: Some(true),
                 subpath: part,
@@ -303,11 +410,21 @@ mod tests {
     fn made(spec: ContainerSpec) -> HostConfig {
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
         let sandbox = Sandbox::new(RuntimeKind::Container, "uid".into(), [10, 42, 0, 2].into());
-        container(&options, &sandbox, "abc", &spec, "", true, Vec::new()).unwrap().host_config.unwrap()
+        container(&options, &sandbox, "abc", &spec, "", true, Vec::new())
+            .unwrap()
+            .host_config
+            .unwrap()
     }
 
     fn spec() -> ContainerSpec {
-        ContainerSpec::new(ContainerId { pod: "uid".into(), container: "web".into(), instance: 0 }, "web")
+        ContainerSpec::new(
+            ContainerId {
+                pod: "uid".into(),
+                container: "web".into(),
+                instance: 0,
+            },
+            "web",
+        )
     }
 
     #[test]
@@ -321,9 +438,18 @@ mod tests {
             ..Limits::default()
         };
         let config = made(ContainerSpec { limits, ..spec() });
-        assert_eq!((config.memory, config.memory_swap), (Some(64 << 20), Some(64 << 20)));
-        assert_eq!((config.cpu_quota, config.cpu_shares), (Some(50_000), Some(256)));
-        assert_eq!((config.pids_limit, config.oom_score_adj), (Some(100), Some(900)));
+        assert_eq!(
+            (config.memory, config.memory_swap),
+            (Some(64 << 20), Some(64 << 20))
+        );
+        assert_eq!(
+            (config.cpu_quota, config.cpu_shares),
+            (Some(50_000), Some(256))
+        );
+        assert_eq!(
+            (config.pids_limit, config.oom_score_adj),
+            (Some(100), Some(900))
+        );
     }
 
     #[test]
@@ -341,20 +467,43 @@ mod tests {
             ..Security::default()
         };
         assert_eq!(user(&security, "").as_deref(), Some("7:8"));
-        assert_eq!(user(&Security { user: None, ..security.clone() }, "web:web").as_deref(), Some("web:8"));
+        assert_eq!(
+            user(
+                &Security {
+                    user: None,
+                    ..security.clone()
+                },
+                "web:web"
+            )
+            .as_deref(),
+            Some("web:8")
+        );
         let config = made(ContainerSpec { security, ..spec() });
         assert_eq!(config.cap_add.unwrap(), ["NET_ADMIN"]);
         assert_eq!(config.cap_drop.unwrap(), ["ALL"]);
         assert_eq!(config.group_add.unwrap(), ["9"]);
         assert_eq!(config.readonly_rootfs, Some(true));
-        assert_eq!(config.security_opt.unwrap(), ["no-new-privileges", "seccomp=unconfined", "label=level:s0:c1"]);
+        assert_eq!(
+            config.security_opt.unwrap(),
+            [
+                "no-new-privileges",
+                "seccomp=unconfined",
+                "label=level:s0:c1"
+            ]
+        );
     }
 
     #[test]
     fn a_sandbox_that_containers_see_is_held_to_the_engines_filter() {
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
         let mut pod = Sandbox::new(RuntimeKind::Container, "uid".into(), [10, 42, 0, 2].into());
-        let security = |pod: &Sandbox| sandbox(&options, pod, true).host_config.unwrap().security_opt.unwrap();
+        let security = |pod: &Sandbox| {
+            sandbox(&options, pod, true)
+                .host_config
+                .unwrap()
+                .security_opt
+                .unwrap()
+        };
         assert_eq!(security(&pod), ["no-new-privileges", "seccomp=unconfined"]);
         pod.namespaces.shared_processes = true;
         assert_eq!(security(&pod), ["no-new-privileges"]);
@@ -363,7 +512,10 @@ mod tests {
     #[test]
     fn another_address_or_port_is_another_sandbox() {
         let one = Sandbox::new(RuntimeKind::Container, "uid".into(), [10, 42, 0, 2].into());
-        let other = Sandbox { address: [10, 42, 0, 3].into(), ..one.clone() };
+        let other = Sandbox {
+            address: [10, 42, 0, 3].into(),
+            ..one.clone()
+        };
         assert_eq!(fingerprint(&one), fingerprint(&one.clone()));
         assert_ne!(fingerprint(&one), fingerprint(&other));
     }

@@ -18,8 +18,8 @@ const OUTPUT_MAX: usize = 10 << 10;
 /// The interval for checking whether a command has exited after its output ended.
 const END_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How many commands of a container's probes may run on after their time. Docker cannot end a command, and one that hangs is begun again
-/// with every probe.
+/// How many commands of a container's probes may run on after their time. Docker cannot end a
+/// command, and one that hangs is begun again with every probe.
 const LINGERING_MAX: usize = 4;
 
 /// Runs a command in a container: success is exit code 0, and its output explains a failure.
@@ -30,16 +30,27 @@ pub(crate) async fn probe(
     command: &[String],
     timeout: Duration,
 ) -> ProbeResult {
-    let Some(tracked) = shared.container(id) else { return ProbeResult::Error("the container is not there".into()) };
+    let Some(tracked) = shared.container(id) else {
+        return ProbeResult::Error("the container is not there".into());
+    };
     let lingering = still_running(shared, docker, id).await;
     if lingering >= LINGERING_MAX {
-        return ProbeResult::Failure(format!("{lingering} commands of probes before have timed out and still run"));
+        return ProbeResult::Failure(format!(
+            "{lingering} commands of probes before have timed out and still run"
+        ));
     }
     let begun = OnceLock::new();
     match tokio::time::timeout(timeout, run(docker, &tracked.docker, command, &begun)).await {
         Err(_) => {
-            shared.lingering().entry(id.clone()).or_default().extend(begun.into_inner());
-            ProbeResult::Failure(format!("command timed out: {command:?} timed out after {}", seconds(timeout)))
+            shared
+                .lingering()
+                .entry(id.clone())
+                .or_default()
+                .extend(begun.into_inner());
+            ProbeResult::Failure(format!(
+                "command timed out: {command:?} timed out after {}",
+                seconds(timeout)
+            ))
         }
         Ok(Err(error)) => ProbeResult::Error(error),
         Ok(Ok((0, _))) => ProbeResult::Success,
@@ -52,11 +63,19 @@ async fn still_running(shared: &Shared, docker: &Docker, id: &ContainerId) -> us
     let known = shared.lingering().get(id).cloned().unwrap_or_default();
     let mut ended = Vec::new();
     for exec in &known {
-        if docker.inspect_exec(exec).await.is_ok_and(|found| found.running != Some(true)) {
+        if docker
+            .inspect_exec(exec)
+            .await
+            .is_ok_and(|found| found.running != Some(true))
+        {
             ended.push(exec.clone());
         }
     }
-    shared.lingering().entry(id.clone()).or_default().retain(|exec| !ended.contains(exec));
+    shared
+        .lingering()
+        .entry(id.clone())
+        .or_default()
+        .retain(|exec| !ended.contains(exec));
     known.len() - ended.len()
 }
 
@@ -67,18 +86,24 @@ async fn run(
     command: &[String],
     begun: &OnceLock<String>,
 ) -> Result<(i64, String), String> {
-    let failed = |error: bollard::errors::Error| format!("failed to exec in container: {}", sentence(&error));
+    let failed = |error: bollard::errors::Error| {
+        format!("failed to exec in container: {}", sentence(&error))
+    };
     let config = ExecConfig {
         attach_stdout: Some(true),
         attach_stderr: Some(true),
         cmd: Some(command.to_vec()),
         ..ExecConfig::default()
     };
-    let exec = docker.create_exec(container, config).await.map_err(failed)?;
+    let exec = docker
+        .create_exec(container, config)
+        .await
+        .map_err(failed)?;
     let _ = begun.set(exec.id.clone());
     let mut output = Vec::new();
-    if let StartExecResults::Attached { output: mut stream, .. } =
-        docker.start_exec(&exec.id, None).await.map_err(failed)?
+    if let StartExecResults::Attached {
+        output: mut stream, ..
+    } = docker.start_exec(&exec.id, None).await.map_err(failed)?
     {
         while let Some(piece) = stream.next().await {
             let piece = piece.map_err(failed)?.into_bytes();

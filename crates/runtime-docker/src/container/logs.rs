@@ -1,8 +1,9 @@
 //! Container output: followed from Docker's own log and given to the host, each line once.
 //!
-//! Docker's log has a timestamp for each piece. After a restart of the Engine or this process, the reader resumes slightly before the last
-//! stored piece and skips duplicates. It does the same after a container's exit, because an Engine may disconnect a follower before the last
-//! lines (seen with 20.10).
+//! Docker's log has a timestamp for each piece. After a restart of the Engine or this process, the
+//! reader resumes slightly before the last stored piece and skips duplicates. It does the same
+//! after a container's exit, because an Engine may disconnect a follower before the last lines
+//! (seen with 20.10).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,11 @@ use crate::shared::{Shared, State, Tracked};
 
 mod terminal;
 
-/// The silence after which the reader checks for missed output: after recent output, and at most. An Engine that rotates its log under load may
-/// lose its follower for ever (seen with 20.10).
+/// The silence after which the reader checks for missed output: after recent output, and at most.
+/// An Engine that rotates its log under load may lose its follower for ever (seen with 20.10).
 const SILENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_mins(1));
-/// How much later than its time a piece of one output may come into Docker's log, compared with the other output.
+/// How much later than its time a piece of one output may come into Docker's log, compared with the
+/// other output.
 const DISORDER: Duration = Duration::from_secs(2);
 /// How often the log of a container that has ended is asked for in vain.
 const FAILURES_MAX: u32 = 5;
@@ -31,11 +33,14 @@ const ENGINE_ERROR: &[u8] = b"Error grabbing logs: ";
 
 /// Follows a container's output until it has ended and everything was read. `drained` is told then.
 pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
-    let Some(tracked) = shared.container(&id) else { return };
+    let Some(tracked) = shared.container(&id) else {
+        return;
+    };
     tracked.reading.send_replace(false);
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
-        let heard = [LogStream::Stdout, LogStream::Stderr].map(|output| shared.host.logged_until(&id, output));
+        let heard = [LogStream::Stdout, LogStream::Stderr]
+            .map(|output| shared.host.logged_until(&id, output));
         let mut reader = Reader::new(heard, tracked.tty);
         let mut follows = true;
         loop {
@@ -61,7 +66,8 @@ enum Left {
 
 #[derive(Debug)]
 struct Reader {
-    /// The positions in standard output and standard error. Docker reads them concurrently, so only the pieces of one stream are ordered.
+    /// The positions in standard output and standard error. Docker reads them concurrently, so only
+    /// the pieces of one stream are ordered.
     heard: [Heard; 2],
     /// Its output is a terminal's.
     tty: bool,
@@ -76,7 +82,8 @@ struct Heard {
     until: Option<Timestamp>,
     /// The number of stored pieces with exactly that time; `None`: presumably all.
     at_until: Option<usize>,
-    /// The last piece is not the end of its line. The rest of the same line has the same time, however late it comes.
+    /// The last piece is not the end of its line. The rest of the same line has the same time,
+    /// however late it comes.
     in_line: bool,
 }
 
@@ -93,7 +100,9 @@ impl Heard {
 
     /// Whether a piece was heard before. It is asked once for each piece from the beginning on.
     fn skips(&mut self, at: Timestamp) -> bool {
-        let Some(until) = self.until else { return false };
+        let Some(until) = self.until else {
+            return false;
+        };
         if at != until {
             return at < until;
         }
@@ -109,22 +118,44 @@ impl Heard {
 }
 
 impl Reader {
-    /// A reader for a host that has everything until then: of standard output, and of standard error.
+    /// A reader for a host that has everything until then: of standard output, and of standard
+    /// error.
     fn new(until: [Option<Timestamp>; 2], tty: bool) -> Self {
-        Self { heard: until.map(|until| Heard { until, ..Heard::default() }), tty, failures: 0 }
+        Self {
+            heard: until.map(|until| Heard {
+                until,
+                ..Heard::default()
+            }),
+            tty,
+            failures: 0,
+        }
     }
 
     /// Reads as long as Docker gives something. A following reader waits for future output.
-    async fn read(&mut self, shared: &Arc<Shared>, id: &ContainerId, tracked: &Tracked, follows: bool) -> Left {
+    async fn read(
+        &mut self,
+        shared: &Arc<Shared>,
+        id: &ContainerId,
+        tracked: &Tracked,
+        follows: bool,
+    ) -> Left {
         let client = shared.engine.connected().await;
         let docker = tracked.docker.as_str();
         let since = self.since();
         let mut stream = if self.tty {
             let pieces = terminal::pieces(&shared.options.socket, docker, since, follows);
-            pieces.map_ok(|message| LogOutput::Console { message }).boxed()
+            pieces
+                .map_ok(|message| LogOutput::Console { message })
+                .boxed()
         } else {
-            let options = LogsOptionsBuilder::new().follow(follows).stdout(true).stderr(true).timestamps(true);
-            client.logs(docker, Some(options.since(since).build())).boxed()
+            let options = LogsOptionsBuilder::new()
+                .follow(follows)
+                .stdout(true)
+                .stderr(true)
+                .timestamps(true);
+            client
+                .logs(docker, Some(options.since(since).build()))
+                .boxed()
         };
         // Skip as many recent pieces as the host already has.
         let mut told = self.heard;
@@ -139,7 +170,8 @@ impl Reader {
                 continue;
             };
             patience = SILENCE.0;
-            // Unframed data is the Engine's own message, or a frame that the connection's end cut off.
+            // Unframed data is the Engine's own message, or a frame that the connection's end cut
+            // off.
             if let Some(Ok(LogOutput::Console { message })) = &next
                 && (!self.tty || message.starts_with(ENGINE_ERROR))
             {
@@ -160,7 +192,13 @@ impl Reader {
                 Some(Err(error)) => return self.failed(shared, id, Some(&error)),
                 None if !follows => return Left::Nothing,
                 // The end of the log is that of the container, unless it is the Engine's own.
-                None => return if is_running(&client, docker).await { Left::Something } else { Left::Rest },
+                None => {
+                    return if is_running(&client, docker).await {
+                        Left::Something
+                    } else {
+                        Left::Rest
+                    };
+                }
             };
             let (at, text) = stamped(&message);
             let Some(at) = at else {
@@ -170,7 +208,8 @@ impl Reader {
             if !told[output as usize].skips(at) {
                 self.failures = 0;
                 let heard = &mut self.heard[output as usize];
-                // The driver `local` of Engine 20.10 drops the line end from the last piece of a long line.
+                // The driver `local` of Engine 20.10 drops the line end from the last piece of a
+                // long line.
                 let is_last = !self.tty && heard.in_line && text.len() < terminal::PIECE_BYTES;
                 let mended = (is_last && !text.ends_with(b"\n")).then(|| [text, b"\n"].concat());
                 let text = mended.as_deref().unwrap_or(text);
@@ -182,20 +221,44 @@ impl Reader {
 
     /// From which second on Docker has something that was not heard.
     fn since(&self) -> i32 {
-        let last = self.heard.iter().filter_map(|heard| heard.until).max().map(|last| last - DISORDER);
-        let open = self.heard.iter().filter(|heard| heard.in_line).filter_map(|heard| heard.until);
+        let last = self
+            .heard
+            .iter()
+            .filter_map(|heard| heard.until)
+            .max()
+            .map(|last| last - DISORDER);
+        let open = self
+            .heard
+            .iter()
+            .filter(|heard| heard.in_line)
+            .filter_map(|heard| heard.until);
         let since = last.into_iter().chain(open).min();
-        since.map_or(0, |since| i32::try_from(since.as_secs().max(0)).unwrap_or(i32::MAX))
+        since.map_or(0, |since| {
+            i32::try_from(since.as_secs().max(0)).unwrap_or(i32::MAX)
+        })
     }
 
     /// Whether Docker's log ends with something that was not heard.
     async fn is_behind(&self, client: &bollard::Docker, docker: &str) -> bool {
-        let options = LogsOptionsBuilder::new().stdout(true).stderr(true).timestamps(true).tail("1").build();
-        let last = std::pin::pin!(client.logs(docker, Some(options))).next().await;
+        let options = LogsOptionsBuilder::new()
+            .stdout(true)
+            .stderr(true)
+            .timestamps(true)
+            .tail("1")
+            .build();
+        let last = std::pin::pin!(client.logs(docker, Some(options)))
+            .next()
+            .await;
         let Some(Ok(last)) = last else { return false };
-        let output = if matches!(last, LogOutput::StdErr { .. }) { LogStream::Stderr } else { LogStream::Stdout };
+        let output = if matches!(last, LogOutput::StdErr { .. }) {
+            LogStream::Stderr
+        } else {
+            LogStream::Stdout
+        };
         let until = self.heard[output as usize].until;
-        stamped(&last.into_bytes()).0.is_some_and(|at| until.is_none_or(|until| at > until))
+        stamped(&last.into_bytes())
+            .0
+            .is_some_and(|at| until.is_none_or(|until| at > until))
     }
 
     /// Handles a failed read. The log of an ended container gets a few more attempts.
@@ -203,7 +266,9 @@ impl Reader {
         self.failures += 1;
         let is_gone = error.is_some_and(|error| is_missing(error) || is_conflict(error));
         match shared.container(id) {
-            Some(tracked) if !is_gone && !matches!(tracked.state, State::Ended(_)) => Left::Something,
+            Some(tracked) if !is_gone && !matches!(tracked.state, State::Ended(_)) => {
+                Left::Something
+            }
             Some(_) if !is_gone && self.failures < FAILURES_MAX => Left::Something,
             _ => Left::Nothing,
         }
@@ -211,7 +276,12 @@ impl Reader {
 }
 
 async fn is_running(client: &bollard::Docker, docker: &str) -> bool {
-    let found = client.inspect_container(docker, None::<bollard::query_parameters::InspectContainerOptions>).await;
+    let found = client
+        .inspect_container(
+            docker,
+            None::<bollard::query_parameters::InspectContainerOptions>,
+        )
+        .await;
     match found {
         Ok(found) => found.state.and_then(|state| state.running) == Some(true),
         Err(error) => !is_missing(&error),
@@ -220,8 +290,12 @@ async fn is_running(client: &bollard::Docker, docker: &str) -> bool {
 
 /// A piece without its time, and the time.
 fn stamped(bytes: &[u8]) -> (Option<Timestamp>, &[u8]) {
-    let Some(space) = bytes.iter().position(|byte| *byte == b' ') else { return (None, bytes) };
-    let at = std::str::from_utf8(&bytes[..space]).ok().and_then(|text| Timestamp::parse(text).ok());
+    let Some(space) = bytes.iter().position(|byte| *byte == b' ') else {
+        return (None, bytes);
+    };
+    let at = std::str::from_utf8(&bytes[..space])
+        .ok()
+        .and_then(|text| Timestamp::parse(text).ok());
     match at {
         Some(at) => (Some(at), &bytes[space + 1..]),
         None => (None, bytes),

@@ -15,27 +15,53 @@ use crate::shared::Shared;
 const MEMORY_UNLIMITED: i64 = 1 << 62;
 
 /// Resizes a container. The error is a sentence for the pod's condition.
-pub(crate) async fn container(shared: &Shared, id: &ContainerId, limits: &Limits) -> Result<(), String> {
-    let name = shared.container(id).ok_or("the container is not there")?.docker;
+pub(crate) async fn container(
+    shared: &Shared,
+    id: &ContainerId,
+    limits: &Limits,
+) -> Result<(), String> {
+    let name = shared
+        .container(id)
+        .ok_or("the container is not there")?
+        .docker;
     let docker = shared.engine.client()?;
-    let found = docker.inspect_container(&name, None::<InspectContainerOptions>).await;
-    let old = found.map_err(|error| sentence(&error))?.host_config.unwrap_or_default();
+    let found = docker
+        .inspect_container(&name, None::<InspectContainerOptions>)
+        .await;
+    let old = found
+        .map_err(|error| sentence(&error))?
+        .host_config
+        .unwrap_or_default();
     let mut new = HostConfig::default();
     create::limit(&mut new, limits);
     let had = old.memory.filter(|bytes| *bytes > 0);
-    if new.memory.is_some_and(|bytes| bytes < had.unwrap_or(MEMORY_UNLIMITED)) {
-        let used = stats::measure(&docker, &name).await.ok_or("the container's use of memory is not known")?;
+    if new
+        .memory
+        .is_some_and(|bytes| bytes < had.unwrap_or(MEMORY_UNLIMITED))
+    {
+        let used = stats::measure(&docker, &name)
+            .await
+            .ok_or("the container's use of memory is not known")?;
         check_memory_limit("container", limits.memory, used.memory_bytes)?;
     }
     let has_parent = old.cgroup_parent.is_some_and(|parent| !parent.is_empty());
     if limits.shared.are_set() && !has_parent {
-        return Err("the container started before its pod had limits, and gets them at its next start".into());
+        return Err(
+            "the container started before its pod had limits, and gets them at its next start"
+                .into(),
+        );
     }
     let limit_pod = || {
         let pod = id.pod.clone();
         let sandbox = shared.sandbox(&id.pod).unwrap_or_default();
         let limits = limits.shared;
-        blocking(move || if has_parent { PodCgroup::beside(&pod, &sandbox)?.limit(limits) } else { Ok(()) })
+        blocking(move || {
+            if has_parent {
+                PodCgroup::beside(&pod, &sandbox)?.limit(limits)
+            } else {
+                Ok(())
+            }
+        })
     };
     let memory = new.memory.or(had.and(Some(MEMORY_UNLIMITED)));
     let update = ContainerUpdateBody {
@@ -48,18 +74,27 @@ pub(crate) async fn container(shared: &Shared, id: &ContainerId, limits: &Limits
     };
     // The pod grows before its container and shrinks after it.
     limit_pod().await?;
-    docker.update_container(&name, update).await.map_err(|error| sentence(&error))?;
+    docker
+        .update_container(&name, update)
+        .await
+        .map_err(|error| sentence(&error))?;
     limit_pod().await
 }
 
-/// Prepares the pod's cgroup for a new container, and returns its `CgroupParent`; `None` without shared limits.
-pub(crate) async fn parent(pod: Uid, sandbox_id: String, limits: SharedLimits) -> Result<Option<String>, String> {
+/// Prepares the pod's cgroup for a new container, and returns its `CgroupParent`; `None` without
+/// shared limits.
+pub(crate) async fn parent(
+    pod: Uid,
+    sandbox_id: String,
+    limits: SharedLimits,
+) -> Result<Option<String>, String> {
     if !limits.are_set() {
         return Ok(None);
     }
     blocking(move || {
         let cgroup = PodCgroup::beside(&pod, &sandbox_id)?;
-        // A pod that holds more than its new limit keeps the old one. The resize of its other containers reports that.
+        // A pod that holds more than its new limit keeps the old one. The resize of its other
+        // containers reports that.
         if cgroup.check(limits).is_ok() {
             cgroup.limit(limits)?;
         }

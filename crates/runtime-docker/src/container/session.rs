@@ -7,12 +7,12 @@ use bollard::container::{AttachContainerResults, LogOutput};
 use bollard::exec::{StartExecOptions, StartExecResults};
 use bollard::models::ExecConfig;
 use bollard::query_parameters::{
-    AttachContainerOptionsBuilder, InspectContainerOptions, ResizeContainerTTYOptions, ResizeExecOptions,
-    WaitContainerOptions,
+    AttachContainerOptionsBuilder, InspectContainerOptions, ResizeContainerTTYOptions,
+    ResizeExecOptions, WaitContainerOptions,
 };
 use coracle_runtime::{
-    ByteReader, ByteWriter, ContainerId, OpenError, Resize, Session, SessionExit, SessionKind, SessionSpec,
-    TerminalSize,
+    ByteReader, ByteWriter, ContainerId, OpenError, Resize, Session, SessionExit, SessionKind,
+    SessionSpec, TerminalSize,
 };
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -50,8 +50,11 @@ pub(crate) async fn open(shared: &Arc<Shared>, spec: SessionSpec) -> Result<Sess
 
 fn running(shared: &Shared, spec: &SessionSpec) -> Result<(ContainerId, Tracked), OpenError> {
     let all = shared.of_pod(&spec.pod).into_iter();
-    let found = all.filter(|(id, tracked)| id.container == spec.container && tracked.state == State::Running);
-    found.max_by_key(|(id, _)| id.instance).ok_or_else(|| not_running(spec))
+    let found = all
+        .filter(|(id, tracked)| id.container == spec.container && tracked.state == State::Running);
+    found
+        .max_by_key(|(id, _)| id.instance)
+        .ok_or_else(|| not_running(spec))
 }
 
 fn not_running(spec: &SessionSpec) -> OpenError {
@@ -76,24 +79,44 @@ async fn exec(
         cmd: Some(command.to_vec()),
         ..ExecConfig::default()
     };
-    let made = docker.create_exec(&tracked.docker, config).await.map_err(failed)?;
-    let options = StartExecOptions { detach: false, tty: spec.tty, output_capacity: None };
-    let StartExecResults::Attached { output, input } =
-        docker.start_exec(&made.id, Some(options)).await.map_err(failed)?
+    let made = docker
+        .create_exec(&tracked.docker, config)
+        .await
+        .map_err(failed)?;
+    let options = StartExecOptions {
+        detach: false,
+        tty: spec.tty,
+        output_capacity: None,
+    };
+    let StartExecResults::Attached { output, input } = docker
+        .start_exec(&made.id, Some(options))
+        .await
+        .map_err(failed)?
     else {
         return Err(OpenError("Docker did not attach to the command".into()));
     };
     let client = docker.clone();
     let id = made.id.clone();
     let mut ended = None;
-    let mut session = join(docker, spec, output, input, Terminal::Exec(made.id), &mut ended);
+    let mut session = join(
+        docker,
+        spec,
+        output,
+        input,
+        Terminal::Exec(made.id),
+        &mut ended,
+    );
     let over = ended.ok_or_else(|| OpenError("the session has no end".into()))?;
     session.exit = Box::pin(async move { exec_exit(&client, &id, over).await });
     Ok(session)
 }
 
 /// A command's exit code, once its output is over.
-async fn exec_exit(docker: &Docker, id: &str, mut over: watch::Receiver<bool>) -> Result<i32, OpenError> {
+async fn exec_exit(
+    docker: &Docker,
+    id: &str,
+    mut over: watch::Receiver<bool>,
+) -> Result<i32, OpenError> {
     let _ = over.wait_for(|over| *over).await;
     loop {
         let found = docker.inspect_exec(id).await.map_err(failed)?;
@@ -108,18 +131,28 @@ async fn exec_exit(docker: &Docker, id: &str, mut over: watch::Receiver<bool>) -
     }
 }
 
-async fn attach(docker: &Docker, tracked: &Tracked, spec: &SessionSpec) -> Result<Session, OpenError> {
+async fn attach(
+    docker: &Docker,
+    tracked: &Tracked,
+    spec: &SessionSpec,
+) -> Result<Session, OpenError> {
     let options = AttachContainerOptionsBuilder::default()
         .stream(true)
         .stdin(spec.stdin)
         .stdout(spec.stdout)
         .stderr(spec.stderr)
         .build();
-    let AttachContainerResults { output, input } =
-        docker.attach_container(&tracked.docker, Some(options)).await.map_err(failed)?;
-    // The node learns of an exit later than the Engine. The Engine attaches to an exited container too, and keeps those streams
-    // open for a next start that never comes. A container that still runs after the attach closes them when it exits.
-    let inspected = docker.inspect_container(&tracked.docker, None::<InspectContainerOptions>).await.map_err(failed)?;
+    let AttachContainerResults { output, input } = docker
+        .attach_container(&tracked.docker, Some(options))
+        .await
+        .map_err(failed)?;
+    // The node learns of an exit later than the Engine. The Engine attaches to an exited container
+    // too, and keeps those streams open for a next start that never comes. A container that still
+    // runs after the attach closes them when it exits.
+    let inspected = docker
+        .inspect_container(&tracked.docker, None::<InspectContainerOptions>)
+        .await
+        .map_err(failed)?;
     if inspected.state.and_then(|state| state.running) != Some(true) {
         return Err(not_running(spec));
     }
@@ -131,9 +164,13 @@ async fn attach(docker: &Docker, tracked: &Tracked, spec: &SessionSpec) -> Resul
         let mut wait = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
         match wait.next().await {
             Some(Ok(ended)) => Ok(ended.status_code as i32),
-            Some(Err(bollard::errors::Error::DockerContainerWaitError { code, .. })) => Ok(code as i32),
+            Some(Err(bollard::errors::Error::DockerContainerWaitError { code, .. })) => {
+                Ok(code as i32)
+            }
             Some(Err(error)) => Err(failed(error)),
-            None => Err(OpenError("Docker did not say how the container ended".into())),
+            None => Err(OpenError(
+                "Docker did not say how the container ended".into(),
+            )),
         }
     });
     Ok(session)
@@ -143,7 +180,9 @@ async fn attach(docker: &Docker, tracked: &Tracked, spec: &SessionSpec) -> Resul
 fn join(
     docker: &Docker,
     spec: &SessionSpec,
-    output: std::pin::Pin<Box<dyn futures_util::Stream<Item = Result<LogOutput, bollard::errors::Error>> + Send>>,
+    output: std::pin::Pin<
+        Box<dyn futures_util::Stream<Item = Result<LogOutput, bollard::errors::Error>> + Send>,
+    >,
     input: Input,
     terminal: Terminal,
     ended: &mut Option<watch::Receiver<bool>>,
@@ -153,10 +192,14 @@ fn join(
     let (stdout_writer, stdout) = duplex(OUTPUT_BYTES);
     let (stderr_writer, stderr) = duplex(OUTPUT_BYTES);
     tokio::spawn(carry(output.boxed(), stdout_writer, stderr_writer, over));
-    let reader = |wanted: bool, stream: DuplexStream| wanted.then(|| Box::pin(stream.compat()) as ByteReader);
+    let reader = |wanted: bool, stream: DuplexStream| {
+        wanted.then(|| Box::pin(stream.compat()) as ByteReader)
+    };
     let exit: SessionExit = Box::pin(std::future::pending());
     Session {
-        stdin: spec.stdin.then(|| Box::pin(input.compat_write()) as ByteWriter),
+        stdin: spec
+            .stdin
+            .then(|| Box::pin(input.compat_write()) as ByteWriter),
         stdout: reader(spec.stdout, stdout),
         stderr: reader(spec.stderr && !spec.tty, stderr),
         resize: spec.tty.then(|| resize(docker, terminal)),
@@ -165,12 +208,19 @@ fn join(
 }
 
 /// Passes output to its readers, and drops streams without a reader.
-async fn carry(output: Output, mut stdout: DuplexStream, mut stderr: DuplexStream, over: watch::Sender<bool>) {
+async fn carry(
+    output: Output,
+    mut stdout: DuplexStream,
+    mut stderr: DuplexStream,
+    over: watch::Sender<bool>,
+) {
     let mut output = std::pin::pin!(output.into_stream());
     while let Some(Ok(piece)) = output.next().await {
         let _ = match &piece {
             LogOutput::StdErr { message } => stderr.write_all(message).await,
-            LogOutput::StdOut { message } | LogOutput::Console { message } => stdout.write_all(message).await,
+            LogOutput::StdOut { message } | LogOutput::Console { message } => {
+                stdout.write_all(message).await
+            }
             LogOutput::StdIn { .. } => Ok(()),
         };
     }
@@ -187,7 +237,11 @@ fn resize(docker: &Docker, terminal: Terminal) -> Resize {
             let w = i32::from(size.width);
             let resized = match &terminal {
                 Terminal::Exec(id) => docker.resize_exec(id, ResizeExecOptions { h, w }).await,
-                Terminal::Container(id) => docker.resize_container_tty(id, ResizeContainerTTYOptions { h, w }).await,
+                Terminal::Container(id) => {
+                    docker
+                        .resize_container_tty(id, ResizeContainerTTYOptions { h, w })
+                        .await
+                }
             };
             if let Err(error) = resized {
                 tracing::debug!(error = sentence(&error), "a terminal keeps its size");
@@ -205,7 +259,8 @@ mod tests {
     use super::*;
     use crate::fake_engine::FakeEngine;
 
-    /// Attaches to a container that the node still takes for running, and that is in this state on the Engine.
+    /// Attaches to a container that the node still takes for running, and that is in this state on
+    /// the Engine.
     async fn attach_to(state: &'static str) -> Result<Session, OpenError> {
         let engine = FakeEngine::new(move |request| match request.split('?').next().unwrap() {
             "POST /containers/main/attach" => (101, Vec::new()),

@@ -22,15 +22,21 @@ use super::origin::{
 use super::{look, tagged};
 use crate::engine::{is_missing, sentence};
 
-/// The images of one Docker Engine. Each error is a sentence from the Engine, or about a failed check.
+/// The images of one Docker Engine. Each error is a sentence from the Engine, or about a failed
+/// check.
 #[derive(Clone, Debug)]
 pub struct EngineImages(pub(crate) Docker);
 
 impl EngineImages {
-    /// The image of a name, and whether it certainly came from no registry. `None`: the Engine has none.
+    /// The image of a name, and whether it certainly came from no registry. `None`: the Engine has
+    /// none.
     pub async fn find(&self, name: &str) -> Result<Option<(ImageVersion, bool)>, String> {
-        let found = look(&self.0, name).await.map_err(|error| sentence(&error))?;
-        let is_local = |found: &ImageInspect| origin::of(name, found, &self.0.client_version()) == Origin::Machine;
+        let found = look(&self.0, name)
+            .await
+            .map_err(|error| sentence(&error))?;
+        let is_local = |found: &ImageInspect| {
+            origin::of(name, found, &self.0.client_version()) == Origin::Machine
+        };
         // The Engine's own spelling, as in `docker images`.
         let shown = name.strip_prefix("docker.io/library/").unwrap_or(name);
         Ok(found.map(|found| (version(shown, &found), is_local(&found))))
@@ -40,13 +46,25 @@ impl EngineImages {
     pub fn save(&self, id: &str) -> BoxStream<'static, io::Result<Bytes>> {
         let docker = self.0.clone().with_timeout(LOAD_WAIT);
         let id = id.to_owned();
-        docker.export_image(&id).map(|piece| piece.map_err(|error| io::Error::other(sentence(&error)))).boxed()
+        docker
+            .export_image(&id)
+            .map(|piece| piece.map_err(|error| io::Error::other(sentence(&error))))
+            .boxed()
     }
 
-    /// Loads such an archive, and returns the id of its image if that has the checksum. The Engine verifies each layer by its digest.
-    pub async fn load(&self, checksum: &str, archive: BoxStream<'static, io::Result<Bytes>>) -> Result<String, String> {
+    /// Loads such an archive, and returns the id of its image if that has the checksum. The Engine
+    /// verifies each layer by its digest.
+    pub async fn load(
+        &self,
+        checksum: &str,
+        archive: BoxStream<'static, io::Result<Bytes>>,
+    ) -> Result<String, String> {
         for loaded in unpack(&self.0, archive).await? {
-            let found = self.0.inspect_image(&loaded).await.map_err(|error| sentence(&error))?;
+            let found = self
+                .0
+                .inspect_image(&loaded)
+                .await
+                .map_err(|error| sentence(&error))?;
             if version(&loaded, &found).checksum == checksum {
                 return Ok(loaded);
             }
@@ -59,30 +77,47 @@ impl EngineImages {
         tag(&self.0, id, name).await
     }
 
-    /// Removes a name. The Engine removes the image too, unless another name or a container uses it.
+    /// Removes a name. The Engine removes the image too, unless another name or a container uses
+    /// it.
     pub async fn remove(&self, name: &str) -> Result<(), String> {
-        let options = RemoveImageOptions { force: true, ..RemoveImageOptions::default() };
-        match self.0.remove_image(&tagged(name), Some(options), None).await {
+        let options = RemoveImageOptions {
+            force: true,
+            ..RemoveImageOptions::default()
+        };
+        match self
+            .0
+            .remove_image(&tagged(name), Some(options), None)
+            .await
+        {
             Err(error) if !is_missing(&error) => Err(sentence(&error)),
             _ => Ok(()),
         }
     }
 }
 
-/// Docker's two image stores give one image different ids. So the checksum covers the layers' digests and the configuration instead.
+/// Docker's two image stores give one image different ids. So the checksum covers the layers'
+/// digests and the configuration instead.
 fn version(name: &str, found: &ImageInspect) -> ImageVersion {
-    let created = found.created.as_deref().and_then(|text| Timestamp::parse(text).ok()).unwrap_or(Timestamp::EPOCH);
+    let created = found
+        .created
+        .as_deref()
+        .and_then(|text| Timestamp::parse(text).ok())
+        .unwrap_or(Timestamp::EPOCH);
     let config = found.config.clone().unwrap_or_default();
     let layers = found.root_fs.clone().and_then(|root| root.layers);
     // Some versions of the Engine leave out an empty field.
-    let texts = [config.user, config.working_dir, config.stop_signal].map(Option::unwrap_or_default);
+    let texts =
+        [config.user, config.working_dir, config.stop_signal].map(Option::unwrap_or_default);
     let lists = [layers, config.entrypoint, config.cmd, config.env].map(Option::unwrap_or_default);
     let covered = json!([created.as_secs(), found.architecture, texts, lists]).to_string();
     ImageVersion {
         name: name.to_owned(),
         digest: found.id.clone().unwrap_or_default(),
         checksum: format!("sha256:{}", hex::encode(Sha256::digest(covered))),
-        size: found.size.and_then(|size| u64::try_from(size).ok()).unwrap_or_default(),
+        size: found
+            .size
+            .and_then(|size| u64::try_from(size).ok())
+            .unwrap_or_default(),
         created,
         architecture: Some(found.architecture.clone().unwrap_or_default()),
     }

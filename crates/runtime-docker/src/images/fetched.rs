@@ -1,4 +1,5 @@
-//! The images that this node has fetched from registries, where the Engine does not say where an image came from.
+//! The images that this node has fetched from registries, where the Engine does not say where an
+//! image came from.
 //!
 //! Without this a pod that a registry refuses would get the image that another pod was let in for.
 
@@ -28,11 +29,18 @@ impl Fetched {
             String::new()
         });
         let ids = text.lines().map(str::to_owned).collect();
-        Self { file, ids: Mutex::new(ids) }
+        Self {
+            file,
+            ids: Mutex::new(ids),
+        }
     }
 
     pub(super) fn has(&self, id: &str) -> bool {
-        self.ids.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|known| known == id)
+        self.ids
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .any(|known| known == id)
     }
 
     pub(super) fn add(&self, id: &str) {

@@ -20,7 +20,8 @@ const LOADED: [&str; 2] = ["Loaded image: ", "Loaded image ID: "];
 /// The most images of an archive.
 const IMAGES_MAX: usize = 64;
 
-/// Gives Docker an archive, and its image a name. The names that the archive has itself point at its images, too, as after `docker load`.
+/// Gives Docker an archive, and its image a name. The names that the archive has itself point at
+/// its images, too, as after `docker load`.
 ///
 /// # Errors
 ///
@@ -30,20 +31,32 @@ pub(crate) async fn load(
     name: &str,
     archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,
 ) -> Result<DockerImage, String> {
-    let wanted = canonical_image_name(name).map_err(|why| format!("invalid image name {name:?}: {why}"))?;
+    let wanted =
+        canonical_image_name(name).map_err(|why| format!("invalid image name {name:?}: {why}"))?;
     if wanted.contains('@') {
-        return Err(format!("image {name:?} cannot be given a digest: name it by a tag"));
+        return Err(format!(
+            "image {name:?} cannot be given a digest: name it by a tag"
+        ));
     }
     let names = unpack(docker, archive).await?;
-    if !names.iter().any(|name| canonical_image_name(name).as_ref() == Ok(&wanted)) {
+    if !names
+        .iter()
+        .any(|name| canonical_image_name(name).as_ref() == Ok(&wanted))
+    {
         // One image may have several names.
         let mut images = BTreeMap::new();
         for name in names {
-            let found = look(docker, &name).await.map_err(|error| sentence(&error))?;
-            images.entry(found.and_then(|found| found.id)).or_insert(name);
+            let found = look(docker, &name)
+                .await
+                .map_err(|error| sentence(&error))?;
+            images
+                .entry(found.and_then(|found| found.id))
+                .or_insert(name);
         }
         let Some((_, source)) = images.pop_first().filter(|_| images.is_empty()) else {
-            return Err(format!("the archive has several images, and none is {name:?}: they have their own names now"));
+            return Err(format!(
+                "the archive has several images, and none is {name:?}: they have their own names now"
+            ));
         };
         tag(docker, &source, name).await?;
     }
@@ -52,8 +65,14 @@ pub(crate) async fn load(
     Ok(DockerImage {
         name: name.to_owned(),
         id: found.id.unwrap_or_default(),
-        size: found.size.and_then(|size| u64::try_from(size).ok()).unwrap_or_default(),
-        created: found.created.and_then(|created| Timestamp::parse(&created).ok()).map_or(0, Timestamp::as_secs),
+        size: found
+            .size
+            .and_then(|size| u64::try_from(size).ok())
+            .unwrap_or_default(),
+        created: found
+            .created
+            .and_then(|created| Timestamp::parse(&created).ok())
+            .map_or(0, Timestamp::as_secs),
     })
 }
 
@@ -61,8 +80,14 @@ pub(crate) async fn load(
 pub(super) async fn tag(docker: &Docker, source: &str, name: &str) -> Result<(), String> {
     let full = tagged(name);
     let (repository, tag) = full.rsplit_once(':').unwrap_or((&full, "latest"));
-    let options = TagImageOptions { repo: Some(repository.to_owned()), tag: Some(tag.to_owned()) };
-    docker.tag_image(source, Some(options)).await.map_err(|error| sentence(&error))
+    let options = TagImageOptions {
+        repo: Some(repository.to_owned()),
+        tag: Some(tag.to_owned()),
+    };
+    docker
+        .tag_image(source, Some(options))
+        .await
+        .map_err(|error| sentence(&error))
 }
 
 /// Has Docker take an archive in; the names of its images, or the ids of those without.
@@ -70,9 +95,13 @@ pub(super) async fn unpack(
     docker: &Docker,
     archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,
 ) -> Result<Vec<String>, String> {
-    let options = ImportImageOptions { quiet: true, ..ImportImageOptions::default() };
+    let options = ImportImageOptions {
+        quiet: true,
+        ..ImportImageOptions::default()
+    };
     let patient = docker.clone().with_timeout(LOAD_WAIT);
-    let mut loading = std::pin::pin!(patient.import_image(options, bollard::body_try_stream(archive), None));
+    let mut loading =
+        std::pin::pin!(patient.import_image(options, bollard::body_try_stream(archive), None));
     let mut names = Vec::new();
     while let Some(step) = loading.next().await {
         let step = step.map_err(|error| sentence(&error))?;
@@ -88,7 +117,9 @@ pub(super) async fn unpack(
 }
 
 fn loaded(said: &str) -> impl Iterator<Item = &str> {
-    said.lines().filter_map(|line| LOADED.iter().find_map(|words| line.strip_prefix(words))).map(str::trim)
+    said.lines()
+        .filter_map(|line| LOADED.iter().find_map(|words| line.strip_prefix(words)))
+        .map(str::trim)
 }
 
 #[cfg(test)]
@@ -99,6 +130,9 @@ mod tests {
     fn docker_says_what_it_loaded() {
         let said = "The image web:latest already exists, renaming the old one with ID sha256:ab to empty string\n\
                     Loaded image: web:latest\nLoaded image ID: sha256:cd\n";
-        assert_eq!(loaded(said).collect::<Vec<_>>(), ["web:latest", "sha256:cd"]);
+        assert_eq!(
+            loaded(said).collect::<Vec<_>>(),
+            ["web:latest", "sha256:cd"]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The origin of an image in Docker's store. The runtime asks a registry only for images that came from one.
+//! The origin of an image in Docker's store. The runtime asks a registry only for images that came
+//! from one.
 
 use bollard::ClientVersion;
 use bollard::models::ImageInspect;
@@ -20,24 +21,45 @@ pub(super) enum Origin {
 
 /// Where the image came from that Docker has under a name.
 pub(super) fn of(name: &str, found: &ImageInspect, version: &ClientVersion) -> Origin {
-    let Some(repository) = repository(name) else { return Origin::Unknown };
+    let Some(repository) = repository(name) else {
+        return Origin::Unknown;
+    };
     let is_from_registry = if is_in_containerd(found) {
         if (version.major_version, version.minor_version) < TOLD_FROM {
             return Origin::Unknown;
         }
-        let pulled = found.identity.iter().filter_map(|identity| identity.pull.as_ref()).flatten();
+        let pulled = found
+            .identity
+            .iter()
+            .filter_map(|identity| identity.pull.as_ref())
+            .flatten();
         let mut from = pulled.filter_map(|pull| pull.repository.as_deref());
         from.any(|from| remembered(from) == remembered(&repository))
     } else {
         // A digest is known here only once a registry gave it, or was given the image.
-        found.repo_digests.iter().flatten().any(|digest| self::repository(digest).as_ref() == Some(&repository))
+        found
+            .repo_digests
+            .iter()
+            .flatten()
+            .any(|digest| self::repository(digest).as_ref() == Some(&repository))
     };
-    if is_from_registry { Origin::Registry } else { Origin::Machine }
+    if is_from_registry {
+        Origin::Registry
+    } else {
+        Origin::Machine
+    }
 }
 
-/// Whether an image is in the containerd image store. That one has a digest for each name of each image: the image's own id.
+/// Whether an image is in the containerd image store. That one has a digest for each name of each
+/// image: the image's own id.
 fn is_in_containerd(found: &ImageInspect) -> bool {
-    let digests = || found.repo_digests.iter().flatten().filter_map(|digest| digest.split_once('@'));
+    let digests = || {
+        found
+            .repo_digests
+            .iter()
+            .flatten()
+            .filter_map(|digest| digest.split_once('@'))
+    };
     found.descriptor.is_some() || digests().any(|(_, digest)| Some(digest) == found.id.as_deref())
 }
 
@@ -46,11 +68,14 @@ fn repository(name: &str) -> Option<String> {
     Some(repository_of(&canonical_image_name(name).ok()?).to_owned())
 }
 
-/// A repository as the containerd image store remembers it. Its registry has no port, and one without a dot is taken for a user of Docker Hub.
+/// A repository as the containerd image store remembers it. Its registry has no port, and one
+/// without a dot is taken for a user of Docker Hub.
 fn remembered(repository: &str) -> String {
     let repository = repository.strip_prefix("docker.io/").unwrap_or(repository);
     match repository.split_once('/') {
-        Some((registry, path)) => format!("{}/{path}", registry.split(':').next().unwrap_or(registry)),
+        Some((registry, path)) => {
+            format!("{}/{path}", registry.split(':').next().unwrap_or(registry))
+        }
         None => repository.to_owned(),
     }
 }
@@ -61,9 +86,18 @@ mod tests {
 
     use super::*;
 
-    const CLASSIC: ClientVersion = ClientVersion { major_version: 1, minor_version: 41 };
-    const SILENT: ClientVersion = ClientVersion { major_version: 1, minor_version: 52 };
-    const TELLING: ClientVersion = ClientVersion { major_version: 1, minor_version: 53 };
+    const CLASSIC: ClientVersion = ClientVersion {
+        major_version: 1,
+        minor_version: 41,
+    };
+    const SILENT: ClientVersion = ClientVersion {
+        major_version: 1,
+        minor_version: 52,
+    };
+    const TELLING: ClientVersion = ClientVersion {
+        major_version: 1,
+        minor_version: 53,
+    };
 
     fn origin(name: &str, version: ClientVersion, found: Value) -> Origin {
         of(name, &serde_json::from_value(found).unwrap(), &version)
@@ -79,9 +113,19 @@ mod tests {
         assert_eq!(origin("web", CLASSIC, built), Origin::Machine);
         let from = |name: &str| json!({"Id": digest('a'), "RepoDigests": [format!("{name}@{}", digest('b'))]});
         assert_eq!(origin("web:v1", CLASSIC, from("web")), Origin::Registry);
-        assert_eq!(origin("docker.io/library/web", CLASSIC, from("web")), Origin::Registry);
-        assert_eq!(origin("localhost:5000/web", CLASSIC, from("localhost:5000/web")), Origin::Registry);
-        assert_eq!(origin("web", CLASSIC, from("alpine")), Origin::Machine, "`docker tag alpine web`");
+        assert_eq!(
+            origin("docker.io/library/web", CLASSIC, from("web")),
+            Origin::Registry
+        );
+        assert_eq!(
+            origin("localhost:5000/web", CLASSIC, from("localhost:5000/web")),
+            Origin::Registry
+        );
+        assert_eq!(
+            origin("web", CLASSIC, from("alpine")),
+            Origin::Machine,
+            "`docker tag alpine web`"
+        );
     }
 
     #[test]
@@ -92,12 +136,39 @@ mod tests {
         };
         let pulled = |from: &str| json!({"Pull": [{"Repository": from}]});
         let built = json!({"Build": [{"Ref": "builder/builder/ref"}]});
-        assert_eq!(origin("web", SILENT, image("web", Value::Null)), Origin::Unknown);
+        assert_eq!(
+            origin("web", SILENT, image("web", Value::Null)),
+            Origin::Unknown
+        );
         assert_eq!(origin("web", TELLING, image("web", built)), Origin::Machine);
-        assert_eq!(origin("web", TELLING, image("web", Value::Null)), Origin::Machine, "`docker load`");
-        assert_eq!(origin("web", TELLING, image("web", pulled("docker.io/library/web"))), Origin::Registry);
-        assert_eq!(origin("web", TELLING, image("web", pulled("docker.io/library/alpine"))), Origin::Machine);
-        let private = image("registry:5000/team/web", pulled("docker.io/registry/team/web"));
-        assert_eq!(origin("registry:5000/team/web", TELLING, private), Origin::Registry);
+        assert_eq!(
+            origin("web", TELLING, image("web", Value::Null)),
+            Origin::Machine,
+            "`docker load`"
+        );
+        assert_eq!(
+            origin(
+                "web",
+                TELLING,
+                image("web", pulled("docker.io/library/web"))
+            ),
+            Origin::Registry
+        );
+        assert_eq!(
+            origin(
+                "web",
+                TELLING,
+                image("web", pulled("docker.io/library/alpine"))
+            ),
+            Origin::Machine
+        );
+        let private = image(
+            "registry:5000/team/web",
+            pulled("docker.io/registry/team/web"),
+        );
+        assert_eq!(
+            origin("registry:5000/team/web", TELLING, private),
+            Origin::Registry
+        );
     }
 }

@@ -13,23 +13,43 @@ fn a_name_without_a_tag_is_that_of_the_latest() {
 fn a_refusal_is_called_one_whatever_the_registry_answered() {
     let error = "Head \"http://localhost:5000/v2/web/manifests/v1\": no basic auth credentials";
     let told = denied("localhost:5000/web:v1", error.into());
-    assert!(told.starts_with("pull access denied for localhost:5000/web:v1, ") && told.ends_with(error), "{told}");
+    assert!(
+        told.starts_with("pull access denied for localhost:5000/web:v1, ") && told.ends_with(error),
+        "{told}"
+    );
     let own = "pull access denied for web, repository does not exist or may require 'docker login'";
     assert_eq!(denied("web:v1", own.into()), own);
-    assert_eq!(denied("web:v1", "connection refused".into()), "connection refused");
+    assert_eq!(
+        denied("web:v1", "connection refused".into()),
+        "connection refused"
+    );
 }
 
 #[test]
 fn an_images_id_is_its_digest_at_the_registry_where_it_has_one() {
-    let mut found = ImageInspect { id: Some("sha256:ab".into()), ..ImageInspect::default() };
+    let mut found = ImageInspect {
+        id: Some("sha256:ab".into()),
+        ..ImageInspect::default()
+    };
     assert_eq!(info("web:v1", &found, None).id, "sha256:ab");
     found.repo_digests = Some(vec!["other@sha256:cd".into(), "web@sha256:ef".into()]);
     assert_eq!(info("web:v1", &found, None).id, "web@sha256:ef");
 }
 
-/// An Engine whose registries know no image, with one that is named `web:latest`, and the result of a pull.
-async fn wanted(image: &str, policy: PullPolicy, digests: &str) -> (Result<ImageInfo, ImageError>, usize) {
-    wanted_by(&Fetched::read(tempfile::tempdir().unwrap().path()), image, policy, digests).await
+/// An Engine whose registries know no image, with one that is named `web:latest`, and the result of
+/// a pull.
+async fn wanted(
+    image: &str,
+    policy: PullPolicy,
+    digests: &str,
+) -> (Result<ImageInfo, ImageError>, usize) {
+    wanted_by(
+        &Fetched::read(tempfile::tempdir().unwrap().path()),
+        image,
+        policy,
+        digests,
+    )
+    .await
 }
 
 /// The same on a node that has fetched images.
@@ -39,14 +59,18 @@ async fn wanted_by(
     policy: PullPolicy,
     digests: &str,
 ) -> (Result<ImageInfo, ImageError>, usize) {
-    let found = format!(r#"{{"Id":"sha256:ab","RepoTags":["web:latest"],"RepoDigests":[{digests}]}}"#);
+    let found =
+        format!(r#"{{"Id":"sha256:ab","RepoTags":["web:latest"],"RepoDigests":[{digests}]}}"#);
     let engine = FakeEngine::new(move |request| match request {
         "GET /images/web:latest/json" => (200, found.clone().into_bytes()),
         // Docker takes a word without a tag for the beginning of an id, too.
-        request if request.starts_with("GET /images/") && !request.contains(':') => (200, found.clone().into_bytes()),
-        request if request.starts_with("POST /images/create") => {
-            (404, br#"{"message":"pull access denied for it, repository does not exist"}"#.to_vec())
+        request if request.starts_with("GET /images/") && !request.contains(':') => {
+            (200, found.clone().into_bytes())
         }
+        request if request.starts_with("POST /images/create") => (
+            404,
+            br#"{"message":"pull access denied for it, repository does not exist"}"#.to_vec(),
+        ),
         _ => (404, br#"{"message":"No such image"}"#.to_vec()),
     });
     let docker = engine.client().await;
@@ -57,7 +81,11 @@ async fn wanted_by(
 
 #[tokio::test]
 async fn an_image_that_was_built_here_is_used_and_no_registry_is_asked_for_it() {
-    for policy in [PullPolicy::Always, PullPolicy::IfNotPresent, PullPolicy::Never] {
+    for policy in [
+        PullPolicy::Always,
+        PullPolicy::IfNotPresent,
+        PullPolicy::Never,
+    ] {
         let (found, pulls) = wanted("web", policy, "").await;
         assert!(found.unwrap().present, "{policy:?}");
         assert_eq!(pulls, 0, "{policy:?}");
@@ -65,7 +93,8 @@ async fn an_image_that_was_built_here_is_used_and_no_registry_is_asked_for_it() 
 }
 
 #[tokio::test]
-async fn where_the_engine_does_not_say_that_an_image_was_built_here_the_registry_that_does_not_know_it_does() {
+async fn where_the_engine_does_not_say_that_an_image_was_built_here_the_registry_that_does_not_know_it_does()
+ {
     let (found, pulls) = wanted("web", PullPolicy::Always, r#""web@sha256:ab""#).await;
     assert!(found.unwrap().present);
     assert_eq!(pulls, 1);
@@ -81,16 +110,29 @@ async fn an_image_that_was_fetched_for_one_pod_is_not_given_to_another_that_the_
 }
 
 #[tokio::test]
-async fn an_image_of_a_registry_that_lets_nobody_in_any_more_is_not_used_when_it_is_always_to_be_pulled() {
-    let (found, _) = wanted("web", PullPolicy::Always, &format!(r#""web@sha256:{}""#, "cd".repeat(32))).await;
-    let Err(ImageError::Pull(why)) = found else { panic!("{found:?}") };
+async fn an_image_of_a_registry_that_lets_nobody_in_any_more_is_not_used_when_it_is_always_to_be_pulled()
+ {
+    let (found, _) = wanted(
+        "web",
+        PullPolicy::Always,
+        &format!(r#""web@sha256:{}""#, "cd".repeat(32)),
+    )
+    .await;
+    let Err(ImageError::Pull(why)) = found else {
+        panic!("{found:?}")
+    };
     assert!(why.contains("pull access denied"), "{why}");
 }
 
 #[tokio::test]
 async fn who_wants_an_image_that_nobody_has_is_told_that_a_build_on_the_node_is_enough() {
     let (found, pulls) = wanted("cafe", PullPolicy::IfNotPresent, "").await;
-    let Err(ImageError::Pull(why)) = found else { panic!("{found:?}") };
-    assert!(why.contains("pull access denied") && why.ends_with("`docker build -t cafe .`"), "{why}");
+    let Err(ImageError::Pull(why)) = found else {
+        panic!("{found:?}")
+    };
+    assert!(
+        why.contains("pull access denied") && why.ends_with("`docker build -t cafe .`"),
+        "{why}"
+    );
     assert_eq!(pulls, 1);
 }

@@ -1,4 +1,5 @@
-//! Image volumes. Docker Engine mounts images only from version 28 on, so the pod gets a copy of the image's files.
+//! Image volumes. Docker Engine mounts images only from version 28 on, so the pod gets a copy of
+//! the image's files.
 
 use std::io::{
     Seek as _, {self},
@@ -21,7 +22,8 @@ use crate::{images, labels, machine, pod, watch};
 
 /// The most bytes of an image's files. Each pod has its own copy, which no limit of the pod counts.
 const BYTES_MAX: u64 = 16 << 30;
-/// Files and folders that the Engine adds to every container. A folder goes only if the image has nothing in it.
+/// Files and folders that the Engine adds to every container. A folder goes only if the image has
+/// nothing in it.
 const ADDED: [&str; 12] = [
     ".dockerenv",
     "dev/console",
@@ -48,11 +50,17 @@ pub(crate) async fn make(
 ) -> Result<Backing, String> {
     let parent = shared.pod_dir(pod)?.0.join("images");
     let folder = parent.join(one_component(volume)?);
-    if tokio::fs::try_exists(&folder).await.map_err(at("read", &folder))? {
+    if tokio::fs::try_exists(&folder)
+        .await
+        .map_err(at("read", &folder))?
+    {
         return Ok(Backing::Given(folder));
     }
     let docker = shared.engine.awaited().await?;
-    let pulled = images::pull(&docker, &shared.fetched, image, policy, logins, || shared.host.logins(image)).await;
+    let pulled = images::pull(&docker, &shared.fetched, image, policy, logins, || {
+        shared.host.logins(image)
+    })
+    .await;
     pulled.map_err(|error| error.sentence(image))?;
     // The container never starts. The Engine only wants it to have a command.
     let body = ContainerCreateBody {
@@ -63,11 +71,15 @@ pub(crate) async fn make(
     };
     let name = format!("coracle_IMAGE_{pod}_{volume}");
     watch::remove(&docker, &name).await;
-    let id = pod::make(&docker, &name, body).await.map_err(|error| sentence(&error))?;
+    let id = pod::make(&docker, &name, body)
+        .await
+        .map_err(|error| sentence(&error))?;
     let archive = export(&docker, &id, &parent).await;
     watch::remove(&docker, &id).await;
     pod::blocking(move || {
-        archive.and_then(|archive| unpack(archive, &parent, &folder)).map_err(at("unpack the image into", &folder))?;
+        archive
+            .and_then(|archive| unpack(archive, &parent, &folder))
+            .map_err(at("unpack the image into", &folder))?;
         Ok(Backing::Given(folder))
     })
     .await
@@ -83,7 +95,9 @@ async fn export(docker: &Docker, id: &str, parent: &Path) -> io::Result<std::fs:
         let piece = piece.map_err(|error| io::Error::other(sentence(&error)))?;
         bytes += piece.len() as u64;
         if bytes > BYTES_MAX {
-            return Err(io::Error::other(format!("an image volume may have at most {BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!(
+                "an image volume may have at most {BYTES_MAX} bytes"
+            )));
         }
         file.write_all(&piece).await?;
     }
@@ -91,7 +105,8 @@ async fn export(docker: &Docker, id: &str, parent: &Path) -> io::Result<std::fs:
     Ok(file.into_std().await)
 }
 
-/// The folder appears whole or not at all, also after a power cut. The library makes no devices and drops set-user-ID bits.
+/// The folder appears whole or not at all, also after a power cut. The library makes no devices and
+/// drops set-user-ID bits.
 fn unpack(mut archive: std::fs::File, parent: &Path, folder: &Path) -> io::Result<()> {
     archive.rewind()?;
     let fresh = tempfile::tempdir_in(parent)?;
@@ -100,7 +115,9 @@ fn unpack(mut archive: std::fs::File, parent: &Path, folder: &Path) -> io::Resul
     archive.unpack(fresh.path())?;
     let inside = Dir::open_ambient_dir(fresh.path(), cap_std::ambient_authority())?;
     for path in ADDED {
-        let _ = inside.remove_file(path).or_else(|_| inside.remove_dir(path));
+        let _ = inside
+            .remove_file(path)
+            .or_else(|_| inside.remove_dir(path));
     }
     std::fs::set_permissions(fresh.path(), std::fs::Permissions::from_mode(0o755))?;
     coracle_disk::move_into_place(fresh.path(), folder)

@@ -1,7 +1,8 @@
 //! Keeps the node's protected paths out of the mounts of its other paths.
 //!
-//! The runtime refuses a mount of a protected path, and covers one that lies below a mount. The Engine looks the paths up again when
-//! the container starts. So this check does not stop a container that swaps links at that moment: Pod Security has to.
+//! The runtime refuses a mount of a protected path, and covers one that lies below a mount. The
+//! Engine looks the paths up again when the container starts. So this check does not stop a
+//! container that swaps links at that moment: Pod Security has to.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,8 +16,12 @@ const PROC: &str = "/proc";
 
 /// A path of the node without links. Its end may be missing.
 fn real(path: &Path) -> PathBuf {
-    let existing = path.ancestors().find_map(|above| Some((above, above.canonicalize().ok()?)));
-    let Some((above, mut whole)) = existing else { return path.to_owned() };
+    let existing = path
+        .ancestors()
+        .find_map(|above| Some((above, above.canonicalize().ok()?)));
+    let Some((above, mut whole)) = existing else {
+        return path.to_owned();
+    };
     whole.extend(path.strip_prefix(above).into_iter().flatten());
     whole
 }
@@ -24,7 +29,10 @@ fn real(path: &Path) -> PathBuf {
 /// Returns a path of the node without links, unless it is a protected one or lies below one.
 pub(super) fn check(path: &Path, protected: &[PathBuf]) -> Result<PathBuf, String> {
     let found = real(path);
-    if protected.iter().any(|protected| found.starts_with(real(protected))) {
+    if protected
+        .iter()
+        .any(|protected| found.starts_with(real(protected)))
+    {
         return Err(format!(
             "hostPath {}: the node hides its data, its keys and its kubeconfig from pods",
             path.display()
@@ -33,10 +41,11 @@ pub(super) fn check(path: &Path, protected: &[PathBuf]) -> Result<PathBuf, Strin
     Ok(found)
 }
 
-/// Checks a container's mounts of the node's paths, and returns the further mounts that hide protected paths below them.
+/// Checks a container's mounts of the node's paths, and returns the further mounts that hide
+/// protected paths below them.
 ///
-/// It removes the links from the volumes' paths, because some lead elsewhere for the Engine than for this process.
-/// `host_pid`: the pod sees the node's processes in any case.
+/// It removes the links from the volumes' paths, because some lead elsewhere for the Engine than
+/// for this process. `host_pid`: the pod sees the node's processes in any case.
 pub(crate) fn masks(
     spec: &ContainerSpec,
     volumes: &mut BTreeMap<String, Backing>,
@@ -44,7 +53,9 @@ pub(crate) fn masks(
 ) -> Result<Vec<Mounted>, ContainerError> {
     let mut masks = BTreeMap::new();
     for mount in &spec.mounts {
-        let Some(Backing::Host(volume)) = volumes.get_mut(&mount.volume) else { continue };
+        let Some(Backing::Host(volume)) = volumes.get_mut(&mount.volume) else {
+            continue;
+        };
         if volume.protected.is_empty() {
             continue;
         }
@@ -55,7 +66,11 @@ pub(crate) fn masks(
                 .map_err(ContainerError::Config)?,
             None => volume.path.clone(),
         };
-        let mut hidden: Vec<PathBuf> = volume.protected.iter().filter_map(|path| path.canonicalize().ok()).collect();
+        let mut hidden: Vec<PathBuf> = volume
+            .protected
+            .iter()
+            .filter_map(|path| path.canonicalize().ok())
+            .collect();
         if !host_pid {
             if shows_processes(&source) {
                 return Err(ContainerError::Create(format!(
@@ -65,9 +80,14 @@ pub(crate) fn masks(
             }
             hidden.push(PROC.into());
         }
-        let outermost =
-            hidden.iter().filter(|path| !hidden.iter().any(|other| other != *path && path.starts_with(other)));
-        for (path, below) in outermost.filter_map(|path| Some((path, path.strip_prefix(&source).ok()?))) {
+        let outermost = hidden.iter().filter(|path| {
+            !hidden
+                .iter()
+                .any(|other| other != *path && path.starts_with(other))
+        });
+        for (path, below) in
+            outermost.filter_map(|path| Some((path, path.strip_prefix(&source).ok()?)))
+        {
             if mount.propagation == Propagation::Bidirectional {
                 // The mask would cover the path on the node, too.
                 return Err(ContainerError::Create(format!(
@@ -76,9 +96,14 @@ pub(crate) fn masks(
                     path.display()
                 )));
             }
-            for level in below.ancestors().filter(|level| !level.as_os_str().is_empty()) {
+            for level in below
+                .ancestors()
+                .filter(|level| !level.as_os_str().is_empty())
+            {
                 let target = Path::new(&mount.path).join(level);
-                let covers = |other: &str| target.starts_with(other) && !Path::new(&mount.path).starts_with(other);
+                let covers = |other: &str| {
+                    target.starts_with(other) && !Path::new(&mount.path).starts_with(other)
+                };
                 if spec.mounts.iter().any(|other| covers(&other.path)) {
                     continue;
                 }
@@ -86,13 +111,20 @@ pub(crate) fn masks(
                 let propagation = mount.propagation;
                 let mask = match (level == below, path.is_dir()) {
                     (true, true) => Mounted::Empty { path: shown },
-                    (true, false) => {
-                        Mounted::Path { host: "/dev/null".into(), path: shown, read_only: true, propagation }
-                    }
-                    // No container can rename a mount point, which would take the protected path away from its mask.
-                    (false, _) => {
-                        Mounted::Path { host: source.join(level), path: shown, read_only: mount.read_only, propagation }
-                    }
+                    (true, false) => Mounted::Path {
+                        host: "/dev/null".into(),
+                        path: shown,
+                        read_only: true,
+                        propagation,
+                    },
+                    // No container can rename a mount point, which would take the protected path
+                    // away from its mask.
+                    (false, _) => Mounted::Path {
+                        host: source.join(level),
+                        path: shown,
+                        read_only: mount.read_only,
+                        propagation,
+                    },
                 };
                 masks.insert(target, mask);
             }
@@ -104,5 +136,6 @@ pub(crate) fn masks(
 /// Whether a path is `/proc`, or in the folder of a process.
 fn shows_processes(path: &Path) -> bool {
     let is_number = |name: &std::ffi::OsStr| name.as_encoded_bytes().iter().all(u8::is_ascii_digit);
-    path.strip_prefix(PROC).is_ok_and(|rest| rest.iter().next().is_none_or(is_number))
+    path.strip_prefix(PROC)
+        .is_ok_and(|rest| rest.iter().next().is_none_or(is_number))
 }

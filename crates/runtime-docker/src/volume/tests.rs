@@ -3,25 +3,45 @@ use coracle_runtime::{ContainerId, RuntimeKind};
 use super::*;
 
 fn file(path: &str, contents: &'static str) -> VolumeFile {
-    VolumeFile { path: path.into(), contents: contents.as_bytes().into(), mode: 0o644, owner: None }
+    VolumeFile {
+        path: path.into(),
+        contents: contents.as_bytes().into(),
+        mode: 0o644,
+        owner: None,
+    }
 }
 
 fn pod() -> (tempfile::TempDir, PodDir) {
     let dir = tempfile::tempdir().unwrap();
     let pod = PodDir(dir.path().join("uid"));
-    pod.create(&Sandbox::new(RuntimeKind::Container, "uid".into(), [10, 42, 0, 2].into())).unwrap();
+    pod.create(&Sandbox::new(
+        RuntimeKind::Container,
+        "uid".into(),
+        [10, 42, 0, 2].into(),
+    ))
+    .unwrap();
     (dir, pod)
 }
 
 fn write(pod: &PodDir, files: Vec<VolumeFile>) -> PathBuf {
-    match pod.write_volume("config", &VolumeSource::Files(files), None).unwrap() {
+    match pod
+        .write_volume("config", &VolumeSource::Files(files), None)
+        .unwrap()
+    {
         Backing::Given(folder) => folder,
         other => panic!("{other:?}"),
     }
 }
 
 fn spec() -> ContainerSpec {
-    ContainerSpec::new(ContainerId { pod: "uid".into(), container: "web".into(), instance: 0 }, "web")
+    ContainerSpec::new(
+        ContainerId {
+            pod: "uid".into(),
+            container: "web".into(),
+            instance: 0,
+        },
+        "web",
+    )
 }
 
 fn mount(volume: &str, sub_path: Option<&str>) -> Mount {
@@ -45,7 +65,10 @@ fn a_rewritten_volume_shows_exactly_its_new_files_in_the_same_folder() {
     assert_eq!(fs::read_to_string(folder.join("c")).unwrap(), "4");
     assert!(!folder.join("sub").exists());
     let inode = |folder: fs::Metadata| std::os::unix::fs::MetadataExt::ino(&folder);
-    assert_eq!(inode(open.metadata().unwrap()), inode(fs::metadata(&folder).unwrap()));
+    assert_eq!(
+        inode(open.metadata().unwrap()),
+        inode(fs::metadata(&folder).unwrap())
+    );
 }
 
 #[test]
@@ -54,7 +77,11 @@ fn the_files_of_a_volume_change_together() {
     let folder = write(&pod, vec![file("a", "1"), file("b", "1")]);
     let before = fs::read_link(folder.join(DATA)).unwrap();
     write(&pod, vec![file("a", "1"), file("b", "1")]);
-    assert_eq!(fs::read_link(folder.join(DATA)).unwrap(), before, "what is the same stays");
+    assert_eq!(
+        fs::read_link(folder.join(DATA)).unwrap(),
+        before,
+        "what is the same stays"
+    );
     write(&pod, vec![file("a", "2"), file("b", "2")]);
     assert_ne!(fs::read_link(folder.join(DATA)).unwrap(), before);
     assert!(!folder.join(before).exists());
@@ -64,8 +91,21 @@ fn the_files_of_a_volume_change_together() {
 fn given_files_are_read_only_and_a_sub_path_is_the_file_itself() {
     let (_dir, pod) = pod();
     let folder = write(&pod, vec![file("a", "1")]);
-    let mounted = |sub_path| resolve(&mount("config", sub_path), Backing::Given(folder.clone()), None);
-    let Ok(Mounted::Path { read_only: true, host, .. }) = mounted(Some("a")) else { panic!() };
+    let mounted = |sub_path| {
+        resolve(
+            &mount("config", sub_path),
+            Backing::Given(folder.clone()),
+            None,
+        )
+    };
+    let Ok(Mounted::Path {
+        read_only: true,
+        host,
+        ..
+    }) = mounted(Some("a"))
+    else {
+        panic!()
+    };
     assert!(host.is_file());
     assert!(mounted(Some("missing")).is_err());
     assert!(mounted(Some("../../hosts")).is_err());
@@ -74,10 +114,18 @@ fn given_files_are_read_only_and_a_sub_path_is_the_file_itself() {
 #[test]
 fn a_link_of_a_container_does_not_lead_out_of_its_volume() {
     let (_dir, pod) = pod();
-    let source = VolumeSource::EmptyDir { size_limit: None, in_memory: false };
-    let Backing::Folder(folder) = pod.write_volume("own", &source, None).unwrap() else { panic!() };
+    let source = VolumeSource::EmptyDir {
+        size_limit: None,
+        in_memory: false,
+    };
+    let Backing::Folder(folder) = pod.write_volume("own", &source, None).unwrap() else {
+        panic!()
+    };
     symlink("/etc", folder.join("out")).unwrap();
-    let shared = || Backing::Shared { folder: folder.clone(), name: "v".into() };
+    let shared = || Backing::Shared {
+        folder: folder.clone(),
+        name: "v".into(),
+    };
     let error = resolve(&mount("own", Some("out/ssh")), shared(), None).unwrap_err();
     assert!(error.contains("outside of its volume"), "{error}");
     let part = Some("made/here".to_owned());
@@ -85,7 +133,12 @@ fn a_link_of_a_container_does_not_lead_out_of_its_volume() {
     let made = resolve(&mount("own", Some("made/here")), shared(), None).unwrap();
     assert_eq!(
         made,
-        Mounted::Volume { name: "v".into(), part, path, read_only: false },
+        Mounted::Volume {
+            name: "v".into(),
+            part,
+            path,
+            read_only: false
+        },
         "the Engine finds the part itself"
     );
     assert!(folder.join("made/here").is_dir());
@@ -100,14 +153,30 @@ fn a_container_finds_its_hosts_its_resolver_and_a_place_for_its_last_words() {
     let paths: Vec<&str> = mounted
         .iter()
         .map(|mounted| match mounted {
-            Mounted::Path { path, .. } | Mounted::Volume { path, .. } | Mounted::Empty { path } => path.as_str(),
+            Mounted::Path { path, .. } | Mounted::Volume { path, .. } | Mounted::Empty { path } => {
+                path.as_str()
+            }
         })
         .collect();
-    assert_eq!(paths, ["/etc/hosts", "/etc/resolv.conf", "/dev/termination-log"]);
-    assert!(fs::read_to_string(pod.0.join("hosts")).unwrap().contains("10.42.0.2\tuid\n"));
+    assert_eq!(
+        paths,
+        ["/etc/hosts", "/etc/resolv.conf", "/dev/termination-log"]
+    );
+    assert!(
+        fs::read_to_string(pod.0.join("hosts"))
+            .unwrap()
+            .contains("10.42.0.2\tuid\n")
+    );
     assert_eq!(pod.termination_message("web", 0), None);
-    fs::write(pod.0.join("containers/web-0/termination-message"), "goodbye").unwrap();
-    assert_eq!(pod.termination_message("web", 0).as_deref(), Some("goodbye"));
+    fs::write(
+        pod.0.join("containers/web-0/termination-message"),
+        "goodbye",
+    )
+    .unwrap();
+    assert_eq!(
+        pod.termination_message("web", 0).as_deref(),
+        Some("goodbye")
+    );
     pod.remove_container("web", 0);
     assert_eq!(pod.termination_message("web", 0), None);
 }
@@ -128,7 +197,13 @@ fn a_host_path_has_to_be_what_the_pod_says() {
 fn a_part_of_a_volume_in_memory_is_left_to_the_engine() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().canonicalize().unwrap();
-    let memory = |folder, has_parts| Backing::Memory(Memory { name: "v".into(), folder, has_parts });
+    let memory = |folder, has_parts| {
+        Backing::Memory(Memory {
+            name: "v".into(),
+            folder,
+            has_parts,
+        })
+    };
     let whole = resolve(&mount("m", None), memory(Some(folder.clone()), true), None).unwrap();
     let volume = |part: Option<&str>| Mounted::Volume {
         name: "v".into(),
@@ -137,35 +212,77 @@ fn a_part_of_a_volume_in_memory_is_left_to_the_engine() {
         read_only: false,
     };
     assert_eq!(whole, volume(None));
-    let part = resolve(&mount("m", Some("a/b")), memory(Some(folder.clone()), true), None).unwrap();
+    let part = resolve(
+        &mount("m", Some("a/b")),
+        memory(Some(folder.clone()), true),
+        None,
+    )
+    .unwrap();
     assert_eq!(part, volume(Some("a/b")));
-    assert!(folder.join("a/b").is_dir(), "it is made where this process sees the volume");
+    assert!(
+        folder.join("a/b").is_dir(),
+        "it is made where this process sees the volume"
+    );
     symlink("/etc", folder.join("out")).unwrap();
     for wrong in ["out", "../x"] {
-        assert!(resolve(&mount("m", Some(wrong)), memory(Some(folder.clone()), true), None).is_err(), "{wrong}");
+        assert!(
+            resolve(
+                &mount("m", Some(wrong)),
+                memory(Some(folder.clone()), true),
+                None
+            )
+            .is_err(),
+            "{wrong}"
+        );
     }
-    assert_eq!(resolve(&mount("m", Some("a/b")), memory(None, true), None).unwrap(), volume(Some("a/b")));
+    assert_eq!(
+        resolve(&mount("m", Some("a/b")), memory(None, true), None).unwrap(),
+        volume(Some("a/b"))
+    );
     assert!(resolve(&mount("m", Some("../b")), memory(None, true), None).is_err());
     let refused = resolve(&mount("m", Some("a")), memory(None, false), None).unwrap_err();
-    assert!(refused.contains("\"m\"") && refused.contains("Docker Engine 26"), "{refused}");
+    assert!(
+        refused.contains("\"m\"") && refused.contains("Docker Engine 26"),
+        "{refused}"
+    );
 }
 
 #[test]
 fn a_link_in_an_image_does_not_mount_files_of_the_node() {
     let volume = tempfile::tempdir().unwrap();
     symlink("/etc", volume.path().join("link")).unwrap();
-    assert_eq!(given_file(volume.path(), "link").unwrap_err(), "subPath \"link\" is outside of its volume");
+    assert_eq!(
+        given_file(volume.path(), "link").unwrap_err(),
+        "subPath \"link\" is outside of its volume"
+    );
 }
 
-/// The further mounts of a container that mounts a path below `home` at `/mnt`. The node protects `a/data` and `config` there.
+/// The further mounts of a container that mounts a path below `home` at `/mnt`. The node protects
+/// `a/data` and `config` there.
 fn masks(home: &Path, path: &str, mount: Mount) -> Result<Vec<String>, String> {
-    let protected = ["a/data", "a/data/key", "config", "missing"].map(|name| home.join(name)).into();
-    let host = HostPath { path: home.join(path), expects: String::new(), protected };
-    let spec = ContainerSpec { mounts: vec![mount], ..spec() };
-    let masks = protected::masks(&spec, &mut [("host".to_owned(), Backing::Host(host))].into(), false);
+    let protected = ["a/data", "a/data/key", "config", "missing"]
+        .map(|name| home.join(name))
+        .into();
+    let host = HostPath {
+        path: home.join(path),
+        expects: String::new(),
+        protected,
+    };
+    let spec = ContainerSpec {
+        mounts: vec![mount],
+        ..spec()
+    };
+    let masks = protected::masks(
+        &spec,
+        &mut [("host".to_owned(), Backing::Host(host))].into(),
+        false,
+    );
     let masks = masks.map_err(|error| error.message().to_owned())?;
     let shown = |mask| match mask {
-        Mounted::Path { host, path, .. } => format!("{path}={}", host.strip_prefix(home).unwrap_or(&host).display()),
+        Mounted::Path { host, path, .. } => format!(
+            "{path}={}",
+            host.strip_prefix(home).unwrap_or(&host).display()
+        ),
         Mounted::Empty { path } | Mounted::Volume { path, .. } => path,
     };
     Ok(masks.into_iter().map(shown).collect())
@@ -179,17 +296,47 @@ fn a_protected_path_is_refused_under_any_name_and_covered_below_a_mount() {
     fs::write(home.join("config"), "").unwrap();
     symlink(home.join("a/data"), home.join("link")).unwrap();
     let through_proc = format!("/proc/self/root{}/config", home.display());
-    let refused =
-        [("a/data", None), ("link/new", None), ("a", Some("data")), ("", Some("link")), (&through_proc, None)];
+    let refused = [
+        ("a/data", None),
+        ("link/new", None),
+        ("a", Some("data")),
+        ("", Some("link")),
+        (&through_proc, None),
+    ];
     for (path, sub_path) in refused {
         let error = masks(&home, path, mount("host", sub_path)).unwrap_err();
         assert!(error.contains("the node hides its data"), "{path}: {error}");
     }
-    assert_eq!(masks(&home, "", mount("host", None)).unwrap(), ["/mnt/a=a", "/mnt/a/data", "/mnt/config=/dev/null"]);
-    assert_eq!(masks(&home, "", mount("host", Some("a"))).unwrap(), ["/mnt/data"]);
-    assert!(masks(&home, "a/other", mount("host", None)).unwrap().is_empty());
-    assert!(masks(&home, "/", mount("host", None)).unwrap().contains(&"/mnt/proc".to_owned()));
-    assert!(masks(&home, "/proc/1", mount("host", None)).unwrap_err().contains("hostPID"));
-    let shared = Mount { propagation: Propagation::Bidirectional, ..mount("host", None) };
-    assert!(masks(&home, "a", shared).unwrap_err().contains("Bidirectional"));
+    assert_eq!(
+        masks(&home, "", mount("host", None)).unwrap(),
+        ["/mnt/a=a", "/mnt/a/data", "/mnt/config=/dev/null"]
+    );
+    assert_eq!(
+        masks(&home, "", mount("host", Some("a"))).unwrap(),
+        ["/mnt/data"]
+    );
+    assert!(
+        masks(&home, "a/other", mount("host", None))
+            .unwrap()
+            .is_empty()
+    );
+    assert!(
+        masks(&home, "/", mount("host", None))
+            .unwrap()
+            .contains(&"/mnt/proc".to_owned())
+    );
+    assert!(
+        masks(&home, "/proc/1", mount("host", None))
+            .unwrap_err()
+            .contains("hostPID")
+    );
+    let shared = Mount {
+        propagation: Propagation::Bidirectional,
+        ..mount("host", None)
+    };
+    assert!(
+        masks(&home, "a", shared)
+            .unwrap_err()
+            .contains("Bidirectional")
+    );
 }

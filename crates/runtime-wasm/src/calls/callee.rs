@@ -23,7 +23,9 @@ struct Bounded<'a>(&'a mut String);
 
 impl std::fmt::Write for Bounded<'_> {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
-        (self.0.len() + text.len() <= RESULT_BYTES_MAX).then(|| self.0.push_str(text)).ok_or(std::fmt::Error)
+        (self.0.len() + text.len() <= RESULT_BYTES_MAX)
+            .then(|| self.0.push_str(text))
+            .ok_or(std::fmt::Error)
     }
 }
 
@@ -31,7 +33,9 @@ fn in_wave(result: &Val) -> Result<Value, CallError> {
     let mut text = String::new();
     let written = wasm_wave::writer::Writer::new(Bounded(&mut text)).write_value(result);
     let message = "the function returned, but its result in WAVE may have 1 MiB";
-    written.map(|()| Value::String(text)).map_err(|_| CallError::new(CallErrorKind::ResultTooLarge, message))
+    written
+        .map(|()| Value::String(text))
+        .map_err(|_| CallError::new(CallErrorKind::ResultTooLarge, message))
 }
 
 /// The library in a pod.
@@ -43,28 +47,44 @@ pub struct LibraryContainer {
 
 impl LibraryContainer {
     /// The container of this name, or the only library of the pod.
-    pub(crate) fn find<T>(shared: &Arc<Shared>, pod: &Uid, name: Option<&str>) -> Result<Self, Attempt<T>> {
+    pub(crate) fn find<T>(
+        shared: &Arc<Shared>,
+        pod: &Uid,
+        name: Option<&str>,
+    ) -> Result<Self, Attempt<T>> {
         let mut running = shared.running_in(pod);
         running.retain(|container| name.is_none_or(|name| container.id().container == name));
         let invalid = |message: &str| Err(Attempt::Ended(Err(CallError::invalid(message))));
-        let mut libraries = running.iter().filter(|container| container.library.is_some());
+        let mut libraries = running
+            .iter()
+            .filter(|container| container.library.is_some());
         match (libraries.next(), libraries.next(), name) {
-            (Some(container), None, _) => Ok(Self { shared: Arc::clone(shared), container: Arc::clone(container) }),
+            (Some(container), None, _) => Ok(Self {
+                shared: Arc::clone(shared),
+                container: Arc::clone(container),
+            }),
             (Some(_), Some(_), _) => {
                 invalid("the pod has several components that export functions; name the container")
             }
             (None, _, Some(_)) if !running.is_empty() => {
                 invalid("the container is a command or an HTTP service, and takes no calls")
             }
-            (None, _, Some(name)) => Err(Attempt::Refused((), format!("the pod runs no container {name:?}"))),
-            (None, _, None) => {
-                Err(Attempt::Refused((), "the pod runs no component that only exports functions".into()))
-            }
+            (None, _, Some(name)) => Err(Attempt::Refused(
+                (),
+                format!("the pod runs no container {name:?}"),
+            )),
+            (None, _, None) => Err(Attempt::Refused(
+                (),
+                "the pod runs no component that only exports functions".into(),
+            )),
         }
     }
 
     fn library(&self) -> &Library {
-        self.container.library.as_ref().expect("`find` has chosen a library")
+        self.container
+            .library
+            .as_ref()
+            .expect("`find` has chosen a library")
     }
 
     /// The description of its exports, for a stub.
@@ -94,13 +114,17 @@ impl LibraryContainer {
         let name = export.name.clone();
         let mut results = vec![Val::Bool(false); usize::from(export.has_result())];
         let job = Job::new(async move |mut store, instance| {
-            let interface = interface.and_then(|name| instance.get_export_index(&mut store, None, &name));
+            let interface =
+                interface.and_then(|name| instance.get_export_index(&mut store, None, &name));
             let index = instance.get_export_index(&mut store, interface.as_ref(), &name);
             let function = index.and_then(|index| instance.get_func(&mut store, index));
-            let function = function.ok_or_else(|| wasmtime::format_err!("the instance has no function {name}"))?;
+            let function = function
+                .ok_or_else(|| wasmtime::format_err!("the instance has no function {name}"))?;
             let arguments: Vec<Val> = arguments.into_iter().map(Val::from).collect();
             // The arguments fit, so any error is the guest's.
-            let called = function.call_async(&mut store, &arguments, &mut results).await;
+            let called = function
+                .call_async(&mut store, &arguments, &mut results)
+                .await;
             called.map_err(|error| error.context(InFunction(name)))?;
             Ok(match results.pop() {
                 Some(result) if is_wave => in_wave(&result).map(Some),
@@ -108,9 +132,9 @@ impl LibraryContainer {
             })
         });
         match library::call(&self.shared, self.container, job, bytes).await {
-            Attempt::Ended(ended) => {
-                Attempt::Ended(ended.and_then(|output| *output.downcast().expect("the job returns this type")))
-            }
+            Attempt::Ended(ended) => Attempt::Ended(
+                ended.and_then(|output| *output.downcast().expect("the job returns this type")),
+            ),
             Attempt::Refused(_, why) => Attempt::Refused((), why),
         }
     }

@@ -12,9 +12,11 @@ pub enum CallErrorKind {
     NotFound,
     /// No pod has begun the call, so the caller may repeat it.
     Unavailable,
-    /// The function, the arguments or the bindings do not fit the component, or the closure returned an error of its own.
+    /// The function, the arguments or the bindings do not fit the component, or the closure
+    /// returned an error of its own.
     Invalid,
-    /// The guest trapped or exited, or a host function failed or panicked. The message has the guest's backtrace.
+    /// The guest trapped or exited, or a host function failed or panicked. The message has the
+    /// guest's backtrace.
     Trap,
     /// The call exceeded its time, and the node ended its instance.
     Timeout,
@@ -39,12 +41,18 @@ pub struct CallError {
 impl CallError {
     /// An error with a sentence for the caller.
     pub fn new(kind: CallErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self {
+            kind,
+            message: message.into(),
+        }
     }
 
     /// An error of the kind [`CallErrorKind::Unknown`] with this cause.
     pub fn unknown(cause: impl fmt::Display) -> Self {
-        Self::new(CallErrorKind::Unknown, format!("the outcome of the call is unknown: {cause}"))
+        Self::new(
+            CallErrorKind::Unknown,
+            format!("the outcome of the call is unknown: {cause}"),
+        )
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {

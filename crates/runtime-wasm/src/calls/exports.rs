@@ -1,4 +1,5 @@
-//! The functions that a component exports: finding one by name, checking its arguments, and describing them for other members.
+//! The functions that a component exports: finding one by name, checking its arguments, and
+//! describing them for other members.
 
 use std::fmt::Write as _;
 
@@ -14,10 +15,12 @@ use super::value::{Invocation, Value, fits};
 
 /// The most bytes of a stub's types. A small component can name types whose expansion is huge.
 const STUB_BYTES_MAX: usize = 256 << 10;
-/// The most bytes of a call in WAVE, and the bytes of the parser's stack for each of them. Only the used pages take memory.
+/// The most bytes of a call in WAVE, and the bytes of the parser's stack for each of them. Only the
+/// used pages take memory.
 const WAVE_BYTES_MAX: usize = 64 << 10;
 const STACK_BYTES_EACH: usize = 2 << 10;
-/// The longest name of a field, case or flag in a dynamic call. Each of wasmtime's values holds its own copy of the name.
+/// The longest name of a field, case or flag in a dynamic call. Each of wasmtime's values holds its
+/// own copy of the name.
 const NAME_BYTES_MAX: usize = 64;
 /// The most functions that an error lists.
 const LISTED_MAX: usize = 12;
@@ -40,7 +43,8 @@ pub(crate) struct Exports(Vec<Export>);
 /// The description of a component's exports, from which another member compiles a stub.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signature {
-    /// The stub in WebAssembly's text format. It imports `f0`, `f1` and so on, and exports them under the component's names.
+    /// The stub in WebAssembly's text format. It imports `f0`, `f1` and so on, and exports them
+    /// under the component's names.
     pub(crate) text: String,
     /// The full name of the function behind each import.
     pub(crate) functions: Vec<String>,
@@ -51,7 +55,11 @@ pub struct Signature {
 impl Export {
     /// The name as `wasmtime run --invoke` takes it: `acme:shop/rule.quote@1.0.0`.
     fn full_name(&self) -> String {
-        match self.interface.as_deref().map(|interface| interface.split_once('@').unwrap_or((interface, ""))) {
+        match self
+            .interface
+            .as_deref()
+            .map(|interface| interface.split_once('@').unwrap_or((interface, "")))
+        {
             Some((path, "")) => format!("{path}.{}", self.name),
             Some((path, version)) => format!("{path}.{}@{version}", self.name),
             None => self.name.clone(),
@@ -62,7 +70,8 @@ impl Export {
         self.ty.params().map(|(_, ty)| ty).chain(self.ty.results())
     }
 
-    /// Whether the function takes and returns only values. The functions of a resource have names in brackets.
+    /// Whether the function takes and returns only values. The functions of a resource have names
+    /// in brackets.
     fn is_plain(&self) -> bool {
         !self.name.starts_with('[') && self.types().all(|ty| is_plain(&ty))
     }
@@ -73,12 +82,21 @@ impl Export {
 
     /// The error for arguments that do not fit.
     fn mismatch(&self, why: impl std::fmt::Display) -> CallError {
-        let params: Vec<String> = self.ty.params().map(|(name, ty)| format!("{name}: {}", DisplayType(&ty))).collect();
-        CallError::invalid(format!("{why}; the function is {}({:.1000})", self.name, params.join(", ")))
+        let params: Vec<String> = self
+            .ty
+            .params()
+            .map(|(name, ty)| format!("{name}: {}", DisplayType(&ty)))
+            .collect();
+        CallError::invalid(format!(
+            "{why}; the function is {}({:.1000})",
+            self.name,
+            params.join(", ")
+        ))
     }
 }
 
-/// Parses a call on a thread whose stack grows with the text. Without optimisation, wasm-wave 0.254 can overflow an ordinary stack.
+/// Parses a call on a thread whose stack grows with the text. Without optimisation, wasm-wave 0.254
+/// can overflow an ordinary stack.
 fn parse(text: &str) -> Result<Result<UntypedFuncCall<'_>, ParserError>, CallError> {
     if text.len() > WAVE_BYTES_MAX {
         return Err(CallError::invalid(format!(
@@ -87,11 +105,18 @@ fn parse(text: &str) -> Result<Result<UntypedFuncCall<'_>, ParserError>, CallErr
         )));
     }
     std::thread::scope(|threads| {
-        let thread = std::thread::Builder::new().stack_size((2 << 20) + text.len() * STACK_BYTES_EACH);
+        let thread =
+            std::thread::Builder::new().stack_size((2 << 20) + text.len() * STACK_BYTES_EACH);
         let parsing = thread.spawn_scoped(threads, || UntypedFuncCall::parse(text));
-        let parsing = parsing
-            .map_err(|error| CallError::new(CallErrorKind::Unavailable, format!("cannot start the parser: {error}")))?;
-        parsing.join().map_err(|_| CallError::invalid("the parser failed at this call"))
+        let parsing = parsing.map_err(|error| {
+            CallError::new(
+                CallErrorKind::Unavailable,
+                format!("cannot start the parser: {error}"),
+            )
+        })?;
+        parsing
+            .join()
+            .map_err(|_| CallError::invalid("the parser failed at this call"))
     })
 }
 
@@ -99,9 +124,13 @@ fn is_plain(ty: &Type) -> bool {
     let is_short = |name: &str| name.len() <= NAME_BYTES_MAX;
     match ty {
         Type::List(list) => is_plain(&list.ty()),
-        Type::Record(record) => record.fields().all(|field| is_short(field.name) && is_plain(&field.ty)),
+        Type::Record(record) => record
+            .fields()
+            .all(|field| is_short(field.name) && is_plain(&field.ty)),
         Type::Tuple(tuple) => tuple.types().all(|ty| is_plain(&ty)),
-        Type::Variant(variant) => variant.cases().all(|case| is_short(case.name) && case.ty.iter().all(is_plain)),
+        Type::Variant(variant) => variant
+            .cases()
+            .all(|case| is_short(case.name) && case.ty.iter().all(is_plain)),
         Type::Option(option) => is_plain(&option.ty()),
         Type::Result(result) => result.ok().iter().chain(&result.err()).all(is_plain),
         Type::Enum(cases) => cases.names().all(is_short),
@@ -136,13 +165,19 @@ impl Exports {
         let mut all = Vec::new();
         let mut add = |interface: Option<&str>, name: &str, item| {
             if let ComponentItem::ComponentFunc(ty) = item {
-                all.push(Export { interface: interface.map(str::to_owned), name: name.to_owned(), ty });
+                all.push(Export {
+                    interface: interface.map(str::to_owned),
+                    name: name.to_owned(),
+                    ty,
+                });
             }
         };
         for (outer, export) in component.component_type().exports(engine) {
             match export.ty {
                 ComponentItem::ComponentInstance(instance) => {
-                    instance.exports(engine).for_each(|(name, export)| add(Some(outer), name, export.ty));
+                    instance
+                        .exports(engine)
+                        .for_each(|(name, export)| add(Some(outer), name, export.ty));
                 }
                 item => add(None, outer, item),
             }
@@ -154,69 +189,118 @@ impl Exports {
         self.0.is_empty()
     }
 
-    /// The function with this full name, or the only one that has this name without its version or its interface.
+    /// The function with this full name, or the only one that has this name without its version or
+    /// its interface.
     ///
     /// A stub names the version that it was made for, and the pod may have a compatible one.
     fn find(&self, name: &str) -> Result<&Export, CallError> {
         let is_meant = |export: &&Export| {
             let full = export.full_name();
-            export.name == name || full.split('@').next() == Some(name) || crate::wasi::offers::satisfies(&full, name)
+            export.name == name
+                || full.split('@').next() == Some(name)
+                || crate::wasi::offers::satisfies(&full, name)
         };
         let listed = |exports: &[&Export]| {
-            let names = exports.iter().take(LISTED_MAX).map(|export| export.full_name());
-            names.chain((exports.len() > LISTED_MAX).then(|| "and more".to_owned())).collect::<Vec<_>>().join(", ")
+            let names = exports
+                .iter()
+                .take(LISTED_MAX)
+                .map(|export| export.full_name());
+            names
+                .chain((exports.len() > LISTED_MAX).then(|| "and more".to_owned()))
+                .collect::<Vec<_>>()
+                .join(", ")
         };
         let meant: Vec<&Export> = self.0.iter().filter(is_meant).collect();
-        let export = match (&meant[..], meant.iter().find(|export| export.full_name() == name)) {
+        let export = match (
+            &meant[..],
+            meant.iter().find(|export| export.full_name() == name),
+        ) {
             ([export], _) | (_, Some(export)) => *export,
             ([], _) => {
                 let all = listed(&self.0.iter().collect::<Vec<_>>());
-                return Err(CallError::invalid(format!("the component exports no function {name:.200}; it has {all}")));
+                return Err(CallError::invalid(format!(
+                    "the component exports no function {name:.200}; it has {all}"
+                )));
             }
-            _ => return Err(CallError::invalid(format!("{name} may mean any of {}", listed(&meant)))),
+            _ => {
+                return Err(CallError::invalid(format!(
+                    "{name} may mean any of {}",
+                    listed(&meant)
+                )));
+            }
         };
         let why = "has resources, streams or futures, or very long names; only a typed call on the pod's own member passes those";
-        export.is_plain().then_some(export).ok_or_else(|| CallError::invalid(format!("{name} {why}")))
+        export
+            .is_plain()
+            .then_some(export)
+            .ok_or_else(|| CallError::invalid(format!("{name} {why}")))
     }
 
     /// The function of a dynamic call, and its checked arguments.
-    pub(crate) fn prepare(&self, invocation: Invocation) -> Result<(&Export, Vec<Value>), CallError> {
+    pub(crate) fn prepare(
+        &self,
+        invocation: Invocation,
+    ) -> Result<(&Export, Vec<Value>), CallError> {
         let (export, arguments): (&Export, Vec<Value>) = match invocation {
             Invocation::Values(name, values) => (self.find(&name)?, values),
             Invocation::Wave(text) => {
-                let form = || CallError::invalid("a call has the form FUNCTION(ARGUMENTS), as in quote(\"A7\", 3)");
+                let form = || {
+                    CallError::invalid(
+                        "a call has the form FUNCTION(ARGUMENTS), as in quote(\"A7\", 3)",
+                    )
+                };
                 let (name, rest) = text.split_once('(').ok_or_else(form)?;
                 let export = self.find(name.trim().trim_start_matches('%'))?;
                 let types: Vec<Type> = export.ty.params().map(|(_, ty)| ty).collect();
                 // The parser's positions then count from the start of the caller's text.
                 let text = format!("{}({rest}", "f".repeat(name.len()));
                 let parsed = parse(&text)?.and_then(|call| call.to_wasm_params(&types));
-                let parsed: Vec<Val> =
-                    parsed.map_err(|error| export.mismatch(format_args!("{:.500}", error.to_string())))?;
-                (export, parsed.into_iter().map(Value::try_from).collect::<Result<_, _>>()?)
+                let parsed: Vec<Val> = parsed
+                    .map_err(|error| export.mismatch(format_args!("{:.500}", error.to_string())))?;
+                (
+                    export,
+                    parsed
+                        .into_iter()
+                        .map(Value::try_from)
+                        .collect::<Result<_, _>>()?,
+                )
             }
         };
         if arguments.len() != export.ty.params().len() {
             return Err(export.mismatch(format_args!("the call has {} arguments", arguments.len())));
         }
-        match arguments.iter().zip(export.ty.params()).find(|(val, (_, ty))| !fits(val, ty)) {
-            Some((_, (name, _))) => Err(export.mismatch(format_args!("the argument {name} has the wrong type"))),
+        match arguments
+            .iter()
+            .zip(export.ty.params())
+            .find(|(val, (_, ty))| !fits(val, ty))
+        {
+            Some((_, (name, _))) => {
+                Err(export.mismatch(format_args!("the argument {name} has the wrong type")))
+            }
             None => Ok((export, arguments)),
         }
     }
 
     /// Describes the plain functions as a stub.
     pub(crate) fn signature(&self) -> Result<Signature, CallError> {
-        let (plain, others): (Vec<&Export>, Vec<&Export>) = self.0.iter().partition(|export| export.is_plain());
+        let (plain, others): (Vec<&Export>, Vec<&Export>) =
+            self.0.iter().partition(|export| export.is_plain());
         let mut stub = StubText::default();
-        let large =
-            || CallError::invalid("the types of the component's exports are too large for a call from another member");
+        let large = || {
+            CallError::invalid(
+                "the types of the component's exports are too large for a call from another member",
+            )
+        };
         let text = stub.component(&plain).ok_or_else(large)?;
         let functions = plain.iter().map(|export| export.full_name()).collect();
         Ok(Signature {
             text,
             functions,
-            omitted: others.iter().take(LISTED_MAX).map(|export| export.full_name()).collect(),
+            omitted: others
+                .iter()
+                .take(LISTED_MAX)
+                .map(|export| export.full_name())
+                .collect(),
         })
     }
 }
@@ -245,10 +329,12 @@ struct StubText {
 }
 
 impl StubText {
-    /// Each export lifts a core function that only calls the lowered import of the same type. `None`: the types are too large.
+    /// Each export lifts a core function that only calls the lowered import of the same type.
+    /// `None`: the types are too large.
     fn component(&mut self, exports: &[&Export]) -> Option<String> {
         const OPTIONS: &str = "(memory $memory) (realloc $realloc)";
-        let [mut lowered, mut imports, mut bodies, mut given, mut lifted] = [const { String::new() }; 5];
+        let [mut lowered, mut imports, mut bodies, mut given, mut lifted] =
+            [const { String::new() }; 5];
         for (at, export) in exports.iter().enumerate() {
             let mut ty = String::new();
             for (name, param) in export.ty.params() {
@@ -262,13 +348,19 @@ impl StubText {
                 params = vec!["i32"];
             }
             let results: Vec<&str> = export.ty.results().flat_map(|ty| flat(&ty)).collect();
-            let arguments = (0..params.len()).map(|at| format!("(local.get {at})")).collect::<Vec<_>>().concat();
+            let arguments = (0..params.len())
+                .map(|at| format!("(local.get {at})"))
+                .collect::<Vec<_>>()
+                .concat();
             let params = params.join(" ");
-            // An import writes a large result to its last parameter, and an export returns the address. No flat value takes 16 bytes.
+            // An import writes a large result to its last parameter, and an export returns the
+            // address. No flat value takes 16 bytes.
             let (import, result, body) = match results[..] {
-                [] | [_] => {
-                    (format!(") (result {}", results.concat()), results.concat(), format!("(call $f{at} {arguments})"))
-                }
+                [] | [_] => (
+                    format!(") (result {}", results.concat()),
+                    results.concat(),
+                    format!("(call $f{at} {arguments})"),
+                ),
                 _ => {
                     let area = format!(
                         "(call $realloc (i32.const 0) (i32.const 0) (i32.const 8) (i32.const {}))",
@@ -281,20 +373,44 @@ impl StubText {
                 }
             };
             writeln!(self.types, r#"(import "f{at}" (func $f{at} {ty}))"#).ok()?;
-            writeln!(lowered, "(core func $f{at} (canon lower (func $f{at}) {OPTIONS}))").ok()?;
+            writeln!(
+                lowered,
+                "(core func $f{at} (canon lower (func $f{at}) {OPTIONS}))"
+            )
+            .ok()?;
             writeln!(given, r#"(export "f{at}" (func $f{at}))"#).ok()?;
-            writeln!(imports, r#"(import "" "f{at}" (func $f{at} (param {params}{import})))"#).ok()?;
-            writeln!(bodies, r#"(func (export "f{at}") (param {params}) (result {result}) {body})"#).ok()?;
-            writeln!(lifted, r#"(func $lifted{at} {ty} (canon lift (core func $main "f{at}") {OPTIONS}))"#).ok()?;
+            writeln!(
+                imports,
+                r#"(import "" "f{at}" (func $f{at} (param {params}{import})))"#
+            )
+            .ok()?;
+            writeln!(
+                bodies,
+                r#"(func (export "f{at}") (param {params}) (result {result}) {body})"#
+            )
+            .ok()?;
+            writeln!(
+                lifted,
+                r#"(func $lifted{at} {ty} (canon lift (core func $main "f{at}") {OPTIONS}))"#
+            )
+            .ok()?;
             (self.types.len() <= STUB_BYTES_MAX).then_some(())?;
         }
         let numbered: Vec<(usize, &&Export)> = exports.iter().enumerate().collect();
-        for (index, group) in numbered.chunk_by(|one, next| one.1.interface == next.1.interface).enumerate() {
-            let functions = group.iter().map(|(at, export)| format!("(export {:?} (func $lifted{at}))", export.name));
+        for (index, group) in numbered
+            .chunk_by(|one, next| one.1.interface == next.1.interface)
+            .enumerate()
+        {
+            let functions = group
+                .iter()
+                .map(|(at, export)| format!("(export {:?} (func $lifted{at}))", export.name));
             let functions = functions.collect::<Vec<_>>().concat();
             match &group[0].1.interface {
                 Some(name) => {
-                    writeln!(lifted, "(instance $i{index} {functions}) (export {name:?} (instance $i{index}))")
+                    writeln!(
+                        lifted,
+                        "(instance $i{index} {functions}) (export {name:?} (instance $i{index}))"
+                    )
                 }
                 None => writeln!(lifted, "{functions}"),
             }
@@ -309,10 +425,15 @@ impl StubText {
         ))
     }
 
-    /// Defines a type and returns its name. Each is imported, because an exported function may use only records and cases with a name.
+    /// Defines a type and returns its name. Each is imported, because an exported function may use
+    /// only records and cases with a name.
     fn name(&mut self, ty: &Type) -> Option<String> {
-        let quoted =
-            |names: &mut dyn Iterator<Item = &str>| names.map(|name| format!(" {name:?}")).collect::<Vec<_>>().concat();
+        let quoted = |names: &mut dyn Iterator<Item = &str>| {
+            names
+                .map(|name| format!(" {name:?}"))
+                .collect::<Vec<_>>()
+                .concat()
+        };
         let mut text = String::new();
         match ty {
             Type::List(list) => write!(text, "list {}", self.name(&list.ty())?).ok()?,
@@ -347,7 +468,11 @@ impl StubText {
         }
         let at = self.count;
         self.count += 1;
-        writeln!(self.types, r#"(type $d{at} ({text})) (import "t{at}" (type $t{at} (eq $d{at})))"#).ok()?;
+        writeln!(
+            self.types,
+            r#"(type $d{at} ({text})) (import "t{at}" (type $t{at} (eq $d{at})))"#
+        )
+        .ok()?;
         (self.types.len() <= STUB_BYTES_MAX).then(|| format!("$t{at}"))
     }
 
@@ -356,7 +481,8 @@ impl StubText {
     }
 }
 
-/// The core types of a plain type, by the rules of flattening in the component model's canonical ABI.
+/// The core types of a plain type, by the rules of flattening in the component model's canonical
+/// ABI.
 fn flat(ty: &Type) -> Vec<&'static str> {
     let cases = |payloads: &mut dyn Iterator<Item = Type>| {
         let mut joined = vec!["i32"];
@@ -364,7 +490,13 @@ fn flat(ty: &Type) -> Vec<&'static str> {
             match joined.get_mut(at) {
                 None => joined.push(core),
                 Some(known) if *known == core => {}
-                Some(known) => *known = if known.ends_with("32") && core.ends_with("32") { "i32" } else { "i64" },
+                Some(known) => {
+                    *known = if known.ends_with("32") && core.ends_with("32") {
+                        "i32"
+                    } else {
+                        "i64"
+                    }
+                }
             }
         }
         joined
@@ -378,6 +510,8 @@ fn flat(ty: &Type) -> Vec<&'static str> {
         Type::Variant(variant) => cases(&mut variant.cases().filter_map(|case| case.ty)),
         Type::Option(option) => cases(&mut std::iter::once(option.ty())),
         Type::Result(result) => cases(&mut result.ok().into_iter().chain(result.err())),
-        other => primitive(other).map(|(_, core)| core.to_vec()).unwrap_or_default(),
+        other => primitive(other)
+            .map(|(_, core)| core.to_vec())
+            .unwrap_or_default(),
     }
 }

@@ -26,7 +26,9 @@ impl CallStore {
     pub fn table(&mut self) -> wasmtime::Result<&mut ResourceTable> {
         match self.0.data_mut() {
             guest if guest.is_stub() => {
-                wasmtime::bail!("the pod runs on another member, and resources do not cross members")
+                wasmtime::bail!(
+                    "the pod runs on another member, and resources do not cross members"
+                )
             }
             guest => Ok(guest.ctx().table),
         }
@@ -50,9 +52,11 @@ impl AsContextMut for CallStore {
 /// The value that a [`Job`]'s closure has returned.
 pub type Output = Box<dyn Any + Send>;
 
-type Closure = dyn FnOnce(CallStore, Instance) -> BoxFuture<'static, wasmtime::Result<Output>> + Send;
+type Closure =
+    dyn FnOnce(CallStore, Instance) -> BoxFuture<'static, wasmtime::Result<Output>> + Send;
 
-/// A call that has not begun. It has no type parameters, so an embedding program compiles the path of a call only once.
+/// A call that has not begun. It has no type parameters, so an embedding program compiles the path
+/// of a call only once.
 pub struct Job(pub(crate) Box<Closure>);
 
 impl Job {

@@ -1,7 +1,8 @@
 //! Runs the calls of a library: a component that only exports functions.
 //!
-//! A call waits for one of the container's slots, and takes an idle instance or a new one. One task times the call, and after the first
-//! slice another runs the guest. So the timeout also holds while a host function blocks the guest's thread.
+//! A call waits for one of the container's slots, and takes an idle instance or a new one. One task
+//! times the call, and after the first slice another runs the guest. So the timeout also holds
+//! while a host function blocks the guest's thread.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -40,7 +41,8 @@ use crate::wasi::panics::{
 
 /// The most calls that one container runs at a time.
 const CALLS_AT_ONCE_MAX: u64 = 32;
-/// The most calls that one container has taken, running or waiting. It refuses further ones, which then try another pod.
+/// The most calls that one container has taken, running or waiting. It refuses further ones, which
+/// then try another pod.
 const CALLS_MAX: u32 = 1_024;
 /// A dynamic call counts once more for each such number of bytes in its arguments.
 const CALL_BYTES: usize = 32 << 10;
@@ -50,7 +52,8 @@ const FAILURES_MAX: u32 = 5;
 const GROWTH_MAX: u64 = 256 << 20;
 /// How long a pool keeps an idle instance beside its last one.
 const POOLED_IDLE_MAX: Duration = Duration::from_secs(10);
-/// The least time for making the first instance. A short timeout of calls must not fail the start on a busy machine.
+/// The least time for making the first instance. A short timeout of calls must not fail the start
+/// on a busy machine.
 const START_MIN: Duration = Duration::from_secs(30);
 
 /// What became of a call at one container.
@@ -84,7 +87,9 @@ pub(crate) struct Library {
 
 impl fmt::Debug for Library {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Library").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("Library")
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
     }
 }
 
@@ -141,7 +146,9 @@ impl Library {
     }
 
     pub(crate) fn signature(&self) -> Result<Signature, CallError> {
-        self.signature.get_or_init(|| self.exports.signature()).clone()
+        self.signature
+            .get_or_init(|| self.exports.signature())
+            .clone()
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Live>> {
@@ -156,34 +163,49 @@ impl Library {
         }
     }
 
-    /// Drops the spare instances of a pool when they have been idle. It sets no timer while there is none.
+    /// Drops the spare instances of a pool when they have been idle. It sets no timer while there
+    /// is none.
     async fn shrink(&self) -> Exit {
         loop {
             self.has_spare.notified().await;
             while self.idle().len() > 1 {
                 sleep(POOLED_IDLE_MAX).await;
                 let mut idle = self.idle();
-                let unused = idle.iter().take_while(|live| live.used_at.elapsed() >= POOLED_IDLE_MAX).count();
+                let unused = idle
+                    .iter()
+                    .take_while(|live| live.used_at.elapsed() >= POOLED_IDLE_MAX)
+                    .count();
                 let spare = unused.min(idle.len().saturating_sub(1));
                 idle.drain(..spare);
             }
         }
     }
 
-    /// Keeps an instance for the next call, unless it has used up half of the room that it had at first.
+    /// Keeps an instance for the next call, unless it has used up half of the room that it had at
+    /// first.
     fn keep(&self, container: &Container, live: Option<Live>) {
         let Some(mut live) = live else { return };
-        let share = container.account.memory.limit().map(|limit| limit / self.at_once.load(Ordering::Relaxed));
+        let share = container
+            .account
+            .memory
+            .limit()
+            .map(|limit| limit / self.at_once.load(Ordering::Relaxed));
         let bound = self.settings.memory.into_iter().chain(share).min();
         let room = bound.map_or(GROWTH_MAX, |bound| bound.saturating_sub(live.first) / 2);
         let is_worn = live.held.saturating_sub(live.first) > room;
         match self.settings.reuse {
             InstanceReuse::PerCall => return,
             // A pool moves on to optimised code.
-            InstanceReuse::Pooled if is_worn || !Arc::ptr_eq(&live.code, &container.program.code()) => return,
+            InstanceReuse::Pooled
+                if is_worn || !Arc::ptr_eq(&live.code, &container.program.code()) =>
+            {
+                return;
+            }
             InstanceReuse::Shared if is_worn => {
-                let line =
-                    format!("the shared instance has grown to {} bytes; the next call gets a new one", live.held);
+                let line = format!(
+                    "the shared instance has grown to {} bytes; the next call gets a new one",
+                    live.held
+                );
                 return container.environment.platform.log.line(&line);
             }
             InstanceReuse::Pooled | InstanceReuse::Shared => {}
@@ -196,7 +218,8 @@ impl Library {
         }
     }
 
-    /// Describes a failed call to its caller and in the log, and decides whether the container ends.
+    /// Describes a failed call to its caller and in the log, and decides whether the container
+    /// ends.
     fn failed(&self, container: &Container, error: &wasmtime::Error) -> CallError {
         if error.is::<Killed>() {
             return CallError::unknown(Killed);
@@ -205,62 +228,114 @@ impl Library {
             (Some(MemoryExceeded::Heap), Some(limit)) => Some(MemoryExceeded::Call { limit }),
             (cause, _) => cause,
         };
-        let is_out_of_fuel = error.downcast_ref() == Some(&Trap::OutOfFuel) || error.is::<account::FuelExhausted>();
+        let is_out_of_fuel =
+            error.downcast_ref() == Some(&Trap::OutOfFuel) || error.is::<account::FuelExhausted>();
         let kind = match memory {
             Some(_) => CallErrorKind::OutOfMemory,
             None if is_out_of_fuel => CallErrorKind::OutOfFuel,
             None if error.is::<TimedOut>() => CallErrorKind::Timeout,
-            None if error.is::<Trap>() || error.is::<WasmBacktrace>() || error.is::<Panicked>() => CallErrorKind::Trap,
+            None if error.is::<Trap>() || error.is::<WasmBacktrace>() || error.is::<Panicked>() => {
+                CallErrorKind::Trap
+            }
             // wasmtime has no public type for this error.
-            None if error.root_cause().to_string().starts_with("too much data") => CallErrorKind::ResultTooLarge,
+            None if error.root_cause().to_string().starts_with("too much data") => {
+                CallErrorKind::ResultTooLarge
+            }
             None if error.is::<InFunction>() => CallErrorKind::Trap,
             None => CallErrorKind::Invalid,
         };
         let is_trap = !matches!(kind, CallErrorKind::Invalid | CallErrorKind::ResultTooLarge);
         // The cause comes first, because the bound may cut a long backtrace.
-        let outer = error.chain().take(error.chain().count() - 1).map(|context| format!("\n{context}"));
-        let message = exit::bounded(&std::iter::once(error.root_cause().to_string()).chain(outer).collect::<String>());
-        container.environment.platform.log.line(&format!("a call failed: {message}"));
+        let outer = error
+            .chain()
+            .take(error.chain().count() - 1)
+            .map(|context| format!("\n{context}"));
+        let message = exit::bounded(
+            &std::iter::once(error.root_cause().to_string())
+                .chain(outer)
+                .collect::<String>(),
+        );
+        container
+            .environment
+            .platform
+            .log
+            .line(&format!("a call failed: {message}"));
         if is_trap {
             container.report_trap(error);
         }
         let fatal = match (memory, container.account.charge_fuel(0)) {
-            (Some(cause), _) if !matches!(cause, MemoryExceeded::Call { .. }) => Some(exit::out_of_memory(cause)),
+            (Some(cause), _) if !matches!(cause, MemoryExceeded::Call { .. }) => {
+                Some(exit::out_of_memory(cause))
+            }
             (_, Err(exhausted)) => exit::over_a_limit(&exhausted.into()),
             _ if is_trap && self.failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX => {
-                Some(exit::trapped(&format!("{FAILURES_MAX} calls in a row failed: {}", error.root_cause())))
+                Some(exit::trapped(&format!(
+                    "{FAILURES_MAX} calls in a row failed: {}",
+                    error.root_cause()
+                )))
             }
             _ => None,
         };
         if fatal.is_some() {
             self.slots.close();
-            self.fatal.send_modify(|first| *first = first.take().or(fatal));
+            self.fatal
+                .send_modify(|first| *first = first.take().or(fatal));
         }
         CallError::new(kind, message)
     }
 }
 
 /// Makes the first instance, and takes calls until the container is asked to end or a call ends it.
-pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>, library: &Library) -> Exit {
+pub(crate) async fn serve(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    library: &Library,
+) -> Exit {
     let platform = &container.environment.platform;
     let start = platform.unready_during(async {
         let start = library.instance().await.ok_or(Killed)?;
-        run(shared, container, start, None, library.settings.timeout.max(START_MIN)).await
+        run(
+            shared,
+            container,
+            start,
+            None,
+            library.settings.timeout.max(START_MIN),
+        )
+        .await
     });
     let serving = async {
         let live = match start.await {
             Ok((live, _)) => live,
             Err(error) if error.is::<Killed>() => return exit::killed(),
             Err(error) => {
-                platform.log.line(&format!("cannot instantiate the component: {}", exit::explanation(&error)));
+                platform.log.line(&format!(
+                    "cannot instantiate the component: {}",
+                    exit::explanation(&error)
+                ));
                 return exit::of(&Err(error));
             }
         };
-        // The instances of concurrent calls must fit into the container's limit together, with room to grow.
-        let each = library.settings.memory.or(live.as_ref().map(|live| 2 * live.first)).unwrap_or(1).max(1);
-        let fitting = container.account.memory.limit().map_or(u64::MAX, |limit| limit / each);
-        let most = if library.settings.reuse == InstanceReuse::Shared { 1 } else { CALLS_AT_ONCE_MAX };
-        library.at_once.store(fitting.clamp(1, most), Ordering::Relaxed);
+        // The instances of concurrent calls must fit into the container's limit together, with room
+        // to grow.
+        let each = library
+            .settings
+            .memory
+            .or(live.as_ref().map(|live| 2 * live.first))
+            .unwrap_or(1)
+            .max(1);
+        let fitting = container
+            .account
+            .memory
+            .limit()
+            .map_or(u64::MAX, |limit| limit / each);
+        let most = if library.settings.reuse == InstanceReuse::Shared {
+            1
+        } else {
+            CALLS_AT_ONCE_MAX
+        };
+        library
+            .at_once
+            .store(fitting.clamp(1, most), Ordering::Relaxed);
         library.keep(container, live);
         library.slots.add_permits(fitting.clamp(1, most) as usize);
         library.shrink().await
@@ -320,7 +395,11 @@ pub(crate) fn call(
             drop(reply.send(attempt));
         })),
     }
-    async { attempt.await.unwrap_or_else(|_| Attempt::Ended(Err(CallError::unknown("the pod's node has stopped")))) }
+    async {
+        attempt.await.unwrap_or_else(|_| {
+            Attempt::Ended(Err(CallError::unknown("the pod's node has stopped")))
+        })
+    }
 }
 
 /// Aborts the guest's task when its call is over.
@@ -332,7 +411,8 @@ impl<T> Drop for Running<T> {
     }
 }
 
-/// Runs a job within its time. After an error the instance is gone, because wasmtime locks a store in which anything has trapped.
+/// Runs a job within its time. After an error the instance is gone, because wasmtime locks a store
+/// in which anything has trapped.
 async fn run(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
@@ -341,8 +421,13 @@ async fn run(
     timeout: Duration,
 ) -> wasmtime::Result<(Option<Live>, Output)> {
     let guest = panics::caught(enter(Arc::clone(shared), Arc::clone(container), start, job));
-    let mut guest = Sliced::new(guest, Arc::clone(&container.account), shared.slicing.clone());
-    // Most calls end in their first slice, and so need no timer. A guest that may block its thread needs the timer from the start.
+    let mut guest = Sliced::new(
+        guest,
+        Arc::clone(&container.account),
+        shared.slicing.clone(),
+    );
+    // Most calls end in their first slice, and so need no timer. A guest that may block its thread
+    // needs the timer from the start.
     if !container.account.may_block
         && let Poll::Ready(ended) = poll_fn(|cx| Poll::Ready(Pin::new(&mut guest).poll(cx))).await
     {
@@ -357,27 +442,36 @@ async fn run(
     }
 }
 
-/// Runs a job in an instance, which it makes if need be. Returns the instance unless the closure has kept its store.
+/// Runs a job in an instance, which it makes if need be. Returns the instance unless the closure
+/// has kept its store.
 async fn enter(
     shared: Arc<Shared>,
     container: Arc<Container>,
     start: Start,
     job: Option<Job>,
 ) -> wasmtime::Result<(Option<Live>, Output)> {
-    let settings = container.library.as_ref().map(|library| library.settings).unwrap_or_default();
+    let settings = container
+        .library
+        .as_ref()
+        .map(|library| library.settings)
+        .unwrap_or_default();
     let mut live = match start {
         Start::Idle(live) => live,
         // Boxed, so that a call with an idle instance has no room for a store.
         Start::New(permit) => Box::pin(instantiate(&shared, &container, settings, permit)).await?,
     };
-    let Some(Job(closure)) = job else { return Ok((Some(live), Box::new(()))) };
+    let Some(Job(closure)) = job else {
+        return Ok((Some(live), Box::new(())));
+    };
     if live.has_files {
         slices::has_files().await;
     }
     let mut store = Arc::clone(&live.store).lock_owned().await;
     refuel(&mut store, settings.fuel)?;
     let ended = closure(CallStore(store), live.instance).await;
-    let Ok(mut store) = Arc::clone(&live.store).try_lock_owned() else { return Ok((None, ended?)) };
+    let Ok(mut store) = Arc::clone(&live.store).try_lock_owned() else {
+        return Ok((None, ended?));
+    };
     // If this exhausts the container's fuel, the next call finds out.
     let _ = charge_fuel(store.as_context_mut());
     live.held = store.data().memory.0.held();
@@ -392,11 +486,17 @@ async fn instantiate(
     permit: Permit,
 ) -> wasmtime::Result<Live> {
     let code = container.program.code();
-    let Ok(Linked::Library(pre)) = &code.linked else { wasmtime::bail!("the program is no library") };
+    let Ok(Linked::Library(pre)) = &code.linked else {
+        wasmtime::bail!("the program is no library")
+    };
     let mut store = container.store(&code, shared)?;
     if let Some(limit) = settings.memory {
         store.data_mut().memory.0.limit_to(limit);
-        store.set_hostcall_fuel(store.hostcall_fuel().min(usize::try_from(limit).unwrap_or(usize::MAX)));
+        store.set_hostcall_fuel(
+            store
+                .hostcall_fuel()
+                .min(usize::try_from(limit).unwrap_or(usize::MAX)),
+        );
     }
     refuel(&mut store, settings.fuel)?;
     let instance = pre.instantiate_async(&mut store).await?;

@@ -1,4 +1,5 @@
-//! A component with the exports of a pod on another member. The bindings of `bindgen!` call only instances, so they need one here.
+//! A component with the exports of a pod on another member. The bindings of `bindgen!` call only
+//! instances, so they need one here.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,7 +35,9 @@ pub struct Stub {
 
 impl fmt::Debug for Stub {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stub").field("functions", &self.signature.functions).finish_non_exhaustive()
+        f.debug_struct("Stub")
+            .field("functions", &self.signature.functions)
+            .finish_non_exhaustive()
     }
 }
 
@@ -53,21 +56,28 @@ impl Stubs {
         self.lock().remove(key);
     }
 
-    /// Remembers the stub of a container, and compiles it unless another container has the same exports.
+    /// Remembers the stub of a container, and compiles it unless another container has the same
+    /// exports.
     ///
     /// # Errors
     ///
     /// When wasmtime refuses the stub.
     pub async fn add(&self, key: StubKey, signature: Signature) -> Result<Arc<Stub>, CallError> {
-        let known = self.lock().values().find(|stub| stub.signature == signature).cloned();
+        let known = self
+            .lock()
+            .values()
+            .find(|stub| stub.signature == signature)
+            .cloned();
         let stub = if let Some(stub) = known {
             stub
         } else {
-            let compiled = tokio::task::spawn_blocking(|| Stub::compile(signature)).await.map_err(Into::into).flatten();
-            Arc::new(
-                compiled
-                    .map_err(|error| CallError::invalid(format!("cannot compile the component's stub: {error:#}")))?,
-            )
+            let compiled = tokio::task::spawn_blocking(|| Stub::compile(signature))
+                .await
+                .map_err(Into::into)
+                .flatten();
+            Arc::new(compiled.map_err(|error| {
+                CallError::invalid(format!("cannot compile the component's stub: {error:#}"))
+            })?)
         };
         let mut stubs = self.lock();
         if stubs.len() >= STUBS_MAX {
@@ -81,10 +91,21 @@ impl Stubs {
 impl Stub {
     fn compile(signature: Signature) -> wasmtime::Result<Self> {
         let mut config = Config::new();
-        config.cranelift_opt_level(OptLevel::None).parallel_compilation(false);
-        // Each call maps a new memory, and the default of 4 GiB of address space would limit the concurrent calls.
-        config.memory_reservation(0).memory_reservation_for_growth(1 << 20).memory_guard_size(0).memory_init_cow(false);
-        let engine = Engine::new(config.wasm_component_model_async(true).concurrency_support(true))?;
+        config
+            .cranelift_opt_level(OptLevel::None)
+            .parallel_compilation(false);
+        // Each call maps a new memory, and the default of 4 GiB of address space would limit the
+        // concurrent calls.
+        config
+            .memory_reservation(0)
+            .memory_reservation_for_growth(1 << 20)
+            .memory_guard_size(0)
+            .memory_init_cow(false);
+        let engine = Engine::new(
+            config
+                .wasm_component_model_async(true)
+                .concurrency_support(true),
+        )?;
         let mut linker = Linker::<Guest>::new(&engine);
         for (at, function) in signature.functions.iter().cloned().enumerate() {
             linker.root().func_new_async(&format!("f{at}"), move |mut store, _, arguments, results| {
@@ -110,12 +131,17 @@ impl Stub {
         Ok(Self { signature, pre })
     }
 
-    /// Runs a typed call against a new instance. `send` carries the function that the closure calls to the pod.
+    /// Runs a typed call against a new instance. `send` carries the function that the closure calls
+    /// to the pod.
     ///
     /// # Errors
     ///
     /// The error of `send`, or else that of the closure.
-    pub async fn run<F>(&self, job: Job, send: impl FnOnce(Invocation) -> F) -> Result<Output, CallError>
+    pub async fn run<F>(
+        &self,
+        job: Job,
+        send: impl FnOnce(Invocation) -> F,
+    ) -> Result<Output, CallError>
     where
         F: Future<Output = Result<Option<Value>, CallError>>,
     {
@@ -123,11 +149,19 @@ impl Stub {
         let mut closure = std::pin::pin!(panics::caught(async {
             let mut store = Store::new(self.pre.engine(), Guest::stub(forward));
             let instance = self.pre.instantiate_async(&mut store).await?;
-            (job.0)(CallStore(Arc::new(tokio::sync::Mutex::new(store)).lock_owned().await), instance).await
+            (job.0)(
+                CallStore(Arc::new(tokio::sync::Mutex::new(store)).lock_owned().await),
+                instance,
+            )
+            .await
         }));
         let carried = async {
-            let Ok((invocation, reply)) = forwarded.await else { return Ok(()) };
-            send(invocation).await.map(|result| drop(reply.send(result)))
+            let Ok((invocation, reply)) = forwarded.await else {
+                return Ok(());
+            };
+            send(invocation)
+                .await
+                .map(|result| drop(reply.send(result)))
         };
         let ended = tokio::select! {
             biased;

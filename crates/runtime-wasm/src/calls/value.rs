@@ -1,4 +1,5 @@
-//! Component values in a form that serde can send. wasmtime's `Val` has no such form, and WAVE takes five bytes for each byte of a list.
+//! Component values in a form that serde can send. wasmtime's `Val` has no such form, and WAVE
+//! takes five bytes for each byte of a list.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -74,12 +75,25 @@ impl TryFrom<Val> for Value {
 
 impl Value {
     fn of(val: Val, levels: usize) -> Result<Self, CallError> {
-        let levels = levels
-            .checked_sub(1)
-            .ok_or_else(|| CallError::invalid(format!("a value has more than {DEPTH_MAX} levels")))?;
-        let all = |vals: Vec<Val>| vals.into_iter().map(|val| Self::of(val, levels)).collect::<Result<_, _>>();
-        let payload = |val: Option<Box<Val>>| val.map(|val| Self::of(*val, levels).map(Box::new)).transpose();
-        let byte = |val: &Val| if let Val::U8(byte) = val { Some(*byte) } else { None };
+        let levels = levels.checked_sub(1).ok_or_else(|| {
+            CallError::invalid(format!("a value has more than {DEPTH_MAX} levels"))
+        })?;
+        let all = |vals: Vec<Val>| {
+            vals.into_iter()
+                .map(|val| Self::of(val, levels))
+                .collect::<Result<_, _>>()
+        };
+        let payload = |val: Option<Box<Val>>| {
+            val.map(|val| Self::of(*val, levels).map(Box::new))
+                .transpose()
+        };
+        let byte = |val: &Val| {
+            if let Val::U8(byte) = val {
+                Some(*byte)
+            } else {
+                None
+            }
+        };
         Ok(convert! { val, Val => Value,
             Val::List(vals) => match vals.iter().map(byte).collect() {
                 Some(bytes) => Self::Bytes(bytes),
@@ -115,7 +129,8 @@ impl From<Value> for Val {
     }
 }
 
-/// Whether a value has a type. wasmtime finds a mismatch only inside the call, and then locks the instance.
+/// Whether a value has a type. wasmtime finds a mismatch only inside the call, and then locks the
+/// instance.
 pub(crate) fn fits(val: &Value, ty: &Type) -> bool {
     let payload = |val: &Option<Box<Value>>, ty: Option<Type>| match (val, ty) {
         (Some(val), Some(ty)) => fits(val, &ty),
@@ -149,16 +164,22 @@ pub(crate) fn fits(val: &Value, ty: &Type) -> bool {
                     .all(|((name, val), field)| name == field.name && fits(val, &field.ty))
         }
         (Value::Tuple(vals), Type::Tuple(tuple)) => {
-            vals.len() == tuple.types().len() && vals.iter().zip(tuple.types()).all(|(val, ty)| fits(val, &ty))
+            vals.len() == tuple.types().len()
+                && vals
+                    .iter()
+                    .zip(tuple.types())
+                    .all(|(val, ty)| fits(val, &ty))
         }
-        (Value::Variant(name, val), Type::Variant(variant)) => {
-            variant.cases().any(|case| case.name == name && payload(val, case.ty))
-        }
+        (Value::Variant(name, val), Type::Variant(variant)) => variant
+            .cases()
+            .any(|case| case.name == name && payload(val, case.ty)),
         (Value::Enum(name), Type::Enum(cases)) => cases.names().any(|case| case == name),
         (Value::Option(Some(val)), Type::Option(option)) => fits(val, &option.ty()),
         (Value::Result(Ok(val)), Type::Result(result)) => payload(val, result.ok()),
         (Value::Result(Err(val)), Type::Result(result)) => payload(val, result.err()),
-        (Value::Flags(names), Type::Flags(flags)) => names.iter().all(|name| flags.names().any(|flag| flag == name)),
+        (Value::Flags(names), Type::Flags(flags)) => names
+            .iter()
+            .all(|name| flags.names().any(|flag| flag == name)),
         _ => false,
     }
 }

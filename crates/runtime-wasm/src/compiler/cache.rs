@@ -1,7 +1,8 @@
 //! A folder of machine code that runtimes without a state folder share, also across processes.
 //!
-//! The runtime executes these files unchecked, so the folder must be private to this user. Each access goes through the handle that
-//! was checked, so another user cannot swap the folder. A file gets its name only when it is complete and synced.
+//! The runtime executes these files unchecked, so the folder must be private to this user. Each
+//! access goes through the handle that was checked, so another user cannot swap the folder. A file
+//! gets its name only when it is complete and synced.
 
 use std::io::{
     Read as _, Write as _, {self},
@@ -12,7 +13,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use cap_std::fs::{Dir, OpenOptions};
 
-/// The most files and bytes in the folder. Beyond either, a writer removes the files that were used least recently.
+/// The most files and bytes in the folder. Beyond either, a writer removes the files that were used
+/// least recently.
 const CACHE_FILES_MAX: usize = 256;
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// How long a compilation waits for another one of the same image, whose process may be suspended.
@@ -32,7 +34,11 @@ pub(crate) struct CodeCache {
 impl CodeCache {
     /// Opens the folder, and creates it if needed. Fails if another user owns it or may enter it.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { dir: open_private(path)?, files_max: CACHE_FILES_MAX, bytes_max: CACHE_BYTES_MAX })
+        Ok(Self {
+            dir: open_private(path)?,
+            files_max: CACHE_FILES_MAX,
+            bytes_max: CACHE_BYTES_MAX,
+        })
     }
 
     /// The code under a key.
@@ -43,31 +49,56 @@ impl CodeCache {
         file.read_to_end(&mut code).ok().map(|_| code)
     }
 
-    /// Waits for other compilations under this key. The lock only saves work: writers are safe without it.
+    /// Waits for other compilations under this key. The lock only saves work: writers are safe
+    /// without it.
     pub(super) fn lock(&self, key: &str) -> Option<Lock<'_>> {
         let name = format!("{key}.lock{SUFFIX}");
-        let file = self.dir.open_with(&name, OpenOptions::new().create(true).write(true)).ok()?.into_std();
+        let file = self
+            .dir
+            .open_with(&name, OpenOptions::new().create(true).write(true))
+            .ok()?
+            .into_std();
         let began = Instant::now();
-        while matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock)) && began.elapsed() < LOCK_WAIT {
+        while matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock))
+            && began.elapsed() < LOCK_WAIT
+        {
             std::thread::sleep(LOCK_POLL);
         }
-        Some(Lock { dir: &self.dir, name, _file: file })
+        Some(Lock {
+            dir: &self.dir,
+            name,
+            _file: file,
+        })
     }
 
     /// Keeps code under a key, and makes room for it.
     pub(super) fn write(&self, key: &str, code: &[u8]) -> io::Result<()> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let Some(room) = self.bytes_max.checked_sub(code.len() as u64) else { return Ok(()) };
+        let Some(room) = self.bytes_max.checked_sub(code.len() as u64) else {
+            return Ok(());
+        };
         self.trim(self.files_max - 1, room)?;
-        let unfinished = format!("{key}.{}-{}{SUFFIX}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let mut file = self.dir.open_with(&unfinished, OpenOptions::new().create_new(true).write(true))?;
+        let unfinished = format!(
+            "{key}.{}-{}{SUFFIX}",
+            std::process::id(),
+            NEXT.fetch_add(1, Ordering::Relaxed)
+        );
+        let mut file = self
+            .dir
+            .open_with(&unfinished, OpenOptions::new().create_new(true).write(true))?;
         let written = file.write_all(code).and_then(|()| file.sync_data());
-        written.and_then(|()| self.dir.rename(&unfinished, &self.dir, format!("{key}{SUFFIX}"))).inspect_err(|_| {
-            let _ = self.dir.remove_file(&unfinished);
-        })
+        written
+            .and_then(|()| {
+                self.dir
+                    .rename(&unfinished, &self.dir, format!("{key}{SUFFIX}"))
+            })
+            .inspect_err(|_| {
+                let _ = self.dir.remove_file(&unfinished);
+            })
     }
 
-    /// Keeps the newest files within the bounds. The leftovers of killed processes age like other files.
+    /// Keeps the newest files within the bounds. The leftovers of killed processes age like other
+    /// files.
     fn trim(&self, files_max: usize, bytes_max: u64) -> io::Result<()> {
         let mut files: Vec<_> = (self.dir.entries()?.flatten())
             .filter(|entry| entry.file_name().to_string_lossy().ends_with(SUFFIX))
@@ -108,7 +139,10 @@ fn open_private(path: &Path) -> io::Result<Dir> {
 
     use cap_std::fs::MetadataExt as _;
 
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)?;
     let dir = Dir::open_ambient_dir(path, cap_std::ambient_authority())?;
     let metadata = dir.dir_metadata()?;
     if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o077 != 0 {
@@ -122,7 +156,10 @@ fn open_private(path: &Path) -> io::Result<Dir> {
 
 #[cfg(not(unix))]
 fn open_private(_path: &Path) -> io::Result<Dir> {
-    Err(io::Error::new(io::ErrorKind::Unsupported, "only Unix can tell whether a folder is private"))
+    Err(io::Error::new(
+        io::ErrorKind::Unsupported,
+        "only Unix can tell whether a folder is private",
+    ))
 }
 
 #[cfg(all(test, unix))]
@@ -136,7 +173,10 @@ mod tests {
     fn a_folder_that_others_may_enter_is_refused() {
         let place = tempfile::tempdir().unwrap();
         fs::set_permissions(place.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        assert_eq!(CodeCache::open(place.path()).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(
+            CodeCache::open(place.path()).unwrap_err().kind(),
+            io::ErrorKind::PermissionDenied
+        );
     }
 
     #[test]
@@ -145,7 +185,10 @@ mod tests {
         let path = place.path().join("cache");
         let cache = CodeCache::open(&path).unwrap();
         fs::rename(&path, place.path().join("away")).unwrap();
-        CodeCache::open(&path).unwrap().write("a", b"planted").unwrap();
+        CodeCache::open(&path)
+            .unwrap()
+            .write("a", b"planted")
+            .unwrap();
         assert_eq!(cache.read("a"), None);
     }
 
@@ -153,12 +196,17 @@ mod tests {
     fn the_least_recently_used_code_gives_way_and_foreign_files_stay() {
         for (files_max, bytes_max) in [(2, 100), (100, 8)] {
             let place = tempfile::tempdir().unwrap();
-            let cache = CodeCache { files_max, bytes_max, ..CodeCache::open(&place.path().join("cache")).unwrap() };
+            let cache = CodeCache {
+                files_max,
+                bytes_max,
+                ..CodeCache::open(&place.path().join("cache")).unwrap()
+            };
             cache.dir.write("notes", "mine").unwrap();
             for (age, key) in [(20, "used"), (10, "unused")] {
                 cache.write(key, b"code").unwrap();
                 let file = cache.dir.open(format!("{key}{SUFFIX}")).unwrap().into_std();
-                file.set_modified(SystemTime::now() - Duration::from_secs(age)).unwrap();
+                file.set_modified(SystemTime::now() - Duration::from_secs(age))
+                    .unwrap();
             }
             cache.read("used").unwrap();
             cache.write("new", b"code").unwrap();

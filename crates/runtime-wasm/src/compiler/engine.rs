@@ -6,8 +6,8 @@ use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
 use wasmtime::{
-    Collector, Config, Enabled, Engine, InstanceAllocationStrategy, OperatorCost, PoolingAllocationConfig, Strategy,
-    VariableOperatorCost,
+    Collector, Config, Enabled, Engine, InstanceAllocationStrategy, OperatorCost,
+    PoolingAllocationConfig, Strategy, VariableOperatorCost,
 };
 
 use crate::container::guest::Guest;
@@ -22,13 +22,16 @@ use crate::wasi::offers::Calls;
 const CORE_INSTANCES_EACH: u32 = 6;
 /// Tables that one guest may have.
 const TABLES_EACH: u32 = 4;
-/// The elements of one table. Go has one for each function, and a large program exceeds wasmtime's default of 20,000.
+/// The elements of one table. Go has one for each function, and a large program exceeds wasmtime's
+/// default of 20,000.
 const TABLE_ELEMENTS_MAX: usize = 200_000;
 /// wasmtime's own bytes for one instance, which include 32 for each function in a table.
 const INSTANCE_BYTES_MAX: usize = 8 << 20;
-/// Heaps for garbage collected guests at one time. Each reserves address space whether it is used or not.
+/// Heaps for garbage collected guests at one time. Each reserves address space whether it is used
+/// or not.
 const GC_HEAPS_MAX: u32 = 64;
-/// Memory of a pooled slot that is cleared by writing zeros instead of being given back to the operating system.
+/// Memory of a pooled slot that is cleared by writing zeros instead of being given back to the
+/// operating system.
 const KEEP_RESIDENT_BYTES: usize = 64 << 10;
 /// The room for host functions below a guest's deepest call, as wasmtime's defaults leave it.
 const HOST_STACK_BYTES: usize = 1_536 << 10;
@@ -52,11 +55,14 @@ pub(crate) struct Flavor {
 
 impl fmt::Debug for Flavor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Flavor").field("compatibility", &self.compatibility).finish_non_exhaustive()
+        f.debug_struct("Flavor")
+            .field("compatibility", &self.compatibility)
+            .finish_non_exhaustive()
     }
 }
 
-/// The engines. Each is made when it is first needed: reserving a pool takes milliseconds that a start need not wait for.
+/// The engines. Each is made when it is first needed: reserving a pool takes milliseconds that a
+/// start need not wait for.
 #[derive(Debug)]
 pub(crate) struct Engines {
     plain: OnceLock<Result<Arc<Flavor>, String>>,
@@ -76,7 +82,12 @@ pub(crate) struct Engines {
 }
 
 impl Engines {
-    pub(crate) fn new(max_instances: u32, stack_bytes: usize, slicing: Slicing, interfaces: Interfaces) -> Self {
+    pub(crate) fn new(
+        max_instances: u32,
+        stack_bytes: usize,
+        slicing: Slicing,
+        interfaces: Interfaces,
+    ) -> Self {
         let instances = Arc::new(Permits::new(max_instances as usize));
         let [plain, concurrent, metered, timed] = [const { OnceLock::new() }; 4];
         Self {
@@ -108,22 +119,25 @@ impl Engines {
         };
         self.once(flavor, || match metering {
             Metering::Off => self.start_pooled(calls),
-            // Not pooled: few ask for fuel, clusters under virtual time are small, and another pool would reserve as much address
-            // space again.
+            // Not pooled: few ask for fuel, clusters under virtual time are small, and another pool
+            // would reserve as much address space again.
             Metering::On | Metering::Virtual => {
                 Flavor::new(None, metering, Calls::Concurrent, Strategy::Cranelift, self)
             }
         })
     }
 
-    /// The engine that compiles with Winch. It has no pool, because it makes instances only in tests, or until the optimised code is ready.
+    /// The engine that compiles with Winch. It has no pool, because it makes instances only in
+    /// tests, or until the optimised code is ready.
     pub(crate) fn quick(&self, metering: Metering, calls: Calls) -> Result<Arc<Flavor>, String> {
         let (index, calls) = match metering {
             Metering::Off => (usize::from(calls == Calls::Concurrent), calls),
             Metering::Virtual => (2, Calls::Concurrent),
             Metering::On => return Err("only Cranelift counts fuel for a limit".into()),
         };
-        self.once(&self.quick[index], || Flavor::new(None, metering, calls, Strategy::Winch, self))
+        self.once(&self.quick[index], || {
+            Flavor::new(None, metering, calls, Strategy::Winch, self)
+        })
     }
 
     fn once(
@@ -132,7 +146,8 @@ impl Engines {
         start: impl FnOnce() -> wasmtime::Result<Flavor>,
     ) -> Result<Arc<Flavor>, String> {
         let started = flavor.get_or_init(|| {
-            let flavor = start().map_err(|error| format!("wasmtime cannot run on this machine: {error:#}"))?;
+            let flavor = start()
+                .map_err(|error| format!("wasmtime cannot run on this machine: {error:#}"))?;
             self.slicing.add(&flavor.engine);
             Ok(Arc::new(flavor))
         });
@@ -140,7 +155,8 @@ impl Engines {
     }
 
     fn start_pooled(&self, calls: Calls) -> wasmtime::Result<Flavor> {
-        // wasmtime commits all tables of a pool at once. Windows does not overcommit, so an idle pool would take gigabytes.
+        // wasmtime commits all tables of a pool at once. Windows does not overcommit, so an idle
+        // pool would take gigabytes.
         let pool = (!cfg!(windows)).then_some(self.max_instances);
         Flavor::new(pool, Metering::Off, calls, Strategy::Cranelift, self).or_else(|error| {
             tracing::warn!(%error, "no pool of Wasm instances: fewer can run, and they start slower");
@@ -158,27 +174,45 @@ impl Flavor {
         compiler: Strategy,
         engines: &Engines,
     ) -> wasmtime::Result<Self> {
-        let Engines { interfaces, stack_bytes, .. } = engines;
+        let Engines {
+            interfaces,
+            stack_bytes,
+            ..
+        } = engines;
         let mut config = Config::new();
         config.strategy(compiler);
         let is_virtual = engines.slicing.is_by_fuel();
         if is_virtual || compiler == Strategy::Winch {
-            // A test waits for the compiler, and seldom for its guests. Beside Winch, Cranelift still compiles the trampolines.
-            // Only a native debugger reads unwind tables and symbols.
-            config.cranelift_opt_level(wasmtime::OptLevel::None).native_unwind_info(cfg!(windows)).debug_symbols(false);
+            // A test waits for the compiler, and seldom for its guests. Beside Winch, Cranelift
+            // still compiles the trampolines. Only a native debugger reads unwind tables and
+            // symbols.
+            config
+                .cranelift_opt_level(wasmtime::OptLevel::None)
+                .native_unwind_info(cfg!(windows))
+                .debug_symbols(false);
         }
-        // A single thread writes this table while the pod waits for quick code. Without it a trap still names its functions, but no offsets.
+        // A single thread writes this table while the pod waits for quick code. Without it a trap
+        // still names its functions, but no offsets.
         config.generate_address_map(is_virtual || compiler != Strategy::Winch);
         if metering == Metering::Virtual {
             config.operator_cost(flat_costs());
         }
         let is_concurrent = calls == Calls::Concurrent;
-        config.wasm_component_model_async(is_concurrent).concurrency_support(is_concurrent);
+        config
+            .wasm_component_model_async(is_concurrent)
+            .concurrency_support(is_concurrent);
         // Under virtual time fuel ends each slice, and no thread advances the epoch.
-        config.epoch_interruption(!is_virtual).consume_fuel(metering != Metering::Off);
-        // A stack is address space until a guest goes deep. Without zeroing, a pooled stack would keep those pages after the guest's end.
-        config.max_wasm_stack(*stack_bytes).async_stack_size(stack_bytes + HOST_STACK_BYTES).async_stack_zeroing(true);
-        // The default depends on the features that an embedder's build enables. `docs/reference/guests/README.md` has the reasons for this one.
+        config
+            .epoch_interruption(!is_virtual)
+            .consume_fuel(metering != Metering::Off);
+        // A stack is address space until a guest goes deep. Without zeroing, a pooled stack would
+        // keep those pages after the guest's end.
+        config
+            .max_wasm_stack(*stack_bytes)
+            .async_stack_size(stack_bytes + HOST_STACK_BYTES)
+            .async_stack_zeroing(true);
+        // The default depends on the features that an embedder's build enables.
+        // `docs/reference/guests/README.md` has the reasons for this one.
         config.collector(Collector::DeferredReferenceCounting);
         let compiling = config.clone();
         if let Some(instances) = pool {
@@ -188,11 +222,19 @@ impl Flavor {
         let modules = linker::for_modules(&engine)?;
         let components = linker::for_components(&engine, calls, interfaces)?;
         let compatibility = compatibility(&engine);
-        Ok(Self { engine, compiling, modules, components, offered: interfaces.offered(), compatibility })
+        Ok(Self {
+            engine,
+            compiling,
+            modules,
+            components,
+            offered: interfaces.offered(),
+            compatibility,
+        })
     }
 }
 
-/// Winch's costs of instructions, so that a seed gives the same run with both compilers. Winch has no garbage-collected arrays.
+/// Winch's costs of instructions, so that a seed gives the same run with both compilers. Winch has
+/// no garbage-collected arrays.
 fn flat_costs() -> OperatorCost {
     let variable = VariableOperatorCost {
         memory_copy_per_byte: 0,
@@ -204,7 +246,10 @@ fn flat_costs() -> OperatorCost {
         table_grow_per_element: 0,
         ..VariableOperatorCost::new()
     };
-    OperatorCost { variable, ..OperatorCost::new() }
+    OperatorCost {
+        variable,
+        ..OperatorCost::new()
+    }
 }
 
 fn pooling(instances: u32) -> PoolingAllocationConfig {
@@ -248,7 +293,12 @@ mod tests {
             .unwrap();
         let mut components = flavor.components.clone();
         // The linker refuses to define a name twice.
-        let mut is_free = |name: &str| components.root().func_wrap(name, |_, (): ()| Ok(())).is_ok();
+        let mut is_free = |name: &str| {
+            components
+                .root()
+                .func_wrap(name, |_, (): ()| Ok(()))
+                .is_ok()
+        };
         for name in crate::wasi::offers::core() {
             assert!(!is_free(&name), "{name} is not in the linker");
         }

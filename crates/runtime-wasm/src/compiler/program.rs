@@ -32,7 +32,11 @@ pub(crate) struct Program {
 
 impl Program {
     /// Fails if the image exports nothing to run.
-    pub(crate) fn new(flavor: Arc<Flavor>, compiled: &Compiled, imports: Vec<String>) -> Result<Arc<Self>, String> {
+    pub(crate) fn new(
+        flavor: Arc<Flavor>,
+        compiled: &Compiled,
+        imports: Vec<String>,
+    ) -> Result<Arc<Self>, String> {
         let hears_termination = matches!(compiled, Compiled::Component(component)
             if imports_function(&flavor.engine, component, "coracle:pod/lifecycle@", "termination"));
         let code = Code::link(flavor, compiled)?;
@@ -40,17 +44,27 @@ impl Program {
             Ok(Linked::Library(pre)) => Some(Arc::new(Exports::of(pre.component()))),
             _ => None,
         };
-        Ok(Arc::new(Self { code: RwLock::new(Arc::new(code)), hears_termination, imports, exports }))
+        Ok(Arc::new(Self {
+            code: RwLock::new(Arc::new(code)),
+            hears_termination,
+            imports,
+            exports,
+        }))
     }
 
-    /// The code for a new instance. An instance takes its store and its entry from the same value, because both belong to one engine.
+    /// The code for a new instance. An instance takes its store and its entry from the same value,
+    /// because both belong to one engine.
     pub(crate) fn code(&self) -> Arc<Code> {
         Arc::clone(&self.code.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Gives later instances other code of the same image. The old code is freed with its last instance.
+    /// Gives later instances other code of the same image. The old code is freed with its last
+    /// instance.
     pub(crate) fn replace(&self, code: Code) {
-        let _old = std::mem::replace(&mut *self.code.write().unwrap_or_else(PoisonError::into_inner), Arc::new(code));
+        let _old = std::mem::replace(
+            &mut *self.code.write().unwrap_or_else(PoisonError::into_inner),
+            Arc::new(code),
+        );
     }
 }
 
@@ -65,7 +79,9 @@ pub(crate) struct Code {
 
 impl fmt::Debug for Code {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Code").field("flavor", &self.flavor).finish_non_exhaustive()
+        f.debug_struct("Code")
+            .field("flavor", &self.flavor)
+            .finish_non_exhaustive()
     }
 }
 
@@ -77,7 +93,11 @@ impl Code {
             Compiled::Module(module) => link_module(&flavor, module, &mut missing)?,
             Compiled::Component(component) => link_component(&flavor, component, &mut missing)?,
         };
-        Ok(Self { flavor, linked, missing })
+        Ok(Self {
+            flavor,
+            linked,
+            missing,
+        })
     }
 
     pub(crate) fn is_module(&self) -> bool {
@@ -92,7 +112,8 @@ impl Code {
         }
     }
 
-    /// The entry of a command or of a service's start. `None`: a library, or a service without one. The error names an import that does not fit.
+    /// The entry of a command or of a service's start. `None`: a library, or a service without one.
+    /// The error names an import that does not fit.
     pub(crate) fn entry(&self) -> Result<Option<Entry>, String> {
         Ok(match self.linked.clone()? {
             Linked::Module(pre) => Some(Entry::Module(pre)),
@@ -116,8 +137,12 @@ pub(crate) enum Linked {
     Module(wasmtime::InstancePre<Guest>),
     /// A component that exports `wasi:cli/run`.
     Command(Command),
-    /// A component that answers HTTP requests, and perhaps exports a `wasi:cli/run` that goes first.
-    Service { handler: Handler, start: Option<Command> },
+    /// A component that answers HTTP requests, and perhaps exports a `wasi:cli/run` that goes
+    /// first.
+    Service {
+        handler: Handler,
+        start: Option<Command>,
+    },
     /// A component that exports only other functions.
     Library(wasmtime::component::InstancePre<Guest>),
 }
@@ -136,7 +161,11 @@ pub(crate) enum Handler {
     Wasi3(wasmtime_wasi_http::p3::bindings::ServicePre<Guest>),
 }
 
-fn link_module(flavor: &Flavor, module: &Module, missing: &mut Vec<String>) -> Result<Result<Linked, String>, String> {
+fn link_module(
+    flavor: &Flavor,
+    module: &Module,
+    missing: &mut Vec<String>,
+) -> Result<Result<Linked, String>, String> {
     has_start(module)?;
     let mut linker = flavor.modules.clone();
     *missing = missing::trap_in_module(&mut linker, module).map_err(|error| error.to_string())?;
@@ -144,14 +173,23 @@ fn link_module(flavor: &Flavor, module: &Module, missing: &mut Vec<String>) -> R
     Ok(linked.map_err(|error| format!("{error:#}")))
 }
 
-/// Whether a component imports this function of an interface whose name starts so; toolchains leave out unused imports.
-fn imports_function(engine: &Engine, component: &Component, interface: &str, function: &str) -> bool {
-    component.component_type().imports(engine).any(|(name, import)| match import.ty {
-        ComponentItem::ComponentInstance(instance) if name.starts_with(interface) => {
-            instance.exports(engine).any(|(name, _)| name == function)
-        }
-        _ => false,
-    })
+/// Whether a component imports this function of an interface whose name starts so; toolchains leave
+/// out unused imports.
+fn imports_function(
+    engine: &Engine,
+    component: &Component,
+    interface: &str,
+    function: &str,
+) -> bool {
+    component
+        .component_type()
+        .imports(engine)
+        .any(|(name, import)| match import.ty {
+            ComponentItem::ComponentInstance(instance) if name.starts_with(interface) => {
+                instance.exports(engine).any(|(name, _)| name == function)
+            }
+            _ => false,
+        })
 }
 
 fn link_component(
@@ -160,13 +198,20 @@ fn link_component(
     missing: &mut Vec<String>,
 ) -> Result<Result<Linked, String>, String> {
     let ty = component.component_type();
-    let exports = |interface: &str| ty.exports(&flavor.engine).any(|(name, _)| name.starts_with(interface));
+    let exports = |interface: &str| {
+        ty.exports(&flavor.engine)
+            .any(|(name, _)| name.starts_with(interface))
+    };
     let command = version(exports("wasi:cli/run@0.2."), exports("wasi:cli/run@0.3."));
-    let handler = version(exports("wasi:http/incoming-handler@0.2."), exports("wasi:http/handler@0.3."));
+    let handler = version(
+        exports("wasi:http/incoming-handler@0.2."),
+        exports("wasi:http/handler@0.3."),
+    );
     if command.is_none() && handler.is_none() && Exports::of(component).is_empty() {
         return Err("the component exports no `wasi:cli/run`, `wasi:http/incoming-handler`, `wasi:http/handler` or other function".to_owned());
     }
-    // Rust exports a binary's `main` as a `run` of 0.2, even where it is only a placeholder beside a handler of 0.3.
+    // Rust exports a binary's `main` as a `run` of 0.2, even where it is only a placeholder beside
+    // a handler of 0.3.
     let command = command.filter(|command| match (command, handler) {
         (Version::Wasi2, Some(Version::Wasi3)) => false,
         (Version::Wasi2, Some(Version::Wasi2)) => !has_placeholder_main(component),
@@ -177,23 +222,43 @@ fn link_component(
         *missing = missing::trap_in_component(&mut linker, component, &flavor.offered)?;
         let pre = linker.instantiate_pre(component)?;
         let command = command.map(|version| match version {
-            Version::Wasi2 => wasmtime_wasi::p2::bindings::CommandPre::new(pre.clone()).map(Command::Wasi2),
-            Version::Wasi3 => wasmtime_wasi::p3::bindings::CommandPre::new(pre.clone()).map(Command::Wasi3),
+            Version::Wasi2 => {
+                wasmtime_wasi::p2::bindings::CommandPre::new(pre.clone()).map(Command::Wasi2)
+            }
+            Version::Wasi3 => {
+                wasmtime_wasi::p3::bindings::CommandPre::new(pre.clone()).map(Command::Wasi3)
+            }
         });
         let handler = match handler {
-            Some(Version::Wasi2) => Handler::Wasi2(wasmtime_wasi_http::p2::bindings::ProxyPre::new(pre)?),
-            Some(Version::Wasi3) => Handler::Wasi3(wasmtime_wasi_http::p3::bindings::ServicePre::new(pre)?),
-            None => return Ok(command.transpose()?.map_or(Linked::Library(pre), Linked::Command)),
+            Some(Version::Wasi2) => {
+                Handler::Wasi2(wasmtime_wasi_http::p2::bindings::ProxyPre::new(pre)?)
+            }
+            Some(Version::Wasi3) => {
+                Handler::Wasi3(wasmtime_wasi_http::p3::bindings::ServicePre::new(pre)?)
+            }
+            None => {
+                return Ok(command
+                    .transpose()?
+                    .map_or(Linked::Library(pre), Linked::Command));
+            }
         };
-        Ok(Linked::Service { handler, start: command.transpose()? })
+        Ok(Linked::Service {
+            handler,
+            start: command.transpose()?,
+        })
     };
     Ok(link().map_err(|error| format!("{error:#}")))
 }
 
-/// Whether `main` is the one that `#[wstd::http_server]` writes, which only panics. Only its message tells it from a real start that fails.
+/// Whether `main` is the one that `#[wstd::http_server]` writes, which only panics. Only its
+/// message tells it from a real start that fails.
 fn has_placeholder_main(component: &Component) -> bool {
     const MESSAGE: &[u8] = b"HTTP server components should be run with `handle` rather than `run`";
-    let has_message = |image: Vec<u8>| image.windows(MESSAGE.len()).any(|at| at[0] == MESSAGE[0] && at == MESSAGE);
+    let has_message = |image: Vec<u8>| {
+        image
+            .windows(MESSAGE.len())
+            .any(|at| at[0] == MESSAGE[0] && at == MESSAGE)
+    };
     component.serialize().is_ok_and(has_message)
 }
 
@@ -206,7 +271,11 @@ enum Version {
 
 /// The newest version present.
 fn version(has_2: bool, has_3: bool) -> Option<Version> {
-    if has_3 { Some(Version::Wasi3) } else { has_2.then_some(Version::Wasi2) }
+    if has_3 {
+        Some(Version::Wasi3)
+    } else {
+        has_2.then_some(Version::Wasi2)
+    }
 }
 
 /// Checks that a core module exports the function `_start`.
@@ -214,5 +283,8 @@ fn has_start(module: &Module) -> Result<(), String> {
     if matches!(module.get_export("_start"), Some(ExternType::Func(_))) {
         return Ok(());
     }
-    Err("the module exports no function `_start`; only a component can offer functions to call".to_owned())
+    Err(
+        "the module exports no function `_start`; only a component can offer functions to call"
+            .to_owned(),
+    )
 }

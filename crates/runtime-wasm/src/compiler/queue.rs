@@ -12,8 +12,9 @@ pub(super) struct Queue(Arc<Mutex<State>>);
 #[derive(Debug)]
 struct State {
     free: usize,
-    /// The cost of all jobs that were admitted after a wait. A job's rank is this sum at its arrival plus its own cost.
-    /// So later jobs overtake it only until they have cost as much as it does.
+    /// The cost of all jobs that were admitted after a wait. A job's rank is this sum at its
+    /// arrival plus its own cost. So later jobs overtake it only until they have cost as much as it
+    /// does.
     admitted: u64,
     arrivals: u64,
     /// The cost of each job, by rank and arrival.
@@ -26,7 +27,12 @@ pub(super) struct Permit(Option<Queue>);
 
 impl Queue {
     pub(super) fn new(permits: usize) -> Self {
-        Self(Arc::new(Mutex::new(State { free: permits.max(1), admitted: 0, arrivals: 0, waiting: BTreeMap::new() })))
+        Self(Arc::new(Mutex::new(State {
+            free: permits.max(1),
+            admitted: 0,
+            arrivals: 0,
+            waiting: BTreeMap::new(),
+        })))
     }
 
     /// Joins the queue. The job leaves it when the receiver is dropped.

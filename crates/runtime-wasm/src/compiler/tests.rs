@@ -7,11 +7,19 @@ use crate::http::application::{Application, ApplicationSource};
 
 fn compiler(dir: &tempfile::TempDir) -> Arc<Compiler> {
     let images = Arc::new(ImageStore::open(None, None).unwrap());
-    let options = WasmOptions { compile_concurrency: 1, ..WasmOptions::default() };
+    let options = WasmOptions {
+        compile_concurrency: 1,
+        ..WasmOptions::default()
+    };
     Arc::new(Compiler::new(
         Some(dir.path().to_owned()),
         images,
-        Arc::new(Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default())),
+        Arc::new(Engines::new(
+            1,
+            1 << 20,
+            Slicing::Fuel,
+            Interfaces::default(),
+        )),
         &options,
     ))
 }
@@ -20,20 +28,35 @@ fn compiler(dir: &tempfile::TempDir) -> Arc<Compiler> {
 fn image(compiler: &Compiler, cost: u64, fields: &str) -> Image {
     let filler = "f64.const 0 drop ".repeat(cost.div_ceil(10) as usize);
     let text = format!(r#"(module {fields} (func (export "_start") return {filler}))"#);
-    compiler.images.import(&format!("guest:{cost}"), text.as_bytes()).unwrap()
+    compiler
+        .images
+        .import(&format!("guest:{cost}"), text.as_bytes())
+        .unwrap()
 }
 
 fn is_optimised(compiler: &Compiler, program: &Program) -> bool {
-    Arc::ptr_eq(&program.code().flavor, &compiler.engines.flavor(Metering::Off, Calls::Single).unwrap())
+    Arc::ptr_eq(
+        &program.code().flavor,
+        &compiler
+            .engines
+            .flavor(Metering::Off, Calls::Single)
+            .unwrap(),
+    )
 }
 
 #[tokio::test]
 async fn a_small_image_does_not_wait_for_large_ones() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
-    let _taken = (compiler.large.enter(LARGE), compiler.background.enter(LARGE));
+    let _taken = (
+        compiler.large.enter(LARGE),
+        compiler.background.enter(LARGE),
+    );
     let small = image(&compiler, 10, "");
-    let program = compiler.program(&small, Metering::Off, |_| panic!("it is small")).await.unwrap();
+    let program = compiler
+        .program(&small, Metering::Off, |_| panic!("it is small"))
+        .await
+        .unwrap();
     assert!(is_optimised(&compiler, &program));
 }
 
@@ -46,7 +69,10 @@ async fn a_large_image_has_quick_code_first_and_optimised_code_from_then_on() {
     let table = "(table 50000 funcref)";
     let large = image(&compiler, LARGE, table);
     let was_slow = Cell::new(false);
-    let program = compiler.program(&large, Metering::Off, |_| was_slow.set(true)).await.unwrap();
+    let program = compiler
+        .program(&large, Metering::Off, |_| was_slow.set(true))
+        .await
+        .unwrap();
     assert!(was_slow.get() && !is_optimised(&compiler, &program));
     assert!(
         compiler
@@ -59,9 +85,14 @@ async fn a_large_image_has_quick_code_first_and_optimised_code_from_then_on() {
             looks.tick().await;
         }
     };
-    tokio::time::timeout(Duration::from_mins(1), optimised).await.expect("the code is optimised");
+    tokio::time::timeout(Duration::from_mins(1), optimised)
+        .await
+        .expect("the code is optimised");
     let large = image(&restarted, LARGE, table);
-    let program = restarted.program(&large, Metering::Off, |_| panic!("its code is kept")).await.unwrap();
+    let program = restarted
+        .program(&large, Metering::Off, |_| panic!("its code is kept"))
+        .await
+        .unwrap();
     assert!(is_optimised(&restarted, &program));
 }
 
@@ -72,7 +103,11 @@ async fn all_containers_of_an_image_give_up_their_wait_for_memory_together_and_m
     let small = image(&compiler, 10, "");
     compiler.memory.follow_machine(1 << 30, 0, 0);
     let started = tokio::time::Instant::now();
-    let create = || compiler.program(&small, Metering::Off, |delay| assert_ne!(delay, Delay::Compiling));
+    let create = || {
+        compiler.program(&small, Metering::Off, |delay| {
+            assert_ne!(delay, Delay::Compiling)
+        })
+    };
     for refusal in futures_util::future::join_all([create(), create(), create()]).await {
         assert!(refusal.is_err_and(|why| why.contains("the node can spare 0 MiB now")));
     }
@@ -86,10 +121,20 @@ async fn all_containers_of_an_image_give_up_their_wait_for_memory_together_and_m
 async fn a_program_keeps_its_quick_code_on_a_machine_that_is_too_small_to_optimise_it() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
-    let (job, _) = compiler.read(Engines::flavor, image(&compiler, LARGE, "").digest, Metering::Off).unwrap();
+    let (job, _) = compiler
+        .read(
+            Engines::flavor,
+            image(&compiler, LARGE, "").digest,
+            Metering::Off,
+        )
+        .unwrap();
     let program = compiler.quick_program(&job).unwrap();
-    compiler.memory.follow_machine(job.footprint.optimised, job.footprint.optimised, 0);
-    Arc::clone(&compiler).optimise_later(job, Arc::downgrade(&program)).await;
+    compiler
+        .memory
+        .follow_machine(job.footprint.optimised, job.footprint.optimised, 0);
+    Arc::clone(&compiler)
+        .optimise_later(job, Arc::downgrade(&program))
+        .await;
     assert!(!is_optimised(&compiler, &program));
 }
 
@@ -98,7 +143,10 @@ async fn cranelift_compiles_a_large_image_that_winch_refuses() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
     let large = image(&compiler, LARGE, "(func $again return_call $again)");
-    let program = compiler.program(&large, Metering::Off, |_| ()).await.unwrap();
+    let program = compiler
+        .program(&large, Metering::Off, |_| ())
+        .await
+        .unwrap();
     assert!(is_optimised(&compiler, &program));
 }
 
@@ -115,7 +163,10 @@ async fn under_virtual_time_winch_compiles_what_it_can_and_a_limit_of_fuel_takes
         (&plain, Metering::On, Engines::flavor),
     ] {
         let program = compiler.program(image, metering, |_| ()).await.unwrap();
-        assert!(Arc::ptr_eq(&program.code().flavor, &engine(&compiler.engines, metering, Calls::Single).unwrap()));
+        assert!(Arc::ptr_eq(
+            &program.code().flavor,
+            &engine(&compiler.engines, metering, Calls::Single).unwrap()
+        ));
     }
 }
 
@@ -133,12 +184,21 @@ async fn under_virtual_time_both_compilers_count_the_same_instructions() {
     let engines = Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default());
     let mut left = Vec::new();
     for choice in [Engines::quick as Choice, Engines::flavor] {
-        let engine = &choice(&engines, Metering::Virtual, Calls::Single).unwrap().engine;
+        let engine = &choice(&engines, Metering::Virtual, Calls::Single)
+            .unwrap()
+            .engine;
         let module = wasmtime::Module::new(engine, guest).unwrap();
         let mut store = wasmtime::Store::new(engine, ());
         store.set_fuel(1_000_000).unwrap();
-        let instance = wasmtime::Instance::new_async(&mut store, &module, &[]).await.unwrap();
-        instance.get_typed_func::<(), ()>(&mut store, "run").unwrap().call_async(&mut store, ()).await.unwrap();
+        let instance = wasmtime::Instance::new_async(&mut store, &module, &[])
+            .await
+            .unwrap();
+        instance
+            .get_typed_func::<(), ()>(&mut store, "run")
+            .unwrap()
+            .call_async(&mut store, ())
+            .await
+            .unwrap();
         left.push(store.get_fuel().unwrap());
     }
     assert!(left[0] == left[1] && left[0] < 999_000, "{left:?}");
@@ -148,21 +208,41 @@ async fn under_virtual_time_both_compilers_count_the_same_instructions() {
 #[tokio::test]
 async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
     let dir = tempfile::tempdir().unwrap();
-    let options = WasmOptions { code_cache: Some(dir.path().join("code")), ..WasmOptions::default() };
+    let options = WasmOptions {
+        code_cache: Some(dir.path().join("code")),
+        ..WasmOptions::default()
+    };
     let compiles = async || {
-        let engines = Arc::new(Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default()));
-        let compiler =
-            Arc::new(Compiler::new(None, Arc::new(ImageStore::open(None, None).unwrap()), engines, &options));
+        let engines = Arc::new(Engines::new(
+            1,
+            1 << 20,
+            Slicing::Fuel,
+            Interfaces::default(),
+        ));
+        let compiler = Arc::new(Compiler::new(
+            None,
+            Arc::new(ImageStore::open(None, None).unwrap()),
+            engines,
+            &options,
+        ));
         let large = image(&compiler, LARGE, "");
         let was_slow = Cell::new(false);
-        compiler.program(&large, Metering::On, |_| was_slow.set(true)).await.unwrap();
+        compiler
+            .program(&large, Metering::On, |_| was_slow.set(true))
+            .await
+            .unwrap();
         // Other runtimes may still have the image.
         compiler.forget(&large.digest);
         was_slow.get()
     };
     assert_eq!([compiles().await, compiles().await], [true, false]);
     for file in std::fs::read_dir(dir.path().join("code")).unwrap() {
-        std::fs::File::options().write(true).open(file.unwrap().path()).unwrap().set_len(100).unwrap();
+        std::fs::File::options()
+            .write(true)
+            .open(file.unwrap().path())
+            .unwrap()
+            .set_len(100)
+            .unwrap();
     }
     assert_eq!([compiles().await, compiles().await], [true, false]);
 }
@@ -188,9 +268,22 @@ async fn kept_code_of_a_program_does_not_serve_a_runtime_that_converts_it() {
     let dir = tempfile::tempdir().unwrap();
     let plain = compiler(&dir);
     let mut converting = compiler(&dir);
-    Arc::get_mut(&mut converting).unwrap().formats.push(Arc::new(Breaking));
-    assert!(plain.program(&image(&plain, 10, ""), Metering::On, |_| ()).await.is_ok());
-    assert!(converting.program(&image(&converting, 10, ""), Metering::On, |_| ()).await.is_err());
+    Arc::get_mut(&mut converting)
+        .unwrap()
+        .formats
+        .push(Arc::new(Breaking));
+    assert!(
+        plain
+            .program(&image(&plain, 10, ""), Metering::On, |_| ())
+            .await
+            .is_ok()
+    );
+    assert!(
+        converting
+            .program(&image(&converting, 10, ""), Metering::On, |_| ())
+            .await
+            .is_err()
+    );
 }
 
 #[test]
@@ -200,7 +293,10 @@ fn the_threads_of_a_compilation_end_with_it_and_free_what_they_hold() {
     }
     let (held, freed) = mpsc::channel::<()>();
     machine_code::on_own_threads(2, 0, move || HELD.set(Some(held))).unwrap();
-    assert_eq!(freed.recv_timeout(Duration::from_mins(1)), Err(mpsc::RecvTimeoutError::Disconnected));
+    assert_eq!(
+        freed.recv_timeout(Duration::from_mins(1)),
+        Err(mpsc::RecvTimeoutError::Disconnected)
+    );
 }
 
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
@@ -208,13 +304,24 @@ fn the_threads_of_a_compilation_end_with_it_and_free_what_they_hold() {
 async fn optimising_frees_the_quick_code_and_leaves_only_a_mapped_file() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
-    let (job, _) = compiler.read(Engines::flavor, image(&compiler, 10, "").digest, Metering::Off).unwrap();
+    let (job, _) = compiler
+        .read(
+            Engines::flavor,
+            image(&compiler, 10, "").digest,
+            Metering::Off,
+        )
+        .unwrap();
     let program = compiler.quick_program(&job).unwrap();
     let quick = Arc::downgrade(&program.code());
-    Arc::clone(&compiler).optimise_later(job, Arc::downgrade(&program)).await;
+    Arc::clone(&compiler)
+        .optimise_later(job, Arc::downgrade(&program))
+        .await;
     assert!(is_optimised(&compiler, &program) && quick.upgrade().is_none());
     let mapped = std::fs::read_to_string("/proc/self/maps").unwrap();
-    assert!(mapped.contains(dir.path().file_name().unwrap().to_str().unwrap()), "the code is a copy in memory");
+    assert!(
+        mapped.contains(dir.path().file_name().unwrap().to_str().unwrap()),
+        "the code is a copy in memory"
+    );
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -222,14 +329,29 @@ async fn optimising_frees_the_quick_code_and_leaves_only_a_mapped_file() {
 fn a_trap_in_quick_code_names_its_functions() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
-    let traps = image(&compiler, 10, r#"(func $gives_up unreachable) (func $tries (export "run") call $gives_up)"#);
-    let flavor = compiler.engines.quick(Metering::Off, Calls::Single).unwrap();
-    let code = MachineCode::compile(&flavor, &compiler.contents(&traps.digest).unwrap().0, 0).unwrap();
-    let Ok(Compiled::Module(module)) = code.load(&flavor.engine) else { panic!("the module does not load") };
+    let traps = image(
+        &compiler,
+        10,
+        r#"(func $gives_up unreachable) (func $tries (export "run") call $gives_up)"#,
+    );
+    let flavor = compiler
+        .engines
+        .quick(Metering::Off, Calls::Single)
+        .unwrap();
+    let code =
+        MachineCode::compile(&flavor, &compiler.contents(&traps.digest).unwrap().0, 0).unwrap();
+    let Ok(Compiled::Module(module)) = code.load(&flavor.engine) else {
+        panic!("the module does not load")
+    };
     let mut store = wasmtime::Store::new(&flavor.engine, ());
     store.set_epoch_deadline(1);
     let instance = wasmtime::Instance::new(&mut store, &module, &[]).unwrap();
-    let run = instance.get_typed_func::<(), ()>(&mut store, "run").unwrap();
+    let run = instance
+        .get_typed_func::<(), ()>(&mut store, "run")
+        .unwrap();
     let stack = format!("{:?}", run.call(&mut store, ()).unwrap_err());
-    assert!(stack.contains("!gives_up") && stack.contains("!tries"), "{stack}");
+    assert!(
+        stack.contains("!gives_up") && stack.contains("!tries"),
+        "{stack}"
+    );
 }

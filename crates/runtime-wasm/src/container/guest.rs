@@ -25,10 +25,14 @@ use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::wasi::sockets::wasi1::Descriptors;
 use crate::wasi::sockets::{GuestNetwork, Sockets};
 
-/// The data of each store: the `T` of wasmtime's `Store<T>` and `Linker<T>`. Host functions reach their state through a getter.
+/// The data of each store: the `T` of wasmtime's `Store<T>` and `Linker<T>`. Host functions reach
+/// their state through a getter.
 pub struct Guest(Kind);
 
-#[expect(clippy::large_enum_variant, reason = "nearly all stores are those of pods")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all stores are those of pods"
+)]
 enum Kind {
     Pod(PodGuest),
     /// The instance of a stub, with the channel for its one call.
@@ -43,7 +47,9 @@ impl Deref for Guest {
     type Target = PodGuest;
 
     fn deref(&self) -> &PodGuest {
-        let Kind::Pod(guest) = &self.0 else { unreachable!("{ONLY_PODS}") };
+        let Kind::Pod(guest) = &self.0 else {
+            unreachable!("{ONLY_PODS}")
+        };
         guest
     }
 }
@@ -51,7 +57,9 @@ impl Deref for Guest {
 #[doc(hidden)]
 impl DerefMut for Guest {
     fn deref_mut(&mut self) -> &mut PodGuest {
-        let Kind::Pod(guest) = &mut self.0 else { unreachable!("{ONLY_PODS}") };
+        let Kind::Pod(guest) = &mut self.0 else {
+            unreachable!("{ONLY_PODS}")
+        };
         guest
     }
 }
@@ -73,13 +81,19 @@ pub(crate) struct States {
 
 impl States {
     pub(crate) fn of<S: 'static>(&self) -> Option<&Arc<S>> {
-        self.all.iter().find(|state| state.0 == TypeId::of::<S>())?.1.downcast_ref()
+        self.all
+            .iter()
+            .find(|state| state.0 == TypeId::of::<S>())?
+            .1
+            .downcast_ref()
     }
 }
 
 impl fmt::Debug for States {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("States").field("container", &self.container).finish_non_exhaustive()
+        f.debug_struct("States")
+            .field("container", &self.container)
+            .finish_non_exhaustive()
     }
 }
 
@@ -95,7 +109,8 @@ pub struct PodGuest {
     pub(crate) descriptors: Descriptors,
     /// The files and directories of a core module.
     pub(crate) module_files: ModuleFiles,
-    /// The meters of a component's descriptors, by their index in the table. An entry stays until a new descriptor has its index.
+    /// The meters of a component's descriptors, by their index in the table. An entry stays until a
+    /// new descriptor has its index.
     pub(crate) meters: BTreeMap<u32, Metered>,
     pub(crate) memory: Limiter,
     /// `None`: the program imports only WASI's core.
@@ -107,7 +122,9 @@ pub struct PodGuest {
 
 impl fmt::Debug for Guest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Guest").field("is_stub", &self.is_stub()).finish_non_exhaustive()
+        f.debug_struct("Guest")
+            .field("is_stub", &self.is_stub())
+            .finish_non_exhaustive()
     }
 }
 
@@ -119,8 +136,17 @@ impl WasiView for Guest {
 
 impl WasiHttpView for Guest {
     fn http(&mut self) -> WasiHttpCtxView<'_> {
-        let PodGuest { wasi, network, http, .. } = &mut **self;
-        WasiHttpCtxView { hooks: network, table: wasi.ctx().table, ctx: http }
+        let PodGuest {
+            wasi,
+            network,
+            http,
+            ..
+        } = &mut **self;
+        WasiHttpCtxView {
+            hooks: network,
+            table: wasi.ctx().table,
+            ctx: http,
+        }
     }
 }
 
@@ -135,12 +161,23 @@ impl Guest {
 
     /// The channel of a stub, for its first call.
     pub(crate) fn take_forward(&mut self) -> Option<oneshot::Sender<Forwarded>> {
-        if let Kind::Stub(forward) = &mut self.0 { forward.take() } else { None }
+        if let Kind::Stub(forward) = &mut self.0 {
+            forward.take()
+        } else {
+            None
+        }
     }
 
-    /// Aborts the unfinished HTTP bodies of WASI 0.2. If they were only dropped with the store, wasmtime would end them as complete.
+    /// Aborts the unfinished HTTP bodies of WASI 0.2. If they were only dropped with the store,
+    /// wasmtime would end them as complete.
     pub(crate) fn abort_bodies(&mut self) {
-        for body in self.wasi.ctx().table.iter_mut().filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>()) {
+        for body in self
+            .wasi
+            .ctx()
+            .table
+            .iter_mut()
+            .filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>())
+        {
             let (unused, _) = HostOutgoingBody::new(StreamContext::Response, None, 1, 1);
             std::mem::replace(body, unused).abort();
         }
@@ -149,12 +186,15 @@ impl Guest {
     /// Its sockets, on the network of its pod.
     pub(crate) fn sockets(&mut self) -> Sockets<'_> {
         let PodGuest { wasi, network, .. } = &mut **self;
-        Sockets { net: network, table: wasi.ctx().table }
+        Sockets {
+            net: network,
+            table: wasi.ctx().table,
+        }
     }
 }
 
-/// Charges the instructions since the last look. Running code keeps its count in a register; this reading is only as
-/// exact as the account's interval.
+/// Charges the instructions since the last look. Running code keeps its count in a register; this
+/// reading is only as exact as the account's interval.
 pub(crate) fn charge_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::Result<()> {
     if !context.data().account.has_tank() {
         return Ok(());
@@ -163,14 +203,22 @@ pub(crate) fn charge_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::
     let guest = context.data_mut();
     let used = guest.fuel.saturating_sub(left);
     guest.fuel = left;
-    guest.account.charge_fuel(used).map_err(wasmtime::Error::new)?;
+    guest
+        .account
+        .charge_fuel(used)
+        .map_err(wasmtime::Error::new)?;
     Ok(())
 }
 
-/// Gives an instance the container's remaining fuel, or `most` if that is less. The instance has charged what it has used.
+/// Gives an instance the container's remaining fuel, or `most` if that is less. The instance has
+/// charged what it has used.
 pub(crate) fn refuel(store: &mut Store<Guest>, most: Option<u64>) -> wasmtime::Result<()> {
     if store.data().account.has_tank() {
-        let tank = store.data().account.charge_fuel(0)?.min(most.unwrap_or(u64::MAX));
+        let tank = store
+            .data()
+            .account
+            .charge_fuel(0)?
+            .min(most.unwrap_or(u64::MAX));
         store.set_fuel(tank)?;
         store.data_mut().fuel = tank;
     }

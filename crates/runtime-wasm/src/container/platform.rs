@@ -10,8 +10,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use coracle_runtime::{
-    ContainerId, ContainerSpec, KeyValueAnswering, KeyValueCall, KeyValueError, LogStream, RuntimeEvent, RuntimeHost,
-    Sandbox,
+    ContainerId, ContainerSpec, KeyValueAnswering, KeyValueCall, KeyValueError, LogStream,
+    RuntimeEvent, RuntimeHost, Sandbox,
 };
 use coracle_sandbox::usage::Full;
 use tokio::sync::{Mutex, watch};
@@ -23,7 +23,8 @@ use crate::http::outgoing::HttpClient;
 use crate::wasi::allowed_hosts::HostFilter;
 use crate::wasi::stdio::{Log, Outputs};
 
-/// The least time between two changes of readiness, because the node writes each into the pod's status.
+/// The least time between two changes of readiness, because the node writes each into the pod's
+/// status.
 const READINESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state that a container's instances share.
@@ -40,7 +41,8 @@ pub(crate) struct Platform {
     pub(crate) http: OnceLock<HttpClient>,
     /// The last readiness report and its time. A guest counts as ready before its first report.
     readiness: Mutex<(bool, Option<Instant>)>,
-    /// The ports on which its clients expect it, and whether it was told that it listens on one of them.
+    /// The ports on which its clients expect it, and whether it was told that it listens on one of
+    /// them.
     ports: Vec<u16>,
     listens: AtomicBool,
     /// Whether the log has named a disk limit.
@@ -49,19 +51,27 @@ pub(crate) struct Platform {
 
 impl fmt::Debug for Platform {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Platform").field("container", &self.container).finish_non_exhaustive()
+        f.debug_struct("Platform")
+            .field("container", &self.container)
+            .finish_non_exhaustive()
     }
 }
 
 impl Platform {
-    /// For a new container, or for one of its components with the container's `ending`. The error names a malformed annotation.
+    /// For a new container, or for one of its components with the container's `ending`. The error
+    /// names a malformed annotation.
     pub(crate) fn new(
         host: &Arc<dyn RuntimeHost>,
         spec: &ContainerSpec,
         outputs: &Arc<Outputs>,
         component: Option<(Membership, watch::Sender<Ending>)>,
     ) -> Result<Self, String> {
-        let log = Log::new(Arc::clone(host), spec.id.clone(), LogStream::Stderr, Arc::clone(outputs));
+        let log = Log::new(
+            Arc::clone(host),
+            spec.id.clone(),
+            LogStream::Stderr,
+            Arc::clone(outputs),
+        );
         let (component, ending) = component.unzip();
         Ok(Self {
             container: spec.id.clone(),
@@ -77,16 +87,20 @@ impl Platform {
         })
     }
 
-    /// Names the limit in the log when one first fails a guest's call. The guest itself learns only that the disk is full.
+    /// Names the limit in the log when one first fails a guest's call. The guest itself learns only
+    /// that the disk is full.
     pub(crate) fn report_disk_limit(&self, error: &io::Error) {
-        if let Some(full) = error.get_ref().and_then(|cause| cause.downcast_ref::<Full>())
+        if let Some(full) = error
+            .get_ref()
+            .and_then(|cause| cause.downcast_ref::<Full>())
             && !self.has_met_disk_limit.swap(true, Ordering::Relaxed)
         {
             self.log.line(&format!("coracle: {full}"));
         }
     }
 
-    /// A guest listens on a port: the first that its container's spec names makes the container ready where no probe does.
+    /// A guest listens on a port: the first that its container's spec names makes the container
+    /// ready where no probe does.
     pub(crate) fn listens_on(&self, port: u16) {
         if self.ports.contains(&port) {
             self.serves();
@@ -96,12 +110,18 @@ impl Platform {
     /// Clients of the container are served from now on.
     pub(crate) fn serves(&self) {
         if !self.listens.swap(true, Ordering::Relaxed) {
-            self.host.event(RuntimeEvent::Listening { id: self.container.clone() });
+            self.host.event(RuntimeEvent::Listening {
+                id: self.container.clone(),
+            });
         }
     }
 
-    /// Keeps the container unready during `start`, however long that takes. Afterwards the guest's own last report holds.
-    pub(crate) async fn unready_during<T, E>(&self, start: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    /// Keeps the container unready during `start`, however long that takes. Afterwards the guest's
+    /// own last report holds.
+    pub(crate) async fn unready_during<T, E>(
+        &self,
+        start: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
         self.say_ready(false);
         let started = start.await?;
         self.say_ready(self.readiness.lock().await.0);
@@ -110,7 +130,10 @@ impl Platform {
     }
 
     fn say_ready(&self, ready: bool) {
-        self.host.event(RuntimeEvent::ReadinessSaid { id: self.container.clone(), ready });
+        self.host.event(RuntimeEvent::ReadinessSaid {
+            id: self.container.clone(),
+            ready,
+        });
     }
 }
 
@@ -133,7 +156,11 @@ struct Handle {
 /// Leaves out the environment, which may hold Secrets.
 impl fmt::Debug for Handle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}/{}", self.namespace, self.pod, self.platform.container.container)
+        write!(
+            f,
+            "{}/{}/{}",
+            self.namespace, self.pod, self.platform.container.container
+        )
     }
 }
 
@@ -185,7 +212,8 @@ impl ContainerHandle {
         &self.0.metadata.node
     }
 
-    /// The name of the pod's ServiceAccount. With the namespace it is the caller's identity; a pod's author chooses labels freely.
+    /// The name of the pod's ServiceAccount. With the namespace it is the caller's identity; a
+    /// pod's author chooses labels freely.
     pub fn service_account(&self) -> &str {
         &self.0.service_account
     }
@@ -202,20 +230,34 @@ impl ContainerHandle {
 
     /// The name of the calling component, if the container runs an application.
     pub fn component(&self) -> Option<&str> {
-        self.0.platform.hosts.component.as_ref().map(|component| component.name.as_str())
+        self.0
+            .platform
+            .hosts
+            .component
+            .as_ref()
+            .map(|component| component.name.as_str())
     }
 
-    /// The container's environment in its order, with the values of ConfigMaps and Secrets. A [component](Self::component) has only its variables.
+    /// The container's environment in its order, with the values of ConfigMaps and Secrets. A
+    /// [component](Self::component) has only its variables.
     pub fn env(&self) -> &[(String, String)] {
         &self.0.env
     }
 
-    /// Calls one of the pod's buckets, with the rights and bounds of `wasi:keyvalue`. The empty name means `default`.
+    /// Calls one of the pod's buckets, with the rights and bounds of `wasi:keyvalue`. The empty
+    /// name means `default`.
     ///
     /// A [component](Self::component) reaches only the buckets that its application gives it.
     pub fn key_value(&self, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
         let name = if bucket.is_empty() { "default" } else { bucket };
-        if self.0.platform.hosts.component.as_ref().is_some_and(|component| !component.buckets.contains(name)) {
+        if self
+            .0
+            .platform
+            .hosts
+            .component
+            .as_ref()
+            .is_some_and(|component| !component.buckets.contains(name))
+        {
             return Box::pin(std::future::ready(Err(KeyValueError::AccessDenied)));
         }
         self.0.platform.host.key_value(self.pod_uid(), bucket, call)
@@ -235,10 +277,17 @@ impl ContainerHandle {
     /// Waits until [`Self::is_terminating`] is true.
     pub async fn terminating(&self) {
         // This handle keeps the sender.
-        let _ = self.0.platform.ending.subscribe().wait_for(|ending| *ending >= Ending::Interrupt).await;
+        let _ = self
+            .0
+            .platform
+            .ending
+            .subscribe()
+            .wait_for(|ending| *ending >= Ending::Interrupt)
+            .await;
     }
 
-    /// Says whether the container is ready, in addition to its probes. A change waits until 100 ms after the last one.
+    /// Says whether the container is ready, in addition to its probes. A change waits until 100 ms
+    /// after the last one.
     pub async fn set_ready(&self, ready: bool) {
         let mut said = self.0.platform.readiness.lock().await;
         if said.0 == ready {

@@ -1,6 +1,7 @@
 //! The limits and usage of one container: CPU time, memory, instructions.
 //!
-//! Every instance of a container (one for a command, one a request for a service) draws on the same account.
+//! Every instance of a container (one for a command, one a request for a service) draws on the same
+//! account.
 
 mod bucket;
 mod quota;
@@ -18,17 +19,18 @@ use crate::cpu::slices::Slicing;
 use crate::cpu::virtual_core::{SLICE_FUEL_MAX, core_time};
 use crate::memory::{MemoryAccount, NodeMemory, PodMemory};
 
-/// The period over which CPU and fuel quotas are kept. It is short enough that a limited service answers evenly, and
-/// long enough that an epoch tick is a small part of it.
+/// The period over which CPU and fuel quotas are kept. It is short enough that a limited service
+/// answers evenly, and long enough that an epoch tick is a small part of it.
 const PERIOD: Duration = Duration::from_millis(50);
-/// Instructions after which a guest's count is brought up to date, where no rate asks for more often.
+/// Instructions after which a guest's count is brought up to date, where no rate asks for more
+/// often.
 const FUEL_INTERVAL_MAX: u64 = 10_000_000;
 /// The least: below it a guest would do little but count.
 const FUEL_INTERVAL_MIN: u64 = 10_000;
 /// Nanoseconds of CPU a second in a thousandth of a core.
 const NANOS_A_MILLI: u64 = 1_000_000;
-/// The least time between two reports of a container's traps. A node records a pod's Events at this rate in the long run, so more
-/// reports would displace the pod's other Events.
+/// The least time between two reports of a container's traps. A node records a pod's Events at this
+/// rate in the long run, so more reports would displace the pod's other Events.
 const TRAP_REPORT_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The limits that the containers of one pod share.
@@ -51,7 +53,8 @@ pub(crate) struct Account {
     pub(crate) may_block: bool,
     /// Whether its time slices are counts of instructions.
     by_fuel: bool,
-    /// Instructions after which an instance's count is brought up to date: a part of a period's, where there is a rate.
+    /// Instructions after which an instance's count is brought up to date: a part of a period's,
+    /// where there is a rate.
     pub(crate) fuel_interval: u64,
     fuel_used: AtomicU64,
     fuel_total: Option<u64>,
@@ -67,23 +70,35 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    pub(crate) fn new(limits: &Limits, pod: &PodAccount, node: &Arc<NodeMemory>, slicing: &Slicing) -> Self {
+    pub(crate) fn new(
+        limits: &Limits,
+        pod: &PodAccount,
+        node: &Arc<NodeMemory>,
+        slicing: &Slicing,
+    ) -> Self {
         let now = slicing.now();
         let by_fuel = slicing.is_by_fuel();
         let bucket = |per_second| Mutex::new(Bucket::new(per_second, PERIOD, now));
-        let often = (limits.fuel_per_second.unwrap_or(u64::MAX) / 200).clamp(FUEL_INTERVAL_MIN, FUEL_INTERVAL_MAX);
+        let often = (limits.fuel_per_second.unwrap_or(u64::MAX) / 200)
+            .clamp(FUEL_INTERVAL_MIN, FUEL_INTERVAL_MAX);
         let account = Self {
             cpu_nanos: AtomicU64::new(0),
             cpu: Quota::default(),
             pod_cpu: Arc::clone(&pod.cpu),
-            memory: Arc::new(MemoryAccount::in_pod(limits, Arc::clone(&pod.memory), Arc::clone(node))),
+            memory: Arc::new(MemoryAccount::in_pod(
+                limits,
+                Arc::clone(&pod.memory),
+                Arc::clone(node),
+            )),
             metered: limits.fuel.is_some() || limits.fuel_per_second.is_some(),
             may_block: false,
             by_fuel,
             fuel_interval: if by_fuel { SLICE_FUEL_MAX } else { often },
             fuel_used: AtomicU64::new(0),
             fuel_total: limits.fuel,
-            fuel: limits.fuel_per_second.map(|per_second| bucket(per_second.max(1))),
+            fuel: limits
+                .fuel_per_second
+                .map(|per_second| bucket(per_second.max(1))),
             niceness: AtomicI32::default(),
             weight: AtomicU64::default(),
             requests: AtomicU64::default(),
@@ -94,18 +109,24 @@ impl Account {
         account
     }
 
-    /// Counts an instance that failed in a request or a call. Returns whether the node should be told of this one.
+    /// Counts an instance that failed in a request or a call. Returns whether the node should be
+    /// told of this one.
     pub(crate) fn count_trap(&self, now: Instant) -> bool {
         self.traps.fetch_add(1, Ordering::Relaxed);
-        let mut reported_at = self.trap_reported_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = reported_at.is_none_or(|at| now.saturating_duration_since(at) >= TRAP_REPORT_INTERVAL);
+        let mut reported_at = self
+            .trap_reported_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let is_due =
+            reported_at.is_none_or(|at| now.saturating_duration_since(at) >= TRAP_REPORT_INTERVAL);
         if is_due {
             *reported_at = Some(now);
         }
         is_due
     }
 
-    /// Changes the CPU and memory of the container and its pod. A memory limit below the use is refused, and changes nothing.
+    /// Changes the CPU and memory of the container and its pod. A memory limit below the use is
+    /// refused, and changes nothing.
     pub(crate) fn resize(&self, limits: &Limits, now: Instant) -> Result<(), String> {
         self.memory.resize(limits)?;
         self.set_cpu(limits, now);
@@ -115,12 +136,18 @@ impl Account {
     fn set_cpu(&self, limits: &Limits, now: Instant) {
         self.cpu.set(limits.cpu_millis, now);
         self.pod_cpu.set(limits.shared.cpu_millis, now);
-        self.niceness.store(priority::while_spinning(limits.cpu_weight), Ordering::Relaxed);
-        self.weight.store(priority::weight(limits.cpu_weight), Ordering::Relaxed);
+        self.niceness.store(
+            priority::while_spinning(limits.cpu_weight),
+            Ordering::Relaxed,
+        );
+        self.weight
+            .store(priority::weight(limits.cpu_weight), Ordering::Relaxed);
     }
 
     fn buckets(&self) -> impl Iterator<Item = &Mutex<Bucket>> {
-        [self.cpu.bucket(), self.pod_cpu.bucket(), self.fuel.as_ref()].into_iter().flatten()
+        [self.cpu.bucket(), self.pod_cpu.bucket(), self.fuel.as_ref()]
+            .into_iter()
+            .flatten()
     }
 
     /// Whether its instances ever have to pause.
@@ -128,9 +155,17 @@ impl Account {
         self.buckets().next().is_some()
     }
 
-    /// How long the container's instances have to pause before they may run on; `None`: they may run.
+    /// How long the container's instances have to pause before they may run on; `None`: they may
+    /// run.
     pub(crate) fn pause(&self, now: Instant) -> Option<Duration> {
-        self.buckets().filter_map(|bucket| bucket.lock().unwrap_or_else(PoisonError::into_inner).pause(now)).max()
+        self.buckets()
+            .filter_map(|bucket| {
+                bucket
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .pause(now)
+            })
+            .max()
     }
 
     /// Charges CPU time.
@@ -155,9 +190,19 @@ impl Account {
 
     /// Charges instructions; answers how many are left for the instance to take at once.
     pub(crate) fn charge_fuel(&self, units: u64) -> Result<u64, FuelExhausted> {
-        let used = self.fuel_used.fetch_add(units, Ordering::Relaxed).saturating_add(units);
+        let used = self
+            .fuel_used
+            .fetch_add(units, Ordering::Relaxed)
+            .saturating_add(units);
         // Whole slices were spent as they were used.
-        spend(self.fuel.as_ref(), if self.by_fuel { units % self.fuel_interval } else { units });
+        spend(
+            self.fuel.as_ref(),
+            if self.by_fuel {
+                units % self.fuel_interval
+            } else {
+                units
+            },
+        );
         match self.fuel_total {
             None => Ok(u64::MAX),
             Some(total) if used < total => Ok(total - used),
@@ -179,7 +224,10 @@ impl Account {
 
 fn spend(bucket: Option<&Mutex<Bucket>>, units: u64) {
     if let Some(bucket) = bucket {
-        bucket.lock().unwrap_or_else(PoisonError::into_inner).spend(units);
+        bucket
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .spend(units);
     }
 }
 

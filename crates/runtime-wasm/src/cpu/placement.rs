@@ -1,4 +1,5 @@
-//! Where tasks run: on threads of the runtime's own, or inline on the caller's runtime, by its clock.
+//! Where tasks run: on threads of the runtime's own, or inline on the caller's runtime, by its
+//! clock.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,7 +15,8 @@ const TASKS_KEPT: usize = 256;
 /// Bytes that one instance draws before they begin again.
 const DRAWN_BYTES: usize = 64 << 10;
 
-/// Spawns tasks on a runtime. On the caller's runtime they are remembered, because they have to end before it does.
+/// Spawns tasks on a runtime. On the caller's runtime they are remembered, because they have to end
+/// before it does.
 #[derive(Clone, Debug)]
 pub(crate) struct Spawner {
     handle: Handle,
@@ -30,12 +32,18 @@ struct Spawned {
 impl Spawner {
     /// On a runtime that ends its tasks itself.
     pub(crate) fn on(handle: &Handle) -> Self {
-        Self { handle: handle.clone(), spawned: None }
+        Self {
+            handle: handle.clone(),
+            spawned: None,
+        }
     }
 
     /// On a runtime that goes on after [`Self::end`].
     pub(crate) fn beside(handle: Handle) -> Self {
-        Self { handle, spawned: Some(Arc::default()) }
+        Self {
+            handle,
+            spawned: Some(Arc::default()),
+        }
     }
 
     pub(crate) fn spawn<F>(&self, task: F) -> JoinHandle<F::Output>
@@ -62,7 +70,12 @@ impl Spawner {
     /// Ends the tasks spawned on the caller's runtime.
     pub(crate) fn end(&self) {
         let Some(spawned) = &self.spawned else { return };
-        for task in spawned.lock().unwrap_or_else(PoisonError::into_inner).tasks.drain(..) {
+        for task in spawned
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .tasks
+            .drain(..)
+        {
             task.abort();
         }
     }
@@ -78,16 +91,36 @@ pub(crate) struct Inline {
 
 impl Inline {
     pub(crate) fn new(wall: Timestamp, seed: u64) -> Self {
-        Self { origin: Instant::now(), wall, rng: Mutex::new(Rng::seeded(seed)) }
+        Self {
+            origin: Instant::now(),
+            wall,
+            rng: Mutex::new(Rng::seeded(seed)),
+        }
     }
 
     /// Gives an instance this time and this randomness.
     pub(crate) fn furnish(&self, builder: &mut WasiCtxBuilder) {
-        let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner).fork();
-        let mut drawn =
-            || Deterministic::new((0..DRAWN_BYTES / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect());
-        let clock = VirtualClock { origin: self.origin, wall: self.wall };
-        builder.wall_clock(clock).monotonic_clock(clock).secure_random(drawn()).insecure_random(drawn());
+        let mut rng = self
+            .rng
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .fork();
+        let mut drawn = || {
+            Deterministic::new(
+                (0..DRAWN_BYTES / 8)
+                    .flat_map(|_| rng.next_u64().to_le_bytes())
+                    .collect(),
+            )
+        };
+        let clock = VirtualClock {
+            origin: self.origin,
+            wall: self.wall,
+        };
+        builder
+            .wall_clock(clock)
+            .monotonic_clock(clock)
+            .secure_random(drawn())
+            .insecure_random(drawn());
         builder.insecure_random_seed(u128::from(rng.next_u64()));
     }
 }
@@ -105,7 +138,8 @@ impl HostWallClock for VirtualClock {
     }
 
     fn now(&self) -> Duration {
-        Duration::from_nanos(u64::try_from(self.wall.as_nanos()).unwrap_or_default()) + self.origin.elapsed()
+        Duration::from_nanos(u64::try_from(self.wall.as_nanos()).unwrap_or_default())
+            + self.origin.elapsed()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Balances the CPU between spinning guests and services.
 //!
-//! Spinning guests have a lower priority than services, which keeps responses fast. Services that are never idle would starve them. Their priority
-//! then rises step by step until they get half the services' share, weighted by requests. A service that waits for clients keeps its priority,
+//! Spinning guests have a lower priority than services, which keeps responses fast. Services that
+//! are never idle would starve them. Their priority then rises step by step until they get half the
+//! services' share, weighted by requests. A service that waits for clients keeps its priority,
 //! however many guests spin.
 //!
 //! This module schedules nothing. It only computes a thread's niceness.
@@ -11,7 +12,8 @@ use std::time::Duration;
 
 /// By how much one look changes the niceness: that twice as much, or half as much, follows from it.
 const STEP: i32 = 3;
-/// The largest boost: the least nice thread that spins is as nice as the threads that answer requests.
+/// The largest boost: the least nice thread that spins is as nice as the threads that answer
+/// requests.
 const EARLIER_MAX: i32 = 18;
 
 /// The measurements since the last adjustment, and the current boost.
@@ -38,12 +40,14 @@ struct Seen {
 impl Seen {
     fn add(&self, nanos: u64, weight: u64) {
         self.nanos.fetch_add(nanos, Ordering::Relaxed);
-        self.asked.fetch_add(nanos.saturating_mul(weight), Ordering::Relaxed);
+        self.asked
+            .fetch_add(nanos.saturating_mul(weight), Ordering::Relaxed);
     }
 
     /// Their CPU time, and their average request.
     fn take(&self) -> (f64, f64) {
-        let [nanos, asked] = [&self.nanos, &self.asked].map(|seen| seen.swap(0, Ordering::Relaxed) as f64);
+        let [nanos, asked] =
+            [&self.nanos, &self.asked].map(|seen| seen.swap(0, Ordering::Relaxed) as f64);
         (nanos, asked / nanos.max(1.0))
     }
 }
@@ -76,10 +80,14 @@ impl Shares {
         self.spinning.load(Ordering::SeqCst) > 0
     }
 
-    /// Records the CPU time of a spinning guest that requests `weight` thousandths of a core, over the wall time `took`.
+    /// Records the CPU time of a spinning guest that requests `weight` thousandths of a core, over
+    /// the wall time `took`.
     pub(crate) fn spun(&self, nanos: u64, weight: u64, took: Duration) {
         self.spun.add(nanos, weight);
-        self.wanted.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.wanted.fetch_add(
+            u64::try_from(took.as_nanos()).unwrap_or(u64::MAX),
+            Ordering::Relaxed,
+        );
     }
 
     /// Adjusts the boost from the latest measurements, and resets them.
@@ -113,9 +121,14 @@ mod tests {
 
     const OWN: i32 = 19;
 
-    /// The niceness after `looks` adjustments. Each period has the given nanoseconds of answering, spinning and wanted spinning, with the given
-    /// requests.
-    fn after(shares: &Shares, looks: u32, [answered, spun, wanted]: [u64; 3], [services_ask, ask]: [u64; 2]) -> i32 {
+    /// The niceness after `looks` adjustments. Each period has the given nanoseconds of answering,
+    /// spinning and wanted spinning, with the given requests.
+    fn after(
+        shares: &Shares,
+        looks: u32,
+        [answered, spun, wanted]: [u64; 3],
+        [services_ask, ask]: [u64; 2],
+    ) -> i32 {
         let _spins = shares.spins();
         for _ in 0..looks {
             shares.answered(answered, services_ask);
@@ -130,8 +143,14 @@ mod tests {
         let shares = Shares::default();
         let alike = [100, 100];
         assert_eq!(after(&shares, 5, [300, 900, 1_000], alike), OWN);
-        assert_eq!(after(&shares, 20, [1_000, 10, 1_000], alike), OWN - EARLIER_MAX);
-        assert_eq!(after(&shares, 20, [1_000, 700, 1_000], alike), OWN - EARLIER_MAX);
+        assert_eq!(
+            after(&shares, 20, [1_000, 10, 1_000], alike),
+            OWN - EARLIER_MAX
+        );
+        assert_eq!(
+            after(&shares, 20, [1_000, 700, 1_000], alike),
+            OWN - EARLIER_MAX
+        );
         assert_eq!(after(&shares, 20, [300, 900, 1_000], alike), OWN);
     }
 
@@ -139,12 +158,21 @@ mod tests {
     fn what_is_little_follows_from_what_both_ask_for() {
         let shares = Shares::default();
         assert_eq!(after(&shares, 20, [1_000, 100, 1_000], [1_000, 100]), OWN);
-        assert_eq!(after(&shares, 20, [1_000, 20, 1_000], [1_000, 100]), OWN - EARLIER_MAX);
-        assert_eq!(after(&Shares::default(), 20, [100, 400, 1_000], [100, 1_000]), OWN - EARLIER_MAX);
+        assert_eq!(
+            after(&shares, 20, [1_000, 20, 1_000], [1_000, 100]),
+            OWN - EARLIER_MAX
+        );
+        assert_eq!(
+            after(&Shares::default(), 20, [100, 400, 1_000], [100, 1_000]),
+            OWN - EARLIER_MAX
+        );
     }
 
     #[test]
     fn who_has_all_that_it_wants_does_not_come_earlier_however_little_that_is() {
-        assert_eq!(after(&Shares::default(), 20, [1_000, 10, 11], [100, 100]), OWN);
+        assert_eq!(
+            after(&Shares::default(), 20, [1_000, 10, 11], [100, 100]),
+            OWN
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Ends the guests' thread pools in a safe order.
 //!
-//! A guest that spins or has files runs outside its pool's workers, but uses the pool's timers. tokio panics at a timer of a pool that has ended.
+//! A guest that spins or has files runs outside its pool's workers, but uses the pool's timers.
+//! tokio panics at a timer of a pool that has ended.
 
 use std::time::Duration;
 
@@ -9,11 +10,13 @@ use tokio::time::{interval, timeout};
 
 use crate::cpu::slices::Slicing;
 
-/// The longest wait for the last slices. A guest that is blocked on a pipe never finishes its slice.
+/// The longest wait for the last slices. A guest that is blocked on a pipe never finishes its
+/// slice.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Returns at once, and ends the pools when no guest is in a slice. The caller has closed `slicing`, so no further slice begins.
+/// Returns at once, and ends the pools when no guest is in a slice. The caller has closed
+/// `slicing`, so no further slice begins.
 pub(crate) fn after_guests(pools: [Runtime; 2], slicing: Slicing, patience: Duration) {
     let handle = pools[0].handle().clone();
     handle.spawn(async move {
@@ -68,7 +71,12 @@ mod tests {
             Poll::<()>::Pending
         });
         let memory = Arc::new(NodeMemory::new(u64::MAX));
-        let account = Arc::new(Account::new(&Limits::default(), &PodAccount::default(), &memory, &slicing));
+        let account = Arc::new(Account::new(
+            &Limits::default(),
+            &PodAccount::default(),
+            &memory,
+            &slicing,
+        ));
         handle.spawn(Sliced::new(guest, account, slicing.clone()));
         assert_eq!(said.recv(), Ok("spins"));
         slicing.close();

@@ -1,33 +1,43 @@
-//! The CPU scheduler of guests. It enforces `limits.cpu`, and it keeps a guest that computes from delaying a guest that answers.
+//! The CPU scheduler of guests. It enforces `limits.cpu`, and it keeps a guest that computes from
+//! delaying a guest that answers.
 //!
-//! 1. A guest is a future, wrapped in [`Sliced`]. The [`Ticker`] advances wasmtime's epoch every millisecond, and running guests then yield.
-//!    A *slice* is a guest's time until that yield. The ticker sleeps while no guest runs.
-//! 2. `Sliced` charges each poll to the container (`account.rs`), and a container over its quota sleeps. `thread_time.rs` measures the poll.
-//! 3. A guest that waits before its slice ends *answers*. It runs on tokio's threads, beside its connections.
-//! 4. A guest that uses up its slice *spins*. It moves to a thread of its own (`spinning.rs`) until it waits again. `wakes.rs` tells a yield
-//!    from a wait: a yielding future wakes itself.
-//! 5. The kernel chooses between the threads. Spinning threads have a low priority (a high *niceness*), and a larger `requests.cpu`
-//!    raises it (`priority.rs`).
-//! 6. Busy services would starve those threads. So `shares.rs` lowers the niceness until spinning guests get half of the services' time,
-//!    both weighted by their requests.
+//! 1. A guest is a future, wrapped in [`Sliced`]. The [`Ticker`] advances wasmtime's epoch every
+//!    millisecond, and running guests then yield. A *slice* is a guest's time until that yield. The
+//!    ticker sleeps while no guest runs.
+//! 2. `Sliced` charges each poll to the container (`account.rs`), and a container over its quota
+//!    sleeps. `thread_time.rs` measures the poll.
+//! 3. A guest that waits before its slice ends *answers*. It runs on tokio's threads, beside its
+//!    connections.
+//! 4. A guest that uses up its slice *spins*. It moves to a thread of its own (`spinning.rs`) until
+//!    it waits again. `wakes.rs` tells a yield from a wait: a yielding future wakes itself.
+//! 5. The kernel chooses between the threads. Spinning threads have a low priority (a high
+//!    *niceness*), and a larger `requests.cpu` raises it (`priority.rs`).
+//! 6. Busy services would starve those threads. So `shares.rs` lowers the niceness until spinning
+//!    guests get half of the services' time, both weighted by their requests.
 //!
 //! The remaining rules refine these steps:
 //!
 //! - The first tick after a wait ends no slice that has just begun ([`is_over`]).
-//! - No tick interrupts the host, so a long write of output checks the clock itself ([`poll_yield`]).
+//! - No tick interrupts the host, so a long write of output checks the clock itself
+//!   ([`poll_yield`]).
 //! - Ticks are rarer while only spinning guests run.
 //! - A spinning guest over its quota sleeps on its own thread, so the pause wakes no other thread.
 //! - The number of spinning threads has a bound. Further guests take turns.
 //! - Services and commands answer on separate threads.
-//! - A reused instance that wakes itself continues at once, because tokio would wake another thread (`wakes.rs`, `reuse.rs`).
-//! - A reused instance with several requests lets its connections read more, and then answers them together.
-//! - A reused instance spins only after several slices in a row. Its queued requests then go to another instance.
-//! - A component with files may block its thread, so tokio's other tasks leave that thread first. One that imports an interface of the host
-//!   program counts as such a component.
+//! - A reused instance that wakes itself continues at once, because tokio would wake another thread
+//!   (`wakes.rs`, `reuse.rs`).
+//! - A reused instance with several requests lets its connections read more, and then answers them
+//!   together.
+//! - A reused instance spins only after several slices in a row. Its queued requests then go to
+//!   another instance.
+//! - A component with files may block its thread, so tokio's other tasks leave that thread first.
+//!   One that imports an interface of the host program counts as such a component.
 //!
-//! Under virtual time there are no threads and no ticker: a slice is a count of instructions. `permits.rs` only bounds the number of instances.
+//! Under virtual time there are no threads and no ticker: a slice is a count of instructions.
+//! `permits.rs` only bounds the number of instances.
 //!
-//! The bench `wasm-cpu` measures steps 1, 2 and 5, `wasm-http` step 3, `wasm-hostile` steps 4 and 5, and `wasm-shares` step 6.
+//! The bench `wasm-cpu` measures steps 1, 2 and 5, `wasm-http` step 3, `wasm-hostile` steps 4 and
+//! 5, and `wasm-shares` step 6.
 
 use std::cell::Cell;
 use std::fmt;
@@ -56,14 +66,16 @@ const TICK: Duration = Duration::from_millis(1);
 const SPINNING_TICK: Duration = Duration::from_millis(4);
 /// The ticks without a running service after which the ticker parks.
 const IDLE_TICKS: u32 = 5;
-/// The period of the CPU share adjustment. A shorter one would undercount a guest that has just begun.
+/// The period of the CPU share adjustment. A shorter one would undercount a guest that has just
+/// begun.
 const LOOK: Duration = Duration::from_millis(500);
-/// Guests for each processor that spin at one time, each on its thread: the kernel shares it among them, by their requests.
+/// Guests for each processor that spin at one time, each on its thread: the kernel shares it among
+/// them, by their requests.
 const SPINNING_EACH: usize = 8;
 /// The turn of a spinning guest while others wait.
 const TURN: Duration = Duration::from_millis(10);
-/// The most concurrent guests with files. Each has a thread that may block on a disk, or for ever on a pipe. So the bound exceeds a node's default
-/// number of pods.
+/// The most concurrent guests with files. Each has a thread that may block on a disk, or for ever
+/// on a pipe. So the bound exceeds a node's default number of pods.
 pub(crate) const WITH_FILES_MAX: usize = 512;
 
 thread_local! {
@@ -87,7 +99,8 @@ enum Slice {
 
 /// A guest that runs on this thread has seen a tick; whether it yields.
 ///
-/// The first tick may date from a time when the guest waited. Counting it would make a service yield at every other request.
+/// The first tick may date from a time when the guest waited. Counting it would make a service
+/// yield at every other request.
 pub(crate) fn is_over() -> bool {
     let is_over = match SLICE.get() {
         // A call of the host may have taken all of it.
@@ -105,7 +118,9 @@ pub(crate) fn is_interrupted() -> bool {
 
 /// Whether this thread's guest may continue, because its slice is not over.
 pub(crate) fn goes_on() -> bool {
-    let Some(since) = SINCE.get() else { return false };
+    let Some(since) = SINCE.get() else {
+        return false;
+    };
     if SLICE.get() != Slice::Ended && since.elapsed() < TICK {
         return true;
     }
@@ -113,12 +128,14 @@ pub(crate) fn goes_on() -> bool {
     false
 }
 
-/// Keeps this thread's guest on the shared threads although its slice is over. On a busy machine, an expired slice does not prove spinning.
+/// Keeps this thread's guest on the shared threads although its slice is over. On a busy machine,
+/// an expired slice does not prove spinning.
 pub(crate) fn may_answer() {
     SLICE.set(Slice::Runs);
 }
 
-/// Ends the slice of this thread's guest if it has lasted a tick. Long host calls use this, because no tick interrupts them.
+/// Ends the slice of this thread's guest if it has lasted a tick. Long host calls use this, because
+/// no tick interrupts them.
 pub(crate) fn poll_yield(cx: &Context<'_>) -> Poll<()> {
     if SINCE.get().is_none_or(|since| since.elapsed() < TICK) {
         return Poll::Ready(());
@@ -135,8 +152,8 @@ pub(crate) fn may_block() -> bool {
 
 /// Runs before the first file access of this thread's component.
 ///
-/// Its calls block on the disk directly. Most need not wait, and a hand-over to another thread costs ten times the call. So from now on the
-/// guest runs on a thread that may block.
+/// Its calls block on the disk directly. Most need not wait, and a hand-over to another thread
+/// costs ten times the call. So from now on the guest runs on a thread that may block.
 pub(crate) async fn has_files() {
     poll_fn(|cx| {
         // An inline runtime has no other thread.
@@ -153,7 +170,8 @@ pub(crate) async fn has_files() {
 
 /// Advances the epoch while guests run, and sleeps while none does.
 pub(crate) struct Ticker {
-    /// Counts turns on the shared threads: all turns so far in the upper half, the running ones in the lower.
+    /// Counts turns on the shared threads: all turns so far in the upper half, the running ones in
+    /// the lower.
     answering: AtomicU64,
     /// The ticker sleeps until it is woken, or for longer than a slice.
     parked: AtomicBool,
@@ -166,13 +184,16 @@ pub(crate) struct Ticker {
     spinning: Arc<Semaphore>,
     /// Permits for guests to wait for their quota on their own thread, which costs the least.
     dozing: Semaphore,
-    /// Permits for guests with files. One that blocks for ever can only delay other guests with files.
+    /// Permits for guests with files. One that blocks for ever can only delay other guests with
+    /// files.
     with_files: Arc<Semaphore>,
 }
 
 impl fmt::Debug for Ticker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ticker").field("answering", &self.answering).finish_non_exhaustive()
+        f.debug_struct("Ticker")
+            .field("answering", &self.answering)
+            .finish_non_exhaustive()
     }
 }
 
@@ -193,14 +214,19 @@ impl Ticker {
             with_files: Arc::new(Semaphore::new(WITH_FILES_MAX)),
         });
         let shared = Arc::clone(&ticker);
-        let thread = std::thread::Builder::new().name("coracle-epoch".to_owned()).spawn(move || shared.tick())?;
+        let thread = std::thread::Builder::new()
+            .name("coracle-epoch".to_owned())
+            .spawn(move || shared.tick())?;
         let _ = ticker.thread.set(thread.thread().clone());
         Ok(ticker)
     }
 
     /// Adds an engine whose epoch to advance.
     pub(crate) fn add(&self, engine: &Engine) {
-        self.engines.lock().unwrap_or_else(PoisonError::into_inner).push(engine.weak());
+        self.engines
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(engine.weak());
     }
 
     /// Ends the thread as soon as no guest is left that it could make yield.
@@ -209,7 +235,8 @@ impl Ticker {
         self.wake();
     }
 
-    /// A guest counts itself as running before it asks this. So either `shutdown.rs` sees the guest, or the guest begins no slice.
+    /// A guest counts itself as running before it asks this. So either `shutdown.rs` sees the
+    /// guest, or the guest begins no slice.
     fn is_closed(&self) -> bool {
         self.closed.load(Ordering::SeqCst)
     }
@@ -236,12 +263,16 @@ impl Ticker {
         }
     }
 
-    /// Sleeps until a service runs, or for one slice of the spinning guests. Returns whether a service runs, which needs a full slice before the
-    /// next tick.
+    /// Sleeps until a service runs, or for one slice of the spinning guests. Returns whether a
+    /// service runs, which needs a full slice before the next tick.
     fn rest(&self, answered: u64) -> bool {
-        // Announce the sleep, then check again. A starting guest does the reverse: it counts itself, then checks for the sleep.
+        // Announce the sleep, then check again. A starting guest does the reverse: it counts
+        // itself, then checks for the sleep.
         self.parked.store(true, Ordering::SeqCst);
-        let rest = match (self.shares.is_spinning(), self.closed.load(Ordering::SeqCst)) {
+        let rest = match (
+            self.shares.is_spinning(),
+            self.closed.load(Ordering::SeqCst),
+        ) {
             (true, _) => SPINNING_TICK,
             // A leftover handle to a dropped runtime then costs little.
             (false, true) => LOOK,
@@ -254,7 +285,8 @@ impl Ticker {
         self.answering.load(Ordering::SeqCst) != answered
     }
 
-    /// A tick for every engine; false where none is left. A guest has its engine: threads that end poll theirs a last few times.
+    /// A tick for every engine; false where none is left. A guest has its engine: threads that end
+    /// poll theirs a last few times.
     fn advance(&self) -> bool {
         let mut engines = self.engines.lock().unwrap_or_else(PoisonError::into_inner);
         engines.retain(|engine| engine.upgrade().inspect(Engine::increment_epoch).is_some());
@@ -263,12 +295,15 @@ impl Ticker {
 
     /// Sleeps on this thread for `pause`. False if no permit is free, or the caller has left.
     fn doze(&self, pause: Duration, left: &Left) -> bool {
-        self.dozing.try_acquire().is_ok_and(|_dozes| left.sleep(pause))
+        self.dozing
+            .try_acquire()
+            .is_ok_and(|_dozes| left.sleep(pause))
     }
 
     /// Marks a guest's turn on a shared thread.
     fn answers(&self) -> Answers<'_> {
-        self.answering.fetch_add((1 << u32::BITS) + 1, Ordering::SeqCst);
+        self.answering
+            .fetch_add((1 << u32::BITS) + 1, Ordering::SeqCst);
         self.wake_if_parked();
         Answers(self)
     }
@@ -316,13 +351,17 @@ impl Drop for Runs {
 pub(crate) enum Slicing {
     /// A tick; CPU time is measured.
     Ticks(Arc<Ticker>),
-    /// A count of instructions, which take the time of a virtual core: an inline runtime has no thread that could tick.
+    /// A count of instructions, which take the time of a virtual core: an inline runtime has no
+    /// thread that could tick.
     Fuel,
 }
 
 impl Slicing {
     /// The time, for quotas. tokio's clock is the machine's unless a test pauses it.
-    #[expect(clippy::unused_self, reason = "the clock belongs to the slices that it measures")]
+    #[expect(
+        clippy::unused_self,
+        reason = "the clock belongs to the slices that it measures"
+    )]
     pub(crate) fn now(&self) -> Instant {
         tokio::time::Instant::now().into_std()
     }
@@ -333,7 +372,11 @@ impl Slicing {
 
     /// Whether guests that do not ask for it have their instructions counted.
     pub(crate) fn metering(&self) -> Metering {
-        if self.is_by_fuel() { Metering::Virtual } else { Metering::Off }
+        if self.is_by_fuel() {
+            Metering::Virtual
+        } else {
+            Metering::Off
+        }
     }
 
     /// Adds an engine whose guests are to be sliced.
@@ -345,7 +388,9 @@ impl Slicing {
 
     /// Whether a thread is in a guest's turn.
     pub(crate) fn runs_guests(&self) -> bool {
-        let Self::Ticks(ticker) = self else { return false };
+        let Self::Ticks(ticker) = self else {
+            return false;
+        };
         ticker.shares.is_spinning() || ticker.answering.load(Ordering::SeqCst) as u32 != 0
     }
 
@@ -359,7 +404,8 @@ impl Slicing {
 
 /// A guest's future that runs within its account.
 ///
-/// The guest starts on the runtime's shared threads. If it is still busy when its slice ends, it moves to a spinning thread until it waits.
+/// The guest starts on the runtime's shared threads. If it is still busy when its slice ends, it
+/// moves to a spinning thread until it waits.
 pub(crate) struct Sliced<F: Future> {
     account: Arc<Account>,
     slicing: Slicing,
@@ -390,7 +436,10 @@ impl<F: Future> Guest<F> {
         SLICE.set(slice);
         SINCE.set(Some(now));
         HAS_FILES.set(self.has_files);
-        let polled = self.future.as_mut().poll(&mut Context::from_waker(self.notes.begin(task)));
+        let polled = self
+            .future
+            .as_mut()
+            .poll(&mut Context::from_waker(self.notes.begin(task)));
         self.notes.end();
         self.spins = SLICE.get() == Slice::Ended;
         self.has_files = HAS_FILES.get();
@@ -408,11 +457,14 @@ impl<F: Future> Guest<F> {
         let polled = self.run(task, Slice::Begins, now);
         let nanos = time.end(Instant::now());
         account.charge_cpu(nanos);
-        ticker.shares.answered(nanos, account.weight.load(Ordering::Relaxed));
+        ticker
+            .shares
+            .answered(nanos, account.weight.load(Ordering::Relaxed));
         polled
     }
 
-    /// Runs slices while the guest spins, the caller waits, no other guest needs the turn, and the niceness fits. Pauses as the quotas require.
+    /// Runs slices while the guest spins, the caller waits, no other guest needs the turn, and the
+    /// niceness fits. Pauses as the quotas require.
     fn spin(
         &mut self,
         (ticker, account, task): (&Ticker, &Account, &Waker),
@@ -435,7 +487,9 @@ impl<F: Future> Guest<F> {
             slice = Slice::Runs;
             let nanos = time.look();
             account.charge_cpu(nanos);
-            ticker.shares.spun(nanos, account.weight.load(Ordering::Relaxed), now.elapsed());
+            ticker
+                .shares
+                .spun(nanos, account.weight.load(Ordering::Relaxed), now.elapsed());
             if polled.is_ready() || !self.spins || !self.notes.is_due(task) || left.is_so() {
                 return polled;
             }
@@ -444,8 +498,15 @@ impl<F: Future> Guest<F> {
                 if pause.is_none() && since.elapsed() < TURN {
                     break;
                 }
-                turn = turn.and_then(|turn| next_turn(turn, || pause.is_none_or(|pause| ticker.doze(pause, left))));
-                if turn.is_none() || ticker.shares.niceness(account.niceness.load(Ordering::Relaxed)) != niceness {
+                turn = turn.and_then(|turn| {
+                    next_turn(turn, || pause.is_none_or(|pause| ticker.doze(pause, left)))
+                });
+                if turn.is_none()
+                    || ticker
+                        .shares
+                        .niceness(account.niceness.load(Ordering::Relaxed))
+                        != niceness
+                {
                     return polled;
                 }
                 since = Instant::now();
@@ -455,10 +516,17 @@ impl<F: Future> Guest<F> {
 }
 
 /// Runs `between` and takes another turn, unless that fails or another guest waits.
-fn next_turn(turn: OwnedSemaphorePermit, between: impl FnOnce() -> bool) -> Option<OwnedSemaphorePermit> {
+fn next_turn(
+    turn: OwnedSemaphorePermit,
+    between: impl FnOnce() -> bool,
+) -> Option<OwnedSemaphorePermit> {
     let turns = Arc::clone(turn.semaphore());
     drop(turn);
-    if between() { turns.try_acquire_owned().ok() } else { None }
+    if between() {
+        turns.try_acquire_owned().ok()
+    } else {
+        None
+    }
 }
 
 impl<F> Sliced<F>
@@ -467,9 +535,20 @@ where
     F::Output: Send,
 {
     pub(crate) fn new(guest: F, account: Arc<Account>, slicing: Slicing) -> Self {
-        let guest =
-            Guest { future: Box::pin(guest), notes: Notes::default(), spins: false, has_files: account.may_block };
-        Self { account, slicing, pause: None, line: None, guest: Some(guest), away: None }
+        let guest = Guest {
+            future: Box::pin(guest),
+            notes: Notes::default(),
+            spins: false,
+            has_files: account.may_block,
+        };
+        Self {
+            account,
+            slicing,
+            pause: None,
+            line: None,
+            guest: Some(guest),
+            away: None,
+        }
     }
 
     /// Waits until its quotas let it run.
@@ -490,8 +569,14 @@ where
     }
 
     /// Waits for its turn.
-    fn poll_turn(&mut self, turns: &Arc<Semaphore>, cx: &mut Context<'_>) -> Poll<Option<OwnedSemaphorePermit>> {
-        let line = self.line.get_or_insert_with(|| Box::pin(Arc::clone(turns).acquire_owned()));
+    fn poll_turn(
+        &mut self,
+        turns: &Arc<Semaphore>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<OwnedSemaphorePermit>> {
+        let line = self
+            .line
+            .get_or_insert_with(|| Box::pin(Arc::clone(turns).acquire_owned()));
         // The semaphore never closes. An error would just let the guest run.
         let turn = ready!(line.as_mut().poll(cx)).ok();
         self.line = None;
@@ -509,37 +594,52 @@ where
                 self.line = None;
                 return Poll::Pending;
             }
-            let (spins, has_files) = self.guest.as_ref().map_or((false, false), |guest| (guest.spins, guest.has_files));
+            let (spins, has_files) = self
+                .guest
+                .as_ref()
+                .map_or((false, false), |guest| (guest.spins, guest.has_files));
             let turn = match (spins, has_files) {
                 (false, false) => None,
                 (_, true) => ready!(self.poll_turn(&ticker.with_files, cx)),
                 (true, false) => ready!(self.poll_turn(&ticker.spinning, cx)),
             };
-            let Some(mut guest) = self.guest.take() else { return Poll::Pending };
+            let Some(mut guest) = self.guest.take() else {
+                return Poll::Pending;
+            };
             if !spins {
                 let mut run = || guest.answer(ticker, &self.account, cx.waker());
-                let polled = if has_files { block_in_place(run) } else { run() };
+                let polled = if has_files {
+                    block_in_place(run)
+                } else {
+                    run()
+                };
                 return Poll::Ready((guest, polled));
             }
             let ticks = Arc::clone(ticker);
             let account = Arc::clone(&self.account);
             let task = cx.waker().clone();
-            let niceness = ticker.shares.niceness(account.niceness.load(Ordering::Relaxed));
+            let niceness = ticker
+                .shares
+                .niceness(account.niceness.load(Ordering::Relaxed));
             self.away = Some(ticker.threads.run(niceness, move |left| {
                 let polled = guest.spin((&ticks, &account, &task), niceness, turn, left);
                 (guest, polled)
             }));
         }
-        let Some(away) = &mut self.away else { return Poll::Pending };
+        let Some(away) = &mut self.away else {
+            return Poll::Pending;
+        };
         let turned = ready!(away.poll(cx));
         self.away = None;
         Poll::Ready(turned)
     }
 
-    /// One slice by instructions. A guest whose slice is used up wakes itself while it is polled; it goes on when the time
-    /// that the slice takes has passed.
+    /// One slice by instructions. A guest whose slice is used up wakes itself while it is polled;
+    /// it goes on when the time that the slice takes has passed.
     fn poll_fuel(&mut self, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let Some(guest) = &mut self.guest else { return Poll::Pending };
+        let Some(guest) = &mut self.guest else {
+            return Poll::Pending;
+        };
         let noted = Noted::new(cx.waker());
         let waker = Waker::from(Arc::clone(&noted));
         let polled = guest.future.as_mut().poll(&mut Context::from_waker(&waker));
@@ -583,7 +683,8 @@ where
 pub(crate) enum Metering {
     /// For a limit of fuel.
     On,
-    /// Only for virtual time. Bulk operations count as one instruction, so both compilers count alike.
+    /// Only for virtual time. Bulk operations count as one instruction, so both compilers count
+    /// alike.
     Virtual,
     Off,
 }
@@ -599,7 +700,8 @@ mod tests {
     use crate::http::reuse::{Busy as _, Counted, Seen};
     use crate::memory::NodeMemory;
 
-    /// Continues after all tasks that were woken earlier. (tokio's own `yield_now` waits for its next check of the clock.)
+    /// Continues after all tasks that were woken earlier. (tokio's own `yield_now` waits for its
+    /// next check of the clock.)
     async fn behind_others() {
         let mut was = false;
         poll_fn(|cx| {
@@ -635,7 +737,10 @@ mod tests {
         };
         let threads = Sliced::new(guest, account(&slicing), slicing.clone()).await;
         let here = std::thread::current().id();
-        assert!(threads[0] == here && threads[1..].iter().all(|thread| *thread != here), "{here:?}: {threads:?}");
+        assert!(
+            threads[0] == here && threads[1..].iter().all(|thread| *thread != here),
+            "{here:?}: {threads:?}"
+        );
         slicing.close();
     }
 
@@ -651,7 +756,11 @@ mod tests {
         let guest = Seen::new(guest, Arc::default(), Arc::<Counted>::default());
         let mut guest = std::pin::pin!(Sliced::new(guest, account(&slicing), slicing.clone()));
         let mut slices = 1;
-        while guest.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+        while guest
+            .as_mut()
+            .poll(&mut Context::from_waker(Waker::noop()))
+            .is_pending()
+        {
             slices += 1;
         }
         // One slice is enough, unless the machine has other things to do.
@@ -660,7 +769,8 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_has_another_turn_after_others_where_it_has_several_requests_and_not_for_a_single_one() {
+    fn an_instance_has_another_turn_after_others_where_it_has_several_requests_and_not_for_a_single_one()
+     {
         const TURNS: usize = 1_000;
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
         let service = Arc::<Counted>::default();
@@ -677,7 +787,12 @@ mod tests {
         let mut is_woken_by_a_turn = || {
             has_more.store(true, Ordering::Relaxed);
             let task = Noted::new(Waker::noop());
-            assert!(guest.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&task)))).is_pending());
+            assert!(
+                guest
+                    .as_mut()
+                    .poll(&mut Context::from_waker(&Waker::from(Arc::clone(&task))))
+                    .is_pending()
+            );
             task.was_woken()
         };
         let ask = || service.pool().ask(http::Request::new(Asked::default())).0;
@@ -693,7 +808,10 @@ mod tests {
     async fn a_guest_over_its_quota_pauses_on_the_thread_that_it_has_for_itself() {
         const SLICES: usize = 50;
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
-        let limits = Limits { cpu_millis: Some(200), ..Limits::default() };
+        let limits = Limits {
+            cpu_millis: Some(200),
+            ..Limits::default()
+        };
         let mut account = Account::new(
             &limits,
             &crate::cpu::account::PodAccount::default(),
@@ -716,10 +834,16 @@ mod tests {
         let began = Instant::now();
         let threads = Sliced::new(guest, Arc::clone(&account), slicing.clone()).await;
         let took = began.elapsed();
-        assert!(threads[2..].iter().all(|thread| *thread == threads[1]), "{threads:?}");
+        assert!(
+            threads[2..].iter().all(|thread| *thread == threads[1]),
+            "{threads:?}"
+        );
         // The guest has spent its burst by its first pause.
         let used = Duration::from_nanos(account.usage().cpu_nanos);
-        assert!(took + Duration::from_millis(100) > used * 5, "{used:?} in {took:?}");
+        assert!(
+            took + Duration::from_millis(100) > used * 5,
+            "{used:?} in {took:?}"
+        );
         slicing.close();
     }
 
@@ -735,13 +859,18 @@ mod tests {
             // It sees two ticks each time that it runs, and never ends.
             let guest = poll_fn(move |cx| {
                 let is_elsewhere = usize::from(std::thread::current().id() != here);
-                slices[number][is_elsewhere].fetch_add(usize::from(is_over() | is_over()), Ordering::Relaxed);
+                slices[number][is_elsewhere]
+                    .fetch_add(usize::from(is_over() | is_over()), Ordering::Relaxed);
                 cx.waker().wake_by_ref();
                 Poll::<()>::Pending
             });
             tokio::spawn(Sliced::new(guest, Arc::clone(&account), slicing.clone()));
         }
-        let count = |place: usize| slices.iter().map(move |slices| slices[place].load(Ordering::Relaxed));
+        let count = |place: usize| {
+            slices
+                .iter()
+                .map(move |slices| slices[place].load(Ordering::Relaxed))
+        };
         while count(1).any(|slices| slices < 5) {
             behind_others().await;
         }

@@ -1,5 +1,6 @@
-//! Threads for guests that spin. They start with their low priority, so the kernel runs a service as soon as a request arrives. A
-//! thread that lowered its priority temporarily would need privilege to restore it.
+//! Threads for guests that spin. They start with their low priority, so the kernel runs a service
+//! as soon as a request arrives. A thread that lowered its priority temporarily would need
+//! privilege to restore it.
 //!
 //! This module does not decide which guest spins or runs next.
 
@@ -26,7 +27,10 @@ pub(crate) struct Threads {
 impl Threads {
     /// Threads for at most `at_once` concurrent guests.
     pub(crate) fn new(at_once: usize) -> Self {
-        Self { pools: Mutex::default(), at_once }
+        Self {
+            pools: Mutex::default(),
+            at_once,
+        }
     }
 
     fn pool(&self, niceness: i32) -> io::Result<Handle> {
@@ -35,8 +39,12 @@ impl Threads {
             Entry::Occupied(pool) => pool.into_mut(),
             Entry::Vacant(vacant) => {
                 let mut pool = Builder::new_current_thread();
-                pool.max_blocking_threads(self.at_once).thread_name("coracle-spins");
-                vacant.insert(pool.on_thread_start(move || priority::for_spinning(niceness)).build()?)
+                pool.max_blocking_threads(self.at_once)
+                    .thread_name("coracle-spins");
+                vacant.insert(
+                    pool.on_thread_start(move || priority::for_spinning(niceness))
+                        .build()?,
+                )
             }
         };
         Ok(pool.handle().clone())
@@ -87,7 +95,9 @@ impl Left {
 
     /// Sleeps for `time`. Returns false early if the caller stops waiting.
     pub(crate) fn sleep(&self, time: Duration) -> bool {
-        let slept = self.told.wait_timeout_while(self.lock(), time, |left| !*left);
+        let slept = self
+            .told
+            .wait_timeout_while(self.lock(), time, |left| !*left);
         !*slept.unwrap_or_else(PoisonError::into_inner).0
     }
 

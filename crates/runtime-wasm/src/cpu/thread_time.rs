@@ -1,4 +1,5 @@
-//! CPU time of a guest's turns on this thread, or of the thread that it has for itself. It tells time and decides nothing.
+//! CPU time of a guest's turns on this thread, or of the thread that it has for itself. It tells
+//! time and decides nothing.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -13,7 +14,8 @@ thread_local! {
     static READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
 }
 
-/// The CPU time of one turn. The thread's clock takes a system call, which costs as much as a short turn, so turns share its readings.
+/// The CPU time of one turn. The thread's clock takes a system call, which costs as much as a short
+/// turn, so turns share its readings.
 pub(crate) struct Turn {
     began: Instant,
     /// The thread's clock, at most [`ERROR_MAX`] earlier.
@@ -22,15 +24,24 @@ pub(crate) struct Turn {
 
 impl Turn {
     pub(crate) fn begin(now: Instant) -> Self {
-        let recent = READING.get().filter(|(at, _)| now.duration_since(*at) < ERROR_MAX);
-        Self { began: now, before: recent.map_or_else(|| read(now), |(_, nanos)| nanos) }
+        let recent = READING
+            .get()
+            .filter(|(at, _)| now.duration_since(*at) < ERROR_MAX);
+        Self {
+            began: now,
+            before: recent.map_or_else(|| read(now), |(_, nanos)| nanos),
+        }
     }
 
     /// The turn's nanoseconds.
     pub(crate) fn end(self, now: Instant) -> u64 {
         let lasted = now.duration_since(self.began);
         let nanos = lasted.as_nanos() as u64;
-        if lasted < ERROR_MAX { nanos } else { nanos.min(read(now).saturating_sub(self.before) + CPU_LAG_NANOS) }
+        if lasted < ERROR_MAX {
+            nanos
+        } else {
+            nanos.min(read(now).saturating_sub(self.before) + CPU_LAG_NANOS)
+        }
     }
 }
 

@@ -13,8 +13,8 @@ const WOKEN: u8 = 2;
 
 /// Wakes a task, and notes that it did.
 ///
-/// It wakes the task once, and not while the poller will check afterwards. Waking a running task starts another thread, which may take this one's
-/// CPU.
+/// It wakes the task once, and not while the poller will check afterwards. Waking a running task
+/// starts another thread, which may take this one's CPU.
 pub(crate) struct Noted {
     state: AtomicU8,
     task: Waker,
@@ -22,7 +22,10 @@ pub(crate) struct Noted {
 
 impl Noted {
     pub(crate) fn new(task: &Waker) -> Arc<Self> {
-        Arc::new(Self { state: AtomicU8::new(ASLEEP), task: task.clone() })
+        Arc::new(Self {
+            state: AtomicU8::new(ASLEEP),
+            task: task.clone(),
+        })
     }
 
     pub(crate) fn was_woken(&self) -> bool {
@@ -49,7 +52,9 @@ pub(crate) struct Notes(Option<(Arc<Noted>, Waker)>);
 impl Notes {
     /// Whether it was woken since it was given its waker, or has none yet that wakes this task.
     pub(crate) fn is_due(&self, task: &Waker) -> bool {
-        self.0.as_ref().is_none_or(|(noted, _)| noted.was_woken() || !noted.task.will_wake(task))
+        self.0
+            .as_ref()
+            .is_none_or(|(noted, _)| noted.was_woken() || !noted.task.will_wake(task))
     }
 
     /// The waker for this task, with nothing noted.
@@ -57,19 +62,29 @@ impl Notes {
         self.waker_that_is(ASLEEP, task)
     }
 
-    /// The waker for a poll after which [`end`](Self::end) is asked: until then nothing wakes the task.
+    /// The waker for a poll after which [`end`](Self::end) is asked: until then nothing wakes the
+    /// task.
     pub(crate) fn begin(&mut self, task: &Waker) -> &Waker {
         self.waker_that_is(POLLED, task)
     }
 
     /// The poll is over; whether it was woken in the meantime.
     pub(crate) fn end(&self) -> bool {
-        let Some((noted, _)) = &self.0 else { return false };
-        noted.state.compare_exchange(POLLED, ASLEEP, Ordering::SeqCst, Ordering::SeqCst).is_err()
+        let Some((noted, _)) = &self.0 else {
+            return false;
+        };
+        noted
+            .state
+            .compare_exchange(POLLED, ASLEEP, Ordering::SeqCst, Ordering::SeqCst)
+            .is_err()
     }
 
     fn waker_that_is(&mut self, state: u8, task: &Waker) -> &Waker {
-        if self.0.as_ref().is_some_and(|(noted, _)| !noted.task.will_wake(task)) {
+        if self
+            .0
+            .as_ref()
+            .is_some_and(|(noted, _)| !noted.task.will_wake(task))
+        {
             self.0 = None;
         }
         let (noted, waker) = self.0.get_or_insert_with(|| {
@@ -82,7 +97,8 @@ impl Notes {
     }
 }
 
-/// A future that is polled only when it was woken itself: other wake-ups of its task cost it next to nothing.
+/// A future that is polled only when it was woken itself: other wake-ups of its task cost it next
+/// to nothing.
 pub(crate) struct Aside<F> {
     future: Pin<Box<F>>,
     notes: Notes,
@@ -90,7 +106,10 @@ pub(crate) struct Aside<F> {
 
 impl<F> Aside<F> {
     pub(crate) fn new(future: F) -> Self {
-        Self { future: Box::pin(future), notes: Notes::default() }
+        Self {
+            future: Box::pin(future),
+            notes: Notes::default(),
+        }
     }
 }
 
@@ -102,7 +121,9 @@ impl<F: Future> Future for Aside<F> {
             return Poll::Pending;
         }
         let Self { future, notes } = &mut *self;
-        future.as_mut().poll(&mut Context::from_waker(notes.waker(cx.waker())))
+        future
+            .as_mut()
+            .poll(&mut Context::from_waker(notes.waker(cx.waker())))
     }
 }
 
@@ -134,7 +155,11 @@ mod tests {
         let mut aside = Aside::new(poll_fn(|cx| {
             polls += 1;
             waker = Some(cx.waker().clone());
-            if polls < 3 { Poll::Pending } else { Poll::Ready(()) }
+            if polls < 3 {
+                Poll::Pending
+            } else {
+                Poll::Ready(())
+            }
         }));
         let task = Noted::new(Waker::noop());
         let waker_of_task = Waker::from(Arc::clone(&task));
@@ -146,7 +171,11 @@ mod tests {
         assert!(task.was_woken());
         assert!(Pin::new(&mut aside).poll(&mut cx).is_pending());
         // A later waker of the task is notified too.
-        assert!(Pin::new(&mut aside).poll(&mut Context::from_waker(Waker::noop())).is_ready());
+        assert!(
+            Pin::new(&mut aside)
+                .poll(&mut Context::from_waker(Waker::noop()))
+                .is_ready()
+        );
         assert_eq!(polls, 3);
         assert!(waker.is_some());
     }

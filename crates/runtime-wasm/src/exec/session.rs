@@ -1,17 +1,20 @@
-//! Sessions in containers: another instance of a container's program with other arguments, one of the runtime's own tools, or the container's own
-//! output.
+//! Sessions in containers: another instance of a container's program with other arguments, one of
+//! the runtime's own tools, or the container's own output.
 
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_runtime::{
-    ByteReader, ByteWriter, LogStream, OpenError, ProbeResult, Resize, Session, SessionKind, SessionSpec,
+    ByteReader, ByteWriter, LogStream, OpenError, ProbeResult, Resize, Session, SessionKind,
+    SessionSpec,
 };
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _};
+use tokio_util::compat::{
+    FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _,
+};
 use tokio_util::io::SyncIoBridge;
 
 use crate::container;
@@ -31,8 +34,8 @@ const TOOL_BUFFER: usize = 64 << 10;
 const PROBE_OUTPUT_MAX: usize = 10 << 10;
 /// Programs that people look for first in a container, and that no Wasm container has.
 const ABSENT: [&str; 17] = [
-    "sh", "bash", "ash", "dash", "zsh", "busybox", "cmd", "ps", "top", "find", "grep", "df", "du", "curl", "wget",
-    "vi", "less",
+    "sh", "bash", "ash", "dash", "zsh", "busybox", "cmd", "ps", "top", "find", "grep", "df", "du",
+    "curl", "wget", "vi", "less",
 ];
 /// The commands that work in every container.
 const OFFER: &str = "For its files use `ls`, `cat FILE` or `kubectl cp`";
@@ -74,11 +77,16 @@ pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, 
 
 /// The name of a command's program, without its folder.
 fn program_of(command: &[String]) -> &str {
-    command.first().and_then(|program| program.rsplit('/').next()).unwrap_or_default()
+    command
+        .first()
+        .and_then(|program| program.rsplit('/').next())
+        .unwrap_or_default()
 }
 
 fn is_module(program: &str) -> bool {
-    std::path::Path::new(program).extension().is_some_and(|extension| extension == "wasm")
+    std::path::Path::new(program)
+        .extension()
+        .is_some_and(|extension| extension == "wasm")
 }
 
 /// A finished session with one message.
@@ -86,14 +94,20 @@ fn told(text: &str, code: i32, spec: &SessionSpec) -> Session {
     let said = |wanted: bool, text: &str| {
         wanted.then(|| {
             let flow = Flow::default();
-            GuestOut { flow: flow.clone(), terminal: spec.tty }.put(text.as_bytes());
+            GuestOut {
+                flow: flow.clone(),
+                terminal: spec.tty,
+            }
+            .put(text.as_bytes());
             flow.end();
             Box::pin(FromGuest(flow)) as ByteReader
         })
     };
     let to_stdout = if spec.stderr { "" } else { text };
     Session {
-        stdin: spec.stdin.then(|| Box::pin(ToGuest(closed())) as ByteWriter),
+        stdin: spec
+            .stdin
+            .then(|| Box::pin(ToGuest(closed())) as ByteWriter),
         stdout: said(spec.stdout, to_stdout),
         stderr: said(spec.stderr, text),
         resize: resize(spec),
@@ -129,19 +143,27 @@ fn exec(
     spec: &SessionSpec,
 ) -> Result<Session, OpenError> {
     let code = container.program.code();
-    let Some(entry) = code.entry().map_err(OpenError)?.filter(|_| container.application.is_none()) else {
+    let Some(entry) = code
+        .entry()
+        .map_err(OpenError)?
+        .filter(|_| container.application.is_none())
+    else {
         let why = "the container's program only serves HTTP or calls: it exports no wasi:cli/run that a command could be given to";
         return Err(OpenError(format!("{why}. {OFFER}")));
     };
     let permit = shared.instances.try_acquire();
-    let permit = permit.ok_or_else(|| OpenError("the node runs as many Wasm instances as it may".into()))?;
+    let permit =
+        permit.ok_or_else(|| OpenError("the node runs as many Wasm instances as it may".into()))?;
     let stdin = Flow::default();
     let stdout = Flow::default();
     let stderr = Flow::default();
     if !spec.stdin {
         stdin.end();
     }
-    let out = |flow: &Flow| GuestOut { flow: flow.clone(), terminal: spec.tty };
+    let out = |flow: &Flow| GuestOut {
+        flow: flow.clone(),
+        terminal: spec.tty,
+    };
     let mut environment = container.environment.clone();
     let surroundings = Arc::make_mut(&mut environment.surroundings);
     surroundings.args = command.to_vec();
@@ -149,21 +171,33 @@ fn exec(
         name_terminal(&mut surroundings.env);
     }
     environment.stdio = Stdio::Streams {
-        stdin: GuestIn { flow: stdin.clone(), terminal: spec.tty },
-        stdout: if spec.stdout { out(&stdout) } else { out(&closed()) },
+        stdin: GuestIn {
+            flow: stdin.clone(),
+            terminal: spec.tty,
+        },
+        stdout: if spec.stdout {
+            out(&stdout)
+        } else {
+            out(&closed())
+        },
         stderr: match (spec.tty, spec.stderr) {
             (true, _) => out(&stdout),
             (false, true) => out(&stderr),
             (false, false) => out(&closed()),
         },
     };
-    let store =
-        environment.store(&code, &container.account, shared).map_err(|error| OpenError(format!("{error:#}")))?;
+    let store = environment
+        .store(&code, &container.account, shared)
+        .map_err(|error| OpenError(format!("{error:#}")))?;
     let guest = async move {
         let _permit = permit;
         container::enter(entry, store).await
     };
-    let guest = Sliced::new(guest, Arc::clone(&container.account), shared.slicing.clone());
+    let guest = Sliced::new(
+        guest,
+        Arc::clone(&container.account),
+        shared.slicing.clone(),
+    );
     let mut task = Owned(shared.guests.spawn(guest));
     let interrupted = watch::Sender::new(Ending::No);
     let mut interrupt = interrupted.subscribe();
@@ -206,7 +240,9 @@ fn exec(
         stderr: spec.stderr.then(|| Box::pin(FromGuest(stderr)) as _),
         resize: resize(spec),
         exit: Box::pin(async move {
-            (&mut watched.0).await.unwrap_or_else(|error| Err(OpenError(format!("the runtime failed: {error}"))))
+            (&mut watched.0)
+                .await
+                .unwrap_or_else(|error| Err(OpenError(format!("the runtime failed: {error}"))))
         }),
     })
 }
@@ -235,8 +271,11 @@ fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> S
     let has_stdin = spec.stdin;
     let has_terminal = spec.tty;
     let run = tokio::task::spawn_blocking(move || {
-        let mut stdin: Box<dyn std::io::Read> =
-            if has_stdin { Box::new(SyncIoBridge::new(own_in)) } else { Box::new(std::io::empty()) };
+        let mut stdin: Box<dyn std::io::Read> = if has_stdin {
+            Box::new(SyncIoBridge::new(own_in))
+        } else {
+            Box::new(std::io::empty())
+        };
         let mut stdout = SyncIoBridge::new(own_out);
         let mut stderr = SyncIoBridge::new(own_err);
         let code = if has_terminal {
@@ -257,7 +296,10 @@ fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> S
         stdout: spec.stdout.then(|| Box::pin(client_out.compat()) as _),
         stderr: spec.stderr.then(|| Box::pin(client_err.compat()) as _),
         resize: resize(spec),
-        exit: Box::pin(async move { run.await.map_err(|error| OpenError(format!("the runtime failed: {error}"))) }),
+        exit: Box::pin(async move {
+            run.await
+                .map_err(|error| OpenError(format!("the runtime failed: {error}")))
+        }),
     }
 }
 
@@ -273,11 +315,24 @@ fn attach(container: &Arc<Container>, spec: &SessionSpec) -> Session {
     let stderr = watch(LogStream::Stderr, spec.stderr);
     let container = Arc::clone(container);
     let stdin = spec.stdin.then(|| match &container.input {
-        Some(Input { flow, writers: Writers::First }) => Box::pin(ToGuest(flow.clone())) as ByteWriter,
-        Some(Input { flow, writers: Writers::All }) => Box::pin(Attached(flow.clone())),
-        Some(Input { writers: Writers::Typing(terminal), .. }) => Box::pin(Keyboard::of(terminal)),
+        Some(Input {
+            flow,
+            writers: Writers::First,
+        }) => Box::pin(ToGuest(flow.clone())) as ByteWriter,
+        Some(Input {
+            flow,
+            writers: Writers::All,
+        }) => Box::pin(Attached(flow.clone())),
+        Some(Input {
+            writers: Writers::Typing(terminal),
+            ..
+        }) => Box::pin(Keyboard::of(terminal)),
         // Its program was given an input without a writer.
-        Some(Input { writers: Writers::Nobody, .. }) | None => Box::pin(ToGuest(closed())),
+        Some(Input {
+            writers: Writers::Nobody,
+            ..
+        })
+        | None => Box::pin(ToGuest(closed())),
     });
     Session {
         stdin,
@@ -292,16 +347,29 @@ fn attach(container: &Arc<Container>, spec: &SessionSpec) -> Session {
 }
 
 /// Runs a command in a container for a probe or a hook.
-pub(crate) async fn probe(shared: Arc<Shared>, spec: SessionSpec, timeout: Duration) -> ProbeResult {
+pub(crate) async fn probe(
+    shared: Arc<Shared>,
+    spec: SessionSpec,
+    timeout: Duration,
+) -> ProbeResult {
     let ran = async {
-        let Session { stdin, stdout, stderr, exit, .. } = open(&shared, &spec)?;
+        let Session {
+            stdin,
+            stdout,
+            stderr,
+            exit,
+            ..
+        } = open(&shared, &spec)?;
         drop(stdin);
         // Both outputs count, and excess output is read all the same, so that the command can end.
         let (out, err, code) = tokio::join!(read(stdout), read(stderr), exit);
         Ok::<_, OpenError>((out + &err, code?))
     };
     match tokio::time::timeout(timeout, ran).await {
-        Err(_) => ProbeResult::Failure(format!("command timed out after {}s", timeout.as_secs_f64())),
+        Err(_) => ProbeResult::Failure(format!(
+            "command timed out after {}s",
+            timeout.as_secs_f64()
+        )),
         Ok(Err(error)) => ProbeResult::Error(error.0),
         Ok(Ok((_, 0))) => ProbeResult::Success,
         Ok(Ok((output, code))) if output.trim().is_empty() => {
@@ -312,10 +380,15 @@ pub(crate) async fn probe(shared: Arc<Shared>, spec: SessionSpec, timeout: Durat
 }
 
 async fn read(reader: Option<ByteReader>) -> String {
-    let Some(reader) = reader else { return String::new() };
+    let Some(reader) = reader else {
+        return String::new();
+    };
     let mut reader = reader.compat();
     let mut kept = Vec::new();
-    let _ = (&mut reader).take(PROBE_OUTPUT_MAX as u64).read_to_end(&mut kept).await;
+    let _ = (&mut reader)
+        .take(PROBE_OUTPUT_MAX as u64)
+        .read_to_end(&mut kept)
+        .await;
     let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
     String::from_utf8_lossy(&kept).into_owned()
 }

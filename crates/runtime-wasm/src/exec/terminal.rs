@@ -1,5 +1,5 @@
-//! A minimal line discipline. The terminal echoes and edits the input, and gives it to the guest one line at a time. Ctrl-C ends the guest, and
-//! Ctrl-D ends its input.
+//! A minimal line discipline. The terminal echoes and edits the input, and gives it to the guest
+//! one line at a time. Ctrl-C ends the guest, and Ctrl-D ends its input.
 
 use std::io;
 use std::pin::Pin;
@@ -56,7 +56,12 @@ pub(crate) struct Terminal {
 
 impl Terminal {
     pub(crate) fn new(to_guest: Flow, screen: Screen, ending: watch::Sender<Ending>) -> Self {
-        Self { line: Vec::new(), to_guest, screen, ending }
+        Self {
+            line: Vec::new(),
+            to_guest,
+            screen,
+            ending,
+        }
     }
 
     fn take(&mut self, byte: u8) {
@@ -89,7 +94,9 @@ impl Terminal {
 
     /// Takes the last character back, all of its bytes; whether there was one.
     fn rub_out(&mut self) -> bool {
-        let Some(mut last) = self.line.pop() else { return false };
+        let Some(mut last) = self.line.pop() else {
+            return false;
+        };
         while last & 0xc0 == 0x80 {
             match self.line.pop() {
                 Some(byte) => last = byte,
@@ -103,12 +110,13 @@ impl Terminal {
         true
     }
 
-    /// Whether the terminal takes more input. A guest that does not read, or a client that does not read the echo, blocks it. The first Ctrl-C never
-    /// waits.
+    /// Whether the terminal takes more input. A guest that does not read, or a client that does not
+    /// read the echo, blocks it. The first Ctrl-C never waits.
     fn poll_ready(&self, context: &Context<'_>, bytes: &[u8]) -> bool {
         let interrupts = bytes.contains(&INTERRUPT) && *self.ending.borrow() < Ending::Interrupt;
         interrupts
-            || self.to_guest.poll_room(context, 2 * LINE_MAX) && self.screen.poll_room(context, SHOWN_MAX * LINE_MAX)
+            || self.to_guest.poll_room(context, 2 * LINE_MAX)
+                && self.screen.poll_room(context, SHOWN_MAX * LINE_MAX)
     }
 }
 
@@ -119,19 +127,26 @@ const SHOWN_MAX: usize = 6;
 #[derive(Debug)]
 pub(crate) struct Keyboard {
     terminal: Arc<Mutex<Terminal>>,
-    /// Whether the guest's input ends when the client leaves; a container's terminal waits for the next one.
+    /// Whether the guest's input ends when the client leaves; a container's terminal waits for the
+    /// next one.
     only: bool,
 }
 
 impl Keyboard {
     /// The only one of a terminal.
     pub(crate) fn only(terminal: Terminal) -> Self {
-        Self { terminal: Arc::new(Mutex::new(terminal)), only: true }
+        Self {
+            terminal: Arc::new(Mutex::new(terminal)),
+            only: true,
+        }
     }
 
     /// One of several.
     pub(crate) fn of(terminal: &Arc<Mutex<Terminal>>) -> Self {
-        Self { terminal: Arc::clone(terminal), only: false }
+        Self {
+            terminal: Arc::clone(terminal),
+            only: false,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Terminal> {
@@ -146,7 +161,11 @@ impl Keyboard {
 }
 
 impl futures_io::AsyncWrite for Keyboard {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let typed = &bytes[..bytes.len().min(LINE_MAX)];
         let mut terminal = self.lock();
         if !terminal.poll_ready(context, typed) {
@@ -194,9 +213,17 @@ mod tests {
             let to_guest = Flow::default();
             let shown = Flow::default();
             let ending = watch::Sender::new(Ending::No);
-            let screen = Screen::Client(GuestOut { flow: shown.clone(), terminal: true });
+            let screen = Screen::Client(GuestOut {
+                flow: shown.clone(),
+                terminal: true,
+            });
             let keyboard = Keyboard::only(Terminal::new(to_guest.clone(), screen, ending.clone()));
-            Self { to_guest, shown, ending, keyboard }
+            Self {
+                to_guest,
+                shown,
+                ending,
+                keyboard,
+            }
         }
 
         fn write(&mut self, bytes: &[u8]) -> Poll<io::Result<usize>> {
@@ -204,7 +231,8 @@ mod tests {
         }
     }
 
-    /// The guest's input and the client's echo for typed text, and whether the guest is interrupted.
+    /// The guest's input and the client's echo for typed text, and whether the guest is
+    /// interrupted.
     fn typed(text: &[u8]) -> (String, String, bool) {
         let mut typing = Typing::new();
         assert!(matches!(typing.write(text), Poll::Ready(Ok(count)) if count == text.len()));
@@ -229,7 +257,10 @@ mod tests {
 
     #[test]
     fn ctrl_c_interrupts() {
-        assert_eq!(typed(b"half\x03"), (String::new(), "half^C\r\n".into(), true));
+        assert_eq!(
+            typed(b"half\x03"),
+            (String::new(), "half^C\r\n".into(), true)
+        );
     }
 
     #[test]
@@ -237,7 +268,9 @@ mod tests {
         let mut typing = Typing::new();
         // Each letter is taken back at once: the guest is never given any.
         let fidgets = b"a\x7f".repeat(LINE_MAX / 2);
-        let written = (0..1_000).take_while(|_| typing.write(&fidgets).is_ready()).count();
+        let written = (0..1_000)
+            .take_while(|_| typing.write(&fidgets).is_ready())
+            .count();
         assert!(written < 20, "{written}");
         assert!(typing.write(b"\x03").is_ready());
         assert!(typing.write(b"\x03").is_pending());

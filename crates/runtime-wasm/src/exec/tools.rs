@@ -1,4 +1,5 @@
-//! The few programs that a Wasm container has beside its own: `ls`, `cat`, and `tar` and `test` for `kubectl cp`.
+//! The few programs that a Wasm container has beside its own: `ls`, `cat`, and `tar` and `test` for
+//! `kubectl cp`.
 //!
 //! They see only the guest's volumes: each volume is a capability, so no link leads out of one.
 
@@ -21,7 +22,8 @@ use crate::wasi::filesystem::changes::Writer;
 const TAR_FAILED: i32 = 2;
 /// The deepest folder that is packed.
 const DEPTH_MAX: usize = 128;
-/// The bytes of the headers of one member of an archive. The reader keeps long names and extended headers in memory.
+/// The bytes of the headers of one member of an archive. The reader keeps long names and extended
+/// headers in memory.
 const HEADERS_MAX: u64 = 64 << 10;
 
 /// A program of the runtime's own, understood.
@@ -40,7 +42,8 @@ pub(crate) enum Tool {
 }
 
 impl Tool {
-    /// The program that a command means; `None`: none of these. An error is the tool's message about its arguments.
+    /// The program that a command means; `None`: none of these. An error is the tool's message
+    /// about its arguments.
     pub(crate) fn of(command: &[String]) -> Option<Result<Self, String>> {
         let program = command.first()?.rsplit('/').next()?;
         match program {
@@ -50,9 +53,14 @@ impl Tool {
             "test" => match &command[1..] {
                 [flag, path] if matches!(flag.as_str(), "-d" | "-e" | "-f") => {
                     let kind = flag.chars().nth(1).unwrap_or('e');
-                    Some(Ok(Self::Test { kind, path: path.clone() }))
+                    Some(Ok(Self::Test {
+                        kind,
+                        path: path.clone(),
+                    }))
                 }
-                _ => Some(Err("test: only -d, -e and -f with one path are supported".into())),
+                _ => Some(Err(
+                    "test: only -d, -e and -f with one path are supported".into()
+                )),
             },
             _ => None,
         }
@@ -70,9 +78,13 @@ impl Tool {
             Self::Pack(paths) => pack(mounts, paths, stdout),
             Self::Unpack { folder } => unpack(mounts, folder, stdin),
             Self::Test { kind, path } => return i32::from(!test(mounts, *kind, path)),
-            Self::Cat(paths) => return look::each("cat", paths, stderr, |path| look::cat(mounts, path, stdout)),
+            Self::Cat(paths) => {
+                return look::each("cat", paths, stderr, |path| look::cat(mounts, path, stdout));
+            }
             Self::List(listing, paths) => {
-                return look::each("ls", paths, stderr, |path| listing.list(mounts, path, paths.len() > 1, stdout));
+                return look::each("ls", paths, stderr, |path| {
+                    listing.list(mounts, path, paths.len() > 1, stdout)
+                });
             }
         };
         match result {
@@ -96,7 +108,10 @@ fn tar(arguments: &[String]) -> Result<Tool, String> {
         let letters = match argument.strip_prefix('-') {
             Some("") => None,
             Some(long) if long.starts_with('-') => {
-                if !matches!(argument.as_str(), "--no-same-permissions" | "--no-same-owner") {
+                if !matches!(
+                    argument.as_str(),
+                    "--no-same-permissions" | "--no-same-owner"
+                ) {
                     return Err(format!("tar: the option {argument} is not supported"));
                 }
                 continue;
@@ -139,26 +154,39 @@ fn locate(mounts: &Mounts, path: &str) -> io::Result<Location> {
 
 /// The absolute form of a path. The first preopen is the working directory.
 fn guest_path(mounts: &Mounts, path: &str) -> PathBuf {
-    let start = mounts.preopens.first().filter(|_| !path.starts_with('/')).map_or("", |first| first.guest.as_str());
+    let start = mounts
+        .preopens
+        .first()
+        .filter(|_| !path.starts_with('/'))
+        .map_or("", |first| first.guest.as_str());
     absolute(&format!("{start}/{path}")).into()
 }
 
 fn test(mounts: &Mounts, kind: char, path: &str) -> bool {
-    locate(mounts, path).and_then(|found| found.metadata()).is_ok_and(|found| match kind {
-        'd' => found.is_dir(),
-        'f' => found.is_file(),
-        _ => true,
-    })
+    locate(mounts, path)
+        .and_then(|found| found.metadata())
+        .is_ok_and(|found| match kind {
+            'd' => found.is_dir(),
+            'f' => found.is_file(),
+            _ => true,
+        })
 }
 
 fn pack(mounts: &Mounts, paths: &[String], stdout: &mut dyn Write) -> io::Result<()> {
     let open = Cell::new(true);
-    let mut archive = tar::Builder::new(WhileOpen { inner: stdout, open: &open });
+    let mut archive = tar::Builder::new(WhileOpen {
+        inner: stdout,
+        open: &open,
+    });
     let packed = paths.iter().try_for_each(|path| {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{path}: {error}"));
         // As tar does, names in the archive do not begin with a slash.
         let name = PathBuf::from(path.trim_start_matches('/'));
-        let name = if name.as_os_str().is_empty() { PathBuf::from(".") } else { name };
+        let name = if name.as_os_str().is_empty() {
+            PathBuf::from(".")
+        } else {
+            name
+        };
         append(&mut archive, mounts, &guest_path(mounts, path), &name, 0).map_err(named)
     });
     // A terminated archive would count as complete despite any error.
@@ -174,7 +202,11 @@ struct WhileOpen<'a> {
 
 impl Write for WhileOpen<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.open.get() { self.inner.write(bytes) } else { Ok(bytes.len()) }
+        if self.open.get() {
+            self.inner.write(bytes)
+        } else {
+            Ok(bytes.len())
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -196,10 +228,12 @@ fn append<W: Write>(
     let found = at.metadata()?;
     let mut header = tar::Header::new_gnu();
     header.set_mode(mode_of(&found));
-    let modified = found
-        .modified()
-        .ok()
-        .and_then(|time| time.into_std().duration_since(std::time::UNIX_EPOCH).ok().map(|since| since.as_secs()));
+    let modified = found.modified().ok().and_then(|time| {
+        time.into_std()
+            .duration_since(std::time::UNIX_EPOCH)
+            .ok()
+            .map(|since| since.as_secs())
+    });
     header.set_mtime(modified.unwrap_or_default());
     if found.is_dir() {
         header.set_entry_type(tar::EntryType::Directory);
@@ -209,19 +243,33 @@ fn append<W: Write>(
         let entries = look::names(&at)?;
         drop(at);
         for entry in entries {
-            append(archive, mounts, &guest.join(&entry), &name.join(&entry), depth + 1)?;
+            append(
+                archive,
+                mounts,
+                &guest.join(&entry),
+                &name.join(&entry),
+                depth + 1,
+            )?;
         }
     } else if found.is_symlink() {
         header.set_entry_type(tar::EntryType::Symlink);
         header.set_size(0);
         archive.append_link(&mut header, name, at.dir.read_link_contents(&at.name)?)?;
     } else if found.is_file() {
-        // A file that grows meanwhile is cut, one that shrinks is an error: the header has its size already.
+        // A file that grows meanwhile is cut, one that shrinks is an error: the header has its size
+        // already.
         let file = at.open_file()?;
         let size = file.metadata()?.len();
         header.set_entry_type(tar::EntryType::Regular);
         header.set_size(size);
-        archive.append_data(&mut header, name, Exactly { file: file.take(size), left: size })?;
+        archive.append_data(
+            &mut header,
+            name,
+            Exactly {
+                file: file.take(size),
+                left: size,
+            },
+        )?;
     }
     Ok(())
 }
@@ -237,7 +285,10 @@ impl<R: Read> Read for Exactly<R> {
         let count = self.file.read(buffer)?;
         self.left -= count as u64;
         if count == 0 && self.left > 0 && !buffer.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file shrank while it was read"));
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the file shrank while it was read",
+            ));
         }
         Ok(count)
     }
@@ -258,19 +309,32 @@ fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()>
     let base = guest_path(mounts, folder);
     let found = locate(mounts, folder)?;
     if found.read_only {
-        return Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, format!("{folder}: read-only file system")));
+        return Err(io::Error::new(
+            io::ErrorKind::ReadOnlyFilesystem,
+            format!("{folder}: read-only file system"),
+        ));
     }
     if !found.metadata()?.is_dir() {
-        return Err(io::Error::new(io::ErrorKind::NotADirectory, format!("{folder}: not a directory")));
+        return Err(io::Error::new(
+            io::ErrorKind::NotADirectory,
+            format!("{folder}: not a directory"),
+        ));
     }
     let left = Cell::new(HEADERS_MAX);
-    let mut archive = tar::Archive::new(Rationed { input: stdin, left: &left });
+    let mut archive = tar::Archive::new(Rationed {
+        input: stdin,
+        left: &left,
+    });
     for entry in archive.entries()? {
         let mut entry = entry?;
         left.set(entry.size());
         let name = entry.path()?.into_owned();
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", name.display()));
-        if name.components().any(|part| matches!(part, Component::ParentDir | Component::Prefix(_))) {
+        let named =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", name.display()));
+        if name
+            .components()
+            .any(|part| matches!(part, Component::ParentDir | Component::Prefix(_)))
+        {
             return Err(named(io::Error::other("the name leads out of the folder")));
         }
         let name_inside = name.strip_prefix("/").unwrap_or(&name);
@@ -294,7 +358,8 @@ impl Read for Rationed<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.input.read(buffer)?;
         let left = self.left.get().checked_sub(read as u64);
-        self.left.set(left.ok_or_else(|| io::Error::other("the headers of a member are too long"))?);
+        self.left
+            .set(left.ok_or_else(|| io::Error::other("the headers of a member are too long"))?);
         Ok(read)
     }
 }
@@ -313,22 +378,38 @@ fn place<R: Read>(mounts: &Mounts, path: &Path, entry: &mut tar::Entry<'_, R>) -
         mounts.locate(path, Access::Move)?;
     }
     // The existing entry may be a link: the new one takes its place.
-    let vacate = || if at.metadata().is_ok_and(|found| !found.is_dir()) { at.remove_file() } else { Ok(()) };
+    let vacate = || {
+        if at.metadata().is_ok_and(|found| !found.is_dir()) {
+            at.remove_file()
+        } else {
+            Ok(())
+        }
+    };
     match entry.header().entry_type() {
         tar::EntryType::Regular | tar::EntryType::Continuous => {
             vacate()?;
-            let new_file = Opening { creation: Creation::Always, truncates: false, reads: false };
+            let new_file = Opening {
+                creation: Creation::Always,
+                truncates: false,
+                reads: false,
+            };
             let file = Arc::new(at.open_for_writing(new_file)?);
             io::copy(entry, &mut Writer::new(&at, &file)?.cursor(Position::At(0)))?;
             set_mode(&file, entry.header().mode()?)
         }
-        tar::EntryType::Symlink if cfg!(not(unix)) => Err(io::Error::other("links are not supported on this system")),
+        tar::EntryType::Symlink if cfg!(not(unix)) => {
+            Err(io::Error::other("links are not supported on this system"))
+        }
         tar::EntryType::Symlink => {
-            let target = entry.link_name()?.ok_or_else(|| io::Error::other("the link leads nowhere"))?;
+            let target = entry
+                .link_name()?
+                .ok_or_else(|| io::Error::other("the link leads nowhere"))?;
             vacate()?;
             at.symlink(&target)
         }
-        other => Err(io::Error::other(format!("members of type {other:?} are not supported"))),
+        other => Err(io::Error::other(format!(
+            "members of type {other:?} are not supported"
+        ))),
     }
 }
 
@@ -372,17 +453,35 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut node = NodeFiles::default();
         node.usage = Some(Arc::default());
-        let mut spec =
-            ContainerSpec::new(ContainerId { pod: "uid".into(), container: "web".into(), instance: 0 }, "web");
+        let mut spec = ContainerSpec::new(
+            ContainerId {
+                pod: "uid".into(),
+                container: "web".into(),
+                instance: 0,
+            },
+            "web",
+        );
         spec.storage.container = Some(64 << 10);
         let prepared = PodDir(dir.path().into()).prepare(&spec, &node).unwrap();
         let mut header = tar::Header::new_gnu();
         header.set_size(100 << 10);
         header.set_mode(0o644);
         let mut archive = tar::Builder::new(Vec::new());
-        archive.append_data(&mut header, "large", io::repeat(1).take(100 << 10)).unwrap();
-        let error = unpack(&prepared.mounts, "/tmp", &mut archive.into_inner().unwrap().as_slice()).unwrap_err();
-        assert!(error.to_string().starts_with("large: no space left: the container"), "{error}");
+        archive
+            .append_data(&mut header, "large", io::repeat(1).take(100 << 10))
+            .unwrap();
+        let error = unpack(
+            &prepared.mounts,
+            "/tmp",
+            &mut archive.into_inner().unwrap().as_slice(),
+        )
+        .unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .starts_with("large: no space left: the container"),
+            "{error}"
+        );
     }
 
     #[cfg(unix)]
@@ -403,17 +502,49 @@ mod tests {
         let protected = vec![home.join("data")];
         node.note(
             "home",
-            &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None, size_limit: None },
+            &VolumeSource::HostPath {
+                path,
+                expects: String::new(),
+                protected,
+                fs_group: None,
+                size_limit: None,
+            },
         );
         let volume = "home".to_owned();
         let path = "/host".to_owned();
-        let mounts = vec![Mount { volume, path, sub_path: None, read_only: false, propagation: Propagation::None }];
-        let id = ContainerId { pod: "uid".into(), container: "web".to_owned(), instance: 0 };
-        let prepared = pod.prepare(&ContainerSpec { mounts, ..ContainerSpec::new(id, "web") }, &node).unwrap();
-        for command in ["cat /host/link/token", "ls /host/data", "tar cf - /host", "tar xf - -C /host/data"] {
+        let mounts = vec![Mount {
+            volume,
+            path,
+            sub_path: None,
+            read_only: false,
+            propagation: Propagation::None,
+        }];
+        let id = ContainerId {
+            pod: "uid".into(),
+            container: "web".to_owned(),
+            instance: 0,
+        };
+        let prepared = pod
+            .prepare(
+                &ContainerSpec {
+                    mounts,
+                    ..ContainerSpec::new(id, "web")
+                },
+                &node,
+            )
+            .unwrap();
+        for command in [
+            "cat /host/link/token",
+            "ls /host/data",
+            "tar cf - /host",
+            "tar xf - -C /host/data",
+        ] {
             let (code, out, _) = run(&prepared.mounts, command, b"");
             assert_ne!(code, 0, "{command}");
-            assert!(!String::from_utf8_lossy(&out).contains("marker"), "{command}");
+            assert!(
+                !String::from_utf8_lossy(&out).contains("marker"),
+                "{command}"
+            );
         }
     }
 
@@ -428,11 +559,25 @@ mod tests {
     #[test]
     fn the_commands_of_kubectl_cp_are_understood() {
         let of = |text: &str| Tool::of(&command(text));
-        assert_eq!(of("tar cf - /data/a"), Some(Ok(Tool::Pack(vec!["/data/a".into()]))));
-        let unpack = Some(Ok(Tool::Unpack { folder: "/data".into() }));
+        assert_eq!(
+            of("tar cf - /data/a"),
+            Some(Ok(Tool::Pack(vec!["/data/a".into()])))
+        );
+        let unpack = Some(Ok(Tool::Unpack {
+            folder: "/data".into(),
+        }));
         assert_eq!(of("tar -xmf - -C /data"), unpack);
-        assert_eq!(of("tar --no-same-permissions --no-same-owner -xmf - -C /data"), unpack);
-        assert_eq!(of("test -d /data"), Some(Ok(Tool::Test { kind: 'd', path: "/data".into() })));
+        assert_eq!(
+            of("tar --no-same-permissions --no-same-owner -xmf - -C /data"),
+            unpack
+        );
+        assert_eq!(
+            of("test -d /data"),
+            Some(Ok(Tool::Test {
+                kind: 'd',
+                path: "/data".into()
+            }))
+        );
         assert_eq!(of("web --port 1"), None);
         assert!(of("tar czf - a").is_some_and(|tool| tool.unwrap_err().contains("-z")));
     }
@@ -447,7 +592,10 @@ mod tests {
         let (to, mounts) = volume(false);
         let (code, _, err) = run(&mounts, "tar -xmf - -C /data", &archive);
         assert_eq!((code, err.as_str()), (0, ""));
-        assert_eq!(std::fs::read_to_string(to.path().join("data/site/index.html")).unwrap(), "hello");
+        assert_eq!(
+            std::fs::read_to_string(to.path().join("data/site/index.html")).unwrap(),
+            "hello"
+        );
     }
 
     #[test]
@@ -460,7 +608,10 @@ mod tests {
         assert_eq!(code, 1);
         let (code, out, err) = run(&mounts, "tar cf - /etc/passwd", b"");
         assert_eq!((code, err.contains("not in a volume")), (TAR_FAILED, true));
-        assert!(out.is_empty(), "an archive with an end would count as whole");
+        assert!(
+            out.is_empty(),
+            "an archive with an end would count as whole"
+        );
         for name in ["../escaped", "out/escaped"] {
             let mut archive = tar::Builder::new(Vec::new());
             let mut header = tar::Header::new_gnu();
@@ -470,7 +621,11 @@ mod tests {
             header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
             header.set_cksum();
             archive.append(&header, &b"x"[..]).unwrap();
-            let (code, _, err) = run(&mounts, "tar -xmf - -C /data", &archive.into_inner().unwrap());
+            let (code, _, err) = run(
+                &mounts,
+                "tar -xmf - -C /data",
+                &archive.into_inner().unwrap(),
+            );
             assert_eq!(code, TAR_FAILED, "{name}: {err}");
         }
         assert!(!Path::new("/etc/escaped").exists());
@@ -481,13 +636,20 @@ mod tests {
         let (_dir, mounts) = volume(false);
         let deep = ["a"; DEPTH_MAX + 1].join("/");
         let long = "a".repeat(HEADERS_MAX as usize);
-        for (name, why) in [(deep, "too deep"), (long, "the headers of a member are too long")] {
+        for (name, why) in [
+            (deep, "too deep"),
+            (long, "the headers of a member are too long"),
+        ] {
             let mut archive = tar::Builder::new(Vec::new());
             let mut header = tar::Header::new_gnu();
             header.set_size(0);
             header.set_mode(0o644);
             archive.append_data(&mut header, name, io::empty()).unwrap();
-            let (code, _, err) = run(&mounts, "tar -xmf - -C /data", &archive.into_inner().unwrap());
+            let (code, _, err) = run(
+                &mounts,
+                "tar -xmf - -C /data",
+                &archive.into_inner().unwrap(),
+            );
             assert_eq!((code, err.contains(why)), (TAR_FAILED, true), "{why}");
         }
     }
@@ -502,7 +664,9 @@ mod tests {
         let shown = |text| String::from_utf8(run(&mounts, text, b"").1).unwrap();
         assert_eq!(shown("ls"), "note\nout\n");
         assert_eq!(shown("ls -a /data"), ".hidden\nnote\nout\n");
-        assert!(shown("ls -l note").starts_with("-rw-") && shown("ls -l note").ends_with(" 5 note\n"));
+        assert!(
+            shown("ls -l note").starts_with("-rw-") && shown("ls -l note").ends_with(" 5 note\n")
+        );
         assert_eq!(shown("cat note /data/.hidden"), "hellohello");
         for text in ["ls out", "cat out/passwd", "cat missing"] {
             let (code, out, _) = run(&mounts, text, b"");
@@ -514,6 +678,9 @@ mod tests {
     fn a_read_only_volume_takes_nothing() {
         let (_dir, mounts) = volume(true);
         let (code, _, err) = run(&mounts, "tar -xmf - -C /data", b"");
-        assert_eq!((code, err.contains("read-only file system")), (TAR_FAILED, true));
+        assert_eq!(
+            (code, err.contains("read-only file system")),
+            (TAR_FAILED, true)
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Applications: images with several HTTP components, which run in one container behind one router.
 //!
-//! The runtime knows no format. A host program's [`ApplicationFormat`] reads the image's description, and its [`Router`] decides about
-//! each request. The components share the container's limits, ports and log.
+//! The runtime knows no format. A host program's [`ApplicationFormat`] reads the image's
+//! description, and its [`Router`] decides about each request. The components share the container's
+//! limits, ports and log.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -19,7 +20,8 @@ pub trait ApplicationFormat: Debug + Send + Sync {
     /// The media type of the layer that describes an application. It ends with `+config`.
     fn media_type(&self) -> &str;
 
-    /// The handler of the RuntimeClasses that the format's users write. The node takes their pods as WebAssembly.
+    /// The handler of the RuntimeClasses that the format's users write. The node takes their pods
+    /// as WebAssembly.
     fn handler(&self) -> &str;
 
     /// Reads an application for a new container.
@@ -29,9 +31,11 @@ pub trait ApplicationFormat: Debug + Send + Sync {
     /// A sentence for the container's status, when the application cannot run.
     fn load(&self, source: &ApplicationSource<'_>) -> Result<Application, String>;
 
-    /// Converts a program of the format's toolchains into one that the runtime can link. `None`: the program stays as it is.
+    /// Converts a program of the format's toolchains into one that the runtime can link. `None`:
+    /// the program stays as it is.
     ///
-    /// The runtime asks for each program that it compiles, also outside of applications. The result may depend only on the bytes.
+    /// The runtime asks for each program that it compiles, also outside of applications. The result
+    /// may depend only on the bytes.
     fn adapt(&self, _program: &[u8]) -> Option<Vec<u8>> {
         None
     }
@@ -58,7 +62,9 @@ pub struct ApplicationSource<'a> {
 
 impl Debug for ApplicationSource<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ApplicationSource").field("folder", &self.folder).finish_non_exhaustive()
+        f.debug_struct("ApplicationSource")
+            .field("folder", &self.folder)
+            .finish_non_exhaustive()
     }
 }
 
@@ -71,7 +77,8 @@ pub struct Application {
     pub router: Arc<dyn Router>,
     /// The TCP ports to serve.
     pub ports: Vec<u16>,
-    /// A sentence for each setting that has no effect. The first 16 become Events of the pod, and the log has all.
+    /// A sentence for each setting that has no effect. The first 16 become Events of the pod, and
+    /// the log has all.
     pub ignored: Vec<String>,
 }
 
@@ -85,7 +92,8 @@ pub struct Component {
     pub root: Option<PathBuf>,
     /// Its environment.
     pub env: Vec<(String, String)>,
-    /// The values that interfaces for configuration give it, in place of the container's environment.
+    /// The values that interfaces for configuration give it, in place of the container's
+    /// environment.
     pub variables: Vec<(String, String)>,
     /// The buckets of the key-value store that it may open.
     pub buckets: BTreeSet<String>,
@@ -94,7 +102,10 @@ pub struct Component {
 /// Leaves out the values, which may be of Secrets.
 impl Debug for Component {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Component").field("name", &self.name).field("program", &self.program).finish_non_exhaustive()
+        f.debug_struct("Component")
+            .field("name", &self.name)
+            .field("program", &self.program)
+            .finish_non_exhaustive()
     }
 }
 
@@ -122,10 +133,12 @@ pub enum SocketUse<'a> {
 ///
 /// The pod's annotation `coracle.dev/allowed-hosts` holds as well for all that leaves the pod.
 pub trait Router: Debug + Send + Sync {
-    /// Routes a client's request, and may change its head. The request names a host in its URI or in `Host`.
+    /// Routes a client's request, and may change its head. The request names a host in its URI or
+    /// in `Host`.
     fn incoming(&self, request: &mut Parts, client: SocketAddr) -> Route;
 
-    /// Routes a component's request. `None`: it goes to the network. Its host is empty if the guest named none.
+    /// Routes a component's request. `None`: it goes to the network. Its host is empty if the guest
+    /// named none.
     ///
     /// # Errors
     ///

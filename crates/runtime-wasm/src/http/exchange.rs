@@ -1,7 +1,9 @@
-//! Tracks the requests of a connection, to know whether an ending service leaves a begun request unanswered.
+//! Tracks the requests of a connection, to know whether an ending service leaves a begun request
+//! unanswered.
 //!
-//! HTTP has no word for "I have not seen your request" when a server closes an idle connection just as the next request comes.
-//! In one process there can be one: [`Drained`](coracle_runtime::Drained), which this decides about.
+//! HTTP has no word for "I have not seen your request" when a server closes an idle connection just
+//! as the next request comes. In one process there can be one:
+//! [`Drained`](coracle_runtime::Drained), which this decides about.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,16 +22,18 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use wasmtime_wasi_http::{Error, WasiBody};
 
-/// How much is read of a request's body that the guest leaves unread, so that the connection can go on: Go's own figure.
+/// How much is read of a request's body that the guest leaves unread, so that the connection can go
+/// on: Go's own figure.
 const UNREAD_MAX: usize = 256 << 10;
 /// How long that rest may take. A client that never sends it would otherwise keep its connection.
 const UNREAD_WAIT: Duration = Duration::from_mins(1);
 
-/// The requests of one connection. The connection's own task updates them and closes the connection, so an observer of
-/// the close sees their final state.
+/// The requests of one connection. The connection's own task updates them and closes the
+/// connection, so an observer of the close sees their final state.
 #[derive(Debug, Default)]
 pub(crate) struct Exchanges {
-    /// Request bodies that are not read to their end, and requests that are not answered to the end.
+    /// Request bodies that are not read to their end, and requests that are not answered to the
+    /// end.
     open: AtomicUsize,
     /// The service ends.
     ending: AtomicBool,
@@ -53,12 +57,24 @@ impl Exchanges {
     /// A request begins.
     pub(crate) fn begin<B>(self: &Arc<Self>, request: &Request<B>) -> Exchange {
         self.open.fetch_add(1, Ordering::AcqRel);
-        let asks = |value: &http::HeaderValue| value.to_str().is_ok_and(|text| text.to_lowercase().contains("close"));
-        let asks_for_close = request.headers().get_all(http::header::CONNECTION).iter().any(asks);
+        let asks = |value: &http::HeaderValue| {
+            value
+                .to_str()
+                .is_ok_and(|text| text.to_lowercase().contains("close"))
+        };
+        let asks_for_close = request
+            .headers()
+            .get_all(http::header::CONNECTION)
+            .iter()
+            .any(asks);
         if request.version() < Version::HTTP_11 || asks_for_close {
             self.expected.store(true, Ordering::Release);
         }
-        Exchange { exchanges: Arc::clone(self), head: request.method() == Method::HEAD, answered: false }
+        Exchange {
+            exchanges: Arc::clone(self),
+            head: request.method() == Method::HEAD,
+            answered: false,
+        }
     }
 
     /// The request's body.
@@ -67,7 +83,10 @@ impl Exchanges {
             self.open.fetch_add(1, Ordering::AcqRel);
             Arc::clone(self)
         });
-        Asked { body: Some(body), exchanges }
+        Asked {
+            body: Some(body),
+            exchanges,
+        }
     }
 
     /// The service begins to end: before the connection does.
@@ -75,8 +94,8 @@ impl Exchanges {
         self.ending.store(true, Ordering::Release);
     }
 
-    /// Whether the connection was closed because its service ends, behind whole answers and before a request was begun,
-    /// and the client cannot know.
+    /// Whether the connection was closed because its service ends, behind whole answers and before
+    /// a request was begun, and the client cannot know.
     pub(crate) fn are_drained(&self) -> bool {
         self.ending.load(Ordering::Acquire)
             && !self.expected.load(Ordering::Acquire)
@@ -99,9 +118,16 @@ impl Exchange {
             // From now on every response says `connection: close`.
             self.exchanges.expected.store(true, Ordering::Release);
         }
-        let bodyless = matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
+        let bodyless = matches!(
+            response.status(),
+            StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
+        );
         self.answered = self.head || bodyless || response.body().is_end_stream();
-        response.map(|body| Answered { body, waited: false, exchange: self })
+        response.map(|body| Answered {
+            body,
+            waited: false,
+            exchange: self,
+        })
     }
 }
 
@@ -126,10 +152,16 @@ impl Body for Source {
     type Data = Bytes;
     type Error = Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         match &mut *self {
             Self::Connection(body) => Pin::new(body).poll_frame(cx).map_err(Error::from),
-            Self::Caller(body) => body.as_mut().poll_frame(cx).map_err(|_| Error::ConnectionTerminated),
+            Self::Caller(body) => body
+                .as_mut()
+                .poll_frame(cx)
+                .map_err(|_| Error::ConnectionTerminated),
         }
     }
 
@@ -160,7 +192,10 @@ pub(crate) struct Asked {
 impl Asked {
     /// The body of an HTTP/2 stream. Its connection goes on without the unread rest.
     pub(crate) fn of_stream(body: Incoming) -> Self {
-        Self { body: Some(Source::Connection(body)), exchanges: None }
+        Self {
+            body: Some(Source::Connection(body)),
+            exchanges: None,
+        }
     }
 }
 
@@ -173,7 +208,9 @@ impl Body for Asked {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let this = &mut *self;
-        let Some(body) = &mut this.body else { return Poll::Ready(None) };
+        let Some(body) = &mut this.body else {
+            return Poll::Ready(None);
+        };
         let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
         if (frame.is_none() || body.is_end_stream())
             && let Some(exchanges) = this.exchanges.take()
@@ -188,20 +225,28 @@ impl Body for Asked {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(SizeHint::default, Body::size_hint)
+        self.body
+            .as_ref()
+            .map_or_else(SizeHint::default, Body::size_hint)
     }
 }
 
-/// A body that the guest leaves unread is read to its end. If it were dropped, the connection would be closed behind the
-/// answer, and a client that has not been told would lose its next request.
+/// A body that the guest leaves unread is read to its end. If it were dropped, the connection would
+/// be closed behind the answer, and a client that has not been told would lose its next request.
 impl Drop for Asked {
     fn drop(&mut self) {
-        let (Some(exchanges), Some(body)) = (self.exchanges.take(), self.body.take()) else { return };
+        let (Some(exchanges), Some(body)) = (self.exchanges.take(), self.body.take()) else {
+            return;
+        };
         // Without one the runtime is going, and its connections with it.
-        let Ok(handle) = Handle::try_current() else { return };
-        // The task must not hold an `Asked`. A runtime that shuts down drops each new task, and that drop would spawn the next.
+        let Ok(handle) = Handle::try_current() else {
+            return;
+        };
+        // The task must not hold an `Asked`. A runtime that shuts down drops each new task, and
+        // that drop would spawn the next.
         handle.spawn(async move {
-            // If the rest is too long or too late, the connection ends with this request and does not count as drained.
+            // If the rest is too long or too late, the connection ends with this request and does
+            // not count as drained.
             if timeout(UNREAD_WAIT, discard(body)).await == Ok(true) {
                 exchanges.open.fetch_sub(1, Ordering::AcqRel);
             }
@@ -248,7 +293,8 @@ impl Body for Answered {
             None => true,
         };
         self.exchange.answered |= is_over;
-        // hyper (1.13) asks a body that it waits for once more, and may then have read the next request and wait for another one.
+        // hyper (1.13) asks a body that it waits for once more, and may then have read the next
+        // request and wait for another one.
         if is_over && self.waited {
             cx.waker().wake_by_ref();
         }
@@ -303,8 +349,15 @@ mod tests {
     }
 
     impl AsyncWrite for Eager {
-        fn poll_write(self: Pin<&mut Self>, _cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-            self.answers.fetch_add(usize::from(bytes.ends_with(b"0\r\n\r\n")), Ordering::Relaxed);
+        fn poll_write(
+            self: Pin<&mut Self>,
+            _cx: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            self.answers.fetch_add(
+                usize::from(bytes.ends_with(b"0\r\n\r\n")),
+                Ordering::Relaxed,
+            );
             Poll::Ready(Ok(bytes.len()))
         }
 
@@ -345,12 +398,20 @@ mod tests {
         let answers = Arc::clone(&client.answers);
         let service = service_fn(|request: Request<Incoming>| {
             let response = Response::new(Late(0).map_err(|never| match never {}).boxed_unsync());
-            std::future::ready(Ok::<_, Infallible>(exchanges.begin(&request).response(response)))
+            std::future::ready(Ok::<_, Infallible>(
+                exchanges.begin(&request).response(response),
+            ))
         });
-        let mut connection = pin!(http1::Builder::new().serve_connection(TokioIo::new(client), service));
+        let mut connection =
+            pin!(http1::Builder::new().serve_connection(TokioIo::new(client), service));
         while answers.load(Ordering::Relaxed) < REQUESTS {
             let task = Noted::new(Waker::noop());
-            assert!(connection.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&task)))).is_pending());
+            assert!(
+                connection
+                    .as_mut()
+                    .poll(&mut Context::from_waker(&Waker::from(Arc::clone(&task))))
+                    .is_pending()
+            );
             assert!(task.was_woken(), "nobody goes on after {answers:?} answers");
         }
     }
@@ -364,18 +425,27 @@ mod tests {
         });
         let (mut client, server) = tokio::io::duplex(1024);
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(server), service));
-        client.write_all(b"POST / HTTP/1.1\r\nhost: web\r\ncontent-length: 10\r\n\r\n").await.unwrap();
+        client
+            .write_all(b"POST / HTTP/1.1\r\nhost: web\r\ncontent-length: 10\r\n\r\n")
+            .await
+            .unwrap();
         let began = Instant::now();
         let mut answer = String::new();
         let closed = timeout(Duration::from_hours(1), client.read_to_string(&mut answer)).await;
-        assert!(closed.is_ok() && answer.ends_with("hello"), "{closed:?}: {answer}");
+        assert!(
+            closed.is_ok() && answer.ends_with("hello"),
+            "{closed:?}: {answer}"
+        );
         assert_eq!(began.elapsed().as_secs(), 60);
     }
 
     #[test]
     fn a_runtime_shuts_down_while_it_waits_for_an_unread_body() {
         let exchanges = Arc::<Exchanges>::default();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .unwrap();
         let body = http_body_util::StreamBody::new(futures_util::stream::pending());
         runtime.block_on(async { drop(exchanges.request(Source::Caller(Box::pin(body)))) });
         assert_eq!(Arc::strong_count(&exchanges), 2);

@@ -1,4 +1,5 @@
-//! The HTTP/2 side of a service: the settings of its connections, and what differs from HTTP/1.1 for a handler.
+//! The HTTP/2 side of a service: the settings of its connections, and what differs from HTTP/1.1
+//! for a handler.
 
 use std::io::Cursor;
 use std::pin::Pin;
@@ -49,9 +50,14 @@ pub(crate) fn rewound(
     TokioIo::new(tokio::io::join(Cursor::new(read).chain(from), to))
 }
 
-/// HTTP/2 splits a request's cookies into several fields, and a handler expects one (RFC 9113, 8.2.3).
+/// HTTP/2 splits a request's cookies into several fields, and a handler expects one (RFC 9113,
+/// 8.2.3).
 pub(crate) fn join_cookies(headers: &mut HeaderMap) {
-    let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    let cookies: Vec<&[u8]> = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
     if cookies.len() > 1
         && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
     {
@@ -66,14 +72,22 @@ pub(crate) struct Admitted {
 }
 
 impl Admitted {
-    /// Drops a body that the response must not have. Only hyper's HTTP/1.1 server does that by itself.
+    /// Drops a body that the response must not have. Only hyper's HTTP/1.1 server does that by
+    /// itself.
     pub(crate) fn response(
         response: Response<WasiBody>,
         is_head: bool,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Response<Self> {
-        let is_empty = is_head || matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-        response.map(|body| Self { body: if is_empty { WasiBody::default() } else { body }, _permit: permit })
+        let is_empty = is_head
+            || matches!(
+                response.status(),
+                StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
+            );
+        response.map(|body| Self {
+            body: if is_empty { WasiBody::default() } else { body },
+            _permit: permit,
+        })
     }
 }
 
@@ -81,8 +95,13 @@ impl Body for Admitted {
     type Data = Bytes;
     type Error = Box<dyn std::error::Error + Send + Sync>;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx).map_err(|error: Error| error.into())
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        Pin::new(&mut self.body)
+            .poll_frame(cx)
+            .map_err(|error: Error| error.into())
     }
 
     fn is_end_stream(&self) -> bool {

@@ -11,7 +11,11 @@ use crate::http::application::{Route, Router};
 
 /// A running application, for its components' requests to each other.
 pub(crate) trait Components: Send + Sync {
-    fn call(self: Arc<Self>, route: Route, request: Request<WasiBody>) -> BoxFuture<'static, Response<WasiBody>>;
+    fn call(
+        self: Arc<Self>,
+        route: Route,
+        request: Request<WasiBody>,
+    ) -> BoxFuture<'static, Response<WasiBody>>;
 }
 
 /// What the components of one container share.

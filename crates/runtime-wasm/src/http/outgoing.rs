@@ -37,41 +37,69 @@ impl WasiHttpHooks for GuestNetwork {
 async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: RequestOptions) -> Sent {
     if let Some(component) = &net.platform.hosts.component {
         let (mut head, body) = request.into_parts();
-        let route = component.routing.router.outgoing(component.index, &mut head).map_err(|why| {
-            net.platform.log.line(&format!("coracle: {why}"));
-            Error::HttpRequestDenied
-        })?;
+        let route = component
+            .routing
+            .router
+            .outgoing(component.index, &mut head)
+            .map_err(|why| {
+                net.platform.log.line(&format!("coracle: {why}"));
+                Error::HttpRequestDenied
+            })?;
         request = Request::from_parts(head, body);
         if let Some(route) = route {
             // The permit also bounds a component that calls itself without an end.
             let permit = net.pod.socket().ok_or(Error::ConnectionLimitReached)?;
-            let running = component.routing.running.get().and_then(Weak::upgrade).ok_or(Error::ConnectionRefused)?;
-            let response = client::within_timeouts(running.call(route, request), options, permit).await?;
+            let running = component
+                .routing
+                .running
+                .get()
+                .and_then(Weak::upgrade)
+                .ok_or(Error::ConnectionRefused)?;
+            let response =
+                client::within_timeouts(running.call(route, request), options, permit).await?;
             return Ok((response, Box::new(std::future::ready(Ok(())))));
         }
     }
     let (to, is_tls) = client::destination(request.uri())
         .filter(|(to, _)| to.host.len() <= HOST_MAX)
         .ok_or(Error::HttpRequestUriInvalid)?;
-    let transport = if is_tls { Transport::Https } else { Transport::Http };
-    let is_own = to.host == "localhost" || to.host.parse().is_ok_and(|address| net.pod.side(address).is_some());
-    if !is_own && !net.platform.hosts.allows_request(transport, &to.host, to.port) {
+    let transport = if is_tls {
+        Transport::Https
+    } else {
+        Transport::Http
+    };
+    let is_own = to.host == "localhost"
+        || to
+            .host
+            .parse()
+            .is_ok_and(|address| net.pod.side(address).is_some());
+    if !is_own
+        && !net
+            .platform
+            .hosts
+            .allows_request(transport, &to.host, to.port)
+    {
         return Err(Error::HttpRequestDenied);
     }
     // A request holds buffers of the host, as a socket does.
     let permit = net.pod.socket().ok_or(Error::ConnectionLimitReached)?;
-    let client = net
-        .platform
-        .http
-        .get_or_init(|| HttpClient::new(Arc::clone(&net.host), net.uid.clone(), net.pod.files.clone(), net.io.clone()));
+    let client = net.platform.http.get_or_init(|| {
+        HttpClient::new(
+            Arc::clone(&net.host),
+            net.uid.clone(),
+            net.pod.files.clone(),
+            net.io.clone(),
+        )
+    });
     match client.send(request, options, permit).await {
         // The client drives the connection, because it outlives the request.
         Ok(response) => Ok((response, Box::new(std::future::ready(Ok(()))))),
         Err(failure) => {
             if let Some(why) = failure.explanation {
-                net.platform
-                    .log
-                    .line(&format!("coracle: the request to https://{}:{} failed: {why}", to.host, to.port));
+                net.platform.log.line(&format!(
+                    "coracle: the request to https://{}:{} failed: {why}",
+                    to.host, to.port
+                ));
             }
             Err(failure.error)
         }

@@ -1,4 +1,5 @@
-//! A client's own stream under HTTP. It is read a little ahead, so that a connection that breaks is seen while a request is under way.
+//! A client's own stream under HTTP. It is read a little ahead, so that a connection that breaks is
+//! seen while a request is under way.
 
 use std::io;
 use std::pin::Pin;
@@ -28,12 +29,20 @@ struct Inner {
 impl Line {
     pub(crate) fn new(client: ByteStream) -> Self {
         let bytes = vec![0; AHEAD].into_boxed_slice();
-        Self(Arc::new(Mutex::new(Inner { client: Some(client), bytes, from: 0, to: 0, ended: false })))
+        Self(Arc::new(Mutex::new(Inner {
+            client: Some(client),
+            bytes,
+            from: 0,
+            to: 0,
+            ended: false,
+        })))
     }
 
-    /// Ends when the connection breaks. A client that only sends no more may still wait for its answer.
+    /// Ends when the connection breaks. A client that only sends no more may still wait for its
+    /// answer.
     ///
-    /// Poll this on every wake-up of its task, before the reader: a stream wakes only its last poller.
+    /// Poll this on every wake-up of its task, before the reader: a stream wakes only its last
+    /// poller.
     pub(crate) fn broken(&self) -> impl Future<Output = ()> + Send + Unpin + use<> {
         let inner = Arc::clone(&self.0);
         std::future::poll_fn(move |cx| {
@@ -72,7 +81,9 @@ fn lock(inner: &Mutex<Inner>) -> MutexGuard<'_, Inner> {
 impl Inner {
     /// Fills the free part of the buffer.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Some(client) = &mut self.client else { return Poll::Pending };
+        let Some(client) = &mut self.client else {
+            return Poll::Pending;
+        };
         let read = ready!(client.as_mut().poll_read(cx, &mut self.bytes[self.to..]))?;
         self.to += read;
         self.ended = read == 0;
@@ -81,7 +92,11 @@ impl Inner {
 }
 
 impl AsyncRead for Line {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut inner = lock(&self.0);
         if inner.from == inner.to && !inner.ended {
             inner.from = 0;
@@ -100,7 +115,11 @@ impl AsyncRead for Line {
 }
 
 impl AsyncWrite for Line {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.with_client(|client| client.poll_write(cx, bytes))
     }
 

@@ -1,16 +1,22 @@
-//! Instances of a `wasi:http` 0.3 service: each answers many requests, several at one time, and goes when it has nothing to do.
+//! Instances of a `wasi:http` 0.3 service: each answers many requests, several at one time, and
+//! goes when it has nothing to do.
 //!
-//! Requests wait in one queue for a free instance, which is idle or waiting. The pool adds an instance if none is free, or if a
-//! free one is busy again at the end of its slice. An instance whose client leaves early takes no more requests, because the
-//! runtime cannot cancel that work alone. It ends when its tasks have ended, within [`LINGER_MAX`].
+//! Requests wait in one queue for a free instance, which is idle or waiting. The pool adds an
+//! instance if none is free, or if a free one is busy again at the end of its slice. An instance
+//! whose client leaves early takes no more requests, because the runtime cannot cancel that work
+//! alone. It ends when its tasks have ended, within [`LINGER_MAX`].
 //!
-//! Requests of one instance take turns only where the guest lets them: one that computes for long holds up those that its instance has taken.
+//! Requests of one instance take turns only where the guest lets them: one that computes for long
+//! holds up those that its instance has taken.
 //!
-//! `wasmtime_wasi_http::handler::ProxyHandler` has a similar queue. In version 48 it cannot replace this module:
+//! `wasmtime_wasi_http::handler::ProxyHandler` has a similar queue. In version 48 it cannot replace
+//! this module:
 //!
-//! - Its private `start_worker` passes each instance's future to `tokio::spawn`, and no hook surrounds a poll. The runtime needs that future
-//!   inside `Sliced`, which charges its CPU time and moves it to another thread when it spins.
-//! - Its worker stays available when a guest waits and then spins, so new requests queue behind that guest.
+//! - Its private `start_worker` passes each instance's future to `tokio::spawn`, and no hook
+//!   surrounds a poll. The runtime needs that future inside `Sliced`, which charges its CPU time
+//!   and moves it to another thread when it spins.
+//! - Its worker stays available when a guest waits and then spins, so new requests queue behind
+//!   that guest.
 //! - Its worker runs a queued request even if the client has left.
 
 use std::collections::VecDeque;
@@ -47,17 +53,20 @@ const REQUESTS_MAX: usize = 128;
 const AT_ONCE_MAX: usize = 16;
 /// How long one stays that has nothing to do: the same.
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// How long the tasks of answered requests may go on after a client has left early and no other client remains. Without a bound, a guest that
-/// ignores failed writes would keep an instance for each such client.
+/// How long the tasks of answered requests may go on after a client has left early and no other
+/// client remains. Without a bound, a guest that ignores failed writes would keep an instance for
+/// each such client.
 const LINGER_MAX: Duration = Duration::from_mins(5);
-/// The time slices that an instance may use up before its queued requests go to another instance. Where the machine is busy, a thread that
-/// comes late uses up one or two.
+/// The time slices that an instance may use up before its queued requests go to another instance.
+/// Where the machine is busy, a thread that comes late uses up one or two.
 const USED_UP_MAX: u32 = 5;
 
-/// Turns for which an instance counts as one with several requests after it last had more than one. Between two of them there may be one, or none.
+/// Turns for which an instance counts as one with several requests after it last had more than one.
+/// Between two of them there may be one, or none.
 const CROWDED_TURNS: u32 = 16;
 
-/// The instances of a service, and the requests that none of them has taken yet. These are bounded by the service's connections and streams.
+/// The instances of a service, and the requests that none of them has taken yet. These are bounded
+/// by the service's connections and streams.
 #[derive(Debug, Default)]
 pub(crate) struct Pool(Mutex<Waiting>);
 
@@ -70,7 +79,10 @@ struct Waiting {
 
 impl fmt::Debug for Waiting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Waiting").field("requests", &self.requests.len()).field("free", &self.free).finish()
+        f.debug_struct("Waiting")
+            .field("requests", &self.requests.len())
+            .field("free", &self.free)
+            .finish()
     }
 }
 
@@ -189,14 +201,17 @@ impl Worker {
         self.load().closed
     }
 
-    /// Completes when the instance must end because its clients have left. Gives a line for the log if tasks of answered requests may end with it.
+    /// Completes when the instance must end because its clients have left. Gives a line for the log
+    /// if tasks of answered requests may end with it.
     pub(crate) async fn abandoned(&self) -> Option<String> {
         self.abandoned.notified().await;
         if !self.has_answered.load(Ordering::Acquire) {
             return None;
         }
         tokio::time::sleep(LINGER_MAX).await;
-        Some(format!("coracle: the node ends an instance whose tasks still run {LINGER_MAX:?} after its last client"))
+        Some(format!(
+            "coracle: the node ends an instance whose tasks still run {LINGER_MAX:?} after its last client"
+        ))
     }
 }
 
@@ -230,8 +245,9 @@ impl Waiting {
         })
     }
 
-    /// Leaves the queue to the other instances. True if the pool then needs another. An instance does this once,
-    /// or each of its polls would add an instance until the first new one has started.
+    /// Leaves the queue to the other instances. True if the pool then needs another. An instance
+    /// does this once, or each of its polls would add an instance until the first new one has
+    /// started.
     fn withdraw(&self, worker: &Worker) -> bool {
         let withdrawn = std::mem::replace(&mut worker.load().withdrawn, true);
         !withdrawn && self.call()
@@ -249,13 +265,22 @@ impl Pool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leaves a request to the next instance that is free; true where there should be another instance.
+    /// Leaves a request to the next instance that is free; true where there should be another
+    /// instance.
     pub(crate) fn ask(&self, request: Request<Asked>) -> (Ticket, bool) {
         let (answer, answered) = oneshot::channel();
         let location = Arc::<Location>::default();
-        let ticket = Ticket { location: Arc::clone(&location), answer: answered, finished: false };
+        let ticket = Ticket {
+            location: Arc::clone(&location),
+            answer: answered,
+            finished: false,
+        };
         let mut waiting = self.lock();
-        waiting.requests.push_back(Job { request, answer, location });
+        waiting.requests.push_back(Job {
+            request,
+            answer,
+            location,
+        });
         (ticket, waiting.call())
     }
 
@@ -277,7 +302,11 @@ impl Pool {
         let mut load = worker.load();
         if !may_take || !load.have_room() {
             drop(load);
-            return if waiting.withdraw(worker) { Next::CallAnother } else { Next::GoOn };
+            return if waiting.withdraw(worker) {
+                Next::CallAnother
+            } else {
+                Next::GoOn
+            };
         }
         load.withdrawn = false;
         while let Some(job) = waiting.requests.pop_front() {
@@ -313,12 +342,19 @@ impl Pool {
 
 impl Ticket {
     /// The instance's response; `None`: it ended without an answer.
-    pub(crate) async fn answer(mut self, is_head: bool) -> Option<Result<Response<WasiBody>, ErrorCode>> {
+    pub(crate) async fn answer(
+        mut self,
+        is_head: bool,
+    ) -> Option<Result<Response<WasiBody>, ErrorCode>> {
         match (&mut self.answer).await {
             Ok(Ok(response)) => {
                 // The server reads no body of such a response.
-                self.finished = is_head || matches!(response.status().as_u16(), 204 | 304) || is_whole(response.body());
-                Some(Ok(response.map(|body| Taken { body, ticket: self }.boxed_unsync())))
+                self.finished = is_head
+                    || matches!(response.status().as_u16(), 204 | 304)
+                    || is_whole(response.body());
+                Some(Ok(
+                    response.map(|body| Taken { body, ticket: self }.boxed_unsync())
+                ))
             }
             Ok(Err(code)) => {
                 self.finished = true;
@@ -329,7 +365,8 @@ impl Ticket {
     }
 }
 
-/// Whether a client has all of a body. The server stops reading at `content-length`, and that is no client that leaves.
+/// Whether a client has all of a body. The server stops reading at `content-length`, and that is no
+/// client that leaves.
 fn is_whole(body: &WasiBody) -> bool {
     body.is_end_stream() || body.size_hint().exact() == Some(0)
 }
@@ -384,12 +421,21 @@ pub(crate) struct Seen<F, B> {
 
 impl<F, B: Busy> Seen<F, B> {
     pub(crate) fn new(guest: F, worker: Arc<Worker>, service: B) -> Self {
-        Self { guest: Box::pin(guest), worker, service, notes: Notes::default(), used_up: 0, ended: 0, crowded: 0 }
+        Self {
+            guest: Box::pin(guest),
+            worker,
+            service,
+            notes: Notes::default(),
+            used_up: 0,
+            ended: 0,
+            crowded: 0,
+        }
     }
 
     /// Passes the queued requests to other instances, because this one has become busy.
     fn give_up_requests(&self) {
-        if self.worker.waits.swap(false, Ordering::AcqRel) && self.service.pool().lose(&self.worker) {
+        if self.worker.waits.swap(false, Ordering::AcqRel) && self.service.pool().lose(&self.worker)
+        {
             self.service.more();
         }
     }
@@ -398,18 +444,26 @@ impl<F, B: Busy> Seen<F, B> {
 impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
     type Output = F::Output;
 
-    /// A guest that wakes itself has more work. It continues until its slice ends, so its output leaves together. One that does not waits
-    /// for something: it is polled once more, so that it can take another request.
+    /// A guest that wakes itself has more work. It continues until its slice ends, so its output
+    /// leaves together. One that does not waits for something: it is polled once more, so that it
+    /// can take another request.
     ///
-    /// Batched requests cost less each. So an instance with several requests yields to its thread's other tasks, which read requests. Other threads
-    /// look for work meanwhile. For a single request, that would only take the CPU from the answering thread.
+    /// Batched requests cost less each. So an instance with several requests yields to its thread's
+    /// other tasks, which read requests. Other threads look for work meanwhile. For a single
+    /// request, that would only take the CPU from the answering thread.
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let is_crowded = self.service.pool().is_crowded(&self.worker);
-        self.crowded = if is_crowded { CROWDED_TURNS } else { self.crowded.saturating_sub(1) };
+        self.crowded = if is_crowded {
+            CROWDED_TURNS
+        } else {
+            self.crowded.saturating_sub(1)
+        };
         let mut has_worked = false;
         loop {
             let Self { guest, notes, .. } = &mut *self;
-            let polled = guest.as_mut().poll(&mut Context::from_waker(notes.begin(cx.waker())));
+            let polled = guest
+                .as_mut()
+                .poll(&mut Context::from_waker(notes.begin(cx.waker())));
             let was_woken = notes.end();
             if polled.is_ready() {
                 return polled;
@@ -501,12 +555,15 @@ pub(crate) async fn work(
         }
     };
     let mut failing = Failing(Some(&worker));
-    let worked = store.run_concurrent(async |accessor| answer_all(accessor, &service, &worker, &busy).await).await;
+    let worked = store
+        .run_concurrent(async |accessor| answer_all(accessor, &service, &worker, &busy).await)
+        .await;
     charge_last_fuel(&store);
     worked.flatten().inspect(|()| failing.disarm())
 }
 
-/// Marks an instance as failed when it is dropped, which happens before the store and its bodies are.
+/// Marks an instance as failed when it is dropped, which happens before the store and its bodies
+/// are.
 struct Failing<'a>(Option<&'a Worker>);
 
 impl Failing<'_> {
@@ -544,7 +601,9 @@ async fn answer_all(
                 continue;
             }
             let may_take = (under_way.is_empty() || worker.waits.load(Ordering::Acquire))
-                && accessor.poll_ready_for_concurrent_call(function, cx).is_ready();
+                && accessor
+                    .poll_ready_for_concurrent_call(function, cx)
+                    .is_ready();
             match busy.pool().next(worker, may_take) {
                 Next::Take(job) => {
                     idle_since = None;
@@ -564,7 +623,8 @@ async fn answer_all(
                 if worker.close_if_idle() {
                     return Poll::Ready(Ok(()));
                 }
-                // A client still reads a response. Its end wakes an instance that takes no more requests.
+                // A client still reads a response. Its end wakes an instance that takes no more
+                // requests.
                 idle_since = None;
                 if worker.is_closed() {
                     return Poll::Pending;
@@ -582,8 +642,15 @@ async fn answer_all(
 type Sent = Pin<Box<dyn Future<Output = Result<(), wasmtime_wasi_http::Error>> + Send>>;
 
 /// Has the guest answer one request.
-async fn answer(accessor: &Accessor<Guest>, service: &Service, worker: &Worker, job: Job) -> wasmtime::Result<()> {
-    let Job { request, answer, .. } = job;
+async fn answer(
+    accessor: &Accessor<Guest>,
+    service: &Service,
+    worker: &Worker,
+    job: Job,
+) -> wasmtime::Result<()> {
+    let Job {
+        request, answer, ..
+    } = job;
     let (request, sent) = accessor.with(|mut access| {
         let (request, sent) = p3::Request::from_http(access.data_mut().http().hooks, request);
         (request, Box::pin(sent) as Sent)
@@ -643,7 +710,10 @@ mod tests {
             assert!(matches!(pool.next(&worker, false), Next::GoOn));
         }
         assert!(!pool.lose(&worker));
-        assert!(pool.lose(&Arc::default()), "the new instance has ended before it took the request");
+        assert!(
+            pool.lose(&Arc::default()),
+            "the new instance has ended before it took the request"
+        );
     }
 
     #[test]
@@ -659,7 +729,11 @@ mod tests {
                 first.finished = true;
             }
             tickets.push(pool.ask(request()).0);
-            assert_eq!(takes(&pool, &worker).is_some(), number <= REQUESTS_MAX, "{number}");
+            assert_eq!(
+                takes(&pool, &worker).is_some(),
+                number <= REQUESTS_MAX,
+                "{number}"
+            );
         }
         for ticket in &mut tickets {
             ticket.finished = true;
@@ -717,7 +791,12 @@ mod tests {
         });
         let mut guest = pin!(Seen::new(guest, Arc::clone(&worker), Arc::clone(&service)));
         for called in [0, 0, 0, 0, 1, 1] {
-            assert!(guest.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            assert!(
+                guest
+                    .as_mut()
+                    .poll(&mut Context::from_waker(Waker::noop()))
+                    .is_pending()
+            );
             assert_eq!(service.called.load(Ordering::Relaxed), called);
         }
     }

@@ -1,5 +1,5 @@
-//! Serves `wasi:http` components over HTTP/1.1 and HTTP/2 on the container's ports. Each request gets a new instance (0.2) or a
-//! reused one (0.3, `reuse.rs`).
+//! Serves `wasi:http` components over HTTP/1.1 and HTTP/2 on the container's ports. Each request
+//! gets a new instance (0.2) or a reused one (0.3, `reuse.rs`).
 
 mod components;
 mod outcome;
@@ -78,7 +78,8 @@ pub(crate) struct Service {
     container: Arc<Container>,
     /// The instances of a handler that are reused.
     pool: Pool,
-    /// The components of an application. They have no ports, and share this service's permits, phase and end.
+    /// The components of an application. They have no ports, and share this service's permits,
+    /// phase and end.
     components: Vec<Arc<Service>>,
     instances: Arc<Instances>,
     /// A task is waiting for the permit of another instance.
@@ -95,7 +96,9 @@ pub(crate) struct Service {
 
 impl std::fmt::Debug for Service {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Service").field("container", self.container.id()).finish_non_exhaustive()
+        f.debug_struct("Service")
+            .field("container", self.container.id())
+            .finish_non_exhaustive()
     }
 }
 
@@ -116,7 +119,11 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
         fatal: watch::Sender::new(None),
     }
     .with_components();
-    let ports = if container.ports.is_empty() { vec![DEFAULT_PORT] } else { container.ports.clone() };
+    let ports = if container.ports.is_empty() {
+        vec![DEFAULT_PORT]
+    } else {
+        container.ports.clone()
+    };
     let pod = &container.id().pod;
     match shared.network.serve(&*shared.host, pod, &ports, &service) {
         Ok(outside) => {
@@ -133,7 +140,8 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
     served.0.serve_to_the_end().await
 }
 
-/// A guard that releases a service's ports. The network and the service would otherwise keep each other alive.
+/// A guard that releases a service's ports. The network and the service would otherwise keep each
+/// other alive.
 struct Served(Arc<Service>);
 
 impl Drop for Served {
@@ -160,9 +168,17 @@ impl HttpService for Service {
         Some(theirs)
     }
 
-    fn take(self: Arc<Self>, client: ByteStream, from: Option<SocketAddr>) -> Result<Serving, ByteStream> {
-        let Some(counted) = self.clients.enter(from) else { return Err(client) };
-        let Ok(permit) = Arc::clone(&self.connections).try_acquire_owned() else { return Err(client) };
+    fn take(
+        self: Arc<Self>,
+        client: ByteStream,
+        from: Option<SocketAddr>,
+    ) -> Result<Serving, ByteStream> {
+        let Some(counted) = self.clients.enter(from) else {
+            return Err(client);
+        };
+        let Ok(permit) = Arc::clone(&self.connections).try_acquire_owned() else {
+            return Err(client);
+        };
         let line = Line::new(client);
         let broken = line.broken();
         let connection = Arc::clone(&self).connection(line, from, broken, Arc::default());
@@ -172,7 +188,10 @@ impl HttpService for Service {
             drop(permit);
             let (line, begun) = drained?;
             let (client, rest) = line.give_back()?;
-            Some(Unserved { client, sent: [&begun[..], &rest].concat() })
+            Some(Unserved {
+                client,
+                sent: [&begun[..], &rest].concat(),
+            })
         });
         // Dropping this future ends the connection.
         let guard = AbortOnDrop(Some(task.abort_handle()));
@@ -189,8 +208,10 @@ impl HttpService for Service {
         Some(Box::new(move |request| {
             Box::pin(async move {
                 let is_head = request.method() == http::Method::HEAD;
-                let request = request.map(|body| Arc::<Exchanges>::default().request(Source::Caller(body)));
-                let response = Admitted::response(self.respond(request, from).await, is_head, Some(permit));
+                let request =
+                    request.map(|body| Arc::<Exchanges>::default().request(Source::Caller(body)));
+                let response =
+                    Admitted::response(self.respond(request, from).await, is_head, Some(permit));
                 response.map(|body| Box::pin(body) as HttpBody)
             })
         }))
@@ -237,7 +258,11 @@ impl Service {
 
     async fn failed(&self) -> Exit {
         let mut fatal = self.fatal.subscribe();
-        let exit = fatal.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
+        let exit = fatal
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|exit| exit.clone());
         match exit {
             Some(exit) => exit,
             // The sender is in `self`: this is not reached.
@@ -249,7 +274,8 @@ impl Service {
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
-    /// Serves one connection. Returns the stream and its buffered bytes if the service ended before it began that request.
+    /// Serves one connection. Returns the stream and its buffered bytes if the service ended before
+    /// it began that request.
     async fn connection<S>(
         self: Arc<Self>,
         stream: S,
@@ -265,10 +291,15 @@ impl Service {
             let exchange = exchanges.begin(&request);
             let request = request.map(|body| exchanges.request(Source::Connection(body)));
             // Boxed, because only an `Unpin` connection gives its stream back.
-            Box::pin(async move { Ok::<_, Infallible>(exchange.response(service.respond(request, from).await)) })
+            Box::pin(async move {
+                Ok::<_, Infallible>(exchange.response(service.respond(request, from).await))
+            })
         });
         let mut builder = http1::Builder::new();
-        builder.half_close(true).timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
+        builder
+            .half_close(true)
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_MAX);
         let mut connection = builder.serve_connection(TokioIo::new(stream), service);
         // A client's end of file may be a half-close, and hyper never learns of the full close.
         let ended = tokio::select! {
@@ -301,7 +332,8 @@ impl Service {
         None
     }
 
-    /// Serves a connection in HTTP/2. When the service ends, `GOAWAY` sends the client's next requests to a new connection.
+    /// Serves a connection in HTTP/2. When the service ends, `GOAWAY` sends the client's next
+    /// requests to a new connection.
     async fn http2_connection(
         self: &Arc<Self>,
         read: Bytes,
@@ -316,12 +348,16 @@ impl Service {
                 http2::join_cookies(request.headers_mut());
                 let response = match permit {
                     Some(_) => service.respond(request.map(Asked::of_stream), from).await,
-                    None => plain(StatusCode::SERVICE_UNAVAILABLE, "the service has too many open requests\n"),
+                    None => plain(
+                        StatusCode::SERVICE_UNAVAILABLE,
+                        "the service has too many open requests\n",
+                    ),
                 };
                 Ok::<_, Infallible>(Admitted::response(response, is_head, permit))
             }
         });
-        let mut connection = pin!(http2::server().serve_connection(http2::rewound(read, stream), service));
+        let mut connection =
+            pin!(http2::server().serve_connection(http2::rewound(read, stream), service));
         tokio::select! {
             _ = connection.as_mut() => return,
             () = Aside::new(self.reached(Phase::Draining)) => connection.as_mut().graceful_shutdown(),
@@ -333,11 +369,20 @@ impl Service {
     }
 
     /// Answers one request.
-    async fn respond(self: &Arc<Self>, request: Request<Asked>, from: Option<SocketAddr>) -> Response<WasiBody> {
-        if request.uri().authority().is_none() && !request.headers().contains_key(http::header::HOST) {
+    async fn respond(
+        self: &Arc<Self>,
+        request: Request<Asked>,
+        from: Option<SocketAddr>,
+    ) -> Response<WasiBody> {
+        if request.uri().authority().is_none()
+            && !request.headers().contains_key(http::header::HOST)
+        {
             return plain(StatusCode::BAD_REQUEST, "the request names no host\n");
         }
-        self.container.account.requests.fetch_add(1, Ordering::Relaxed);
+        self.container
+            .account
+            .requests
+            .fetch_add(1, Ordering::Relaxed);
         if let Some(application) = &self.container.application {
             // Boxed, so that the requests of other services have no room for it.
             Box::pin(self.respond_by_route(application, request, from)).await
@@ -349,11 +394,17 @@ impl Service {
     }
 
     fn reuses_instances(&self) -> bool {
-        matches!(self.container.program.code().handler(), Some(Handler::Wasi3(_)))
+        matches!(
+            self.container.program.code().handler(),
+            Some(Handler::Wasi3(_))
+        )
     }
 
     /// Answers one request with an instance that answers others, too.
-    async fn respond_among_others(self: &Arc<Self>, mut request: Request<Asked>) -> Response<WasiBody> {
+    async fn respond_among_others(
+        self: &Arc<Self>,
+        mut request: Request<Asked>,
+    ) -> Response<WasiBody> {
         if !name_host(&mut request) {
             return plain(StatusCode::BAD_REQUEST, "invalid Host header\n");
         }
@@ -369,7 +420,9 @@ impl Service {
     /// Starts an instance that answers many requests.
     fn start(self: &Arc<Self>, permit: Permit) {
         let code = self.container.program.code();
-        let Some(Handler::Wasi3(handler)) = code.handler() else { return self.pool.refuse() };
+        let Some(Handler::Wasi3(handler)) = code.handler() else {
+            return self.pool.refuse();
+        };
         let store = match self.container.store(&code, &self.shared) {
             Ok(store) => store,
             Err(error) => {
@@ -378,11 +431,23 @@ impl Service {
             }
         };
         let worker = Arc::<Worker>::default();
-        let guest = reuse::work(store, handler.clone(), Arc::clone(&worker), Arc::clone(self));
+        let guest = reuse::work(
+            store,
+            handler.clone(),
+            Arc::clone(&worker),
+            Arc::clone(self),
+        );
         let guest = Arc::clone(self).noting(guest, permit);
         let guest = Seen::new(guest, Arc::clone(&worker), Arc::clone(self));
-        let guest = Sliced::new(guest, Arc::clone(&self.container.account), self.shared.slicing.clone());
-        let at_work = AtWork { worker, service: Arc::clone(self) };
+        let guest = Sliced::new(
+            guest,
+            Arc::clone(&self.container.account),
+            self.shared.slicing.clone(),
+        );
+        let at_work = AtWork {
+            worker,
+            service: Arc::clone(self),
+        };
         self.shared.services.spawn(async move {
             let AtWork { worker, service } = &at_work;
             tokio::select! {
@@ -397,10 +462,21 @@ impl Service {
     }
 
     /// Answers one request with an instance of its own. Without a permit it waits for one.
-    async fn respond_alone(self: &Arc<Self>, request: Request<Asked>, permit: Option<Permit>) -> Response<WasiBody> {
-        let permit = if permit.is_some() { permit } else { self.instances.acquire().await };
+    async fn respond_alone(
+        self: &Arc<Self>,
+        request: Request<Asked>,
+        permit: Option<Permit>,
+    ) -> Response<WasiBody> {
+        let permit = if permit.is_some() {
+            permit
+        } else {
+            self.instances.acquire().await
+        };
         let Some(permit) = permit else {
-            return plain(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down\n");
+            return plain(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the node is shutting down\n",
+            );
         };
         let code = self.container.program.code();
         let outcome = Outcome::of(self, &request);
@@ -410,7 +486,11 @@ impl Service {
             Err(error) => return self.broken(&error),
         };
         let guest = Arc::clone(self).noting(handle(store, code, request, sender), permit);
-        let guest = Sliced::new(guest, Arc::clone(&self.container.account), self.shared.slicing.clone());
+        let guest = Sliced::new(
+            guest,
+            Arc::clone(&self.container.account),
+            self.shared.slicing.clone(),
+        );
         let service = Arc::clone(self);
         let task = self.shared.services.spawn(async move {
             tokio::select! {
@@ -429,15 +509,22 @@ impl Service {
     }
 
     /// Runs an instance and records its failure here, because the waiting client may leave at once.
-    async fn noting(self: Arc<Self>, guest: impl Future<Output = wasmtime::Result<()>>, _permit: Permit) {
+    async fn noting(
+        self: Arc<Self>,
+        guest: impl Future<Output = wasmtime::Result<()>>,
+        _permit: Permit,
+    ) {
         if let Err(error) = panics::caught(guest).await {
             self.broken(&error);
         }
     }
 
-    /// Notes how a request failed: in the log, in an Event, and as the container's end if it was over a limit.
+    /// Notes how a request failed: in the log, in an Event, and as the container's end if it was
+    /// over a limit.
     fn broken(&self, error: &wasmtime::Error) -> Response<WasiBody> {
-        self.container.stderr(&self.shared).line(&format!("a request failed: {}", exit::explanation(error)));
+        self.container
+            .stderr(&self.shared)
+            .line(&format!("a request failed: {}", exit::explanation(error)));
         self.container.report_trap(error);
         if let Some(exit) = exit::over_a_limit(error) {
             self.fatal.send_replace(Some(exit));
@@ -496,7 +583,8 @@ impl Drop for AbortOnDrop {
 
 type Answer = oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>;
 
-/// The instance of one request. Unless its handler returned, dropping it cuts the answer, so that the client can tell.
+/// The instance of one request. Unless its handler returned, dropping it cuts the answer, so that
+/// the client can tell.
 struct Handling {
     store: Store<Guest>,
     has_returned: bool,
@@ -511,27 +599,48 @@ impl Drop for Handling {
     }
 }
 
-async fn handle(store: Store<Guest>, code: Arc<Code>, request: Request<Asked>, answer: Answer) -> wasmtime::Result<()> {
+async fn handle(
+    store: Store<Guest>,
+    code: Arc<Code>,
+    request: Request<Asked>,
+    answer: Answer,
+) -> wasmtime::Result<()> {
     let Some(Handler::Wasi2(handler)) = code.handler() else {
-        return Err(wasmtime::Error::msg("the program has no handler of WASI 0.2"));
+        return Err(wasmtime::Error::msg(
+            "the program has no handler of WASI 0.2",
+        ));
     };
-    let mut handling = Handling { store, has_returned: false };
-    let Handling { store, has_returned } = &mut handling;
-    let request = store.data_mut().http().new_incoming_request(Scheme::Http, request)?;
+    let mut handling = Handling {
+        store,
+        has_returned: false,
+    };
+    let Handling {
+        store,
+        has_returned,
+    } = &mut handling;
+    let request = store
+        .data_mut()
+        .http()
+        .new_incoming_request(Scheme::Http, request)?;
     let out = store.data_mut().http().new_response_outparam(answer)?;
     let proxy = handler.instantiate_async(&mut *store).await?;
-    proxy.wasi_http_incoming_handler().call_handle(store, request, out).await?;
+    proxy
+        .wasi_http_incoming_handler()
+        .call_handle(store, request, out)
+        .await?;
     *has_returned = true;
     Ok(())
 }
 
-/// Puts the host that a request names into its address, where handlers of 0.3 look for it; false for an invalid host.
+/// Puts the host that a request names into its address, where handlers of 0.3 look for it; false
+/// for an invalid host.
 fn name_host(request: &mut Request<Asked>) -> bool {
     let mut parts = request.uri().clone().into_parts();
     parts.scheme.get_or_insert(http::uri::Scheme::HTTP);
     if parts.authority.is_none() {
         let host = request.headers().get(http::header::HOST);
-        parts.authority = host.and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
+        parts.authority =
+            host.and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
     }
     match http::Uri::from_parts(parts) {
         Ok(uri) => *request.uri_mut() = uri,
@@ -541,7 +650,9 @@ fn name_host(request: &mut Request<Asked>) -> bool {
 }
 
 fn plain(status: StatusCode, text: &'static str) -> Response<WasiBody> {
-    let body = Full::new(Bytes::from_static(text.as_bytes())).map_err(|never| match never {}).boxed_unsync();
+    let body = Full::new(Bytes::from_static(text.as_bytes()))
+        .map_err(|never| match never {})
+        .boxed_unsync();
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response

@@ -1,10 +1,12 @@
 //! The memory that a process can spare for compilations, and their reservations of it.
 //!
-//! The compiler allocates on the process's own heap, where nothing can stop it. So it starts only when its estimate fits.
+//! The compiler allocates on the process's own heap, where nothing can stop it. So it starts only
+//! when its estimate fits.
 
 use tokio::sync::watch;
 
-/// Admits the compilations of all nodes of a process. It admits everything until the machine is measured.
+/// Admits the compilations of all nodes of a process. It admits everything until the machine is
+/// measured.
 #[derive(Debug)]
 pub(crate) struct CompileMemory(watch::Sender<Room>);
 
@@ -15,7 +17,8 @@ struct Room {
     most: u64,
     /// What was left at the last measurement.
     free: u64,
-    /// The estimates of the running compilations. What they have allocated already counts twice, which errs on the safe side.
+    /// The estimates of the running compilations. What they have allocated already counts twice,
+    /// which errs on the safe side.
     reserved: u64,
 }
 
@@ -47,12 +50,23 @@ pub(crate) struct Reservation {
 
 impl CompileMemory {
     pub(super) fn new() -> Self {
-        Self(watch::Sender::new(Room { most: u64::MAX, free: u64::MAX, reserved: 0 }))
+        Self(watch::Sender::new(Room {
+            most: u64::MAX,
+            free: u64::MAX,
+            reserved: 0,
+        }))
     }
 
-    /// Takes a measurement: the bytes that a compilation could get on an idle node, and those that it can get now.
+    /// Takes a measurement: the bytes that a compilation could get on an idle node, and those that
+    /// it can get now.
     pub(super) fn measured(&self, most: u64, free: u64) {
-        self.0.send_modify(|room| *room = Room { most, free, ..*room });
+        self.0.send_modify(|room| {
+            *room = Room {
+                most,
+                free,
+                ..*room
+            }
+        });
     }
 
     /// Reserves bytes if they are free now.
@@ -66,11 +80,19 @@ impl CompileMemory {
             // Less room wakes nobody.
             false
         });
-        fits.then(|| Reservation { room: self.0.clone(), bytes })
+        fits.then(|| Reservation {
+            room: self.0.clone(),
+            bytes,
+        })
     }
 
-    /// Waits until the bytes are free, without reserving them. Calls `on_wait` with the free bytes if it has to wait.
-    pub(crate) async fn wait_for(&self, bytes: u64, on_wait: impl Fn(u64)) -> Result<(), NeverFits> {
+    /// Waits until the bytes are free, without reserving them. Calls `on_wait` with the free bytes
+    /// if it has to wait.
+    pub(crate) async fn wait_for(
+        &self,
+        bytes: u64,
+        on_wait: impl Fn(u64),
+    ) -> Result<(), NeverFits> {
         let mut changes = self.0.subscribe();
         loop {
             let room = *changes.borrow_and_update();
@@ -78,7 +100,10 @@ impl CompileMemory {
                 return Ok(());
             }
             if bytes > room.most {
-                return Err(NeverFits { needed: bytes, most: room.most });
+                return Err(NeverFits {
+                    needed: bytes,
+                    most: room.most,
+                });
             }
             on_wait(room.free.saturating_sub(room.reserved));
             // `self` holds the sender, so the channel stays open.

@@ -1,4 +1,5 @@
-//! The memory limiter of an instance. It lets a growing guest wait while a killed guest gives its memory back.
+//! The memory limiter of an instance. It lets a growing guest wait while a killed guest gives its
+//! memory back.
 
 use std::time::Duration;
 
@@ -19,7 +20,10 @@ async fn patiently(mut grow: impl FnMut() -> wasmtime::Result<bool>) -> wasmtime
     let mut waited = Duration::ZERO;
     loop {
         let grown = grow();
-        let cause = grown.as_ref().err().and_then(wasmtime::Error::downcast_ref::<MemoryExceeded>);
+        let cause = grown
+            .as_ref()
+            .err()
+            .and_then(wasmtime::Error::downcast_ref::<MemoryExceeded>);
         if !matches!(cause, Some(MemoryExceeded::Reclaiming { .. })) || waited >= WAIT_MAX {
             return grown;
         }
@@ -30,7 +34,12 @@ async fn patiently(mut grow: impl FnMut() -> wasmtime::Result<bool>) -> wasmtime
 
 #[wasmtime_wasi::async_trait]
 impl ResourceLimiterAsync for Limiter {
-    async fn memory_growing(&mut self, current: usize, desired: usize, most: Option<usize>) -> wasmtime::Result<bool> {
+    async fn memory_growing(
+        &mut self,
+        current: usize,
+        desired: usize,
+        most: Option<usize>,
+    ) -> wasmtime::Result<bool> {
         patiently(|| self.0.memory_growing(current, desired, most)).await
     }
 
@@ -38,7 +47,12 @@ impl ResourceLimiterAsync for Limiter {
         self.0.memory_grow_failed(error)
     }
 
-    async fn table_growing(&mut self, current: usize, desired: usize, most: Option<usize>) -> wasmtime::Result<bool> {
+    async fn table_growing(
+        &mut self,
+        current: usize,
+        desired: usize,
+        most: Option<usize>,
+    ) -> wasmtime::Result<bool> {
         patiently(|| self.0.table_growing(current, desired, most)).await
     }
 

@@ -1,6 +1,8 @@
-//! The memory of all guests together. A guest pays before it touches a page, so the limit holds at any speed of growth.
+//! The memory of all guests together. A guest pays before it touches a page, so the limit holds at
+//! any speed of growth.
 //!
-//! At the limit this module does the work of the kernel's OOM killer, which would end the whole process.
+//! At the limit this module does the work of the kernel's OOM killer, which would end the whole
+//! process.
 
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,9 +11,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use super::compilations::CompileMemory;
 use super::{MemoryAccount, MemoryExceeded, reserve};
 
-/// The memory that guests leave free when the machine runs short, and at most a sixteenth of the machine's.
+/// The memory that guests leave free when the machine runs short, and at most a sixteenth of the
+/// machine's.
 const FREE_BYTES: u64 = 64 << 20;
-/// The memory that the process is assumed to hold besides its guests, and at most an eighth of the machine's.
+/// The memory that the process is assumed to hold besides its guests, and at most an eighth of the
+/// machine's.
 const OWN_BYTES: u64 = 256 << 20;
 
 /// The memory that all guests of a node hold, and its limit. The nodes of one process share it.
@@ -21,7 +25,8 @@ pub struct NodeMemory {
     most: u64,
     limit: AtomicU64,
     pub(super) used: AtomicU64,
-    /// The accounts of containers that can be killed. The lock also keeps two shortages from choosing victims at once.
+    /// The accounts of containers that can be killed. The lock also keeps two shortages from
+    /// choosing victims at once.
     killable: Mutex<Vec<Weak<MemoryAccount>>>,
     /// The available bytes below which the node evicts pods.
     eviction_threshold: u64,
@@ -41,28 +46,38 @@ impl NodeMemory {
         }
     }
 
-    /// Makes compilations leave this many bytes available, so that they cause no eviction. The default is 0.
+    /// Makes compilations leave this many bytes available, so that they cause no eviction. The
+    /// default is 0.
     #[must_use]
     pub fn with_eviction_threshold(self, bytes: u64) -> Self {
-        Self { eviction_threshold: bytes, ..self }
+        Self {
+            eviction_threshold: bytes,
+            ..self
+        }
     }
 
     /// The bytes that guests can still get.
     pub fn available(&self) -> u64 {
-        self.limit().saturating_sub(self.used.load(Ordering::Relaxed))
+        self.limit()
+            .saturating_sub(self.used.load(Ordering::Relaxed))
     }
 
-    /// Lowers the limit while the process or other programs leave less room, and kills guests beyond the new limit.
-    /// From the first call on, a compilation starts only if it fits into the room that the guests leave.
+    /// Lowers the limit while the process or other programs leave less room, and kills guests
+    /// beyond the new limit. From the first call on, a compilation starts only if it fits into the
+    /// room that the guests leave.
     ///
-    /// The arguments are bytes: the machine's memory, its available part, and the resident memory of this process.
+    /// The arguments are bytes: the machine's memory, its available part, and the resident memory
+    /// of this process.
     pub fn follow_machine(&self, capacity: u64, available: u64, resident: u64) {
-        // Guests may not have touched their pages yet, so the difference is only a lower bound of the process's own memory.
+        // Guests may not have touched their pages yet, so the difference is only a lower bound of
+        // the process's own memory.
         let at_least = resident.saturating_sub(self.used.load(Ordering::Relaxed));
         let own_when_idle = resident.min(OWN_BYTES).min(capacity / 8);
         let own = at_least.max(own_when_idle);
         let kept_free = FREE_BYTES.min(capacity / 16);
-        let room = available.saturating_add(resident - own).saturating_sub(kept_free);
+        let room = available
+            .saturating_add(resident - own)
+            .saturating_sub(kept_free);
         let room_when_idle = capacity.saturating_sub(own_when_idle + kept_free);
         let unused = room.saturating_sub(self.used.load(Ordering::Relaxed));
         self.compilations.measured(
@@ -91,8 +106,14 @@ impl NodeMemory {
         killable.push(Arc::downgrade(account));
     }
 
-    /// Charges bytes that `account` has counted already. With `overdraws`, memory that killed guests still hold counts as free.
-    pub(super) fn charge(&self, account: &MemoryAccount, bytes: u64, overdraws: bool) -> Result<(), MemoryExceeded> {
+    /// Charges bytes that `account` has counted already. With `overdraws`, memory that killed
+    /// guests still hold counts as free.
+    pub(super) fn charge(
+        &self,
+        account: &MemoryAccount,
+        bytes: u64,
+        overdraws: bool,
+    ) -> Result<(), MemoryExceeded> {
         let limit = self.limit();
         if account.killed().is_some() {
             return Err(MemoryExceeded::Node { limit });
@@ -110,12 +131,16 @@ impl NodeMemory {
         Ok(())
     }
 
-    /// Kills the guests furthest above their requests until `bytes` more will fit. If the turn would come to `growing`, it kills
-    /// none and returns false.
+    /// Kills the guests furthest above their requests until `bytes` more will fit. If the turn
+    /// would come to `growing`, it kills none and returns false.
     fn make_room(&self, growing: Option<&MemoryAccount>, bytes: u64) -> bool {
         let killable = self.killable();
         let limit = self.limit();
-        let mut missing = self.used.load(Ordering::Relaxed).saturating_add(bytes).saturating_sub(limit);
+        let mut missing = self
+            .used
+            .load(Ordering::Relaxed)
+            .saturating_add(bytes)
+            .saturating_sub(limit);
         let own_excess = growing.map(MemoryAccount::excess);
         let mut candidates = Vec::new();
         for account in killable.iter().filter_map(Weak::upgrade) {
@@ -158,8 +183,15 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn guest(node: &Arc<NodeMemory>, memory_request: u64, used: u64) -> Arc<MemoryAccount> {
-        let limits = Limits { memory_request, ..Limits::default() };
-        let account = Arc::new(MemoryAccount::in_pod(&limits, Arc::default(), Arc::clone(node)));
+        let limits = Limits {
+            memory_request,
+            ..Limits::default()
+        };
+        let account = Arc::new(MemoryAccount::in_pod(
+            &limits,
+            Arc::default(),
+            Arc::clone(node),
+        ));
         account.on_kill(|| ());
         account.grow(used, false).unwrap();
         account
@@ -172,11 +204,20 @@ mod tests {
         let hog = guest(&node, 0, 30);
         let small = guest(&node, 0, 10);
         for _ in 0..2 {
-            assert_eq!(small.grow(1, false), Err(MemoryExceeded::Reclaiming { limit: 100 }));
+            assert_eq!(
+                small.grow(1, false),
+                Err(MemoryExceeded::Reclaiming { limit: 100 })
+            );
         }
-        assert_eq!([&large, &hog, &small].map(|guest| guest.killed().is_some()), [false, true, false]);
+        assert_eq!(
+            [&large, &hog, &small].map(|guest| guest.killed().is_some()),
+            [false, true, false]
+        );
         hog.shrink(30);
-        assert_eq!((small.grow(1, false), hog.grow(1, false)), (Ok(()), Err(MemoryExceeded::Node { limit: 100 })));
+        assert_eq!(
+            (small.grow(1, false), hog.grow(1, false)),
+            (Ok(()), Err(MemoryExceeded::Node { limit: 100 }))
+        );
     }
 
     #[test]
@@ -185,7 +226,10 @@ mod tests {
         let within = guest(&node, 80, 80);
         let above = guest(&node, 0, 20);
         let growing = guest(&node, 30, 0);
-        assert_eq!(growing.grow(30, false), Err(MemoryExceeded::Node { limit: 100 }));
+        assert_eq!(
+            growing.grow(30, false),
+            Err(MemoryExceeded::Node { limit: 100 })
+        );
         assert_eq!((within.killed(), above.killed()), (None, None));
     }
 

@@ -1,4 +1,5 @@
-//! Bounds a node's instances. One service gets at most half of the permits, so endless requests leave room for other services.
+//! Bounds a node's instances. One service gets at most half of the permits, so endless requests
+//! leave room for other services.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +15,10 @@ pub(crate) struct Permits {
 
 impl Permits {
     pub(crate) fn new(at_most: usize) -> Self {
-        Self { free: Arc::new(Semaphore::new(at_most)), at_most: AtomicUsize::new(at_most) }
+        Self {
+            free: Arc::new(Semaphore::new(at_most)),
+            at_most: AtomicUsize::new(at_most),
+        }
     }
 
     /// Lowers the number of permits. It never rises.
@@ -59,17 +63,26 @@ pub(crate) struct Permit {
 impl Instances {
     /// For a new service.
     pub(crate) fn new(node: &Arc<Permits>) -> Self {
-        Self { own: Permits::new(node.share()), node: Arc::clone(node) }
+        Self {
+            own: Permits::new(node.share()),
+            node: Arc::clone(node),
+        }
     }
 
     /// A permit, if there is one.
     pub(crate) fn try_acquire(&self) -> Option<Permit> {
-        Some(Permit { _own: self.own().try_acquire()?, _node: self.node.try_acquire()? })
+        Some(Permit {
+            _own: self.own().try_acquire()?,
+            _node: self.node.try_acquire()?,
+        })
     }
 
     /// Waits for a permit. `None`: the node stops.
     pub(crate) async fn acquire(&self) -> Option<Permit> {
-        Some(Permit { _own: self.own().acquire().await?, _node: self.node.acquire().await? })
+        Some(Permit {
+            _own: self.own().acquire().await?,
+            _node: self.node.acquire().await?,
+        })
     }
 
     /// The service's own, no more than its share of the node's current permits.

@@ -1,6 +1,7 @@
 //! Bytes between a client and a guest: a bounded queue with a guest's end and a client's.
 //!
-//! The guest's end is a stream of WASI, the client's one of the port. A writer waits while the queue is full.
+//! The guest's end is a stream of WASI, the client's one of the port. A writer waits while the
+//! queue is full.
 
 use std::collections::VecDeque;
 use std::io;
@@ -152,7 +153,11 @@ impl Flow {
 pub(crate) struct FromGuest(pub(crate) Flow);
 
 impl futures_io::AsyncRead for FromGuest {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         self.0.poll_take(context, buffer.len()).map(|bytes| {
             buffer[..bytes.len()].copy_from_slice(&bytes);
             Ok(bytes.len())
@@ -171,7 +176,11 @@ impl Drop for FromGuest {
 pub(crate) struct ToGuest(pub(crate) Flow);
 
 impl futures_io::AsyncWrite for ToGuest {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.0.poll_put(context, bytes)
     }
 
@@ -196,7 +205,11 @@ impl Drop for ToGuest {
 pub(crate) struct Attached(pub(crate) Flow);
 
 impl futures_io::AsyncWrite for Attached {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.0.poll_put(context, bytes)
     }
 
@@ -261,11 +274,17 @@ impl Pollable for GuestIn {
 }
 
 impl AsyncRead for GuestIn {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.flow.poll_take(context, buffer.remaining()).map(|bytes| {
-            buffer.put_slice(&bytes);
-            Ok(())
-        })
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.flow
+            .poll_take(context, buffer.remaining())
+            .map(|bytes| {
+                buffer.put_slice(&bytes);
+                Ok(())
+            })
     }
 }
 
@@ -273,13 +292,18 @@ impl AsyncRead for GuestIn {
 #[derive(Clone, Debug)]
 pub(crate) struct GuestOut {
     pub(crate) flow: Flow,
-    /// Whether the guest is to take it for a terminal, whose lines end with a carriage return as well.
+    /// Whether the guest is to take it for a terminal, whose lines end with a carriage return as
+    /// well.
     pub(crate) terminal: bool,
 }
 
 impl GuestOut {
     pub(crate) fn put(&self, bytes: &[u8]) {
-        if self.terminal { self.flow.put(&with_returns(bytes)) } else { self.flow.put(bytes) }
+        if self.terminal {
+            self.flow.put(&with_returns(bytes))
+        } else {
+            self.flow.put(bytes)
+        }
     }
 }
 
@@ -337,7 +361,11 @@ impl Pollable for GuestOut {
 }
 
 impl AsyncWrite for GuestOut {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if !self.terminal {
             return self.flow.poll_put(context, bytes);
         }
@@ -345,7 +373,9 @@ impl AsyncWrite for GuestOut {
         if !self.flow.poll_room(context, 2) {
             return Poll::Pending;
         }
-        let Some(room) = self.flow.room() else { return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())) };
+        let Some(room) = self.flow.room() else {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        };
         let count = bytes.len().min((room / 2).max(1));
         self.put(&bytes[..count]);
         Poll::Ready(Ok(count))
@@ -370,7 +400,10 @@ mod tests {
     #[tokio::test]
     async fn what_a_guest_writes_arrives_in_order_however_slowly_it_is_read() {
         let flow = Flow::default();
-        let mut out = GuestOut { flow: flow.clone(), terminal: false };
+        let mut out = GuestOut {
+            flow: flow.clone(),
+            terminal: false,
+        };
         let mut client = FromGuest(flow.clone()).compat();
         let sent: Vec<u8> = (0..3 * CAPACITY).map(|number| number as u8).collect();
         let expected = sent.clone();
@@ -391,7 +424,13 @@ mod tests {
         client.write_all(b"hello").await.unwrap();
         drop(client);
         let mut read = String::new();
-        GuestIn { flow, terminal: false }.read_to_string(&mut read).await.unwrap();
+        GuestIn {
+            flow,
+            terminal: false,
+        }
+        .read_to_string(&mut read)
+        .await
+        .unwrap();
         assert_eq!(read, "hello");
     }
 
@@ -399,7 +438,14 @@ mod tests {
     fn a_guest_whose_client_is_gone_finds_its_output_closed() {
         let flow = Flow::default();
         drop(FromGuest(flow.clone()));
-        assert!(matches!(GuestOut { flow, terminal: false }.check_write(), Err(StreamError::Closed)));
+        assert!(matches!(
+            GuestOut {
+                flow,
+                terminal: false
+            }
+            .check_write(),
+            Err(StreamError::Closed)
+        ));
     }
 
     #[test]

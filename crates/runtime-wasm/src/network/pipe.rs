@@ -13,10 +13,17 @@ use crate::http::exchange::Exchanges;
 /// Bytes in flight each way before the writer waits.
 const BUFFER: usize = 64 << 10;
 
-/// Two connected ends: one for the other side of the port, one for here, whose requests are counted.
+/// Two connected ends: one for the other side of the port, one for here, whose requests are
+/// counted.
 pub(crate) fn pair(exchanges: &Arc<Exchanges>) -> (ByteStream, DuplexStream) {
     let (stream, ours) = tokio::io::duplex(BUFFER);
-    (Box::pin(Outside { stream, exchanges: Arc::clone(exchanges) }), ours)
+    (
+        Box::pin(Outside {
+            stream,
+            exchanges: Arc::clone(exchanges),
+        }),
+        ours,
+    )
 }
 
 /// A stream of ours as the port wants it.
@@ -32,7 +39,11 @@ impl Drop for Outside {
 }
 
 impl futures_io::AsyncRead for Outside {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         let room = bytes.len();
         let mut buffer = ReadBuf::new(bytes);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
@@ -44,7 +55,11 @@ impl futures_io::AsyncRead for Outside {
 }
 
 impl futures_io::AsyncWrite for Outside {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match ready!(Pin::new(&mut self.stream).poll_write(cx, bytes)) {
             Err(_) if self.exchanges.are_drained() => Poll::Ready(Err(Drained.into())),
             written => Poll::Ready(written),
@@ -64,7 +79,11 @@ impl futures_io::AsyncWrite for Outside {
 pub(crate) struct Inside(pub(crate) ByteStream);
 
 impl AsyncRead for Inside {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let read = ready!(self.0.as_mut().poll_read(cx, buffer.initialize_unfilled()))?;
         buffer.advance(read);
         Poll::Ready(Ok(()))
@@ -72,7 +91,11 @@ impl AsyncRead for Inside {
 }
 
 impl AsyncWrite for Inside {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.0.as_mut().poll_write(cx, bytes)
     }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Uid;
-use coracle_runtime::{Connecting, Destination, ProbeAction, ProbeResult, SessionKind, SessionSpec};
+use coracle_runtime::{
+    Connecting, Destination, ProbeAction, ProbeResult, SessionKind, SessionSpec,
+};
 
 use crate::exec::session;
 use crate::shared::Shared;
@@ -21,14 +23,29 @@ pub(crate) struct Target {
 impl Target {
     fn connect(&self, shared: &Arc<Shared>, host: Option<&str>, port: u16) -> Connecting {
         match host {
-            Some(host) => shared.host.connect(&self.pod, Destination { host: host.to_owned(), port }),
-            None => shared.network.connect(&*shared.host, &self.pod, (self.address, port).into(), None),
+            Some(host) => shared.host.connect(
+                &self.pod,
+                Destination {
+                    host: host.to_owned(),
+                    port,
+                },
+            ),
+            None => {
+                shared
+                    .network
+                    .connect(&*shared.host, &self.pod, (self.address, port).into(), None)
+            }
         }
     }
 }
 
 /// Makes a probe.
-pub(crate) async fn probe(shared: Arc<Shared>, target: Target, action: ProbeAction, timeout: Duration) -> ProbeResult {
+pub(crate) async fn probe(
+    shared: Arc<Shared>,
+    target: Target,
+    action: ProbeAction,
+    timeout: Duration,
+) -> ProbeResult {
     if let ProbeAction::Exec { command } = action {
         let spec = SessionSpec {
             pod: target.pod,

@@ -1,4 +1,5 @@
-//! Creates the container of an application: its format reads the description, and each component gets its own surroundings.
+//! Creates the container of an application: its format reads the description, and each component
+//! gets its own surroundings.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -62,10 +63,17 @@ impl PodWorker {
         .await?;
         let mut programs = Vec::new();
         for component in &application.components {
-            let program = self.handler(spec, image, component, metering, &mut account).await;
-            programs.push(program.map_err(|why| format!("the component {:.64}: {why}", component.name))?);
+            let program = self
+                .handler(spec, image, component, metering, &mut account)
+                .await;
+            programs.push(
+                program.map_err(|why| format!("the component {:.64}: {why}", component.name))?,
+            );
         }
-        let missing: BTreeSet<String> = programs.iter().flat_map(|program| program.code().missing.clone()).collect();
+        let missing: BTreeSet<String> = programs
+            .iter()
+            .flat_map(|program| program.code().missing.clone())
+            .collect();
         self.report_missing(spec, &Vec::from_iter(missing));
 
         let account = Arc::new(account);
@@ -75,11 +83,19 @@ impl PodWorker {
             let message = format!("{sentence:.SENTENCE_CHARS_MAX$}");
             platform.log.line(&format!("coracle: {message}"));
             if number < IGNORED_EVENTS_MAX {
-                self.tell(RuntimeEvent::SettingIgnored { id: spec.id.clone(), message });
+                self.tell(RuntimeEvent::SettingIgnored {
+                    id: spec.id.clone(),
+                    message,
+                });
             }
         }
         let container = |program, platform, name, env, mounts, ports, states: Option<_>| {
-            let surroundings = Arc::new(Surroundings { args: vec![name], env, working_dir: "/".into(), mounts });
+            let surroundings = Arc::new(Surroundings {
+                args: vec![name],
+                env,
+                working_dir: "/".into(),
+                mounts,
+            });
             let environment = Environment {
                 states: states.as_ref().map(Arc::downgrade),
                 id: spec.id.clone(),
@@ -89,30 +105,78 @@ impl PodWorker {
                 platform,
             };
             let message = prepared.termination_message.clone();
-            Container::new(environment, program, Arc::clone(&account), ports, message, None, (None, states))
+            Container::new(
+                environment,
+                program,
+                Arc::clone(&account),
+                ports,
+                message,
+                None,
+                (None, states),
+            )
         };
-        let routing = Arc::new(Routing { router: application.router, running: OnceLock::new() });
+        let routing = Arc::new(Routing {
+            router: application.router,
+            running: OnceLock::new(),
+        });
         let mut components = Vec::new();
-        for (index, (component, program)) in application.components.into_iter().zip(&programs).enumerate() {
-            let Component { name, root, env, variables, buckets, .. } = component;
-            let membership = Membership { routing: Arc::clone(&routing), index, name: name.clone(), buckets };
-            let own =
-                Arc::new(Platform::new(&shared.host, spec, &outputs, Some((membership, platform.ending.clone())))?);
-            let states = self.states(program, ContainerHandle::new(&own, sandbox, spec, &variables)).await?;
+        for (index, (component, program)) in application
+            .components
+            .into_iter()
+            .zip(&programs)
+            .enumerate()
+        {
+            let Component {
+                name,
+                root,
+                env,
+                variables,
+                buckets,
+                ..
+            } = component;
+            let membership = Membership {
+                routing: Arc::clone(&routing),
+                index,
+                name: name.clone(),
+                buckets,
+            };
+            let own = Arc::new(Platform::new(
+                &shared.host,
+                spec,
+                &outputs,
+                Some((membership, platform.ending.clone())),
+            )?);
+            let states = self
+                .states(
+                    program,
+                    ContainerHandle::new(&own, sandbox, spec, &variables),
+                )
+                .await?;
             let mut mounts = Mounts::default();
             mounts.preopens.extend(root.map(|root| Preopen {
                 folder: root.into(),
                 guest: "/".into(),
                 read_only: true,
             }));
-            let component = container(Arc::clone(program), own, name, env, Arc::new(mounts), Vec::new(), states);
+            let component = container(
+                Arc::clone(program),
+                own,
+                name,
+                env,
+                Arc::new(mounts),
+                Vec::new(),
+                states,
+            );
             components.push(Arc::new(component));
         }
         let first = Arc::clone(&programs[0]);
         let name = spec.id.container.clone();
         let mounts = Arc::clone(&prepared.mounts);
         let whole = container(first, platform, name, env, mounts, application.ports, None);
-        Ok(whole.with_application(Assembly { routing, components }))
+        Ok(whole.with_application(Assembly {
+            routing,
+            components,
+        }))
     }
 
     /// The program of a component.
@@ -129,7 +193,8 @@ impl PodWorker {
         let program = self.program(spec, &chosen, metering, account).await?;
         let code = program.code();
         code.linked.as_ref().map_err(String::clone)?;
-        code.handler().ok_or("it exports no handler of wasi:http 0.2 or 0.3")?;
+        code.handler()
+            .ok_or("it exports no handler of wasi:http 0.2 or 0.3")?;
         Ok(program)
     }
 }
@@ -143,18 +208,37 @@ fn load(
     dir: &PodDir,
     files: &Mounts,
 ) -> Result<Application, String> {
-    let described = image.config.application.as_ref().ok_or("it is no application")?;
-    let format = shared.compiler.formats.iter().find(|format| format.media_type() == described.media_type);
+    let described = image
+        .config
+        .application
+        .as_ref()
+        .ok_or("it is no application")?;
+    let format = shared
+        .compiler
+        .formats
+        .iter()
+        .find(|format| format.media_type() == described.media_type);
     let format = format.ok_or_else(|| {
         let kind = &described.media_type;
         format!("it is an application of type {kind:?}, and this node's program has not added that format")
     })?;
-    let contents = shared.images.files(image).ok_or("it was removed meanwhile")?;
-    let content = |digest: &str| Some(contents.join(content_name(digest)?)).filter(|path| path.is_file());
-    let description = content(&described.digest).ok_or(io::ErrorKind::NotFound.into()).and_then(File::open);
-    let description = description.and_then(whole).map_err(|error| format!("its description: {error}"))?;
+    let contents = shared
+        .images
+        .files(image)
+        .ok_or("it was removed meanwhile")?;
+    let content =
+        |digest: &str| Some(contents.join(content_name(digest)?)).filter(|path| path.is_file());
+    let description = content(&described.digest)
+        .ok_or(io::ErrorKind::NotFound.into())
+        .and_then(File::open);
+    let description = description
+        .and_then(whole)
+        .map_err(|error| format!("its description: {error}"))?;
     // Beside the containers' folders, because an image's files do not count as the pod's usage.
-    let folder = dir.0.join("components").join(one_component(&spec.id.container)?);
+    let folder = dir
+        .0
+        .join("components")
+        .join(one_component(&spec.id.container)?);
     let emptied = folders::remove_dir(&folder).and_then(|()| folders::create_private_dir(&folder));
     emptied.map_err(|error| format!("make the folder of its components: {error}"))?;
     let mounts: Vec<String> = spec.mounts.iter().map(|mount| mount.path.clone()).collect();
@@ -169,14 +253,18 @@ fn load(
     })?;
     match application.components.len() {
         1..=COMPONENTS_MAX => Ok(application),
-        count => Err(format!("it has {count} components to serve, and needs from 1 to {COMPONENTS_MAX}")),
+        count => Err(format!(
+            "it has {count} components to serve, and needs from 1 to {COMPONENTS_MAX}"
+        )),
     }
 }
 
 fn whole(file: File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if file.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > DOCUMENT_BYTES_MAX {
-        return Err(io::Error::other(format!("it may have at most {DOCUMENT_BYTES_MAX} bytes")));
+        return Err(io::Error::other(format!(
+            "it may have at most {DOCUMENT_BYTES_MAX} bytes"
+        )));
     }
     Ok(bytes)
 }

@@ -1,4 +1,5 @@
-//! Holds a container's requests, sockets and lookups to the hosts that its pod allows, and a component's sockets to those of its router.
+//! Holds a container's requests, sockets and lookups to the hosts that its pod allows, and a
+//! component's sockets to those of its router.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +15,8 @@ use crate::wasi::stdio::Log;
 /// How many results of lookups a container remembers. A new one replaces the oldest.
 const RESOLVED_MAX: usize = 256;
 
-/// The filter of one container. WASI's errors have no text, so it explains each refusal in the container's log.
+/// The filter of one container. WASI's errors have no text, so it explains each refusal in the
+/// container's log.
 pub(crate) struct HostFilter {
     /// `None` allows every host.
     allowed: Option<AllowedHosts>,
@@ -27,50 +29,102 @@ pub(crate) struct HostFilter {
 
 impl HostFilter {
     /// The error names a malformed annotation.
-    pub(crate) fn new(spec: &ContainerSpec, component: Option<Arc<Membership>>, log: Log) -> Result<Self, String> {
-        let allowed = spec.pod.annotations.get(ALLOWED_HOSTS).map(|text| AllowedHosts::parse(text)).transpose();
-        let allowed = allowed.map_err(|why| format!("the pod's annotation {ALLOWED_HOSTS}: {why}"))?;
-        Ok(Self { allowed, component, resolved: Mutex::default(), log })
+    pub(crate) fn new(
+        spec: &ContainerSpec,
+        component: Option<Arc<Membership>>,
+        log: Log,
+    ) -> Result<Self, String> {
+        let allowed = spec
+            .pod
+            .annotations
+            .get(ALLOWED_HOSTS)
+            .map(|text| AllowedHosts::parse(text))
+            .transpose();
+        let allowed =
+            allowed.map_err(|why| format!("the pod's annotation {ALLOWED_HOSTS}: {why}"))?;
+        Ok(Self {
+            allowed,
+            component,
+            resolved: Mutex::default(),
+            log,
+        })
     }
 
     /// Whether the guest may send a request to a host outside the pod.
     pub(crate) fn allows_request(&self, transport: Transport, host: &str, port: u16) -> bool {
-        let Some(allowed) = &self.allowed else { return true };
-        let scheme = if transport == Transport::Https { "https" } else { "http" };
-        allowed.allow(transport, host, port) || self.refuse(&format!("a request to {scheme}://{host}:{port}"))
+        let Some(allowed) = &self.allowed else {
+            return true;
+        };
+        let scheme = if transport == Transport::Https {
+            "https"
+        } else {
+            "http"
+        };
+        allowed.allow(transport, host, port)
+            || self.refuse(&format!("a request to {scheme}://{host}:{port}"))
     }
 
     /// Whether a socket may connect or send to an address outside the pod.
     pub(crate) fn allows_socket(&self, to: SocketAddr) -> bool {
-        let Some(allowed) = &self.allowed else { return true };
+        let Some(allowed) = &self.allowed else {
+            return true;
+        };
         let allow = |host: &str| allowed.allow(Transport::Socket, host, to.port());
         let address = to.ip().to_canonical();
         allow(&address.to_string())
-            || self.resolved().iter().any(|(found, name)| *found == address && allow(name))
+            || self
+                .resolved()
+                .iter()
+                .any(|(found, name)| *found == address && allow(name))
             || self.refuse(&format!("a socket to {to}"))
     }
 
-    /// Whether the router of an application lets its component connect or send to an address, which may be the pod's own.
-    pub(crate) fn router_allows(&self, to: SocketAddr, wanted: fn(&str, u16) -> SocketUse<'_>) -> bool {
-        let Some(component) = &self.component else { return true };
-        let check = |host: &str| component.routing.router.socket(component.index, wanted(host, to.port()));
+    /// Whether the router of an application lets its component connect or send to an address, which
+    /// may be the pod's own.
+    pub(crate) fn router_allows(
+        &self,
+        to: SocketAddr,
+        wanted: fn(&str, u16) -> SocketUse<'_>,
+    ) -> bool {
+        let Some(component) = &self.component else {
+            return true;
+        };
+        let check = |host: &str| {
+            component
+                .routing
+                .router
+                .socket(component.index, wanted(host, to.port()))
+        };
         let address = to.ip().to_canonical();
-        let is_by_name = self.resolved().iter().any(|(found, name)| *found == address && check(name).is_ok());
+        let is_by_name = self
+            .resolved()
+            .iter()
+            .any(|(found, name)| *found == address && check(name).is_ok());
         is_by_name || self.obey(check(&address.to_string()))
     }
 
     /// Whether the guest may look a name up.
     pub(crate) fn allows_lookup(&self, name: &str) -> bool {
-        let of_pod = self.allowed.as_ref().is_none_or(|allowed| allowed.allow_lookup(name))
+        let of_pod = self
+            .allowed
+            .as_ref()
+            .is_none_or(|allowed| allowed.allow_lookup(name))
             || name == "localhost"
             || self.refuse(&format!("the lookup of {name:?}"));
-        let of_router =
-            |own: &Arc<Membership>| self.obey(own.routing.router.socket(own.index, SocketUse::Lookup(name)));
+        let of_router = |own: &Arc<Membership>| {
+            self.obey(
+                own.routing
+                    .router
+                    .socket(own.index, SocketUse::Lookup(name)),
+            )
+        };
         of_pod && self.component.as_ref().is_none_or(of_router)
     }
 
     fn obey(&self, decision: Result<(), String>) -> bool {
-        decision.inspect_err(|why| self.log.line(&format!("coracle: {why}"))).is_ok()
+        decision
+            .inspect_err(|why| self.log.line(&format!("coracle: {why}")))
+            .is_ok()
     }
 
     /// Remembers the result of an allowed lookup.
@@ -90,7 +144,9 @@ impl HostFilter {
     }
 
     fn refuse(&self, what: &str) -> bool {
-        self.log.line(&format!("coracle: the pod's annotation {ALLOWED_HOSTS} does not allow {what}"));
+        self.log.line(&format!(
+            "coracle: the pod's annotation {ALLOWED_HOSTS} does not allow {what}"
+        ));
         false
     }
 }

@@ -1,6 +1,8 @@
-//! Coracle's own interfaces beyond WASI's core: configuration, a key-value store, logging, and the pod's lifecycle.
+//! Coracle's own interfaces beyond WASI's core: configuration, a key-value store, logging, and the
+//! pod's lifecycle.
 //!
-//! Each is an [`Interface`], as a host program makes them. They are linked by hand, because they are small and `bindgen!` costs build time.
+//! Each is an [`Interface`], as a host program makes them. They are linked by hand, because they
+//! are small and `bindgen!` costs build time.
 
 mod config;
 pub(crate) mod key_value;
@@ -12,6 +14,12 @@ use crate::wasi::interface::Interface;
 /// The interfaces that every node offers to every pod.
 pub(crate) fn interfaces() -> Vec<Interface> {
     let [lifecycle, concurrent] = lifecycle::interfaces();
-    let all = [config::interface(), key_value::interface(), logging::interface(), lifecycle, concurrent];
+    let all = [
+        config::interface(),
+        key_value::interface(),
+        logging::interface(),
+        lifecycle,
+        concurrent,
+    ];
     all.into_iter().map(Interface::unrestricted).collect()
 }

@@ -1,7 +1,8 @@
-//! The surroundings of a container's program: arguments, environment, working directory and folders.
+//! The surroundings of a container's program: arguments, environment, working directory and
+//! folders.
 //!
-//! A component gets them on first use. An instance for one request seldom needs them, and each folder takes two system calls.
-//! A module has them from its beginning.
+//! A component gets them on first use. An instance for one request seldom needs them, and each
+//! folder takes two system calls. A module has them from its beginning.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -23,7 +24,11 @@ use crate::wasi::filesystem::file_of;
 use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
 
 fn perms(preopen: &Preopen) -> FsPerms {
-    if preopen.read_only { FsPerms::ReadOnly } else { FsPerms::ReadWrite }
+    if preopen.read_only {
+        FsPerms::ReadOnly
+    } else {
+        FsPerms::ReadWrite
+    }
 }
 
 /// The surroundings of every instance of a container.
@@ -50,7 +55,11 @@ impl Surroundings {
         }
         let mut wasi = builder.build_p1();
         let mut preopens = Vec::new();
-        let opened = wasi.filesystem().get_directories()?.into_iter().zip(permits);
+        let opened = wasi
+            .filesystem()
+            .get_directories()?
+            .into_iter()
+            .zip(permits);
         for (((dir, _), permit), preopen) in opened.zip(&self.mounts.preopens) {
             let dir = wasi.ctx().table.delete(dir)?;
             permit.keep_for(file_of(&dir));
@@ -68,11 +77,17 @@ impl Surroundings {
     ) -> wasmtime::Result<Vec<(Resource<Descriptor>, String)>> {
         let open = |preopen: &Preopen| {
             let dir = preopen.folder.open().map_err(|error| {
-                wasmtime::Error::new(error).context(format!("cannot open the volume at {}", preopen.guest))
+                wasmtime::Error::new(error)
+                    .context(format!("cannot open the volume at {}", preopen.guest))
             })?;
             let mut dir = filesystem::folder(dir, preopen.read_only, true);
-            // Instances share one descriptor, so that a service's open requests do not use up its pod's budget.
-            let mut in_use = preopen.folder.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+            // Instances share one descriptor, so that a service's open requests do not use up its
+            // pod's budget.
+            let mut in_use = preopen
+                .folder
+                .in_use
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             if let Some(shared) = in_use.upgrade() {
                 dir.dir = shared;
             } else {
@@ -80,7 +95,10 @@ impl Surroundings {
                 *in_use = Arc::downgrade(&dir.dir);
             }
             let handle = table.push(Descriptor::Dir(dir))?;
-            meters.insert(handle.rep(), Metered::Directory(preopen.folder.meter.clone()));
+            meters.insert(
+                handle.rep(),
+                Metered::Directory(preopen.folder.meter.clone()),
+            );
             Ok((handle, preopen.guest.clone()))
         };
         self.mounts.preopens.iter().map(open).collect()
@@ -97,13 +115,24 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     add_to_linker(linker, "0.3.0", "get-initial-cwd")
 }
 
-/// Links our functions. They replace wasmtime's functions of the same version, where the linker has those.
-fn add_to_linker(linker: &mut Linker<Guest>, version: &str, working_dir: &str) -> wasmtime::Result<()> {
+/// Links our functions. They replace wasmtime's functions of the same version, where the linker has
+/// those.
+fn add_to_linker(
+    linker: &mut Linker<Guest>,
+    version: &str,
+    working_dir: &str,
+) -> wasmtime::Result<()> {
     linker.allow_shadowing(true);
     let mut environment = linker.instance(&format!("wasi:cli/environment@{version}"))?;
-    environment.func_wrap("get-environment", |guest, (): ()| Ok((guest.data().surroundings.env.clone(),)))?;
-    environment.func_wrap("get-arguments", |guest, (): ()| Ok((guest.data().surroundings.args.clone(),)))?;
-    environment.func_wrap(working_dir, |guest, (): ()| Ok((Some(guest.data().surroundings.working_dir.clone()),)))?;
+    environment.func_wrap("get-environment", |guest, (): ()| {
+        Ok((guest.data().surroundings.env.clone(),))
+    })?;
+    environment.func_wrap("get-arguments", |guest, (): ()| {
+        Ok((guest.data().surroundings.args.clone(),))
+    })?;
+    environment.func_wrap(working_dir, |guest, (): ()| {
+        Ok((Some(guest.data().surroundings.working_dir.clone()),))
+    })?;
     linker
         .instance(&format!("wasi:cli/exit@{version}"))?
         .func_wrap("exit", |_, (status,)| exit::without_code(status))?;
@@ -112,7 +141,11 @@ fn add_to_linker(linker: &mut Linker<Guest>, version: &str, working_dir: &str) -
         Box::new(async move {
             slices::has_files().await;
             let guest = &mut **guest.data_mut();
-            Ok((guest.surroundings.open(guest.wasi.ctx().table, &mut guest.meters, &guest.network.pod.files)?,))
+            Ok((guest.surroundings.open(
+                guest.wasi.ctx().table,
+                &mut guest.meters,
+                &guest.network.pod.files,
+            )?,))
         })
     })?;
     linker.allow_shadowing(false);

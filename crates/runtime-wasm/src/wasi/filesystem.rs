@@ -1,8 +1,10 @@
-//! The calls of `wasi:filesystem` that take a path or write to a file, for components of WASI 0.2 and 0.3.
+//! The calls of `wasi:filesystem` that take a path or write to a file, for components of WASI 0.2
+//! and 0.3.
 //!
-//! The node itself carries out those that change the disk usage ([`changes`]). Each other call resolves its path in the container's
-//! mounts and then runs wasmtime's own function on the result. An open file counts towards the pod's budget of descriptors.
-//! A guest beyond that budget traps, because these interfaces have no error for it.
+//! The node itself carries out those that change the disk usage ([`changes`]). Each other call
+//! resolves its path in the container's mounts and then runs wasmtime's own function on the result.
+//! An open file counts towards the pod's budget of descriptors. A guest beyond that budget traps,
+//! because these interfaces have no error for it.
 
 pub(crate) mod changes;
 mod streams;
@@ -13,7 +15,9 @@ use std::sync::Arc;
 
 use coracle_sandbox::usage::{Meter, Position};
 use wasmtime::component::{FutureReader, Linker, Resource, ResourceTable, StreamReader};
-use wasmtime_wasi::filesystem::{Descriptor, Dir, File, OpenMode, WasiFilesystem, WasiFilesystemView as _};
+use wasmtime_wasi::filesystem::{
+    Descriptor, Dir, File, OpenMode, WasiFilesystem, WasiFilesystemView as _,
+};
 use wasmtime_wasi::p2::DynOutputStream;
 use wasmtime_wasi::{FsPerms, WasiView as _, p2, p3};
 
@@ -26,7 +30,8 @@ use crate::volume::{Access, Location};
 
 type Handle = Resource<Descriptor>;
 
-/// Lists the calls that the node carries out, for a macro that links one: the name, the arguments, and the work on the guest.
+/// Lists the calls that the node carries out, for a macro that links one: the name, the arguments,
+/// and the work on the guest.
 macro_rules! own_calls {
     ($link:ident) => {
         $link!("set-size" (file: Handle, size: u64), |guest| writer(guest, &file)?.set_len(size)?);
@@ -55,7 +60,8 @@ macro_rules! own_calls {
     };
 }
 
-/// Lists the calls that wasmtime carries out, for a macro that links one: the name, wasmtime's function, its path and its flags.
+/// Lists the calls that wasmtime carries out, for a macro that links one: the name, wasmtime's
+/// function, its path and its flags.
 macro_rules! path_calls {
     ($link:ident) => {
         $link!("readlink-at" readlink_at(dir: Handle, path: String) [dir, path, Access::NoFollow]);
@@ -68,7 +74,8 @@ macro_rules! path_calls {
     };
 }
 
-/// The arguments of wasmtime's function, with the resolved path. An `io::Error` is for the guest, and any other error is a trap.
+/// The arguments of wasmtime's function, with the resolved path. An `io::Error` is for the guest,
+/// and any other error is a trap.
 macro_rules! arguments {
     ($call:ident, $guest:ident, ($($argument:ident),*) [$dir:ident, $path:ident, $access:expr] $(clears $flags:ident)?) => {
         $call.resolve($guest, $dir, $path, $access).map(|($dir, $path)| {
@@ -97,7 +104,8 @@ macro_rules! open_request {
     };
 }
 
-/// Defines the function that gives an error its code in one version. It adds the errors for which wasmtime has no code on some system.
+/// Defines the function that gives an error its code in one version. It adds the errors for which
+/// wasmtime has no code on some system.
 macro_rules! error_code {
     ($name:ident, $code:ty) => {
         fn $name(platform: &Platform, error: &io::Error) -> $code {
@@ -116,9 +124,13 @@ error_code!(wasi3_code, p3::bindings::filesystem::types::ErrorCode);
 
 /// Replaces wasmtime's functions of WASI 0.2.
 pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
-    use p2::bindings::filesystem::types::{DescriptorFlags, HostDescriptor as _, NewTimestamp, OpenFlags, PathFlags};
+    use p2::bindings::filesystem::types::{
+        DescriptorFlags, HostDescriptor as _, NewTimestamp, OpenFlags, PathFlags,
+    };
 
-    let mut types = linker.allow_shadowing(true).instance("wasi:filesystem/types@0.2.12")?;
+    let mut types = linker
+        .allow_shadowing(true)
+        .instance("wasi:filesystem/types@0.2.12")?;
     macro_rules! link_own {
         ($name:literal ($($argument:ident: $type:ty),*), |$guest:ident| $work:expr) => {
             types.func_wrap(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
@@ -136,11 +148,19 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     });
     link_own!("write-via-stream"(file: Handle, offset: u64), |guest| wasi2_stream(guest, &file, Position::At(offset))?);
     link_own!("append-via-stream"(file: Handle), |guest| wasi2_stream(guest, &file, Position::End)?);
-    types.func_wrap("filesystem-error-code", |mut store, (error,): (Resource<p2::IoError>,)| {
-        let guest = &mut **store.data_mut();
-        let error = guest.wasi.ctx().table.get(&error)?.downcast_ref::<io::Error>();
-        Ok((error.map(|error| wasi2_code(&guest.network.platform, error)),))
-    })?;
+    types.func_wrap(
+        "filesystem-error-code",
+        |mut store, (error,): (Resource<p2::IoError>,)| {
+            let guest = &mut **store.data_mut();
+            let error = guest
+                .wasi
+                .ctx()
+                .table
+                .get(&error)?
+                .downcast_ref::<io::Error>();
+            Ok((error.map(|error| wasi2_code(&guest.network.platform, error)),))
+        },
+    )?;
     macro_rules! link {
         ($name:literal $function:ident($($argument:ident: $type:ty),*) $($rest:tt)*) => {
             types.func_wrap_async(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
@@ -179,13 +199,17 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     Ok(())
 }
 
-/// Replaces wasmtime's functions of WASI 0.3. They block their thread, so no other call of the guest runs between their steps.
+/// Replaces wasmtime's functions of WASI 0.3. They block their thread, so no other call of the
+/// guest runs between their steps.
 pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     use p3::bindings::filesystem::types::{
-        DescriptorFlags, ErrorCode, HostDescriptorWithStore as _, NewTimestamp, OpenFlags, PathFlags,
+        DescriptorFlags, ErrorCode, HostDescriptorWithStore as _, NewTimestamp, OpenFlags,
+        PathFlags,
     };
 
-    let mut types = linker.allow_shadowing(true).instance("wasi:filesystem/types@0.3.0")?;
+    let mut types = linker
+        .allow_shadowing(true)
+        .instance("wasi:filesystem/types@0.3.0")?;
     macro_rules! link_own {
         ($name:literal ($($argument:ident: $type:ty),*), |$guest:ident| $work:expr) => {
             types.func_wrap_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
@@ -204,12 +228,20 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     types.func_wrap(
         "[method]descriptor.write-via-stream",
         |store, (file, data, offset): (Handle, StreamReader<u8>, u64)| {
-            Ok((write_wasi3_stream(store, &file, data, Position::At(offset))?,))
+            Ok((write_wasi3_stream(
+                store,
+                &file,
+                data,
+                Position::At(offset),
+            )?,))
         },
     )?;
-    types.func_wrap("[method]descriptor.append-via-stream", |store, (file, data): (Handle, StreamReader<u8>)| {
-        Ok((write_wasi3_stream(store, &file, data, Position::End)?,))
-    })?;
+    types.func_wrap(
+        "[method]descriptor.append-via-stream",
+        |store, (file, data): (Handle, StreamReader<u8>)| {
+            Ok((write_wasi3_stream(store, &file, data, Position::End)?,))
+        },
+    )?;
     macro_rules! link {
         ($name:literal $function:ident($($argument:ident: $type:ty),*) $($rest:tt)*) => {
             types.func_wrap_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
@@ -250,24 +282,30 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
             })
         },
     )?;
-    // wasmtime's own stream holds two descriptors until its end, outside of the budget. This one reads all names first, as WASI 0.2 does.
-    types.func_wrap("[method]descriptor.read-directory", |mut store, (dir,): (Handle,)| {
-        let (entries, result) = match store.data_mut().ctx().table.get(&dir)? {
-            Descriptor::Dir(dir) => {
-                entries(&dir.dir).map_or_else(|error| (Vec::new(), Err(error)), |all| (all, Ok(())))
-            }
-            Descriptor::File(_) => (Vec::new(), Err(ErrorCode::NotDirectory)),
-        };
-        let result = FutureReader::new(&mut store, async { wasmtime::error::Ok(result) })?;
-        Ok(((StreamReader::new(&mut store, entries)?, result),))
-    })?;
+    // wasmtime's own stream holds two descriptors until its end, outside of the budget. This one
+    // reads all names first, as WASI 0.2 does.
+    types.func_wrap(
+        "[method]descriptor.read-directory",
+        |mut store, (dir,): (Handle,)| {
+            let (entries, result) = match store.data_mut().ctx().table.get(&dir)? {
+                Descriptor::Dir(dir) => entries(&dir.dir)
+                    .map_or_else(|error| (Vec::new(), Err(error)), |all| (all, Ok(()))),
+                Descriptor::File(_) => (Vec::new(), Err(ErrorCode::NotDirectory)),
+            };
+            let result = FutureReader::new(&mut store, async { wasmtime::error::Ok(result) })?;
+            Ok(((StreamReader::new(&mut store, entries)?, result),))
+        },
+    )?;
     linker.allow_shadowing(false);
     Ok(())
 }
 
 fn entries(
     dir: &std::fs::File,
-) -> Result<Vec<p3::bindings::filesystem::types::DirectoryEntry>, p3::bindings::filesystem::types::ErrorCode> {
+) -> Result<
+    Vec<p3::bindings::filesystem::types::DirectoryEntry>,
+    p3::bindings::filesystem::types::ErrorCode,
+> {
     use p3::bindings::filesystem::types::{DescriptorType, DirectoryEntry, ErrorCode};
 
     let entry = |entry: io::Result<cap_std::fs::DirEntry>| {
@@ -278,12 +316,22 @@ fn entries(
             kind if kind.is_symlink() => DescriptorType::SymbolicLink,
             _ => DescriptorType::Other(None),
         };
-        Ok(DirectoryEntry { type_, name: entry.file_name().into_string().map_err(|_| ErrorCode::IllegalByteSequence)? })
+        Ok(DirectoryEntry {
+            type_,
+            name: entry
+                .file_name()
+                .into_string()
+                .map_err(|_| ErrorCode::IllegalByteSequence)?,
+        })
     };
-    cap_std::fs::Dir::from_std_file(dir.try_clone()?).entries()?.map(entry).collect()
+    cap_std::fs::Dir::from_std_file(dir.try_clone()?)
+        .entries()?
+        .map(entry)
+        .collect()
 }
 
-/// Runs a call of the node's own. An `io::Error` of `work` becomes the guest's error code, and any other error is a trap.
+/// Runs a call of the node's own. An `io::Error` of `work` becomes the guest's error code, and any
+/// other error is a trap.
 fn answer<T, E>(
     guest: &mut Guest,
     code: fn(&Platform, &io::Error) -> E,
@@ -295,14 +343,26 @@ fn answer<T, E>(
     }
 }
 
-fn code_or_trap<E>(guest: &Guest, code: fn(&Platform, &io::Error) -> E, error: wasmtime::Error) -> wasmtime::Result<E> {
-    error.downcast::<io::Error>().map(|error| code(&guest.network.platform, &error))
+fn code_or_trap<E>(
+    guest: &Guest,
+    code: fn(&Platform, &io::Error) -> E,
+    error: wasmtime::Error,
+) -> wasmtime::Result<E> {
+    error
+        .downcast::<io::Error>()
+        .map(|error| code(&guest.network.platform, &error))
 }
 
 /// A component's descriptor with its meter. The error is a trap.
-fn metered<'a>(guest: &'a mut Guest, handle: &Handle) -> wasmtime::Result<(&'a Metered, &'a Descriptor)> {
+fn metered<'a>(
+    guest: &'a mut Guest,
+    handle: &Handle,
+) -> wasmtime::Result<(&'a Metered, &'a Descriptor)> {
     let guest = &mut **guest;
-    let metered = guest.meters.get(&handle.rep()).ok_or_else(|| wasmtime::Error::msg("a descriptor has no meter"))?;
+    let metered = guest
+        .meters
+        .get(&handle.rep())
+        .ok_or_else(|| wasmtime::Error::msg("a descriptor has no meter"))?;
     Ok((metered, guest.wasi.ctx().table.get(handle)?))
 }
 
@@ -316,9 +376,16 @@ fn writer(guest: &mut Guest, file: &Handle) -> wasmtime::Result<Writer> {
     Ok(metered.writer(descriptor)?)
 }
 
-fn wasi2_stream(guest: &mut Guest, file: &Handle, position: Position) -> wasmtime::Result<Resource<DynOutputStream>> {
+fn wasi2_stream(
+    guest: &mut Guest,
+    file: &Handle,
+    position: Position,
+) -> wasmtime::Result<Resource<DynOutputStream>> {
     let cursor = writer(guest, file)?.cursor(position);
-    let stream: DynOutputStream = Box::new(Wasi2Stream { cursor, platform: Arc::clone(&guest.network.platform) });
+    let stream: DynOutputStream = Box::new(Wasi2Stream {
+        cursor,
+        platform: Arc::clone(&guest.network.platform),
+    });
     Ok(guest.ctx().table.push(stream)?)
 }
 
@@ -360,7 +427,13 @@ impl Call {
         Ok((Resource::new_borrow(dir.rep()), found.name))
     }
 
-    fn open(&mut self, guest: &mut Guest, dir: Handle, path: String, request: OpenRequest) -> wasmtime::Result<Open> {
+    fn open(
+        &mut self,
+        guest: &mut Guest,
+        dir: Handle,
+        path: String,
+        request: OpenRequest,
+    ) -> wasmtime::Result<Open> {
         self.permit = Some(guest.network.pod.files.acquire()?);
         if !request.changes_usage() {
             let (dir, path) = self.resolve(guest, dir, path, request.access())?;
@@ -369,7 +442,11 @@ impl Call {
         let path = path_at(guest, &dir, path)?;
         let opened = request.open(&path, &guest.surroundings.mounts)?;
         self.meter = opened.meter;
-        let mode = if request.reads { OpenMode::READ | OpenMode::WRITE } else { OpenMode::WRITE };
+        let mode = if request.reads {
+            OpenMode::READ | OpenMode::WRITE
+        } else {
+            OpenMode::WRITE
+        };
         let file = File::new(opened.file, FsPerms::ReadWrite, mode, true);
         Ok(Open::Done(guest.ctx().table.push(Descriptor::File(file))?))
     }
@@ -411,8 +488,15 @@ struct Resolved {
 
 /// `blocks`: calls on the folder may block their thread.
 fn for_wasmtime(found: Location, blocks: bool) -> io::Result<Resolved> {
-    let name = found.name.into_string().map_err(|_| io::Error::from_raw_os_error(coracle_os::errno::EILSEQ))?;
-    Ok(Resolved { dir: Descriptor::Dir(folder(found.dir, found.read_only, blocks)), name, meter: found.meter })
+    let name = found
+        .name
+        .into_string()
+        .map_err(|_| io::Error::from_raw_os_error(coracle_os::errno::EILSEQ))?;
+    Ok(Resolved {
+        dir: Descriptor::Dir(folder(found.dir, found.read_only, blocks)),
+        name,
+        meter: found.meter,
+    })
 }
 
 /// An open folder as wasmtime holds it for a guest.
@@ -425,9 +509,12 @@ pub(crate) fn folder(dir: cap_std::fs::Dir, read_only: bool, blocks: bool) -> Di
     Dir::new(dir.into_std_file(), perms, mode, blocks)
 }
 
-/// The descriptor that wasmtime has just opened. The budget has a weak reference to every other one.
+/// The descriptor that wasmtime has just opened. The budget has a weak reference to every other
+/// one.
 fn just_opened(table: &mut ResourceTable) -> Option<&mut Descriptor> {
-    let mut descriptors = table.iter_mut().filter_map(|entry| entry.downcast_mut::<Descriptor>());
+    let mut descriptors = table
+        .iter_mut()
+        .filter_map(|entry| entry.downcast_mut::<Descriptor>());
     descriptors.find(|descriptor| Arc::weak_count(file_of(descriptor)) == 0)
 }
 

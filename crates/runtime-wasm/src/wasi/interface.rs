@@ -1,4 +1,5 @@
-//! Interfaces that a host program offers to components. Coracle's own interfaces (`builtin.rs`) use the same mechanism.
+//! Interfaces that a host program offers to components. Coracle's own interfaces (`builtin.rs`) use
+//! the same mechanism.
 
 use std::any::{TypeId, type_name};
 use std::fmt;
@@ -18,19 +19,23 @@ use crate::wasi::offers::{
 };
 use crate::wasi::panics;
 
-/// The receiver of a host function. Implement the `Host` traits of `bindgen!` for `Caller<'_, S>`, where `S` is your state.
+/// The receiver of a host function. Implement the `Host` traits of `bindgen!` for `Caller<'_, S>`,
+/// where `S` is your state.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Caller<'a, S> {
-    /// The state of the calling container. All its instances share it, and may call at the same time.
+    /// The state of the calling container. All its instances share it, and may call at the same
+    /// time.
     pub state: &'a Arc<S>,
     /// The calling container.
     pub container: &'a ContainerHandle,
-    /// The resources of the calling instance, at most 4,096 with those of WASI. They end with the instance.
+    /// The resources of the calling instance, at most 4,096 with those of WASI. They end with the
+    /// instance.
     pub table: &'a mut ResourceTable,
 }
 
-/// Tells `add_to_linker` that host functions get a [`Caller`]. Implement the `HostWithStore` traits of `bindgen!` for this type.
+/// Tells `add_to_linker` that host functions get a [`Caller`]. Implement the `HostWithStore` traits
+/// of `bindgen!` for this type.
 #[derive(Debug)]
 pub struct HasCaller<S>(PhantomData<fn() -> S>);
 
@@ -43,9 +48,17 @@ pub type Getter<S> = for<'a> fn(&'a mut Guest) -> Caller<'a, S>;
 
 fn caller<S: 'static>(guest: &mut Guest) -> Caller<'_, S> {
     let guest = &mut **guest;
-    let found = guest.states.as_deref().and_then(|states| Some((states.of::<S>()?, &states.container)));
-    let (state, container) = found.expect("a container has a state for each interface that it imports");
-    Caller { state, container, table: guest.wasi.ctx().table }
+    let found = guest
+        .states
+        .as_deref()
+        .and_then(|states| Some((states.of::<S>()?, &states.container)));
+    let (state, container) =
+        found.expect("a container has a state for each interface that it imports");
+    Caller {
+        state,
+        container,
+        table: guest.wasi.ctx().table,
+    }
 }
 
 type Link = dyn Fn(&mut Linker<Guest>) -> wasmtime::Result<()> + Send + Sync;
@@ -63,19 +76,25 @@ pub struct Interface {
 
 impl fmt::Debug for Interface {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Interface").field("names", &self.names).finish_non_exhaustive()
+        f.debug_struct("Interface")
+            .field("names", &self.names)
+            .finish_non_exhaustive()
     }
 }
 
 impl Interface {
     /// Describes interfaces for a node.
     ///
-    /// - `names` are the full names that `add_to_linker` defines, as in `acme:shop/stock@1.0.0`. Guests may call only these, in
-    ///   any compatible version. An interface with only types needs no entry.
-    /// - `add_to_linker` is the function of `bindgen!` for an interface or a world, as `add_to_linker::<_, HasCaller<S>>`.
-    /// - `state` makes the state of each container that imports one of the names. The node drops it when that container has ended.
+    /// - `names` are the full names that `add_to_linker` defines, as in `acme:shop/stock@1.0.0`.
+    ///   Guests may call only these, in any compatible version. An interface with only types needs
+    ///   no entry.
+    /// - `add_to_linker` is the function of `bindgen!` for an interface or a world, as
+    ///   `add_to_linker::<_, HasCaller<S>>`.
+    /// - `state` makes the state of each container that imports one of the names. The node drops it
+    ///   when that container has ended.
     ///
-    /// Each `Interface` of a node needs its own type `S`. The start of the cluster checks that, and the names.
+    /// Each `Interface` of a node needs its own type `S`. The start of the cluster checks that, and
+    /// the names.
     pub fn new<S: Send + Sync + 'static>(
         names: impl IntoIterator<Item = impl Into<String>>,
         add_to_linker: fn(&mut Linker<Guest>, Getter<S>) -> wasmtime::Result<()>,
@@ -91,14 +110,16 @@ impl Interface {
         }
     }
 
-    /// Lets every pod import these interfaces. Otherwise a pod's ServiceAccount needs the verb `use` on `interfaces.coracle.dev`.
+    /// Lets every pod import these interfaces. Otherwise a pod's ServiceAccount needs the verb
+    /// `use` on `interfaces.coracle.dev`.
     #[must_use]
     pub fn unrestricted(mut self) -> Self {
         self.is_restricted = false;
         self
     }
 
-    /// Promises that no function blocks its thread. Importing guests then run on the threads of guests without host interfaces.
+    /// Promises that no function blocks its thread. Importing guests then run on the threads of
+    /// guests without host interfaces.
     #[must_use]
     pub fn non_blocking(mut self) -> Self {
         self.may_block = false;
@@ -110,11 +131,14 @@ impl Interface {
         &self.names
     }
 
-    /// Links the interfaces on trial, and returns the kind of engine that they need. The error names the mistake.
+    /// Links the interfaces on trial, and returns the kind of engine that they need. The error
+    /// names the mistake.
     fn check(&self) -> Result<Calls, String> {
         let link = |is_concurrent| {
             let mut config = Config::new();
-            config.wasm_component_model_async(is_concurrent).concurrency_support(is_concurrent);
+            config
+                .wasm_component_model_async(is_concurrent)
+                .concurrency_support(is_concurrent);
             let mut linker = Linker::new(&Engine::new(&config)?);
             (self.link)(&mut linker).map(|()| linker)
         };
@@ -123,13 +147,18 @@ impl Interface {
         let (mut linker, calls) =
             linked.map_err(|error| format!("cannot link {}: {error:#}", self.names.join(", ")))?;
         // A linker lists no names, but it refuses to define one twice.
-        match self.names.iter().find(|name| linker.root().func_wrap(name, |_, (): ()| Ok(())).is_ok()) {
+        match self
+            .names
+            .iter()
+            .find(|name| linker.root().func_wrap(name, |_, (): ()| Ok(())).is_ok())
+        {
             Some(name) => Err(format!(
                 "add_to_linker defines no interface {name}; compare the name and version with the WIT file"
             )),
-            None if self.names.is_empty() => {
-                Err(format!("the interface with the state {} has no name", self.state_type.1))
-            }
+            None if self.names.is_empty() => Err(format!(
+                "the interface with the state {} has no name",
+                self.state_type.1
+            )),
             None => Ok(calls),
         }
     }
@@ -156,42 +185,68 @@ impl Interfaces {
         for interface in builtin.into_iter().chain(of_host) {
             for name in &interface.names {
                 let form = "must have the form NAMESPACE:PACKAGE/INTERFACE@VERSION, with at most 62 characters";
-                let label = label(name).ok_or_else(|| format!("the interface name {name:?} {form}"))?;
+                let label =
+                    label(name).ok_or_else(|| format!("the interface name {name:?} {form}"))?;
                 if labels.contains(&label) {
-                    return Err(format!("the node already offers {name}, or a compatible version of it"));
+                    return Err(format!(
+                        "the node already offers {name}, or a compatible version of it"
+                    ));
                 }
                 labels.push(label);
             }
-            if entries.iter().any(|entry| entry.interface.state_type.0 == interface.state_type.0) {
+            if entries
+                .iter()
+                .any(|entry| entry.interface.state_type.0 == interface.state_type.0)
+            {
                 let state = interface.state_type.1;
                 return Err(format!(
                     "two interfaces have the state {state}; add them as one world, or give each its own type"
                 ));
             }
-            entries.push(Entry { calls: interface.check()?, interface, is_of_host: entries.len() >= own });
+            entries.push(Entry {
+                calls: interface.check()?,
+                interface,
+                is_of_host: entries.len() >= own,
+            });
         }
         Ok(Self(entries))
     }
 
     /// The names of all interfaces that guests may call, with those of WASI's core.
     pub(crate) fn offered(&self) -> Vec<String> {
-        offers::core().chain(self.0.iter().flat_map(|entry| entry.interface.names.clone())).collect()
+        offers::core()
+            .chain(
+                self.0
+                    .iter()
+                    .flat_map(|entry| entry.interface.names.clone()),
+            )
+            .collect()
     }
 
     /// Links the interfaces that this kind of engine supports.
     pub(crate) fn link(&self, linker: &mut Linker<Guest>, calls: Calls) -> wasmtime::Result<()> {
-        let mut supported = self.0.iter().filter(|entry| calls == Calls::Concurrent || entry.calls == Calls::Single);
+        let mut supported = self
+            .0
+            .iter()
+            .filter(|entry| calls == Calls::Concurrent || entry.calls == Calls::Single);
         supported.try_for_each(|entry| (entry.interface.link)(linker))
     }
 
     /// The entry that satisfies an import.
     fn entry(&self, import: &str) -> Option<&Entry> {
-        self.0.iter().find(|entry| entry.interface.names.iter().any(|name| offers::satisfies(name, import)))
+        self.0.iter().find(|entry| {
+            entry
+                .interface
+                .names
+                .iter()
+                .any(|name| offers::satisfies(name, import))
+        })
     }
 
     /// Whether an import needs the engine for concurrent calls.
     pub(crate) fn is_concurrent(&self, import: &str) -> bool {
-        self.entry(import).is_some_and(|entry| entry.calls == Calls::Concurrent)
+        self.entry(import)
+            .is_some_and(|entry| entry.calls == Calls::Concurrent)
     }
 
     /// Whether this node's host program offers an import.
@@ -201,12 +256,14 @@ impl Interfaces {
 
     /// Whether a function of an import may block its thread.
     pub(crate) fn may_block(&self, import: &str) -> bool {
-        self.entry(import).is_some_and(|entry| entry.is_of_host && entry.interface.may_block)
+        self.entry(import)
+            .is_some_and(|entry| entry.is_of_host && entry.interface.may_block)
     }
 
     /// Whether an import needs a grant.
     pub(crate) fn is_restricted(&self, import: &str) -> bool {
-        self.entry(import).is_some_and(|entry| entry.interface.is_restricted)
+        self.entry(import)
+            .is_some_and(|entry| entry.interface.is_restricted)
     }
 
     /// Whether any of these imports is one of the interfaces.
@@ -215,14 +272,26 @@ impl Interfaces {
     }
 
     /// Makes a container's states for its imports. The error describes a panic.
-    pub(crate) fn states(&self, imports: &[String], container: ContainerHandle) -> Result<Arc<States>, String> {
-        let mut imported: Vec<&Interface> =
-            imports.iter().filter_map(|name| Some(&self.entry(name)?.interface)).collect();
+    pub(crate) fn states(
+        &self,
+        imports: &[String],
+        container: ContainerHandle,
+    ) -> Result<Arc<States>, String> {
+        let mut imported: Vec<&Interface> = imports
+            .iter()
+            .filter_map(|name| Some(&self.entry(name)?.interface))
+            .collect();
         imported.sort_by_key(|interface| &interface.names);
         imported.dedup_by_key(|interface| interface.state_type.0);
         let state = |interface: &&Interface| {
             let made = catch_unwind(AssertUnwindSafe(|| (interface.state)(&container)));
-            made.map_err(|panic| format!("the state of {}: {}", interface.names.join(", "), panics::error(&*panic)))
+            made.map_err(|panic| {
+                format!(
+                    "the state of {}: {}",
+                    interface.names.join(", "),
+                    panics::error(&*panic)
+                )
+            })
         };
         let all = imported.iter().map(state).collect::<Result<_, _>>()?;
         Ok(Arc::new(States { container, all }))

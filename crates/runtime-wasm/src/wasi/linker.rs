@@ -1,7 +1,8 @@
 //! The host functions that guests may import; `offers.rs` names the interfaces.
 //!
-//! This module links WASI interface by interface, because wasmtime's complete sets include the operating system's sockets.
-//! No guest may reach such a socket. Also, each linked function costs its own copy of wasmtime's call glue in build time and in the binary.
+//! This module links WASI interface by interface, because wasmtime's complete sets include the
+//! operating system's sockets. No guest may reach such a socket. Also, each linked function costs
+//! its own copy of wasmtime's call glue in build time and in the binary.
 
 use wasmtime::Engine;
 use wasmtime::component::{Accessor, HasData, Linker, Resource, ResourceTable};
@@ -40,7 +41,8 @@ pub(crate) fn for_modules(engine: &Engine) -> wasmtime::Result<wasmtime::Linker<
     Ok(linker)
 }
 
-/// The imports of components: WASI 0.2, WASI 0.3 on an engine for concurrent calls, and the node's further interfaces.
+/// The imports of components: WASI 0.2, WASI 0.3 on an engine for concurrent calls, and the node's
+/// further interfaces.
 pub(crate) fn for_components(
     engine: &Engine,
     calls: Calls,
@@ -79,7 +81,11 @@ fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     cli::terminal_stderr::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
     // The next two interfaces only make and drop the empty handle of a network.
     instance_network::add_to_linker::<_, WasiSockets>(linker, WasiSocketsView::sockets)?;
-    network::add_to_linker::<_, WasiSockets>(linker, &network::LinkOptions::default(), WasiSocketsView::sockets)?;
+    network::add_to_linker::<_, WasiSockets>(
+        linker,
+        &network::LinkOptions::default(),
+        WasiSocketsView::sockets,
+    )?;
     crate::wasi::filesystem::add_wasi2_to_linker(linker)?;
     sockets::add_wasi2_to_linker(linker)?;
     environment::add_wasi2_to_linker(linker)?;
@@ -117,7 +123,9 @@ impl client::HostWithStore<Guest> for HasClient {
             if guest.network.platform.hosts.component.is_some()
                 && let Ok(request) = guest.http().table.get_mut(&request)
             {
-                request.authority.get_or_insert_with(|| http::uri::Authority::from_static(":80"));
+                request
+                    .authority
+                    .get_or_insert_with(|| http::uri::Authority::from_static(":80"));
             }
         });
         WasiHttp::send(&accessor.with_getter::<WasiHttp>(Guest::http), request).await

@@ -1,7 +1,9 @@
-//! Links a trap for each import that the node does not offer, so that a guest starts despite imports that it never calls.
+//! Links a trap for each import that the node does not offer, so that a guest starts despite
+//! imports that it never calls.
 //!
-//! The offered names decide, not the linker. A host's `add_to_linker` may define more interfaces than it names, and no grant covers those.
-//! wasmtime's `define_unknown_imports_as_traps` would leave them callable. It also hides an offered interface behind a compatible version.
+//! The offered names decide, not the linker. A host's `add_to_linker` may define more interfaces
+//! than it names, and no grant covers those. wasmtime's `define_unknown_imports_as_traps` would
+//! leave them callable. It also hides an offered interface behind a compatible version.
 
 use std::fmt::Write as _;
 
@@ -21,7 +23,8 @@ fn called(name: &str, why: &str) -> wasmtime::Error {
     wasmtime::format_err!("the guest called the missing import {name}: {why}")
 }
 
-/// Adds a trap for each function that a module imports and the linker lacks, and returns their names.
+/// Adds a trap for each function that a module imports and the linker lacks, and returns their
+/// names.
 ///
 /// # Errors
 ///
@@ -35,38 +38,67 @@ pub(crate) fn trap_in_module<T: 'static>(
     for import in module.imports() {
         let name = format!("{}::{}", import.module(), import.name());
         let why = offers::why_not_module(import.module());
-        let ExternType::Func(ty) = import.ty() else { bail!("it imports {name}, which is no function: {why}") };
+        let ExternType::Func(ty) = import.ty() else {
+            bail!("it imports {name}, which is no function: {why}")
+        };
         let told = name.clone();
         // A linker lists no names, but it refuses to define one twice.
-        if linker.func_new(import.module(), import.name(), ty, move |_, _, _| Err(called(&told, &why))).is_ok() {
+        if linker
+            .func_new(import.module(), import.name(), ty, move |_, _, _| {
+                Err(called(&told, &why))
+            })
+            .is_ok()
+        {
             missing.push(name);
         }
     }
     Ok(missing)
 }
 
-/// Adds traps for the imports of a component beyond the `offered` names. Returns the missing interfaces, and the missing functions of offered ones.
+/// Adds traps for the imports of a component beyond the `offered` names. Returns the missing
+/// interfaces, and the missing functions of offered ones.
 pub(crate) fn trap_in_component<T>(
     linker: &mut Linker<T>,
     component: &Component,
     offered: &[String],
 ) -> wasmtime::Result<Vec<String>> {
-    let mut traps = Traps { component, resources: Vec::new(), linked: Vec::new() };
+    let mut traps = Traps {
+        component,
+        resources: Vec::new(),
+        linked: Vec::new(),
+    };
     let mut missing = Vec::new();
     for (name, import) in component.component_type().imports(component.engine()) {
         if let ComponentItem::Type(_) | ComponentItem::Resource(_) = import.ty {
             // A world's own types have no functions; their methods are imports of their own.
-            traps.link(&mut linker.allow_shadowing(false).root(), name, name, &import.ty, OF_OFFERED);
+            traps.link(
+                &mut linker.allow_shadowing(false).root(),
+                name,
+                name,
+                &import.ty,
+                OF_OFFERED,
+            );
             missing.append(&mut traps.linked);
         } else if let Some(own) = offered.iter().find(|own| offers::satisfies(own, name)) {
-            traps.link(&mut linker.allow_shadowing(false).root(), own, name, &import.ty, OF_OFFERED);
+            traps.link(
+                &mut linker.allow_shadowing(false).root(),
+                own,
+                name,
+                &import.ty,
+                OF_OFFERED,
+            );
             missing.append(&mut traps.linked);
         } else {
             let why = offers::why_not(name, offered);
-            // This function takes the place of whatever the linker has under the name, and the traps take its place.
-            linker.allow_shadowing(true).root().func_wrap(name, |_, (): ()| Ok(()))?;
+            // This function takes the place of whatever the linker has under the name, and the
+            // traps take its place.
+            linker
+                .allow_shadowing(true)
+                .root()
+                .func_wrap(name, |_, (): ()| Ok(()))?;
             traps.link(&mut linker.root(), name, name, &import.ty, &why);
-            missing.extend((!std::mem::take(&mut traps.linked).is_empty()).then(|| name.to_owned()));
+            missing
+                .extend((!std::mem::take(&mut traps.linked).is_empty()).then(|| name.to_owned()));
         }
     }
     Ok(missing)
@@ -84,21 +116,33 @@ struct Traps<'a> {
 
 impl Traps<'_> {
     /// Defines an item under `name`, unless the linker refuses because it has that name.
-    fn link<T>(&mut self, linker: &mut LinkerInstance<'_, T>, name: &str, full: &str, item: &ComponentItem, why: &str) {
+    fn link<T>(
+        &mut self,
+        linker: &mut LinkerInstance<'_, T>,
+        name: &str,
+        full: &str,
+        item: &ComponentItem,
+        why: &str,
+    ) {
         let texts = (full.to_owned(), why.to_owned());
         let error = move || called(&texts.0, &texts.1);
         let defined = match item {
             ComponentItem::ComponentInstance(instance) => {
-                let Ok(mut inner) = linker.instance(name) else { return };
+                let Ok(mut inner) = linker.instance(name) else {
+                    return;
+                };
                 for (name, export) in instance.exports(self.component.engine()) {
                     self.link(&mut inner, name, &format!("{full}#{name}"), &export.ty, why);
                 }
                 return;
             }
-            ComponentItem::ComponentFunc(function) if function.async_() => {
-                linker.func_new_concurrent(name, move |_, _, _, _| Box::pin(std::future::ready(Err(error()))))
+            ComponentItem::ComponentFunc(function) if function.async_() => linker
+                .func_new_concurrent(name, move |_, _, _, _| {
+                    Box::pin(std::future::ready(Err(error())))
+                }),
+            ComponentItem::ComponentFunc(_) => {
+                linker.func_new(name, move |_, _, _, _| Err(error()))
             }
-            ComponentItem::ComponentFunc(_) => linker.func_new(name, move |_, _, _, _| Err(error())),
             // An interface that only uses an earlier resource must not define it again.
             ComponentItem::Resource(resource) if !self.resources.contains(resource) => {
                 self.resources.push(*resource);
@@ -113,10 +157,16 @@ impl Traps<'_> {
 /// The sentence of the Event about an image's missing imports.
 pub(crate) fn message(image: &str, missing: &[String]) -> String {
     let mut room = LISTED_BYTES_MAX;
-    let fits = |name: &&str| room.checked_sub(name.len() + 2).inspect(|left| room = *left).is_some();
+    let fits = |name: &&str| {
+        room.checked_sub(name.len() + 2)
+            .inspect(|left| room = *left)
+            .is_some()
+    };
     let listed: Vec<&str> = missing.iter().map(String::as_str).filter(fits).collect();
-    let mut message =
-        format!("Image {image:?} has imports that this node lacks, and a call of one fails: {}", listed.join(", "));
+    let mut message = format!(
+        "Image {image:?} has imports that this node lacks, and a call of one fails: {}",
+        listed.join(", ")
+    );
     if listed.len() < missing.len() {
         let _ = write!(message, " and {} more", missing.len() - listed.len());
     }
@@ -130,6 +180,9 @@ mod tests {
     #[test]
     fn an_event_counts_the_names_beyond_its_bound() {
         let told = message("web", &vec!["a".repeat(1_000); 9]);
-        assert!(told.ends_with(" and 6 more") && told.len() < LISTED_BYTES_MAX + 100, "{told}");
+        assert!(
+            told.ends_with(" and 6 more") && told.len() < LISTED_BYTES_MAX + 100,
+            "{told}"
+        );
     }
 }

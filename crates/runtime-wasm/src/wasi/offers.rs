@@ -1,9 +1,11 @@
 //! The interfaces that guests may import, and the sentence for a guest that calls another one.
 //!
-//! The tables name the interfaces of the runtime's linkers; a test of the runtime compares the two. They show an image's missing imports
-//! without a compilation. A missing function of an offered interface is found when the program is linked (`missing.rs`).
+//! The tables name the interfaces of the runtime's linkers; a test of the runtime compares the two.
+//! They show an image's missing imports without a compilation. A missing function of an offered
+//! interface is found when the program is linked (`missing.rs`).
 //!
-//! Versions match as wasmtime matches them: all `0.2.x` are one, `0.3.x` another, a prerelease is itself only.
+//! Versions match as wasmtime matches them: all `0.2.x` are one, `0.3.x` another, a prerelease is
+//! itself only.
 
 use std::collections::BTreeSet;
 
@@ -26,13 +28,16 @@ struct Package {
 
 /// The interfaces of WASI's core, as components import them: `wasi:cli/exit@0.2.12`.
 pub(crate) fn core() -> impl Iterator<Item = String> {
-    let names =
-        |of: &'static Package| of.interfaces.iter().map(move |name| format!("{}/{name}@{}", of.name, of.version));
+    let names = |of: &'static Package| {
+        of.interfaces
+            .iter()
+            .map(move |name| format!("{}/{name}@{}", of.name, of.version))
+    };
     PACKAGES.iter().flat_map(names)
 }
 
-/// Whether a guest may be in several calls at once, as guests of WASI 0.3 are. The support for it costs a fifth of the time of a short
-/// call, so other guests run without.
+/// Whether a guest may be in several calls at once, as guests of WASI 0.3 are. The support for it
+/// costs a fifth of the time of a short call, so other guests run without.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Calls {
     /// One call at a time.
@@ -75,15 +80,51 @@ const PACKAGES: &[Package] = &[
             "terminal-stdout",
         ],
     },
-    Package { name: "wasi:clocks", version: "0.2.12", interfaces: &["monotonic-clock", "wall-clock"] },
-    Package { name: "wasi:clocks", version: "0.3.0", interfaces: &["monotonic-clock", "system-clock"] },
-    Package { name: "wasi:filesystem", version: "0.2.12", interfaces: &["preopens", "types"] },
-    Package { name: "wasi:filesystem", version: "0.3.0", interfaces: &["preopens", "types"] },
-    Package { name: "wasi:http", version: "0.2.12", interfaces: &["outgoing-handler", "types"] },
-    Package { name: "wasi:http", version: "0.3.0", interfaces: &["client", "types"] },
-    Package { name: "wasi:io", version: "0.2.12", interfaces: &["error", "poll", "streams"] },
-    Package { name: "wasi:random", version: "0.2.12", interfaces: &["insecure", "insecure-seed", "random"] },
-    Package { name: "wasi:random", version: "0.3.0", interfaces: &["insecure", "insecure-seed", "random"] },
+    Package {
+        name: "wasi:clocks",
+        version: "0.2.12",
+        interfaces: &["monotonic-clock", "wall-clock"],
+    },
+    Package {
+        name: "wasi:clocks",
+        version: "0.3.0",
+        interfaces: &["monotonic-clock", "system-clock"],
+    },
+    Package {
+        name: "wasi:filesystem",
+        version: "0.2.12",
+        interfaces: &["preopens", "types"],
+    },
+    Package {
+        name: "wasi:filesystem",
+        version: "0.3.0",
+        interfaces: &["preopens", "types"],
+    },
+    Package {
+        name: "wasi:http",
+        version: "0.2.12",
+        interfaces: &["outgoing-handler", "types"],
+    },
+    Package {
+        name: "wasi:http",
+        version: "0.3.0",
+        interfaces: &["client", "types"],
+    },
+    Package {
+        name: "wasi:io",
+        version: "0.2.12",
+        interfaces: &["error", "poll", "streams"],
+    },
+    Package {
+        name: "wasi:random",
+        version: "0.2.12",
+        interfaces: &["insecure", "insecure-seed", "random"],
+    },
+    Package {
+        name: "wasi:random",
+        version: "0.3.0",
+        interfaces: &["insecure", "insecure-seed", "random"],
+    },
     Package {
         name: "wasi:sockets",
         version: "0.2.12",
@@ -97,7 +138,11 @@ const PACKAGES: &[Package] = &[
             "udp-create-socket",
         ],
     },
-    Package { name: "wasi:sockets", version: "0.3.0", interfaces: &["ip-name-lookup", "types"] },
+    Package {
+        name: "wasi:sockets",
+        version: "0.3.0",
+        interfaces: &["ip-name-lookup", "types"],
+    },
 ];
 
 /// The names of the modules that core modules may import from.
@@ -105,40 +150,83 @@ const MODULES: &[&str] = &["wasi_snapshot_preview1"];
 
 /// Well-known interfaces of other hosts: a name prefix, and a description for the user.
 const FOREIGN: &[(&str, &str)] = &[
-    ("fermyon:", "an interface of Spin that only Spin's own runtime has"),
-    ("spin:", "an interface of Spin that only Spin's own runtime has"),
-    ("wasmcloud:", "an interface of wasmCloud, whose components need a wasmCloud host"),
-    ("wrpc:", "an interface of wasmCloud, whose components need a wasmCloud host"),
-    ("fastly:", "an interface of Fastly Compute, whose services need Fastly's own runtime"),
-    ("golem:", "an interface of Golem, whose workers need Golem's own runtime"),
+    (
+        "fermyon:",
+        "an interface of Spin that only Spin's own runtime has",
+    ),
+    (
+        "spin:",
+        "an interface of Spin that only Spin's own runtime has",
+    ),
+    (
+        "wasmcloud:",
+        "an interface of wasmCloud, whose components need a wasmCloud host",
+    ),
+    (
+        "wrpc:",
+        "an interface of wasmCloud, whose components need a wasmCloud host",
+    ),
+    (
+        "fastly:",
+        "an interface of Fastly Compute, whose services need Fastly's own runtime",
+    ),
+    (
+        "golem:",
+        "an interface of Golem, whose workers need Golem's own runtime",
+    ),
 ];
 
 /// Descriptions of the foreign modules that core programs often import from.
 const FOREIGN_MODULES: &[(&str, &str)] = &[
-    ("wasi_unstable", "an early WASI from before 0.1; build the program with a newer toolchain"),
-    ("env", "what a linker did not find, or what Emscripten brings; build the program for wasm32-wasip1"),
-    ("wbg", "for browsers, by wasm-bindgen; build the program for wasm32-wasip1 or wasm32-wasip2"),
-    ("__wbindgen_placeholder__", "for browsers, by wasm-bindgen; build the program for wasm32-wasip1 or wasm32-wasip2"),
-    ("gojs", "for browsers, by Go; build the program with GOOS=wasip1"),
+    (
+        "wasi_unstable",
+        "an early WASI from before 0.1; build the program with a newer toolchain",
+    ),
+    (
+        "env",
+        "what a linker did not find, or what Emscripten brings; build the program for wasm32-wasip1",
+    ),
+    (
+        "wbg",
+        "for browsers, by wasm-bindgen; build the program for wasm32-wasip1 or wasm32-wasip2",
+    ),
+    (
+        "__wbindgen_placeholder__",
+        "for browsers, by wasm-bindgen; build the program for wasm32-wasip1 or wasm32-wasip2",
+    ),
+    (
+        "gojs",
+        "for browsers, by Go; build the program with GOOS=wasip1",
+    ),
 ];
 
-/// The imports of a program that none of the `offered` interfaces satisfies. A malformed binary has none.
+/// The imports of a program that none of the `offered` interfaces satisfies. A malformed binary has
+/// none.
 pub(crate) fn missing(binary: &[u8], offered: &[String]) -> Vec<String> {
     if !is_component(binary) {
         return of_module(binary).unwrap_or_default();
     }
-    imports(binary).into_iter().filter(|import| !offered.iter().any(|name| satisfies(name, import))).collect()
+    imports(binary)
+        .into_iter()
+        .filter(|import| !offered.iter().any(|name| satisfies(name, import)))
+        .collect()
 }
 
-/// How a program is called. One that imports from WASI 0.3 or has asynchronous functions may be in several calls at once.
+/// How a program is called. One that imports from WASI 0.3 or has asynchronous functions may be in
+/// several calls at once.
 pub(crate) fn calls(binary: &[u8]) -> Calls {
     let is_single = !is_component(binary) || is_synchronous(binary).unwrap_or(false);
-    if is_single { Calls::Single } else { Calls::Concurrent }
+    if is_single {
+        Calls::Single
+    } else {
+        Calls::Concurrent
+    }
 }
 
 /// Whether a component is valid where nothing is asynchronous; `None`: it is not.
 fn is_synchronous(binary: &[u8]) -> Option<bool> {
-    let mut validator = Validator::new_with_features(WasmFeatures::all().difference(WasmFeatures::CM_ASYNC));
+    let mut validator =
+        Validator::new_with_features(WasmFeatures::all().difference(WasmFeatures::CM_ASYNC));
     let mut is_new = false;
     for payload in Parser::new(0).parse_all(binary) {
         let payload = payload.ok()?;
@@ -155,10 +243,14 @@ fn is_synchronous(binary: &[u8]) -> Option<bool> {
 
 /// The imports of a component that need an implementation. An interface with only types needs none.
 pub(crate) fn imports(binary: &[u8]) -> Vec<String> {
-    is_component(binary).then(|| of_component(binary)).flatten().unwrap_or_default()
+    is_component(binary)
+        .then(|| of_component(binary))
+        .flatten()
+        .unwrap_or_default()
 }
 
-/// Whether an import belongs to WASI, to Coracle or to another well-known platform, and not to a host program.
+/// Whether an import belongs to WASI, to Coracle or to another well-known platform, and not to a
+/// host program.
 pub(crate) fn is_well_known(import: &str) -> bool {
     ["wasi:", "coracle:"]
         .into_iter()
@@ -192,21 +284,34 @@ fn of_component(binary: &[u8]) -> Option<Vec<String>> {
     }
     let types = types?;
     let is_thing = |entity: &ComponentEntityType| match entity {
-        ComponentEntityType::Type { created, .. } => matches!(created, ComponentAnyTypeId::Resource(_)),
+        ComponentEntityType::Type { created, .. } => {
+            matches!(created, ComponentAnyTypeId::Resource(_))
+        }
         _ => true,
     };
-    let has_something = |name: &&&str| match types.component_item_for_import(name).map(|item| &item.ty) {
-        Some(ComponentEntityType::Instance(id)) => types[*id].exports.values().any(|item| is_thing(&item.ty)),
-        Some(entity) => is_thing(entity),
-        None => true,
-    };
-    Some(names.iter().filter(has_something).map(|name| (*name).to_owned()).collect())
+    let has_something =
+        |name: &&&str| match types.component_item_for_import(name).map(|item| &item.ty) {
+            Some(ComponentEntityType::Instance(id)) => {
+                types[*id].exports.values().any(|item| is_thing(&item.ty))
+            }
+            Some(entity) => is_thing(entity),
+            None => true,
+        };
+    Some(
+        names
+            .iter()
+            .filter(has_something)
+            .map(|name| (*name).to_owned())
+            .collect(),
+    )
 }
 
 fn of_module(binary: &[u8]) -> Option<Vec<String>> {
     let mut missing = BTreeSet::new();
     for payload in Parser::new(0).parse_all(binary) {
-        let Payload::ImportSection(section) = payload.ok()? else { continue };
+        let Payload::ImportSection(section) = payload.ok()? else {
+            continue;
+        };
         for import in section.into_imports() {
             let import = import.ok()?;
             if !MODULES.contains(&import.module) {
@@ -216,14 +321,25 @@ fn of_module(binary: &[u8]) -> Option<Vec<String>> {
         // A module has one.
         break;
     }
-    Some(missing.into_iter().map(|(module, name)| format!("{module}::{name}")).collect())
+    Some(
+        missing
+            .into_iter()
+            .map(|(module, name)| format!("{module}::{name}"))
+            .collect(),
+    )
 }
 
 /// Why a core module's import from this module is missing.
 pub(crate) fn why_not_module(module: &str) -> String {
-    match FOREIGN_MODULES.iter().find(|(foreign, _)| *foreign == module) {
+    match FOREIGN_MODULES
+        .iter()
+        .find(|(foreign, _)| *foreign == module)
+    {
         Some((_, what)) => format!("module {module:?} is {what}"),
-        None => format!("this node offers only the standard functions of {}", MODULES.join(", ")),
+        None => format!(
+            "this node offers only the standard functions of {}",
+            MODULES.join(", ")
+        ),
     }
 }
 
@@ -259,14 +375,25 @@ fn split(name: &str) -> (&str, &str) {
 pub(crate) fn satisfies(offered: &str, wanted: &str) -> bool {
     let (path, version) = split(offered);
     let (wanted_path, wanted_version) = split(wanted);
-    let is_compatible = || compatible_part(version).is_some_and(|part| compatible_part(wanted_version) == Some(part));
+    let is_compatible = || {
+        compatible_part(version).is_some_and(|part| compatible_part(wanted_version) == Some(part))
+    };
     path == wanted_path && (version == wanted_version || is_compatible())
 }
 
 /// The differences between the first three numbers of two versions.
 fn distance(one: &str, other: &str) -> [u64; 3] {
-    let number = |version: &str, at| version.split(['.', '-', '+']).nth(at).and_then(|text| text.parse::<u64>().ok());
-    std::array::from_fn(|at| number(one, at).unwrap_or(0).abs_diff(number(other, at).unwrap_or(0)))
+    let number = |version: &str, at| {
+        version
+            .split(['.', '-', '+'])
+            .nth(at)
+            .and_then(|text| text.parse::<u64>().ok())
+    };
+    std::array::from_fn(|at| {
+        number(one, at)
+            .unwrap_or(0)
+            .abs_diff(number(other, at).unwrap_or(0))
+    })
 }
 
 #[cfg(test)]

@@ -12,13 +12,21 @@ pub(crate) struct Panicked(String);
 
 /// The error for the payload of a panic.
 pub(crate) fn error(panic: &(dyn Any + Send)) -> Panicked {
-    let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
+    let text = panic
+        .downcast_ref::<String>()
+        .map(String::as_str)
+        .or_else(|| panic.downcast_ref().copied());
     Panicked(text.unwrap_or("the payload is no text").to_owned())
 }
 
-/// Runs a guest. wasmtime carries a host function's panic across the guest's frames, and resumes it in this future.
+/// Runs a guest. wasmtime carries a host function's panic across the guest's frames, and resumes it
+/// in this future.
 ///
 /// The caller drops the guest's store after an error, so nothing sees a half-changed instance.
-pub(crate) fn caught<T>(guest: impl Future<Output = wasmtime::Result<T>>) -> impl Future<Output = wasmtime::Result<T>> {
-    AssertUnwindSafe(guest).catch_unwind().map(|ended| ended.unwrap_or_else(|panic| Err(error(&*panic).into())))
+pub(crate) fn caught<T>(
+    guest: impl Future<Output = wasmtime::Result<T>>,
+) -> impl Future<Output = wasmtime::Result<T>> {
+    AssertUnwindSafe(guest)
+        .catch_unwind()
+        .map(|ended| ended.unwrap_or_else(|panic| Err(error(&*panic).into())))
 }

@@ -1,8 +1,9 @@
 //! Sockets of guests on the virtual network: the common core of all versions of `wasi:sockets`.
 //!
-//! A guest listens at its pod's address, loopback or both. It connects directly within its pod, and otherwise through the host's Dialer,
-//! which knows Services and policies. Socket buffers count as the container's memory. A guest that opens too many sockets ends. Incoming
-//! traffic beyond the limit is refused or dropped.
+//! A guest listens at its pod's address, loopback or both. It connects directly within its pod, and
+//! otherwise through the host's Dialer, which knows Services and policies. Socket buffers count as
+//! the container's memory. A guest that opens too many sockets ends. Incoming traffic beyond the
+//! limit is refused or dropped.
 
 pub(crate) mod connection;
 mod lookup;
@@ -35,7 +36,8 @@ pub(crate) use self::wasi3::add_to_linker as add_wasi3_to_linker;
 const BUFFER: usize = 32 << 10;
 /// The memory charged for a connection: its read and write buffers.
 const CONNECTION_BYTES: usize = 2 * BUFFER;
-/// The memory charged for an accepted connection, which also holds the buffers between the two ends.
+/// The memory charged for an accepted connection, which also holds the buffers between the two
+/// ends.
 const ACCEPTED_BYTES: usize = 2 * CONNECTION_BYTES;
 
 /// The network as one instance of a guest has it.
@@ -52,7 +54,10 @@ pub(crate) struct GuestNetwork {
 
 impl fmt::Debug for GuestNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GuestNetwork").field("uid", &self.uid).field("pod", &self.pod).finish_non_exhaustive()
+        f.debug_struct("GuestNetwork")
+            .field("uid", &self.uid)
+            .field("pod", &self.pod)
+            .finish_non_exhaustive()
     }
 }
 
@@ -82,7 +87,8 @@ impl Family {
         address.is_ipv6() == (self == Self::V6)
     }
 
-    /// Whether a socket of this kind may bind or connect to an address. WASI allows only unicast, and no IPv4-mapped IPv6 address.
+    /// Whether a socket of this kind may bind or connect to an address. WASI allows only unicast,
+    /// and no IPv4-mapped IPv6 address.
     fn admits(self, address: IpAddr) -> bool {
         self.has(address)
             && address.to_canonical() == address
@@ -93,7 +99,9 @@ impl Family {
     /// An address as a socket of this kind tells it.
     fn show(self, address: SocketAddr) -> SocketAddr {
         match (self, address.ip()) {
-            (Self::V6, IpAddr::V4(ip)) => SocketAddr::new(ip.to_ipv6_mapped().into(), address.port()),
+            (Self::V6, IpAddr::V4(ip)) => {
+                SocketAddr::new(ip.to_ipv6_mapped().into(), address.port())
+            }
             _ => address,
         }
     }
@@ -137,7 +145,9 @@ impl From<&OpenError> for Fault {
         let says = |words: &str| error.0.contains(words);
         match () {
             () if says("i/o timeout") || says("timed out") => Self::Timeout,
-            () if says("no route to host") || says("unreachable") || says("not reachable") => Self::Unreachable,
+            () if says("no route to host") || says("unreachable") || says("not reachable") => {
+                Self::Unreachable
+            }
             () if says("out of open files") => Self::TooMany,
             () => Self::Refused,
         }

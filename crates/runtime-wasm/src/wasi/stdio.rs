@@ -15,14 +15,16 @@ use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
 use crate::cpu::slices;
 use crate::network::flow::{Flow, with_returns};
 
-/// The most a guest may write at once, in bytes: the limit of a blocking write in WASI 0.2. Each may be the end of a line, and a line
-/// takes the log a ten-thousandth of a millisecond.
+/// The most a guest may write at once, in bytes: the limit of a blocking write in WASI 0.2. Each
+/// may be the end of a line, and a line takes the log a ten-thousandth of a millisecond.
 const WRITE_MAX: usize = 4 << 10;
 
-/// The most clients that are attached to a container at one time: a further one is in the first one's place.
+/// The most clients that are attached to a container at one time: a further one is in the first
+/// one's place.
 const ATTACHED_MAX: usize = 16;
 
-/// The clients that are attached to a container. A guest waits for the slowest of them, as it does for a terminal.
+/// The clients that are attached to a container. A guest waits for the slowest of them, as it does
+/// for a terminal.
 #[derive(Debug, Default)]
 pub(crate) struct Outputs {
     /// Whether the container's streams are a terminal, which has one output.
@@ -35,7 +37,10 @@ pub(crate) struct Outputs {
 
 impl Outputs {
     pub(crate) fn new(terminal: bool) -> Self {
-        Self { terminal, ..Self::default() }
+        Self {
+            terminal,
+            ..Self::default()
+        }
     }
 
     /// Another client reads one of the outputs from now on.
@@ -60,7 +65,11 @@ impl Outputs {
         let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
         attached.retain(|(_, flow)| flow.room().is_some());
         self.any.store(!attached.is_empty(), Ordering::Release);
-        attached.iter().filter(|(of, _)| *of == stream).map(|(_, flow)| flow.clone()).collect()
+        attached
+            .iter()
+            .filter(|(of, _)| *of == stream)
+            .map(|(_, flow)| flow.clone())
+            .collect()
     }
 
     /// The container has written its last.
@@ -87,16 +96,30 @@ impl Log {
         stream: LogStream,
         outputs: Arc<Outputs>,
     ) -> Self {
-        let stream = if outputs.terminal { LogStream::Stdout } else { stream };
-        Self { host, container, stream, outputs }
+        let stream = if outputs.terminal {
+            LogStream::Stdout
+        } else {
+            stream
+        };
+        Self {
+            host,
+            container,
+            stream,
+            outputs,
+        }
     }
 
     pub(crate) fn put(&self, bytes: &[u8]) {
-        if self.outputs.terminal { self.put_as_it_is(&with_returns(bytes)) } else { self.put_as_it_is(bytes) }
+        if self.outputs.terminal {
+            self.put_as_it_is(&with_returns(bytes))
+        } else {
+            self.put_as_it_is(bytes)
+        }
     }
 
     fn put_as_it_is(&self, bytes: &[u8]) {
-        // List the clients before writing the log. A client that reads the log and then attaches must not get these bytes again.
+        // List the clients before writing the log. A client that reads the log and then attaches
+        // must not get these bytes again.
         let attached = self.outputs.of(self.stream);
         self.host.log(&self.container, self.stream, bytes);
         for flow in attached {
@@ -106,7 +129,10 @@ impl Log {
 
     /// Whether every attached client has room for `bytes`. Otherwise registers the waker.
     pub(crate) fn poll_room(&self, context: &Context<'_>, bytes: usize) -> bool {
-        self.outputs.of(self.stream).iter().all(|flow| flow.poll_room(context, bytes))
+        self.outputs
+            .of(self.stream)
+            .iter()
+            .all(|flow| flow.poll_room(context, bytes))
     }
 
     /// Waits until every attached client takes more.
@@ -151,7 +177,12 @@ impl OutputStream for Log {
 
     fn check_write(&mut self) -> StreamResult<usize> {
         // An attached client that stops reading blocks the guest.
-        Ok(self.outputs.of(self.stream).iter().filter_map(Flow::room).fold(WRITE_MAX, usize::min))
+        Ok(self
+            .outputs
+            .of(self.stream)
+            .iter()
+            .filter_map(Flow::room)
+            .fold(WRITE_MAX, usize::min))
     }
 }
 
@@ -172,7 +203,11 @@ impl Pollable for Log {
 }
 
 impl AsyncWrite for Log {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         ready!(slices::poll_yield(context));
         // An attached client that stops reading blocks the guest.
         if !self.poll_room(context, 1) {

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use coracle_runtime::{
-    ContainerError, ImageError, Mount, Propagation, PullPolicy, RuntimeCommand, RuntimeEvent, VolumeFile, VolumeSource,
+    ContainerError, ImageError, Mount, Propagation, PullPolicy, RuntimeCommand, RuntimeEvent,
+    VolumeFile, VolumeSource,
 };
 use coracle_runtime_wasm::WasmOptions;
 
@@ -64,24 +65,36 @@ fn an_exit_status_from_126_on_is_the_programs_own() {
 
 #[test]
 fn a_program_that_cannot_start_within_its_memory_limit_says_how_much_it_asks_for() {
-    let exit = World::new()
-        .run(r#"(module (memory 257) (func (export "_start")))"#, |spec| spec.limits.memory = Some(16 << 20));
+    let exit = World::new().run(
+        r#"(module (memory 257) (func (export "_start")))"#,
+        |spec| spec.limits.memory = Some(16 << 20),
+    );
     assert_eq!(exit.reason.as_deref(), Some("OOMKilled"));
-    assert!(exit.message.unwrap().ends_with("asks for 16.1 MiB at its start"));
+    assert!(
+        exit.message
+            .unwrap()
+            .ends_with("asks for 16.1 MiB at its start")
+    );
 }
 
-/// wasmtime's documentation denies that Winch has epochs. It has them, and the quick start depends on that.
+/// wasmtime's documentation denies that Winch has epochs. It has them, and the quick start depends
+/// on that.
 #[test]
 fn a_large_image_says_that_it_compiles_and_its_quick_code_can_be_stopped() {
     let world = World::new();
-    let spins =
-        says("spins", 1, 0).replace("(call $exit (i32.const 0))", &format!("(loop (br 0)) return {}", filler()));
+    let spins = says("spins", 1, 0).replace(
+        "(call $exit (i32.const 0))",
+        &format!("(loop (br 0)) return {}", filler()),
+    );
     let id = world.launch(&spins, |_| {});
     let message = world.host.wait("Compiling", |event| match event {
         RuntimeEvent::Compiling { message, .. } => Some(message.clone()),
         _ => None,
     });
-    assert!(message.starts_with("Compiling image \"guest\" (0.6 MB) to machine code"), "{message}");
+    assert!(
+        message.starts_with("Compiling image \"guest\" (0.6 MB) to machine code"),
+        "{message}"
+    );
     world.wait_for_output(&id);
     world.send(RuntimeCommand::KillContainer(id.clone()));
     assert_eq!(world.exit(&id).code, 137);
@@ -105,7 +118,9 @@ fn what_is_no_program_is_not_created() {
         world.runtime.import("guest", bytes).unwrap();
         let mut spec = spec("guest");
         spec.id.instance = instance;
-        let Err(ContainerError::Create(message)) = world.create(spec) else { panic!("it must not be created") };
+        let Err(ContainerError::Create(message)) = world.create(spec) else {
+            panic!("it must not be created")
+        };
         message
     };
     assert!(refusal(b"\0asm\x01\0\0\0garbage", 0).contains("not valid WebAssembly"));
@@ -118,26 +133,56 @@ fn an_absent_image_says_how_to_import_it() {
     let mut options = WasmOptions::default();
     options.registries = None;
     let world = World::with(options);
-    let RuntimeEvent::ImageReady { result: Err(ImageError::Pull(message)), .. } =
-        world.pull("web:v9", PullPolicy::IfNotPresent)
+    let RuntimeEvent::ImageReady {
+        result: Err(ImageError::Pull(message)),
+        ..
+    } = world.pull("web:v9", PullPolicy::IfNotPresent)
     else {
         panic!("it must not be found")
     };
-    assert!(message.contains("coracle image import web:v9 FILE"), "{message}");
+    assert!(
+        message.contains("coracle image import web:v9 FILE"),
+        "{message}"
+    );
     let answer = world.pull("web:v9", PullPolicy::Never);
-    assert!(matches!(answer, RuntimeEvent::ImageReady { result: Err(ImageError::NeverPull), .. }));
+    assert!(matches!(
+        answer,
+        RuntimeEvent::ImageReady {
+            result: Err(ImageError::NeverPull),
+            ..
+        }
+    ));
     let answer = world.pull("Web!", PullPolicy::Always);
-    assert!(matches!(answer, RuntimeEvent::ImageReady { result: Err(ImageError::InvalidName(_)), .. }));
+    assert!(matches!(
+        answer,
+        RuntimeEvent::ImageReady {
+            result: Err(ImageError::InvalidName(_)),
+            ..
+        }
+    ));
     world.runtime.import("web:v8", b"(module)").unwrap();
     let answer = world.pull("docker.io/library/web:v8", PullPolicy::Always);
-    let RuntimeEvent::ImageReady { result: Ok(info), .. } = answer else { panic!("it is there: {answer:?}") };
-    assert!(info.present && info.id.starts_with("docker.io/library/web@sha256:"), "{info:?}");
+    let RuntimeEvent::ImageReady {
+        result: Ok(info), ..
+    } = answer
+    else {
+        panic!("it is there: {answer:?}")
+    };
+    assert!(
+        info.present && info.id.starts_with("docker.io/library/web@sha256:"),
+        "{info:?}"
+    );
 }
 
 #[test]
 fn volumes_are_folders_that_guests_open() {
     let world = World::new();
-    let file = VolumeFile { path: "code".to_owned(), contents: Bytes::from_static(b"*"), mode: 0o644, owner: None };
+    let file = VolumeFile {
+        path: "code".to_owned(),
+        contents: Bytes::from_static(b"*"),
+        mode: 0o644,
+        owner: None,
+    };
     world.send(RuntimeCommand::WriteVolume {
         pod: POD.into(),
         volume: "config".to_owned(),
@@ -178,11 +223,15 @@ fn removing_a_sandbox_ends_its_containers_and_removes_its_files() {
     let folder = dir.path().join("pods").join(POD);
     assert!(folder.exists());
     world.send(RuntimeCommand::RemoveSandbox(POD.into()));
-    world.host.wait("SandboxRemoved", |event| matches!(event, RuntimeEvent::SandboxRemoved { .. }).then_some(()));
+    world.host.wait("SandboxRemoved", |event| {
+        matches!(event, RuntimeEvent::SandboxRemoved { .. }).then_some(())
+    });
     assert_eq!(world.exit(&id).code, 137);
     assert!(!folder.exists());
     world.send(RuntimeCommand::RemoveContainer(id));
-    world.host.wait("ContainerRemoved", |event| matches!(event, RuntimeEvent::ContainerRemoved { .. }).then_some(()));
+    world.host.wait("ContainerRemoved", |event| {
+        matches!(event, RuntimeEvent::ContainerRemoved { .. }).then_some(())
+    });
 }
 
 #[test]
@@ -193,7 +242,12 @@ fn a_runtime_without_a_folder_leaves_none_behind() {
     let name = format!("lonely-{}", std::process::id());
     let folder = format!("pods/{POD}/containers/{name}-0");
     let ours = |entry: &std::fs::DirEntry| entry.path().join(&folder).exists();
-    let count = || std::fs::read_dir(std::env::temp_dir()).unwrap().filter(|e| e.as_ref().is_ok_and(ours)).count();
+    let count = || {
+        std::fs::read_dir(std::env::temp_dir())
+            .unwrap()
+            .filter(|e| e.as_ref().is_ok_and(ours))
+            .count()
+    };
     let mut lonely = spec("guest");
     lonely.id.container = name;
     world.create(lonely).unwrap();
@@ -207,15 +261,27 @@ fn compiled_code_is_kept_and_used_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = WasmOptions::default();
     options.state_dir = Some(dir.path().to_owned());
-    assert_eq!(World::with(options.clone()).run(&says("hello", 1, 7), |_| {}).code, 7);
-    let kept: Vec<_> = std::fs::read_dir(dir.path().join("compiled")).unwrap().collect();
+    assert_eq!(
+        World::with(options.clone())
+            .run(&says("hello", 1, 7), |_| {})
+            .code,
+        7
+    );
+    let kept: Vec<_> = std::fs::read_dir(dir.path().join("compiled"))
+        .unwrap()
+        .collect();
     assert_eq!(kept.len(), 1);
     let world = World::with(options);
     world.create(spec("guest")).unwrap();
     world.start(&spec("guest").id).unwrap();
     assert_eq!(world.exit(&spec("guest").id).code, 7);
     assert!(world.runtime.remove("guest").unwrap());
-    assert_eq!(std::fs::read_dir(dir.path().join("compiled")).unwrap().count(), 0);
+    assert_eq!(
+        std::fs::read_dir(dir.path().join("compiled"))
+            .unwrap()
+            .count(),
+        0
+    );
 }
 
 #[test]
@@ -224,11 +290,19 @@ fn a_large_image_compiles_at_its_import_without_a_pod() {
     let mut options = WasmOptions::default();
     options.state_dir = Some(dir.path().to_owned());
     let world = World::with(options);
-    let large = wat::parse_str(format!(r#"(module (func (export "_start") return {}))"#, filler())).unwrap();
+    let large = wat::parse_str(format!(
+        r#"(module (func (export "_start") return {}))"#,
+        filler()
+    ))
+    .unwrap();
     world.runtime.import("guest", &large).unwrap();
     block_on(async {
         let mut looks = tokio::time::interval(std::time::Duration::from_millis(10));
-        while std::fs::read_dir(dir.path().join("compiled")).unwrap().next().is_none() {
+        while std::fs::read_dir(dir.path().join("compiled"))
+            .unwrap()
+            .next()
+            .is_none()
+        {
             looks.tick().await;
         }
     });

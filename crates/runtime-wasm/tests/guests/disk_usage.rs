@@ -3,7 +3,8 @@
 use std::fs;
 
 use coracle_runtime::{
-    ContainerId, ContainerSpec, Footprint, RuntimeCommand, RuntimeEvent, StorageLimits, VolumeSource,
+    ContainerId, ContainerSpec, Footprint, RuntimeCommand, RuntimeEvent, StorageLimits,
+    VolumeSource,
 };
 use coracle_runtime_wasm::WasmOptions;
 use coracle_test_targets::needs_wasm_targets;
@@ -15,7 +16,10 @@ use crate::support::{OTHER_POD, POD, World, spec};
 const MIB: u64 = 1 << 20;
 
 fn empty_dir(size_limit: u64) -> VolumeSource {
-    VolumeSource::EmptyDir { size_limit: Some(size_limit), in_memory: false }
+    VolumeSource::EmptyDir {
+        size_limit: Some(size_limit),
+        in_memory: false,
+    }
 }
 
 /// Runs steps with each program, in a new volume of 1 MiB at `/v`.
@@ -102,22 +106,50 @@ fn the_files_from_before_a_restart_count_at_any_depth_and_each_only_once() {
     let world = World::with(options);
     world.runtime.import("wasi1", everything()).unwrap();
     write(&world, "v", empty_dir(5 * MIB));
-    check(&world, "wasi1", "first", &[mount("v", "/v")], &[("write:1024:/v/a", "ok")]);
-    check(&world, "wasi1", "second", &[mount("v/part", "/v")], &[("write:1024:/v/b", "full")]);
+    check(
+        &world,
+        "wasi1",
+        "first",
+        &[mount("v", "/v")],
+        &[("write:1024:/v/a", "ok")],
+    );
+    check(
+        &world,
+        "wasi1",
+        "second",
+        &[mount("v/part", "/v")],
+        &[("write:1024:/v/b", "full")],
+    );
 }
 
 /// Runs steps in a container with the volume `v` at `/v`, and returns their results in one line.
 fn run(world: &World, id: &ContainerId, storage: StorageLimits, steps: &[&str]) -> String {
-    let args = ["steps"].iter().chain(steps).map(|step| (*step).to_owned()).collect();
+    let args = ["steps"]
+        .iter()
+        .chain(steps)
+        .map(|step| (*step).to_owned())
+        .collect();
     let mounts = vec![mount("v", "/v")];
-    world.create(ContainerSpec { id: id.clone(), args, mounts, storage, ..spec("wasi1") }).unwrap();
+    world
+        .create(ContainerSpec {
+            id: id.clone(),
+            args,
+            mounts,
+            storage,
+            ..spec("wasi1")
+        })
+        .unwrap();
     world.start(id).unwrap();
     assert_eq!(world.exit(id).code, 0);
     world.log(id, "stdout").replace('\n', " ")
 }
 
 fn main_of(pod: &str, instance: u32) -> ContainerId {
-    ContainerId { pod: pod.into(), container: "main".to_owned(), instance }
+    ContainerId {
+        pod: pod.into(),
+        container: "main".to_owned(),
+        instance,
+    }
 }
 
 #[needs_wasm_targets]
@@ -125,10 +157,28 @@ fn main_of(pod: &str, instance: u32) -> ContainerId {
 fn a_root_and_its_pod_have_limits_and_a_restart_frees_only_the_root() {
     let world = World::new();
     world.runtime.import("wasi1", everything()).unwrap();
-    write(&world, "v", VolumeSource::EmptyDir { size_limit: None, in_memory: false });
-    let limits = StorageLimits { container: Some(MIB), pod: Some(2 * MIB) };
-    let steps = ["write:900:/tmp/a", "write:200:/tmp/b", "write:1000:/v/a", "write:200:/v/b"];
-    assert_eq!(run(&world, &main_of(POD, 0), limits, &steps), "ok full ok full ");
+    write(
+        &world,
+        "v",
+        VolumeSource::EmptyDir {
+            size_limit: None,
+            in_memory: false,
+        },
+    );
+    let limits = StorageLimits {
+        container: Some(MIB),
+        pod: Some(2 * MIB),
+    };
+    let steps = [
+        "write:900:/tmp/a",
+        "write:200:/tmp/b",
+        "write:1000:/v/a",
+        "write:200:/v/b",
+    ];
+    assert_eq!(
+        run(&world, &main_of(POD, 0), limits, &steps),
+        "ok full ok full "
+    );
     assert_eq!(
         world.log(&main_of(POD, 0), "stderr"),
         "coracle: no space left: the container outside its volumes (limits.ephemeral-storage) may hold at most 1048576 bytes\n"
@@ -145,8 +195,16 @@ fn a_root_and_its_pod_have_limits_and_a_restart_frees_only_the_root() {
     assert_eq!(used.volumes["v"], (1_000 + 4 + 4) << 10);
     assert_eq!(used.inodes, 4);
 
-    let steps = ["append:/tmp/a", "resize:1048577:/tmp/a", "resize:1048576:/tmp/a"];
-    assert_eq!(run(&world, &main_of(POD, 2), StorageLimits::default(), &steps), "ok full ok ", "the default is 1 GiB");
+    let steps = [
+        "append:/tmp/a",
+        "resize:1048577:/tmp/a",
+        "resize:1048576:/tmp/a",
+    ];
+    assert_eq!(
+        run(&world, &main_of(POD, 2), StorageLimits::default(), &steps),
+        "ok full ok ",
+        "the default is 1 GiB"
+    );
 }
 
 #[needs_wasm_targets]
@@ -164,9 +222,20 @@ fn pods_that_share_a_claim_share_its_size_and_each_answers_for_its_own_writes() 
             fs_group: None,
             size_limit: Some(size),
         };
-        world.send(RuntimeCommand::WriteVolume { pod: pod.into(), volume: "v".into(), source });
+        world.send(RuntimeCommand::WriteVolume {
+            pod: pod.into(),
+            volume: "v".into(),
+            source,
+        });
     };
-    let run = |pod, instance, step| run(&world, &main_of(pod, instance), StorageLimits::default(), &[step]);
+    let run = |pod, instance, step| {
+        run(
+            &world,
+            &main_of(pod, instance),
+            StorageLimits::default(),
+            &[step],
+        )
+    };
     mount_claim(POD, MIB);
     mount_claim(OTHER_POD, MIB);
     assert_eq!(run(OTHER_POD, 0, "write:100:/v/other"), "ok ");
@@ -175,13 +244,28 @@ fn pods_that_share_a_claim_share_its_size_and_each_answers_for_its_own_writes() 
     mount_claim(OTHER_POD, 2 * MIB);
     assert_eq!(run(OTHER_POD, 2, "extend:400:/v/other"), "ok ");
 
-    world.send(RuntimeCommand::MeasureClaims { pod: POD.into(), folders: vec![claim.path().to_owned()] });
+    world.send(RuntimeCommand::MeasureClaims {
+        pod: POD.into(),
+        folders: vec![claim.path().to_owned()],
+    });
     let used = world.host.wait("ClaimsMeasured", |event| match event {
         RuntimeEvent::ClaimsMeasured { used, .. } => Some(used.clone()),
         _ => None,
     });
-    assert_eq!(used.total, Footprint { bytes: (4 + 600 + 500) << 10, inodes: 3 });
-    assert_eq!(used.added, Some(Footprint { bytes: 600 << 10, inodes: 1 }));
+    assert_eq!(
+        used.total,
+        Footprint {
+            bytes: (4 + 600 + 500) << 10,
+            inodes: 3
+        }
+    );
+    assert_eq!(
+        used.added,
+        Some(Footprint {
+            bytes: 600 << 10,
+            inodes: 1
+        })
+    );
 }
 
 #[test]
@@ -215,5 +299,9 @@ fn a_stream_names_the_cause_of_its_failure_and_takes_writes_again_when_there_is_
     });
     assert_eq!(world.exit(&id).code, 0, "{}", world.log(&id, "stderr"));
     assert_eq!(world.log(&id, "stdout"), "insufficient-space\n");
-    assert!(world.log(&id, "stderr").starts_with("coracle: no space left"));
+    assert!(
+        world
+            .log(&id, "stderr")
+            .starts_with("coracle: no space left")
+    );
 }

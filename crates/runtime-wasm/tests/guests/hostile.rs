@@ -4,8 +4,8 @@ use std::os::fd::AsRawFd as _;
 use std::process::Command;
 
 use coracle_runtime::{
-    ContainerId, ContainerSpec, Limits, Mount, Propagation, Runtime as _, RuntimeCommand, RuntimeEvent, Session,
-    SessionKind, SessionSpec, VolumeSource,
+    ContainerId, ContainerSpec, Limits, Mount, Propagation, Runtime as _, RuntimeCommand,
+    RuntimeEvent, Session, SessionKind, SessionSpec, VolumeSource,
 };
 use coracle_runtime_wasm::WasmOptions;
 use coracle_test_targets::needs_wasm_targets;
@@ -25,9 +25,21 @@ const SAYS_HELLO: &str = r#"(module
 /// Another container runs as if nothing were.
 #[track_caller]
 fn neighbour_is_well(world: &World, name: &str) {
-    world.runtime.import("neighbour", SAYS_HELLO.as_bytes()).unwrap();
-    let id = ContainerId { pod: POD.into(), container: name.to_owned(), instance: 0 };
-    world.create(ContainerSpec { id: id.clone(), ..spec("neighbour") }).unwrap();
+    world
+        .runtime
+        .import("neighbour", SAYS_HELLO.as_bytes())
+        .unwrap();
+    let id = ContainerId {
+        pod: POD.into(),
+        container: name.to_owned(),
+        instance: 0,
+    };
+    world
+        .create(ContainerSpec {
+            id: id.clone(),
+            ..spec("neighbour")
+        })
+        .unwrap();
     world.start(&id).unwrap();
     assert_eq!(world.exit(&id).code, 0);
     assert_eq!(world.log(&id, "stdout"), "hello");
@@ -46,14 +58,28 @@ impl Volume {
         let mut options = WasmOptions::default();
         options.state_dir = Some(folder.path().to_owned());
         let world = World::with(options);
-        let source = VolumeSource::EmptyDir { size_limit: None, in_memory: false };
-        world.send(RuntimeCommand::WriteVolume { pod: POD.into(), volume: "data".to_owned(), source });
-        world.runtime.import("hostile", &component("hostile")).unwrap();
+        let source = VolumeSource::EmptyDir {
+            size_limit: None,
+            in_memory: false,
+        };
+        world.send(RuntimeCommand::WriteVolume {
+            pod: POD.into(),
+            volume: "data".to_owned(),
+            source,
+        });
+        world
+            .runtime
+            .import("hostile", &component("hostile"))
+            .unwrap();
         Self { world, folder }
     }
 
     fn launch(&self, container: &str, args: &[&str]) -> ContainerId {
-        let id = ContainerId { pod: POD.into(), container: container.to_owned(), instance: 0 };
+        let id = ContainerId {
+            pod: POD.into(),
+            container: container.to_owned(),
+            instance: 0,
+        };
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
         let mount = Mount {
             volume: "data".to_owned(),
@@ -62,7 +88,14 @@ impl Volume {
             read_only: false,
             propagation: Propagation::None,
         };
-        self.world.create(ContainerSpec { id: id.clone(), args, mounts: vec![mount], ..spec("hostile") }).unwrap();
+        self.world
+            .create(ContainerSpec {
+                id: id.clone(),
+                args,
+                mounts: vec![mount],
+                ..spec("hostile")
+            })
+            .unwrap();
         self.world.start(&id).unwrap();
         id
     }
@@ -76,7 +109,10 @@ fn a_guest_that_calls_itself_without_end_traps() {
         (i64.add (call $down (i64.add (local.get 0) (i64.const 1))) (i64.const 1)))
         (func (export "_start") (drop (call $down (i64.const 0)))))"#;
     let exit = world.run(recurses, |_| {});
-    assert_eq!((exit.code, exit.message.as_deref()), (134, Some("wasm trap: call stack exhausted")));
+    assert_eq!(
+        (exit.code, exit.message.as_deref()),
+        (134, Some("wasm trap: call stack exhausted"))
+    );
     neighbour_is_well(&world, "neighbour");
 }
 
@@ -87,7 +123,10 @@ fn a_guest_whose_table_grows_without_end_is_oom_killed() {
     let grows = r#"(module (table 0 funcref) (func (export "_start")
         (loop $again (drop (table.grow (ref.null func) (i32.const 4096))) (br $again))))"#;
     let exit = world.run(grows, |spec| spec.limits.memory = Some(100 << 10));
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("OOMKilled"))
+    );
     neighbour_is_well(&world, "neighbour");
 }
 
@@ -99,8 +138,14 @@ fn no_path_and_no_link_leads_a_guest_out_of_its_volume() {
     let exit = volume.world.exit(&id);
     let said = volume.world.log(&id, "stdout");
     assert_eq!(exit.code, 0, "{said}{}", volume.world.log(&id, "stderr"));
-    assert!(said.lines().count() == 8 && !said.contains("is read"), "{said}");
-    assert_eq!(std::fs::read_to_string(volume.folder.path().join("secret")).unwrap(), "outside");
+    assert!(
+        said.lines().count() == 8 && !said.contains("is read"),
+        "{said}"
+    );
+    assert_eq!(
+        std::fs::read_to_string(volume.folder.path().join("secret")).unwrap(),
+        "outside"
+    );
 }
 
 #[needs_wasm_targets]
@@ -112,7 +157,9 @@ fn a_guest_that_swaps_links_while_another_one_reads_gets_neither_out() {
     let id = volume.launch("looks", &["look", "20000"]);
     assert_eq!(volume.world.exit(&id).code, 0);
     assert_eq!(volume.world.log(&id, "stdout"), "some inside, 0 outside\n");
-    volume.world.send(RuntimeCommand::KillContainer(swaps.clone()));
+    volume
+        .world
+        .send(RuntimeCommand::KillContainer(swaps.clone()));
     assert_eq!(volume.world.exit(&swaps).code, 137);
 }
 
@@ -121,10 +168,21 @@ fn a_guest_that_swaps_links_while_another_one_reads_gets_neither_out() {
 fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_ended() {
     let volume = Volume::new();
     // Another program of the pod may leave one there: opening it waits for a writer.
-    let pipe = volume.folder.path().join(format!("pods/{POD}/volumes/data/pipe"));
-    assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    let pipe = volume
+        .folder
+        .path()
+        .join(format!("pods/{POD}/volumes/data/pipe"));
+    assert!(
+        Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
     // More than a node has pods.
-    let waiting: Vec<_> = (0..150).map(|number| volume.launch(&format!("waits-{number}"), &["wait"])).collect();
+    let waiting: Vec<_> = (0..150)
+        .map(|number| volume.launch(&format!("waits-{number}"), &["wait"]))
+        .collect();
     neighbour_is_well(&volume.world, "neighbour");
     let looks = volume.launch("looks", &["look", "10"]);
     assert_eq!(volume.world.exit(&looks).code, 0);
@@ -139,7 +197,11 @@ fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_en
 fn a_guest_that_opens_files_without_end_is_ended_and_gives_them_back() {
     // As `coracle` itself does, which has more files to open than its guests.
     let most = getrlimit(Resource::Nofile).maximum.unwrap_or(1 << 16);
-    with_files(most, "a_guest_that_opens_files_without_end_is_ended_and_gives_them_back", endless_files);
+    with_files(
+        most,
+        "a_guest_that_opens_files_without_end_is_ended_and_gives_them_back",
+        endless_files,
+    );
 }
 
 fn endless_files() {
@@ -155,7 +217,8 @@ fn endless_files() {
     assert_eq!(volume.world.log(&id, "stdout"), said, "as many as before");
 }
 
-/// Runs a test in its own process with a limit of `count` open files, so that it starves no other test.
+/// Runs a test in its own process with a limit of `count` open files, so that it starves no other
+/// test.
 fn with_files(count: u64, test: &str, run: impl FnOnce()) {
     const ALONE: &str = "CORACLE_TEST_ALONE";
     if std::env::var_os(ALONE).is_some() {
@@ -165,15 +228,27 @@ fn with_files(count: u64, test: &str, run: impl FnOnce()) {
         return run();
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
-    let ran = command.args(["--exact", "--nocapture", &format!("hostile::{test}")]).env(ALONE, "yes").output().unwrap();
+    let ran = command
+        .args(["--exact", "--nocapture", &format!("hostile::{test}")])
+        .env(ALONE, "yes")
+        .output()
+        .unwrap();
     let said = String::from_utf8_lossy(&ran.stdout);
-    assert!(ran.status.success() && said.contains("1 passed"), "{said}{}", String::from_utf8_lossy(&ran.stderr));
+    assert!(
+        ran.status.success() && said.contains("1 passed"),
+        "{said}{}",
+        String::from_utf8_lossy(&ran.stderr)
+    );
 }
 
 #[needs_wasm_targets]
 #[test]
 fn a_guest_with_many_files_ends_before_the_process_has_none_left_for_others() {
-    with_files(4_000, "a_guest_with_many_files_ends_before_the_process_has_none_left_for_others", many_files);
+    with_files(
+        4_000,
+        "a_guest_with_many_files_ends_before_the_process_has_none_left_for_others",
+        many_files,
+    );
 }
 
 fn many_files() {
@@ -181,53 +256,94 @@ fn many_files() {
     let id = volume.launch("main", &["open", "1"]);
     let exit = volume.world.exit(&id);
     let why = exit.message.unwrap_or_default();
-    assert!(exit.code == 134 && why.starts_with("the node runs out of open files, and 750 of"), "{} {why}", exit.code);
+    assert!(
+        exit.code == 134 && why.starts_with("the node runs out of open files, and 750 of"),
+        "{} {why}",
+        exit.code
+    );
     neighbour_is_well(&volume.world, "neighbour");
 }
 
 #[needs_wasm_targets]
 #[test]
 fn a_pod_that_keeps_all_files_that_it_gets_leaves_some_to_the_node_and_to_other_pods() {
-    with_files(1_024, "a_pod_that_keeps_all_files_that_it_gets_leaves_some_to_the_node_and_to_other_pods", kept_files);
+    with_files(
+        1_024,
+        "a_pod_that_keeps_all_files_that_it_gets_leaves_some_to_the_node_and_to_other_pods",
+        kept_files,
+    );
 }
 
 fn kept_files() {
     let world = mounts::world();
     world.add_other_pod();
     let launch = |pod: &str, container: &str, program, steps: &[&str]| {
-        let id = ContainerId { pod: pod.into(), container: container.to_owned(), instance: 0 };
+        let id = ContainerId {
+            pod: pod.into(),
+            container: container.to_owned(),
+            instance: 0,
+        };
         mounts::launch(&world, &id, program, &[], steps);
         id
     };
     let hoard = ["hoard:/dev/termination-log"];
-    let streams = world.exit(&launch(POD, "streams", "wasi3", &hoard)).message.unwrap_or_default();
-    assert!(streams.starts_with("the node runs out of open files, and 192 of"), "{streams}");
+    let streams = world
+        .exit(&launch(POD, "streams", "wasi3", &hoard))
+        .message
+        .unwrap_or_default();
+    assert!(
+        streams.starts_with("the node runs out of open files, and 192 of"),
+        "{streams}"
+    );
     let module = launch(POD, "module", "wasi1", &hoard);
     world.wait_for_log(&module, "stdout", "\n");
-    assert_eq!(world.log(&module, "stdout"), "Some(33) after 191\n", "EMFILE, and the root counts too");
+    assert_eq!(
+        world.log(&module, "stdout"),
+        "Some(33) after 191\n",
+        "EMFILE, and the root counts too"
+    );
     let left: Vec<_> = std::iter::from_fn(|| std::fs::File::open("/").ok()).collect();
     assert!(left.len() > 512, "the node has {} left", left.len());
     drop(left);
     for program in mounts::PROGRAMS {
         let other = launch(OTHER_POD, program, program, &["append:/tmp/file"; 300]);
-        assert_eq!((world.exit(&other).code, world.log(&other, "stdout")), (0, "ok\n".repeat(300)), "{program}");
+        assert_eq!(
+            (world.exit(&other).code, world.log(&other, "stdout")),
+            (0, "ok\n".repeat(300)),
+            "{program}"
+        );
     }
 }
 
 #[needs_wasm_targets]
 #[test]
 fn a_pods_connections_count_as_its_open_files() {
-    with_files(1_024, "a_pods_connections_count_as_its_open_files", kept_connections);
+    with_files(
+        1_024,
+        "a_pods_connections_count_as_its_open_files",
+        kept_connections,
+    );
 }
 
 fn kept_connections() {
     let world = World::new();
     world.add_other_pod();
-    world.runtime.import("sockets", crate::sockets::program()).unwrap();
+    world
+        .runtime
+        .import("sockets", crate::sockets::program())
+        .unwrap();
     let start = |pod: &str, args: [&str; 2]| {
-        let id = ContainerId { pod: pod.into(), container: "main".to_owned(), instance: 0 };
+        let id = ContainerId {
+            pod: pod.into(),
+            container: "main".to_owned(),
+            instance: 0,
+        };
         world
-            .create(ContainerSpec { id: id.clone(), args: args.map(str::to_owned).into(), ..spec("sockets") })
+            .create(ContainerSpec {
+                id: id.clone(),
+                args: args.map(str::to_owned).into(),
+                ..spec("sockets")
+            })
             .unwrap();
         world.start(&id).unwrap();
         world.wait_for_output(&id);
@@ -243,7 +359,11 @@ fn kept_connections() {
 #[needs_wasm_targets]
 #[test]
 fn there_is_no_other_pod_where_it_would_take_the_last_open_files() {
-    with_files(1_000, "there_is_no_other_pod_where_it_would_take_the_last_open_files", last_files);
+    with_files(
+        1_000,
+        "there_is_no_other_pod_where_it_would_take_the_last_open_files",
+        last_files,
+    );
 }
 
 fn last_files() {
@@ -251,11 +371,16 @@ fn last_files() {
     // The files that the runtime opens at its start are closed by then, and leave no gaps.
     neighbour_is_well(&world, "first");
     let mut taken = Vec::new();
-    while taken.last().is_none_or(|file: &std::fs::File| file.as_raw_fd() < 900) {
+    while taken
+        .last()
+        .is_none_or(|file: &std::fs::File| file.as_raw_fd() < 900)
+    {
         taken.push(std::fs::File::open("/").unwrap());
     }
     let created = |event: &RuntimeEvent| match event {
-        RuntimeEvent::SandboxCreated { pod, result } if *pod == OTHER_POD.into() => Some(result.clone()),
+        RuntimeEvent::SandboxCreated { pod, result } if *pod == OTHER_POD.into() => {
+            Some(result.clone())
+        }
         _ => None,
     };
     world.add_other_pod();
@@ -285,9 +410,18 @@ const POURS: &str = r#"(module
 fn a_guest_that_pours_out_text_is_held_up_by_who_is_attached_and_reads_nothing() {
     let world = World::new();
     world.runtime.import("core", POURS.as_bytes()).unwrap();
-    world.runtime.import("command", &crate::wasi3::guest("command")).unwrap();
+    world
+        .runtime
+        .import("command", &crate::wasi3::guest("command"))
+        .unwrap();
     let args = ["pour", "1048576"].map(str::to_owned).into();
-    for mut wanted in [spec("core"), ContainerSpec { args, ..spec("command") }] {
+    for mut wanted in [
+        spec("core"),
+        ContainerSpec {
+            args,
+            ..spec("command")
+        },
+    ] {
         let image = wanted.image.clone();
         wanted.id.container.clone_from(&image);
         wanted.terminal.stdin = true;
@@ -323,9 +457,19 @@ fn attach(world: &World, container: &str) -> Session {
 #[test]
 fn a_guest_with_more_tasks_than_it_may_have_is_ended() {
     let world = World::new();
-    world.runtime.import("command", &crate::wasi3::guest("command")).unwrap();
-    let limits = Limits { memory: Some(64 << 20), ..Limits::default() };
-    let wanted = ContainerSpec { args: vec!["bomb".to_owned()], limits, ..spec("command") };
+    world
+        .runtime
+        .import("command", &crate::wasi3::guest("command"))
+        .unwrap();
+    let limits = Limits {
+        memory: Some(64 << 20),
+        ..Limits::default()
+    };
+    let wanted = ContainerSpec {
+        args: vec!["bomb".to_owned()],
+        limits,
+        ..spec("command")
+    };
     let id = wanted.id.clone();
     world.create(wanted).unwrap();
     world.start(&id).unwrap();

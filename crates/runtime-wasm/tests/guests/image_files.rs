@@ -15,7 +15,9 @@ fn tar(entries: &[(&str, &[u8])]) -> Vec<u8> {
         header.set_size(0);
         if bytes.starts_with(b"/") {
             header.set_entry_type(tar::EntryType::Symlink);
-            archive.append_link(&mut header, path, str::from_utf8(bytes).unwrap()).unwrap();
+            archive
+                .append_link(&mut header, path, str::from_utf8(bytes).unwrap())
+                .unwrap();
         } else {
             header.set_size(bytes.len() as u64);
             archive.append_data(&mut header, path, *bytes).unwrap();
@@ -27,21 +29,35 @@ fn tar(entries: &[(&str, &[u8])]) -> Vec<u8> {
 /// An OCI archive of an image for WASI.
 fn archive(config: &Value, layers: &[Vec<u8>]) -> Vec<u8> {
     let describe = |kind: &str, bytes: &[u8]| json!({"mediaType": kind, "digest": digest(bytes), "size": bytes.len()});
-    let config = json!({"os": "wasi", "architecture": "wasm", "config": config}).to_string().into_bytes();
-    let described: Vec<_> =
-        layers.iter().map(|layer| describe("application/vnd.oci.image.layer.v1.tar", layer)).collect();
-    let manifest = json!({"schemaVersion": 2, "config": describe(IMAGE_CONFIG, &config), "layers": described});
+    let config = json!({"os": "wasi", "architecture": "wasm", "config": config})
+        .to_string()
+        .into_bytes();
+    let described: Vec<_> = layers
+        .iter()
+        .map(|layer| describe("application/vnd.oci.image.layer.v1.tar", layer))
+        .collect();
+    let manifest =
+        json!({"schemaVersion": 2, "config": describe(IMAGE_CONFIG, &config), "layers": described});
     let manifest = manifest.to_string().into_bytes();
-    let index =
-        json!({"schemaVersion": 2, "manifests": [describe("application/vnd.oci.image.manifest.v1+json", &manifest)]});
+    let index = json!({"schemaVersion": 2, "manifests": [describe("application/vnd.oci.image.manifest.v1+json", &manifest)]});
     let blobs = layers.iter().chain([&config, &manifest]);
-    let mut files: Vec<_> =
-        blobs.map(|blob| (format!("blobs/{}", digest(blob).replace(':', "/")), blob.clone())).collect();
+    let mut files: Vec<_> = blobs
+        .map(|blob| {
+            (
+                format!("blobs/{}", digest(blob).replace(':', "/")),
+                blob.clone(),
+            )
+        })
+        .collect();
     files.push(("index.json".into(), index.to_string().into_bytes()));
-    tar(&files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect::<Vec<_>>())
+    tar(&files
+        .iter()
+        .map(|(name, bytes)| (name.as_str(), bytes.as_slice()))
+        .collect::<Vec<_>>())
 }
 
-/// Exits with the first byte of the file `page` plus `more`, or with only `more`. Then the file has another first byte.
+/// Exits with the first byte of the file `page` plus `more`, or with only `more`. Then the file has
+/// another first byte.
 fn module(more: u8) -> Vec<u8> {
     wat::parse_str(format!(
         r#"(module
@@ -61,7 +77,10 @@ fn module(more: u8) -> Vec<u8> {
 }
 
 fn run(world: &World, instance: u32, command: &[&str]) -> Result<i32, String> {
-    let mut spec = ContainerSpec { command: command.iter().map(|word| (*word).to_owned()).collect(), ..spec("app") };
+    let mut spec = ContainerSpec {
+        command: command.iter().map(|word| (*word).to_owned()).collect(),
+        ..spec("app")
+    };
     spec.id.instance = instance;
     let id = spec.id.clone();
     if let Err(ContainerError::Create(why)) = world.create(spec) {
@@ -72,9 +91,20 @@ fn run(world: &World, instance: u32, command: &[&str]) -> Result<i32, String> {
 }
 
 fn furnished() -> Vec<u8> {
-    let lower = tar(&[("static/index", &[10]), ("app/server.wasm", &module(1)), ("data", &vec![0; 1 << 20])]);
-    let upper = tar(&[("static/index", &[20]), ("page", b"/static/index"), ("app/migrate.wasm", &module(2))]);
-    archive(&json!({"Cmd": ["/app/server.wasm"], "Env": ["PATH=/app"]}), &[lower, upper])
+    let lower = tar(&[
+        ("static/index", &[10]),
+        ("app/server.wasm", &module(1)),
+        ("data", &vec![0; 1 << 20]),
+    ]);
+    let upper = tar(&[
+        ("static/index", &[20]),
+        ("page", b"/static/index"),
+        ("app/migrate.wasm", &module(2)),
+    ]);
+    archive(
+        &json!({"Cmd": ["/app/server.wasm"], "Env": ["PATH=/app"]}),
+        &[lower, upper],
+    )
 }
 
 #[test]
@@ -84,8 +114,16 @@ fn each_start_has_the_files_of_the_layers_and_its_command_chooses_the_module() {
     assert_eq!(run(&world, 0, &[]), Ok(21));
     assert_eq!(run(&world, 1, &["/app/migrate.wasm"]), Ok(22));
     assert_eq!(run(&world, 2, &["migrate.wasm", "up"]), Ok(22));
-    assert!(run(&world, 3, &["/app/other.wasm"]).unwrap_err().contains("\"/app/other.wasm\" is no file of the image"));
-    assert!(run(&world, 4, &["/data"]).unwrap_err().contains("does not begin as a WebAssembly module"));
+    assert!(
+        run(&world, 3, &["/app/other.wasm"])
+            .unwrap_err()
+            .contains("\"/app/other.wasm\" is no file of the image")
+    );
+    assert!(
+        run(&world, 4, &["/data"])
+            .unwrap_err()
+            .contains("does not begin as a WebAssembly module")
+    );
     world.send(RuntimeCommand::MeasureStorage(spec("app").id.pod));
     let used = world.host.wait("StorageMeasured", |event| match event {
         RuntimeEvent::StorageMeasured { used, .. } => Some(used.containers["main"]),
@@ -97,13 +135,32 @@ fn each_start_has_the_files_of_the_layers_and_its_command_chooses_the_module() {
 #[test]
 fn an_image_without_an_entry_point_runs_its_only_module_or_needs_a_command() {
     let world = World::new();
-    world.runtime.import("app", &archive(&json!({}), &[tar(&[("a.wasm", &module(1))])])).unwrap();
-    assert_eq!((run(&world, 0, &[]), run(&world, 1, &["a.wasm"])), (Ok(1), Ok(1)));
     world
         .runtime
-        .import("app", &archive(&json!({}), &[tar(&[("a.wasm", &module(1)), ("b.wasm", &module(2))])]))
+        .import(
+            "app",
+            &archive(&json!({}), &[tar(&[("a.wasm", &module(1))])]),
+        )
         .unwrap();
-    assert!(run(&world, 2, &[]).unwrap_err().contains("name one in the container's command"));
+    assert_eq!(
+        (run(&world, 0, &[]), run(&world, 1, &["a.wasm"])),
+        (Ok(1), Ok(1))
+    );
+    world
+        .runtime
+        .import(
+            "app",
+            &archive(
+                &json!({}),
+                &[tar(&[("a.wasm", &module(1)), ("b.wasm", &module(2))])],
+            ),
+        )
+        .unwrap();
+    assert!(
+        run(&world, 2, &[])
+            .unwrap_err()
+            .contains("name one in the container's command")
+    );
     assert_eq!(run(&world, 3, &["b.wasm"]), Ok(2));
 }
 
@@ -112,10 +169,21 @@ fn a_link_of_an_image_leads_the_node_to_no_folder_of_the_machine() {
     let world = World::new();
     let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
-    let layer = tar(&[("a.wasm", &module(1)), ("dev", target.as_bytes()), (&format!("{}/file", &target[1..]), b"")]);
-    world.runtime.import("app", &archive(&json!({}), &[layer])).unwrap();
+    let layer = tar(&[
+        ("a.wasm", &module(1)),
+        ("dev", target.as_bytes()),
+        (&format!("{}/file", &target[1..]), b""),
+    ]);
+    world
+        .runtime
+        .import("app", &archive(&json!({}), &[layer]))
+        .unwrap();
     assert_eq!(run(&world, 0, &[]), Ok(1));
-    assert_eq!(std::fs::read_dir(outside.path()).unwrap().count(), 0, "the termination message is in the guest's root");
+    assert_eq!(
+        std::fs::read_dir(outside.path()).unwrap().count(),
+        0,
+        "the termination message is in the guest's root"
+    );
 }
 
 #[test]
@@ -143,7 +211,11 @@ fn the_files_outlast_a_restart_and_go_with_the_last_name() {
 fn an_archive_with_a_damaged_layer_is_refused() {
     let mut damaged = furnished();
     damaged[4_096] ^= 1;
-    let why = World::new().runtime.import("app", &damaged).unwrap_err().to_string();
+    let why = World::new()
+        .runtime
+        .import("app", &damaged)
+        .unwrap_err()
+        .to_string();
     assert!(why.contains("is missing or damaged"), "{why}");
 }
 
@@ -160,6 +232,10 @@ fn no_container_starts_from_damaged_files_and_a_new_import_replaces_them() {
         let why = run(&world, instance, &["migrate.wasm"]).unwrap_err();
         assert!(why.contains("is damaged"), "{file}: {why}");
         world.runtime.import("app", &furnished()).unwrap();
-        assert_eq!(run(&world, instance + 1, &["migrate.wasm"]), Ok(22), "{file}");
+        assert_eq!(
+            run(&world, instance + 1, &["migrate.wasm"]),
+            Ok(22),
+            "{file}"
+        );
     }
 }

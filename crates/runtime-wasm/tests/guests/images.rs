@@ -28,25 +28,39 @@ fn an_image_for_wasi_runs_the_file_that_it_names_with_its_arguments() {
     let mut header = tar::Header::new_gnu();
     header.set_size(module.len() as u64);
     header.set_mode(0o755);
-    archive.append_data(&mut header, "bin/app.wasm", module.as_slice()).unwrap();
+    archive
+        .append_data(&mut header, "bin/app.wasm", module.as_slice())
+        .unwrap();
     let layer = archive.into_inner().unwrap();
     let config = json!({"os": "wasi", "architecture": "wasm", "config":
         {"Entrypoint": ["/bin/app.wasm", "serve"], "Cmd": ["--port", "80"]}});
     let layer = ("application/vnd.oci.image.layer.v1.tar", layer.as_slice());
-    registry.image("web", (IMAGE_CONFIG, config.to_string().into_bytes()), layer);
+    registry.image(
+        "web",
+        (IMAGE_CONFIG, config.to_string().into_bytes()),
+        layer,
+    );
     let image = format!("{}/web:v1", registry.host);
     pulled(&world, &image);
     let id = spec(&image).id;
     world.create(spec(&image)).unwrap();
     world.start(&id).unwrap();
-    assert_eq!(world.exit(&id).code, 4, "its four arguments are the entry point's and the command's");
+    assert_eq!(
+        world.exit(&id).code,
+        4,
+        "its four arguments are the entry point's and the command's"
+    );
 }
 
 #[test]
 fn images_that_were_fetched_can_be_removed_and_imported_ones_are_not_told_of() {
     let world = World::new();
     let registry = Registry::start();
-    registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
+    registry.image(
+        "web",
+        (WASM_CONFIG, b"{}".to_vec()),
+        ("application/wasm", MODULE),
+    );
     world.runtime.import("own:1", MODULE).unwrap();
     let info = pulled(&world, &format!("{}/web:v1", registry.host));
     world.send(RuntimeCommand::ListImages);
@@ -54,7 +68,13 @@ fn images_that_were_fetched_can_be_removed_and_imported_ones_are_not_told_of() {
         RuntimeEvent::Images { disk, images } => Some((*disk, images.clone())),
         _ => None,
     });
-    assert_eq!(images.iter().map(|image| image.id.as_str()).collect::<Vec<_>>(), [info.id.as_str()]);
+    assert_eq!(
+        images
+            .iter()
+            .map(|image| image.id.as_str())
+            .collect::<Vec<_>>(),
+        [info.id.as_str()]
+    );
     assert!(disk.capacity > disk.available && disk.available > 0);
     world.send(RuntimeCommand::RemoveImage(info.id.clone()));
     let removed = world.host.wait("ImageRemoved", |event| match event {
@@ -77,16 +97,25 @@ fn compiled_code_goes_with_a_replaced_image_and_without_any_image() {
         world.run(&module, |spec| spec.id.instance = instance);
     }
     assert_eq!(std::fs::read_dir(&compiled).unwrap().count(), 1);
-    std::fs::write(compiled.join("0123-4567.cwasm"), "of an image that was removed while the node was down").unwrap();
+    std::fs::write(
+        compiled.join("0123-4567.cwasm"),
+        "of an image that was removed while the node was down",
+    )
+    .unwrap();
     world.send(RuntimeCommand::ListImages);
-    world.host.wait("Images", |event| matches!(event, RuntimeEvent::Images { .. }).then_some(()));
+    world.host.wait("Images", |event| {
+        matches!(event, RuntimeEvent::Images { .. }).then_some(())
+    });
     assert_eq!(std::fs::read_dir(&compiled).unwrap().count(), 1);
 }
 
 fn exiting_with(code: i32) -> Vec<u8> {
     let exit = r#"(import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))"#;
     let start = format!(r#"(func (export "_start") (call $exit (i32.const {code})))"#);
-    wat::parse_str(format!(r#"(module {exit} (memory (export "memory") 1) {start})"#)).unwrap()
+    wat::parse_str(format!(
+        r#"(module {exit} (memory (export "memory") 1) {start})"#
+    ))
+    .unwrap()
 }
 
 fn exit_code(world: &World, image: &str) -> i32 {
@@ -97,7 +126,12 @@ fn exit_code(world: &World, image: &str) -> i32 {
 }
 
 fn only_file(directory: &std::path::Path) -> std::path::PathBuf {
-    std::fs::read_dir(directory).unwrap().next().unwrap().unwrap().path()
+    std::fs::read_dir(directory)
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .path()
 }
 
 #[test]
@@ -106,7 +140,11 @@ fn a_damaged_copy_of_a_pulled_image_is_pulled_again_if_the_policy_allows() {
     let mut options = WasmOptions::default();
     options.state_dir = Some(state.path().to_owned());
     let registry = Registry::start();
-    registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &exiting_with(7)));
+    registry.image(
+        "web",
+        (WASM_CONFIG, b"{}".to_vec()),
+        ("application/wasm", &exiting_with(7)),
+    );
     let image = format!("{}/web:v1", registry.host);
     let world = World::with(options.clone());
     pulled(&world, &image);
@@ -114,7 +152,11 @@ fn a_damaged_copy_of_a_pulled_image_is_pulled_again_if_the_policy_allows() {
     world.end();
 
     std::fs::remove_dir_all(state.path().join("compiled")).unwrap();
-    std::fs::write(only_file(&state.path().join("images/blobs")), exiting_with(8)).unwrap();
+    std::fs::write(
+        only_file(&state.path().join("images/blobs")),
+        exiting_with(8),
+    )
+    .unwrap();
     let world = World::with(options);
     let refused = format!("{:?}", world.pull(&image, PullPolicy::Never));
     assert!(refused.contains("is damaged"), "{refused}");
@@ -141,7 +183,10 @@ fn damaged_machine_code_is_compiled_again() {
 
     let file = only_file(&state.path().join("compiled"));
     let mut code = std::fs::read(&file).unwrap();
-    let marker = code.windows(6).position(|bytes| bytes == b"marker").unwrap();
+    let marker = code
+        .windows(6)
+        .position(|bytes| bytes == b"marker")
+        .unwrap();
     code[marker + 6] ^= 1;
     // The first runtime may still have the old file mapped, so it must not be truncated.
     std::fs::remove_file(&file).unwrap();

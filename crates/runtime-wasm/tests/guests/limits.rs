@@ -33,7 +33,8 @@ fn recurses(depth: u32, padding: &str) -> String {
 }
 
 #[test]
-fn a_deep_recursion_fits_the_stack_on_quick_and_on_optimised_code_unless_the_node_has_a_smaller_one() {
+fn a_deep_recursion_fits_the_stack_on_quick_and_on_optimised_code_unless_the_node_has_a_smaller_one()
+ {
     for padding in [String::new(), filler()] {
         let program = recurses(10_000, &padding);
         assert_eq!(World::new().run(&program, |_| {}).code, 0);
@@ -48,7 +49,11 @@ fn a_deep_recursion_fits_the_stack_on_quick_and_on_optimised_code_unless_the_nod
 
 /// Allocates arrays of 64 KiB, and keeps them alive or not.
 fn allocates(mebibytes: u32, keeps: bool) -> String {
-    let next = if keeps { "(local.get $list)" } else { "(ref.null $link)" };
+    let next = if keeps {
+        "(local.get $list)"
+    } else {
+        "(ref.null $link)"
+    };
     format!(
         r#"(module (type $bytes (array (mut i8))) (type $link (struct (field (ref $bytes)) (field (ref null $link))))
             (func (export "_start") (local $list (ref null $link)) (local $i i32)
@@ -71,15 +76,26 @@ fn a_garbage_collected_guest_keeps_half_its_limit_alive_and_is_oom_killed_beyond
     };
     assert_eq!((run(8, true, 0).code, run(64, false, 1).code), (0, 0));
     let exit = run(17, true, 2);
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")), "{exit:?}");
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("OOMKilled")),
+        "{exit:?}"
+    );
 }
 
 #[test]
 fn a_module_may_have_two_memories_which_both_count() {
     let world = World::new();
     let module = r#"(module (memory 16) (memory 16) (func (export "_start")))"#;
-    assert_eq!(world.run(module, |spec| spec.limits.memory = Some(2 << 20)).code, 0);
-    let exit = world.run(module, |spec| (spec.limits.memory, spec.id.instance) = (Some(3 << 19), 1));
+    assert_eq!(
+        world
+            .run(module, |spec| spec.limits.memory = Some(2 << 20))
+            .code,
+        0
+    );
+    let exit = world.run(module, |spec| {
+        (spec.limits.memory, spec.id.instance) = (Some(3 << 19), 1)
+    });
     assert_eq!(exit.reason.as_deref(), Some("OOMKilled"));
 }
 
@@ -96,7 +112,10 @@ fn a_guest_one_step_past_its_memory_is_oom_killed_and_one_just_under_runs() {
     };
     assert_eq!(run(64, 0).code, 0);
     let exit = run(65, 1);
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("OOMKilled"))
+    );
 }
 
 #[test]
@@ -109,10 +128,21 @@ fn on_a_full_node_the_guest_furthest_above_its_request_is_oom_killed_and_the_gro
     while world.usage().memory_bytes == 0 {
         std::thread::yield_now();
     }
-    assert_eq!(world.run(&grows(62), |spec| spec.limits.memory_request = 62 << 20).code, 0);
+    assert_eq!(
+        world
+            .run(&grows(62), |spec| spec.limits.memory_request = 62 << 20)
+            .code,
+        0
+    );
     let exit = world.exit(&hog);
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
-    assert_eq!(exit.message.unwrap(), "the node's 67108864 bytes of memory for Wasm guests are used up");
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("OOMKilled"))
+    );
+    assert_eq!(
+        exit.message.unwrap(),
+        "the node's 67108864 bytes of memory for Wasm guests are used up"
+    );
 }
 
 const MIB: u64 = 1 << 20;
@@ -133,7 +163,10 @@ fn on_a_machine(capacity: u64, available: u64) -> (World, Arc<NodeMemory>) {
 fn an_image_whose_compilation_can_never_fit_the_machine_is_refused_with_both_sizes() {
     let (world, _) = on_a_machine(8 * MIB, 7 * MIB);
     let refusal = format!("{:?}", world.create(spec("guest")).unwrap_err());
-    assert!(refusal.contains("MiB of memory, and this node can give it at most 6 MiB"), "{refusal}");
+    assert!(
+        refusal.contains("MiB of memory, and this node can give it at most 6 MiB"),
+        "{refusal}"
+    );
 }
 
 #[test]
@@ -144,7 +177,10 @@ fn a_compilation_waits_for_memory_and_says_so() {
         RuntimeEvent::Compiling { message, .. } => Some(message.clone()),
         _ => None,
     });
-    assert!(message.starts_with("Waiting for memory to compile image \"guest\""), "{message}");
+    assert!(
+        message.starts_with("Waiting for memory to compile image \"guest\""),
+        "{message}"
+    );
     memory.follow_machine(1_024 * MIB, 900 * MIB, MIB);
     let created = world.host.wait("ContainerCreated", |event| match event {
         RuntimeEvent::ContainerCreated { result, .. } => Some(result.is_ok()),
@@ -156,15 +192,23 @@ fn a_compilation_waits_for_memory_and_says_so() {
 #[test]
 fn a_guest_whose_first_memory_is_too_much_is_oom_killed() {
     let world = World::new();
-    let exit = world.run(r#"(module (memory 32) (func (export "_start")))"#, |spec| spec.limits.memory = Some(1 << 20));
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
+    let exit = world.run(r#"(module (memory 32) (func (export "_start")))"#, |spec| {
+        spec.limits.memory = Some(1 << 20)
+    });
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("OOMKilled"))
+    );
 }
 
 #[test]
 fn a_guest_that_used_up_its_fuel_ends_and_one_with_enough_does_not() {
     let world = World::new();
     let exit = world.run(SPIN, |spec| spec.limits.fuel = Some(1_000_000));
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("FuelExhausted")));
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("FuelExhausted"))
+    );
     let exit = world.run(&grows(3), |spec| {
         spec.limits.fuel = Some(1_000_000);
         spec.id.instance = 1;
@@ -175,13 +219,16 @@ fn a_guest_that_used_up_its_fuel_ends_and_one_with_enough_does_not() {
 #[test]
 fn a_rate_of_fuel_slows_a_guest_and_does_not_end_it() {
     let world = World::new();
-    // Some 100 million instructions at 500 million a second; the guest waits off each slice's overrun.
+    // Some 100 million instructions at 500 million a second; the guest waits off each slice's
+    // overrun.
     let counts = r#"(module (func (export "_start") (local $i i32)
         (loop $again
             (local.set $i (i32.add (local.get $i) (i32.const 1)))
             (br_if $again (i32.lt_u (local.get $i) (i32.const 20000000))))))"#;
     let start = Instant::now();
-    let exit = world.run(counts, |spec| spec.limits.fuel_per_second = Some(500_000_000));
+    let exit = world.run(counts, |spec| {
+        spec.limits.fuel_per_second = Some(500_000_000)
+    });
     assert_eq!(exit.code, 0);
     assert!(start.elapsed().as_millis() > 100, "{:?}", start.elapsed());
 }
@@ -208,8 +255,12 @@ fn a_limited_spinner_gets_its_share_of_time() {
 /// Has this thread, and all that it starts from now on, run on the processor that it is on.
 #[cfg(target_os = "linux")]
 fn stay_on_one_processor() {
-    #[expect(unsafe_code, reason = "the standard library cannot say where a thread runs")]
-    // SAFETY: every bit pattern is a valid CPU set, the size matches the set, and 0 means the calling thread.
+    #[expect(
+        unsafe_code,
+        reason = "the standard library cannot say where a thread runs"
+    )]
+    // SAFETY: every bit pattern is a valid CPU set, the size matches the set, and 0 means the
+    // calling thread.
     let result = unsafe {
         let mut one: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(usize::try_from(libc::sched_getcpu()).unwrap(), &mut one);
@@ -218,8 +269,8 @@ fn stay_on_one_processor() {
     assert_eq!(result, 0);
 }
 
-/// Only Linux has priorities of threads. They order the threads of one CPU. With several CPUs, other tests' load may leave a whole CPU to the guests
-/// without requests.
+/// Only Linux has priorities of threads. They order the threads of one CPU. With several CPUs,
+/// other tests' load may leave a whole CPU to the guests without requests.
 #[cfg(target_os = "linux")]
 #[test]
 fn guests_that_all_want_more_than_there_is_have_it_by_their_requests() {

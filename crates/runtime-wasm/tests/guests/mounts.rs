@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use coracle_runtime::{ContainerId, ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource};
+use coracle_runtime::{
+    ContainerId, ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource,
+};
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{POD, World, component, spec};
@@ -13,8 +15,11 @@ pub(crate) const PROGRAMS: [&str; 3] = ["wasi1", "wasi2", "wasi3"];
 
 pub(crate) fn world() -> World {
     let world = World::new();
-    let programs =
-        [crate::standard_library::everything().to_vec(), component("hostile"), crate::wasi3::guest("command")];
+    let programs = [
+        crate::standard_library::everything().to_vec(),
+        component("hostile"),
+        crate::wasi3::guest("command"),
+    ];
     for (name, program) in PROGRAMS.into_iter().zip(programs) {
         world.runtime.import(name, &program).unwrap();
     }
@@ -22,7 +27,11 @@ pub(crate) fn world() -> World {
 }
 
 pub(crate) fn write(world: &World, volume: &str, source: VolumeSource) {
-    world.send(RuntimeCommand::WriteVolume { pod: POD.into(), volume: volume.to_owned(), source });
+    world.send(RuntimeCommand::WriteVolume {
+        pod: POD.into(),
+        volume: volume.to_owned(),
+        source,
+    });
 }
 
 pub(crate) fn host_path(path: &Path, protected: &[PathBuf]) -> VolumeSource {
@@ -37,26 +46,70 @@ pub(crate) fn host_path(path: &Path, protected: &[PathBuf]) -> VolumeSource {
 
 /// `volume` or `volume/part`, at a path.
 pub(crate) fn mount(source: &str, path: &str) -> Mount {
-    let (volume, part) = source.split_once('/').map_or((source, None), |(volume, part)| (volume, Some(part.into())));
-    Mount { volume: volume.into(), path: path.into(), sub_path: part, read_only: false, propagation: Propagation::None }
+    let (volume, part) = source
+        .split_once('/')
+        .map_or((source, None), |(volume, part)| (volume, Some(part.into())));
+    Mount {
+        volume: volume.into(),
+        path: path.into(),
+        sub_path: part,
+        read_only: false,
+        propagation: Propagation::None,
+    }
 }
 
 /// Starts a container that runs steps.
-pub(crate) fn launch(world: &World, id: &ContainerId, program: &str, mounts: &[Mount], steps: &[&str]) {
-    let args = ["steps"].iter().chain(steps).map(|step| (*step).to_owned()).collect();
-    world.create(ContainerSpec { id: id.clone(), args, mounts: mounts.into(), ..spec(program) }).unwrap();
+pub(crate) fn launch(
+    world: &World,
+    id: &ContainerId,
+    program: &str,
+    mounts: &[Mount],
+    steps: &[&str],
+) {
+    let args = ["steps"]
+        .iter()
+        .chain(steps)
+        .map(|step| (*step).to_owned())
+        .collect();
+    world
+        .create(ContainerSpec {
+            id: id.clone(),
+            args,
+            mounts: mounts.into(),
+            ..spec(program)
+        })
+        .unwrap();
     world.start(id).unwrap();
 }
 
 /// Runs steps in a new container, and compares the result of each.
 #[track_caller]
-pub(crate) fn check(world: &World, program: &str, container: &str, mounts: &[Mount], steps: &[(&str, &str)]) {
-    let id = ContainerId { pod: POD.into(), container: format!("{program}-{container}"), instance: 0 };
+pub(crate) fn check(
+    world: &World,
+    program: &str,
+    container: &str,
+    mounts: &[Mount],
+    steps: &[(&str, &str)],
+) {
+    let id = ContainerId {
+        pod: POD.into(),
+        container: format!("{program}-{container}"),
+        instance: 0,
+    };
     let names: Vec<&str> = steps.iter().map(|(step, _)| *step).collect();
     launch(world, &id, program, mounts, &names);
-    assert_eq!(world.exit(&id).code, 0, "{program}: {}", world.log(&id, "stderr"));
+    assert_eq!(
+        world.exit(&id).code,
+        0,
+        "{program}: {}",
+        world.log(&id, "stderr")
+    );
     let said = world.log(&id, "stdout");
-    assert_eq!(names.into_iter().zip(said.lines()).collect::<Vec<_>>(), steps, "{program}");
+    assert_eq!(
+        names.into_iter().zip(said.lines()).collect::<Vec<_>>(),
+        steps,
+        "{program}"
+    );
 }
 
 #[needs_wasm_targets]
@@ -67,19 +120,48 @@ fn a_write_to_a_mounted_file_reaches_its_volume_or_fails() {
         let node = tempfile::tempdir().unwrap();
         fs::write(node.path().join("single"), "").unwrap();
         let own = format!("own-{program}");
-        let word = VolumeFile { path: "a".into(), contents: "blue".into(), mode: 0o644, owner: None };
-        write(&world, &own, VolumeSource::EmptyDir { size_limit: None, in_memory: false });
+        let word = VolumeFile {
+            path: "a".into(),
+            contents: "blue".into(),
+            mode: 0o644,
+            owner: None,
+        };
+        write(
+            &world,
+            &own,
+            VolumeSource::EmptyDir {
+                size_limit: None,
+                in_memory: false,
+            },
+        );
         write(&world, "given", VolumeSource::Files(vec![word]));
         write(&world, "claim", host_path(&node.path().join("claim"), &[]));
-        write(&world, "single", host_path(&node.path().join("single"), &[node.path().join("data")]));
-        let whole = [mount(&own, "/own"), mount("claim", "/claim"), mount("given/a", "/claim/app.conf")];
-        check(&world, program, "makes", &whole, &[("append:/own/db", "ok"), ("append:/claim/db", "ok")]);
+        write(
+            &world,
+            "single",
+            host_path(&node.path().join("single"), &[node.path().join("data")]),
+        );
+        let whole = [
+            mount(&own, "/own"),
+            mount("claim", "/claim"),
+            mount("given/a", "/claim/app.conf"),
+        ];
+        check(
+            &world,
+            program,
+            "makes",
+            &whole,
+            &[("append:/own/db", "ok"), ("append:/claim/db", "ok")],
+        );
         let parts = [
             mount(&format!("{own}/db"), "/srv/own"),
             mount("claim/db", "/srv/claim"),
             mount("single", "/srv/single"),
             mount("given/a", "/srv/given"),
-            Mount { read_only: true, ..mount("claim/db", "/srv/view") },
+            Mount {
+                read_only: true,
+                ..mount("claim/db", "/srv/view")
+            },
         ];
         let steps = [
             ("append:/srv/own", "ok"),
@@ -152,8 +234,16 @@ fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
             ("read:/host/proc/self/comm", "fails"),
             ("read:/host/dev/null", "fails"),
         ];
-        let steps = steps.map(|(step, result)| (step.replace('~', &format!("/host{}", home.display())), result));
-        let steps: Vec<_> = steps.iter().map(|(step, result)| (step.as_str(), *result)).collect();
+        let steps = steps.map(|(step, result)| {
+            (
+                step.replace('~', &format!("/host{}", home.display())),
+                result,
+            )
+        });
+        let steps: Vec<_> = steps
+            .iter()
+            .map(|(step, result)| (step.as_str(), *result))
+            .collect();
         check(&world, program, "looks", &[mount("root", "/host")], &steps);
     }
 }
@@ -165,12 +255,27 @@ fn a_guest_that_swaps_links_gets_no_other_guest_into_a_protected_folder() {
     let node = tempfile::tempdir().unwrap();
     fs::create_dir(node.path().join("data")).unwrap();
     fs::write(node.path().join("data/secret"), "marker").unwrap();
-    write(&world, "home", host_path(node.path(), &[node.path().join("data")]));
+    write(
+        &world,
+        "home",
+        host_path(node.path(), &[node.path().join("data")]),
+    );
     let start = |container: &str, args: &[&str]| {
-        let id = ContainerId { pod: POD.into(), container: container.to_owned(), instance: 0 };
+        let id = ContainerId {
+            pod: POD.into(),
+            container: container.to_owned(),
+            instance: 0,
+        };
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
         let mounts = vec![mount("home", "/data")];
-        world.create(ContainerSpec { id: id.clone(), args, mounts, ..spec("wasi2") }).unwrap();
+        world
+            .create(ContainerSpec {
+                id: id.clone(),
+                args,
+                mounts,
+                ..spec("wasi2")
+            })
+            .unwrap();
         world.start(&id).unwrap();
         id
     };

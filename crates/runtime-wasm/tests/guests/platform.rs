@@ -6,14 +6,18 @@ use coracle_test_targets::needs_wasm_targets;
 use crate::support::{POD, World};
 
 fn pairs<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> {
-    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
+    pairs
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .into()
 }
 
 #[needs_wasm_targets]
 #[test]
 fn a_component_reads_its_containers_environment_as_its_configuration() {
     let world = World::new();
-    let id = world.launch_component("settings", |spec| spec.env = pairs([("COLOR", "blue"), ("a.b-c", "1")]));
+    let id = world.launch_component("settings", |spec| {
+        spec.env = pairs([("COLOR", "blue"), ("a.b-c", "1")])
+    });
     assert_eq!(world.exit(&id).code, 0);
     let said = world.log(&id, "stdout");
     for line in [
@@ -31,7 +35,10 @@ fn what_a_component_logs_is_a_line_each_with_its_level_and_context() {
     let world = World::new();
     let id = world.launch_component("settings", |_| {});
     assert_eq!(world.exit(&id).code, 0);
-    assert_eq!(world.log(&id, "stderr"), "WARN tests: two\\nlines\nINFO: no context\n");
+    assert_eq!(
+        world.log(&id, "stderr"),
+        "WARN tests: two\\nlines\nINFO: no context\n"
+    );
 }
 
 #[needs_wasm_targets]
@@ -42,7 +49,11 @@ fn a_component_that_asks_for_its_termination_is_told_and_ends_by_itself() {
     world.wait_for_log(&id, "stdout", "terminating false");
     world.send(RuntimeCommand::StopContainer(id.clone()));
     assert_eq!(world.exit(&id).code, 1);
-    assert!(world.log(&id, "stdout").contains("told true true"), "{}", world.log(&id, "stdout"));
+    assert!(
+        world.log(&id, "stdout").contains("told true true"),
+        "{}",
+        world.log(&id, "stdout")
+    );
 }
 
 #[needs_wasm_targets]
@@ -95,10 +106,15 @@ fn a_component_says_whether_it_is_ready_and_a_repetition_is_not_told() {
 #[test]
 fn a_key_value_store_that_does_not_answer_is_an_error_of_the_guests_call() {
     let world = World::new();
-    let id = world.launch_component("keys", |spec| spec.args = ["stock", "get", "a"].map(str::to_owned).into());
+    let id = world.launch_component("keys", |spec| {
+        spec.args = ["stock", "get", "a"].map(str::to_owned).into()
+    });
     assert_eq!(world.exit(&id).code, 0);
     let said = world.log(&id, "stdout");
-    assert_eq!(said, "open Error::Other(\"there is no key-value store here\")\n");
+    assert_eq!(
+        said,
+        "open Error::Other(\"there is no key-value store here\")\n"
+    );
 }
 
 #[needs_wasm_targets]
@@ -108,13 +124,18 @@ fn a_component_reads_what_its_pod_is() {
     let id = world.launch_component("steadfast", |spec| {
         spec.pod = PodMetadata {
             node: "laptop".to_owned(),
-            labels: pairs([("app", "web"), ("tier", "front")]).into_iter().collect(),
+            labels: pairs([("app", "web"), ("tier", "front")])
+                .into_iter()
+                .collect(),
             annotations: pairs([("why", "to see")]).into_iter().collect(),
         };
     });
     world.wait_for_log(&id, "stdout", "annotations");
     let said = world.log(&id, "stdout");
-    assert!(said.starts_with(&format!("default/{POD} {POD} on laptop at 10.42.0.5\n")), "{said}");
+    assert!(
+        said.starts_with(&format!("default/{POD} {POD} on laptop at 10.42.0.5\n")),
+        "{said}"
+    );
     let maps = r#"labels [("app", "web"), ("tier", "front")] annotations [("why", "to see")]"#;
     assert!(said.contains(maps), "{said}");
 }

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use coracle_runtime::{
-    ByteStream, ContainerId, ContainerSpec, Drained, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand, StreamSpec,
+    ByteStream, ContainerId, ContainerSpec, Drained, ProbeAction, ProbeResult, Runtime as _,
+    RuntimeCommand, StreamSpec,
 };
 use coracle_test_targets::needs_wasm_targets;
 use futures_io::{AsyncRead, AsyncWrite};
@@ -18,9 +19,15 @@ const WEB: &[u8] = include_bytes!("../../../cli/images/web.wasm");
 
 fn launch(world: &World, password: &str) -> ContainerId {
     world.runtime.import("web:v1", WEB).unwrap();
-    let env = [("DB_HOST", "db"), ("DB_USER", "express"), ("DB_PASSWORD", password)];
+    let env = [
+        ("DB_HOST", "db"),
+        ("DB_USER", "express"),
+        ("DB_PASSWORD", password),
+    ];
     let spec = ContainerSpec {
-        env: env.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+        env: env
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into(),
         ports: vec![3000],
         ..spec("web:v1")
     };
@@ -32,13 +39,23 @@ fn launch(world: &World, password: &str) -> ContainerId {
 
 fn get(path: &str) -> ProbeAction {
     let path = path.to_owned();
-    ProbeAction::Http { host: None, port: 3000, path, https: false, headers: Vec::new() }
+    ProbeAction::Http {
+        host: None,
+        port: 3000,
+        path,
+        https: false,
+        headers: Vec::new(),
+    }
 }
 
 /// Starts the service and waits until it listens.
 fn serving(world: &World) -> ContainerId {
     let id = launch(world, "correct-horse");
-    while world.probe(ProbeAction::Tcp { host: None, port: 3000 }) != ProbeResult::Success {}
+    while world.probe(ProbeAction::Tcp {
+        host: None,
+        port: 3000,
+    }) != ProbeResult::Success
+    {}
     id
 }
 
@@ -53,18 +70,26 @@ fn speak(mut stream: ByteStream, request: &str) -> String {
     let exchanged = async {
         let mut sent = 0;
         while sent < request.len() {
-            sent += poll_fn(|cx| stream.as_mut().poll_write(cx, &request.as_bytes()[sent..])).await.unwrap();
+            sent += poll_fn(|cx| stream.as_mut().poll_write(cx, &request.as_bytes()[sent..]))
+                .await
+                .unwrap();
         }
         let mut answer = Vec::new();
         let mut buffer = [0; 4096];
         loop {
-            match poll_fn(|cx| stream.as_mut().poll_read(cx, &mut buffer)).await.unwrap() {
+            match poll_fn(|cx| stream.as_mut().poll_read(cx, &mut buffer))
+                .await
+                .unwrap()
+            {
                 0 => break String::from_utf8(answer).unwrap(),
                 read => answer.extend_from_slice(&buffer[..read]),
             }
         }
     };
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(exchanged)
+    tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap()
+        .block_on(exchanged)
 }
 
 /// The two ends of a stream in memory.
@@ -78,10 +103,20 @@ fn duplex(capacity: usize) -> (coracle_runtime::ByteStream, coracle_runtime::Byt
 fn a_service_answers_on_its_port_and_logs() {
     let world = World::new();
     let id = serving(&world);
-    let answer = exchange(&world, "GET / HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n");
+    let answer = exchange(
+        &world,
+        "GET / HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n",
+    );
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-    assert!(answer.contains("Hello from express-api v1, served by web-0\n"), "{answer}");
-    assert!(world.log(&id, "stdout").contains("connected to db as express\n"));
+    assert!(
+        answer.contains("Hello from express-api v1, served by web-0\n"),
+        "{answer}"
+    );
+    assert!(
+        world
+            .log(&id, "stdout")
+            .contains("connected to db as express\n")
+    );
     assert_eq!(world.probe(get("/healthz")), ProbeResult::Success);
     let missing = ProbeResult::Failure("HTTP probe failed with statuscode: 404".to_owned());
     assert_eq!(world.probe(get("/missing")), missing);
@@ -93,7 +128,11 @@ fn a_service_answers_on_its_port_and_logs() {
 fn an_answer_whose_handler_traps_is_cut_and_logged_with_its_path() {
     let world = World::new();
     let id = world.launch_component("half", |_| {});
-    while world.probe(ProbeAction::Tcp { host: None, port: 8080 }) != ProbeResult::Success {}
+    while world.probe(ProbeAction::Tcp {
+        host: None,
+        port: 8080,
+    }) != ProbeResult::Success
+    {}
     check_broken_answer(&world, &id);
 }
 
@@ -101,11 +140,20 @@ fn an_answer_whose_handler_traps_is_cut_and_logged_with_its_path() {
 fn a_guests_requests_go_through_the_hosts_dialer() {
     let world = World::new();
     serving(&world);
-    let answer = exchange(&world, "GET /fetch?peer:3000 HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n");
+    let answer = exchange(
+        &world,
+        "GET /fetch?peer:3000 HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n",
+    );
     assert!(answer.contains("Hello from express-api v1"), "{answer}");
-    let answer = exchange(&world, "GET /fetch?peer:4000 HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n");
+    let answer = exchange(
+        &world,
+        "GET /fetch?peer:4000 HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n",
+    );
     assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
-    assert!(answer.contains("ConnectionRefused") || answer.contains("refused"), "{answer}");
+    assert!(
+        answer.contains("ConnectionRefused") || answer.contains("refused"),
+        "{answer}"
+    );
 }
 
 #[test]
@@ -113,9 +161,17 @@ fn a_service_whose_start_fails_ends_with_its_exit_code_and_never_listens() {
     let world = World::new();
     let id = launch(&world, "wrong");
     assert_eq!(world.exit(&id).code, 1);
-    assert!(world.log(&id, "stderr").contains("password authentication failed for user \"express\""));
-    let refused = "Get \"http://10.42.0.5:3000/\": dial tcp 10.42.0.5:3000: connect: connection refused";
-    assert_eq!(world.probe(get("/")), ProbeResult::Failure(refused.to_owned()));
+    assert!(
+        world
+            .log(&id, "stderr")
+            .contains("password authentication failed for user \"express\"")
+    );
+    let refused =
+        "Get \"http://10.42.0.5:3000/\": dial tcp 10.42.0.5:3000: connect: connection refused";
+    assert_eq!(
+        world.probe(get("/")),
+        ProbeResult::Failure(refused.to_owned())
+    );
     assert!(world.host.listening().is_empty());
 }
 
@@ -143,14 +199,24 @@ fn a_stopped_service_answers_the_requests_that_it_is_at() {
     let world = World::new();
     let id = serving(&world);
     let mut stream = world.open(3000).unwrap();
-    let answer =
-        std::thread::spawn(move || answer_once(&mut stream, "GET /fetch?gate:5000 HTTP/1.1\r\nhost: web\r\n\r\n"));
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(world.host.gate_reached());
+    let answer = std::thread::spawn(move || {
+        answer_once(
+            &mut stream,
+            "GET /fetch?gate:5000 HTTP/1.1\r\nhost: web\r\n\r\n",
+        )
+    });
+    tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap()
+        .block_on(world.host.gate_reached());
     world.send(RuntimeCommand::StopContainer(id.clone()));
     while world.open(3000).is_ok() {}
     world.host.open_gate();
     let answer = answer.join().unwrap();
-    assert!(answer.starts_with("HTTP/1.1 502"), "the guest's own answer, not a broken connection: {answer}");
+    assert!(
+        answer.starts_with("HTTP/1.1 502"),
+        "the guest's own answer, not a broken connection: {answer}"
+    );
     assert_eq!(world.exit(&id).code, 0);
 }
 
@@ -182,7 +248,11 @@ fn a_stopped_service_gives_back_what_it_has_not_begun() {
 fn a_client_is_served_on_its_own_stream_and_comes_back_when_the_service_ends() {
     let world = World::new();
     let id = serving(&world);
-    let port = StreamSpec::Port { pod: POD.into(), port: 3000, from: None };
+    let port = StreamSpec::Port {
+        pod: POD.into(),
+        port: 3000,
+        from: None,
+    };
     let (mut client, its_end) = duplex(64 << 10);
     let served = world.runtime.serve(&port, its_end).ok().unwrap();
     let answer = answer_once(&mut client, "GET /missing HTTP/1.1\r\nhost: web\r\n\r\n");
@@ -191,7 +261,10 @@ fn a_client_is_served_on_its_own_stream_and_comes_back_when_the_service_ends() {
     assert_eq!(world.exit(&id).code, 0);
     let mut back = block_on(served).unwrap();
     assert!(back.sent.is_empty());
-    block_on(std::future::poll_fn(|cx| back.client.as_mut().poll_write(cx, b"still open"))).unwrap();
+    block_on(std::future::poll_fn(|cx| {
+        back.client.as_mut().poll_write(cx, b"still open")
+    }))
+    .unwrap();
     assert_eq!(read_some(&mut client).unwrap(), b"still open");
     assert!(world.runtime.serve(&port, back.client).is_err());
 }
@@ -200,11 +273,18 @@ fn a_client_is_served_on_its_own_stream_and_comes_back_when_the_service_ends() {
 fn a_request_ends_with_whoever_waits_for_its_client() {
     let world = World::new();
     let id = serving(&world);
-    let port = StreamSpec::Port { pod: POD.into(), port: 3000, from: None };
+    let port = StreamSpec::Port {
+        pod: POD.into(),
+        port: 3000,
+        from: None,
+    };
     let (mut client, its_end) = duplex(64 << 10);
     let served = world.runtime.serve(&port, its_end).ok().unwrap();
     let request = b"GET /fetch?gate:5000 HTTP/1.1\r\nhost: web\r\n\r\n";
-    block_on(std::future::poll_fn(|cx| client.as_mut().poll_write(cx, request))).unwrap();
+    block_on(std::future::poll_fn(|cx| {
+        client.as_mut().poll_write(cx, request)
+    }))
+    .unwrap();
     block_on(world.host.gate_reached());
     drop(served);
     // As below.
@@ -225,7 +305,11 @@ struct State {
 }
 
 impl AsyncRead for Fragile {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         let mut state = self.state.lock().unwrap();
         if state.is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
@@ -237,7 +321,11 @@ impl AsyncRead for Fragile {
 }
 
 impl AsyncWrite for Fragile {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.stream.as_mut().poll_write(cx, bytes)
     }
 
@@ -254,15 +342,25 @@ impl AsyncWrite for Fragile {
 fn a_request_ends_with_its_connection_also_when_others_were_answered_before() {
     let world = World::new();
     let id = serving(&world);
-    let port = StreamSpec::Port { pod: POD.into(), port: 3000, from: None };
+    let port = StreamSpec::Port {
+        pod: POD.into(),
+        port: 3000,
+        from: None,
+    };
     let (mut client, its_end) = duplex(64 << 10);
     let state = Arc::<Mutex<State>>::default();
-    let stream = Fragile { stream: its_end, state: Arc::clone(&state) };
+    let stream = Fragile {
+        stream: its_end,
+        state: Arc::clone(&state),
+    };
     let _served = world.runtime.serve(&port, Box::pin(stream)).ok().unwrap();
     let answer = answer_once(&mut client, "GET /missing HTTP/1.1\r\nhost: web\r\n\r\n");
     assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
     let request = b"GET /fetch?gate:5000 HTTP/1.1\r\nhost: web\r\n\r\n";
-    block_on(std::future::poll_fn(|cx| client.as_mut().poll_write(cx, request))).unwrap();
+    block_on(std::future::poll_fn(|cx| {
+        client.as_mut().poll_write(cx, request)
+    }))
+    .unwrap();
     block_on(world.host.gate_reached());
     let mut state = state.lock().unwrap();
     state.is_broken = true;
@@ -277,7 +375,10 @@ fn a_request_ends_with_its_connection_also_when_others_were_answered_before() {
 fn read_some(stream: &mut ByteStream) -> std::io::Result<Vec<u8>> {
     let mut buffer = vec![0; 4096];
     let read = std::future::poll_fn(|cx| stream.as_mut().poll_read(cx, &mut buffer));
-    let count = tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(read)?;
+    let count = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap()
+        .block_on(read)?;
     buffer.truncate(count);
     Ok(buffer)
 }
@@ -285,7 +386,11 @@ fn read_some(stream: &mut ByteStream) -> std::io::Result<Vec<u8>> {
 /// Sends a request and reads its answer, which is chunked; the stream stays open.
 fn answer_once(stream: &mut ByteStream, request: &str) -> String {
     let sent = std::future::poll_fn(|cx| stream.as_mut().poll_write(cx, request.as_bytes()));
-    let sent = tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(sent).unwrap();
+    let sent = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap()
+        .block_on(sent)
+        .unwrap();
     assert_eq!(sent, request.len());
     let mut answer = String::new();
     while !answer.ends_with("\r\n0\r\n\r\n") {
@@ -324,9 +429,17 @@ fn one_client_address_cannot_take_all_connections_of_a_service() {
     serving(&world);
     let open = |host: u8| {
         let from = Some(([192, 0, 2, host], 0).into());
-        let spec = coracle_runtime::StreamSpec::Port { pod: crate::support::POD.into(), port: 3000, from };
+        let spec = coracle_runtime::StreamSpec::Port {
+            pod: crate::support::POD.into(),
+            port: 3000,
+            from,
+        };
         crate::support::block_on(world.runtime.open(spec))
     };
     let stalled: Vec<_> = (0..1_100).filter_map(|_| open(1).ok()).collect();
-    assert!(open(2).is_ok() && world.open(3000).is_ok(), "{} connections fill the service", stalled.len());
+    assert!(
+        open(2).is_ok() && world.open(3000).is_ok(),
+        "{} connections fill the service",
+        stalled.len()
+    );
 }

@@ -1,4 +1,5 @@
-//! One program's sockets on the virtual network, and on the machine's loopback under wasmtime's own WASI.
+//! One program's sockets on the virtual network, and on the machine's loopback under wasmtime's own
+//! WASI.
 
 use coracle_test_targets::needs_wasm_targets;
 use wasmtime::component::{Component, Linker, ResourceTable};
@@ -14,7 +15,10 @@ struct Bare(WasiCtx, ResourceTable);
 
 impl WasiView for Bare {
     fn ctx(&mut self) -> WasiCtxView<'_> {
-        WasiCtxView { ctx: &mut self.0, table: &mut self.1 }
+        WasiCtxView {
+            ctx: &mut self.0,
+            table: &mut self.1,
+        }
     }
 }
 
@@ -23,9 +27,15 @@ async fn output_under_wasmtime(program: &[u8]) -> wasmtime::Result<String> {
     let output = MemoryOutputPipe::new(64 << 10);
     let mut linker = Linker::new(&engine);
     wasmtime_wasi::p2::add_to_linker_async(&mut linker)?;
-    let wasi = WasiCtx::builder().inherit_network().allow_tcp(true).allow_udp(true).stdout(output.clone()).build();
+    let wasi = WasiCtx::builder()
+        .inherit_network()
+        .allow_tcp(true)
+        .allow_udp(true)
+        .stdout(output.clone())
+        .build();
     let mut store = Store::new(&engine, Bare(wasi, ResourceTable::new()));
-    let command = Command::instantiate_async(&mut store, &Component::new(&engine, program)?, &linker).await?;
+    let command =
+        Command::instantiate_async(&mut store, &Component::new(&engine, program)?, &linker).await?;
     assert_eq!(command.wasi_cli_run().call_run(&mut store).await?, Ok(()));
     Ok(String::from_utf8(output.contents().to_vec())?)
 }
@@ -35,10 +45,16 @@ async fn output_under_wasmtime(program: &[u8]) -> wasmtime::Result<String> {
 fn sockets_behave_as_under_wasmtime() {
     let program = build("socket_behaviours");
     let world = World::new();
-    let theirs = tokio::runtime::Runtime::new().unwrap().block_on(output_under_wasmtime(&program)).unwrap();
-    for line in
-        ["first write: Ok(1)\n  later writes: Err(BrokenPipe)", "closing: Ok", "connecting: Ok", "datagrams: Ok"]
-    {
+    let theirs = tokio::runtime::Runtime::new()
+        .unwrap()
+        .block_on(output_under_wasmtime(&program))
+        .unwrap();
+    for line in [
+        "first write: Ok(1)\n  later writes: Err(BrokenPipe)",
+        "closing: Ok",
+        "connecting: Ok",
+        "datagrams: Ok",
+    ] {
         assert!(theirs.contains(line), "{line}: {theirs}");
     }
     world.runtime.import("behaviours", &program).unwrap();

@@ -1,12 +1,13 @@
-//! Sockets of guests on the virtual network: a program of the standard library in several pods and containers.
+//! Sockets of guests on the virtual network: a program of the standard library in several pods and
+//! containers.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::sync::OnceLock;
 
 use coracle_runtime::{
-    ContainerId, ContainerSpec, Limits, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand, RuntimeKind, Sandbox,
-    StreamSpec,
+    ContainerId, ContainerSpec, Limits, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand,
+    RuntimeKind, Sandbox, StreamSpec,
 };
 use coracle_test_targets::needs_wasm_targets;
 
@@ -23,8 +24,23 @@ pub(crate) fn build(name: &str) -> Vec<u8> {
     let source = format!("{}/tests/programs/{name}.rs", env!("CARGO_MANIFEST_DIR"));
     let folder = tempfile::tempdir().unwrap();
     let built = folder.path().join("program.wasm");
-    let flags = ["--edition", "2024", "--target", "wasm32-wasip2", "-C", "opt-level=1", "-C", "strip=symbols"];
-    let status = Command::new("rustc").args(flags).arg(source).arg("-o").arg(&built).status().unwrap();
+    let flags = [
+        "--edition",
+        "2024",
+        "--target",
+        "wasm32-wasip2",
+        "-C",
+        "opt-level=1",
+        "-C",
+        "strip=symbols",
+    ];
+    let status = Command::new("rustc")
+        .args(flags)
+        .arg(source)
+        .arg("-o")
+        .arg(&built)
+        .status()
+        .unwrap();
     assert!(status.success(), "the program does not build");
     std::fs::read(built).unwrap()
 }
@@ -41,10 +57,27 @@ fn start(world: &World, pod: &str, container: &str, args: &[&str]) -> ContainerI
     start_with(world, pod, container, args, Limits::default())
 }
 
-fn start_with(world: &World, pod: &str, container: &str, args: &[&str], limits: Limits) -> ContainerId {
-    let id = ContainerId { pod: pod.into(), container: container.to_owned(), instance: 0 };
+fn start_with(
+    world: &World,
+    pod: &str,
+    container: &str,
+    args: &[&str],
+    limits: Limits,
+) -> ContainerId {
+    let id = ContainerId {
+        pod: pod.into(),
+        container: container.to_owned(),
+        instance: 0,
+    };
     let args = args.iter().map(|arg| (*arg).to_owned()).collect();
-    world.create(ContainerSpec { id: id.clone(), args, limits, ..spec("sockets") }).unwrap();
+    world
+        .create(ContainerSpec {
+            id: id.clone(),
+            args,
+            limits,
+            ..spec("sockets")
+        })
+        .unwrap();
     world.start(&id).unwrap();
     id
 }
@@ -73,7 +106,11 @@ fn serving(world: &World, pod: &str, container: &str, args: &[&str]) -> Containe
 fn a_client_that_a_shared_sandbox_accepts_before_the_guest_listens_is_answered() {
     let world = world();
     let pod = "7d1f5f2e-0000-4000-8000-000000000003";
-    world.send(RuntimeCommand::CreateSandbox(Sandbox::new(RuntimeKind::Container, pod.into(), [10, 42, 0, 7].into())));
+    world.send(RuntimeCommand::CreateSandbox(Sandbox::new(
+        RuntimeKind::Container,
+        pod.into(),
+        [10, 42, 0, 7].into(),
+    )));
     serving(&world, pod, "main", &["serve", "0.0.0.0:7000"]);
     let client = world.host.first_client.lock().unwrap().take().unwrap();
     assert!(exchange_over(block_on(client.0).unwrap(), "hello\n").contains("heard \"hello\""));
@@ -85,10 +122,24 @@ fn a_guest_listens_at_a_port_that_it_names_and_answers_whoever_comes() {
     let world = world();
     let id = serving(&world, POD, "main", &["serve", "0.0.0.0:7000"]);
     assert_eq!(world.log(&id, "stdout"), "listening at 0.0.0.0:7000\n");
-    assert_eq!(world.probe(ProbeAction::Tcp { host: None, port: 7000 }), ProbeResult::Success);
+    assert_eq!(
+        world.probe(ProbeAction::Tcp {
+            host: None,
+            port: 7000
+        }),
+        ProbeResult::Success
+    );
     let from = Some(SocketAddr::from(([192, 0, 2, 7], 0)));
-    let stream = block_on(world.runtime.open(StreamSpec::Port { pod: POD.into(), port: 7000, from })).unwrap();
-    assert_eq!(exchange_over(stream, "hello\n"), "web-0 heard \"hello\" from 192.0.2.7\n");
+    let stream = block_on(world.runtime.open(StreamSpec::Port {
+        pod: POD.into(),
+        port: 7000,
+        from,
+    }))
+    .unwrap();
+    assert_eq!(
+        exchange_over(stream, "hello\n"),
+        "web-0 heard \"hello\" from 192.0.2.7\n"
+    );
     assert!(world.open(7001).is_err());
 }
 
@@ -96,12 +147,25 @@ fn a_guest_listens_at_a_port_that_it_names_and_answers_whoever_comes() {
 #[test]
 fn a_guest_that_listens_where_its_pods_clients_expect_it_is_told_of() {
     let world = world();
-    for (container, at, port) in
-        [("other", "0.0.0.0:7001", 7000), ("inside", "127.0.0.1:7002", 7002), ("main", "0.0.0.0:7000", 7000)]
-    {
-        let id = ContainerId { pod: POD.into(), container: container.to_owned(), instance: 0 };
+    for (container, at, port) in [
+        ("other", "0.0.0.0:7001", 7000),
+        ("inside", "127.0.0.1:7002", 7002),
+        ("main", "0.0.0.0:7000", 7000),
+    ] {
+        let id = ContainerId {
+            pod: POD.into(),
+            container: container.to_owned(),
+            instance: 0,
+        };
         let args = vec!["serve".to_owned(), at.to_owned()];
-        world.create(ContainerSpec { id: id.clone(), args, ports: vec![port], ..spec("sockets") }).unwrap();
+        world
+            .create(ContainerSpec {
+                id: id.clone(),
+                args,
+                ports: vec![port],
+                ..spec("sockets")
+            })
+            .unwrap();
         world.start(&id).unwrap();
         world.wait_for_output(&id);
     }
@@ -115,9 +179,20 @@ fn pods_listen_on_the_same_port_and_find_each_other_by_name_and_address() {
     serving(&world, POD, "main", &["serve", "10.42.0.5:7000"]);
     serving(&world, OTHER_POD, "main", &["serve", "0.0.0.0:7000"]);
     let said = run(&world, POD, "client", &["ask", "other.test:7000", "hi"]);
-    assert_eq!(said, "from 10.42.0.6:7000 at 10.42.0.5: other-0 heard \"hi\" from 10.42.0.5\n");
-    let said = run(&world, OTHER_POD, "client", &["ask", "10.42.0.5:7000", "hi"]);
-    assert_eq!(said, "from 10.42.0.5:7000 at 10.42.0.6: web-0 heard \"hi\" from 10.42.0.6\n");
+    assert_eq!(
+        said,
+        "from 10.42.0.6:7000 at 10.42.0.5: other-0 heard \"hi\" from 10.42.0.5\n"
+    );
+    let said = run(
+        &world,
+        OTHER_POD,
+        "client",
+        &["ask", "10.42.0.5:7000", "hi"],
+    );
+    assert_eq!(
+        said,
+        "from 10.42.0.5:7000 at 10.42.0.6: web-0 heard \"hi\" from 10.42.0.6\n"
+    );
 }
 
 #[needs_wasm_targets]
@@ -125,14 +200,29 @@ fn pods_listen_on_the_same_port_and_find_each_other_by_name_and_address() {
 fn containers_of_a_pod_share_its_ports_and_its_loopback() {
     let world = world();
     serving(&world, POD, "main", &["serve", "0.0.0.0:7000"]);
-    assert_eq!(run(&world, POD, "again", &["serve", "0.0.0.0:7000"]), "error AddrInUse\n");
-    assert_eq!(run(&world, POD, "beside", &["serve", "127.0.0.1:7000"]), "error AddrInUse\n");
+    assert_eq!(
+        run(&world, POD, "again", &["serve", "0.0.0.0:7000"]),
+        "error AddrInUse\n"
+    );
+    assert_eq!(
+        run(&world, POD, "beside", &["serve", "127.0.0.1:7000"]),
+        "error AddrInUse\n"
+    );
     let said = run(&world, POD, "client", &["ask", "127.0.0.1:7000", "hi"]);
-    assert_eq!(said, "from 127.0.0.1:7000 at 127.0.0.1: web-0 heard \"hi\" from 127.0.0.1\n");
+    assert_eq!(
+        said,
+        "from 127.0.0.1:7000 at 127.0.0.1: web-0 heard \"hi\" from 127.0.0.1\n"
+    );
     let said = run(&world, POD, "by-address", &["ask", "10.42.0.5:7000", "hi"]);
     assert!(said.ends_with("from 10.42.0.5\n"), "{said}");
-    assert_eq!(run(&world, POD, "foreign", &["serve", "10.42.0.6:7001"]), "error AddrNotAvailable\n");
-    assert_eq!(run(&world, POD, "refused", &["ask", "127.0.0.1:7001", "hi"]), "error ConnectionRefused\n");
+    assert_eq!(
+        run(&world, POD, "foreign", &["serve", "10.42.0.6:7001"]),
+        "error AddrNotAvailable\n"
+    );
+    assert_eq!(
+        run(&world, POD, "refused", &["ask", "127.0.0.1:7001", "hi"]),
+        "error ConnectionRefused\n"
+    );
 }
 
 #[needs_wasm_targets]
@@ -141,12 +231,28 @@ fn what_listens_on_loopback_is_reached_from_inside_alone() {
     let world = world();
     serving(&world, POD, "main", &["serve", "127.0.0.1:7000"]);
     assert!(world.open(7000).is_err());
-    assert_eq!(run(&world, OTHER_POD, "client", &["ask", "10.42.0.5:7000", "hi"]), "error ConnectionRefused\n");
+    assert_eq!(
+        run(
+            &world,
+            OTHER_POD,
+            "client",
+            &["ask", "10.42.0.5:7000", "hi"]
+        ),
+        "error ConnectionRefused\n"
+    );
     assert!(run(&world, POD, "client", &["ask", "localhost:7000", "hi"]).contains("heard \"hi\""));
     // A port-forward has this source.
     let from = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
-    let stream = block_on(world.runtime.open(StreamSpec::Port { pod: POD.into(), port: 7000, from })).unwrap();
-    assert_eq!(exchange_over(stream, "hello\n"), "web-0 heard \"hello\" from 127.0.0.1\n");
+    let stream = block_on(world.runtime.open(StreamSpec::Port {
+        pod: POD.into(),
+        port: 7000,
+        from,
+    }))
+    .unwrap();
+    assert_eq!(
+        exchange_over(stream, "hello\n"),
+        "web-0 heard \"hello\" from 127.0.0.1\n"
+    );
 }
 
 #[needs_wasm_targets]
@@ -157,7 +263,11 @@ fn megabytes_arrive_whole_however_slowly_they_are_taken() {
     let stream = world.open(7000).unwrap();
     crate::support::echo(stream);
     assert_eq!(world.exit(&id).code, 0);
-    assert!(world.log(&id, "stdout").ends_with("poured 3000000, back 3000000, the same: true\n"));
+    assert!(
+        world
+            .log(&id, "stdout")
+            .ends_with("poured 3000000, back 3000000, the same: true\n")
+    );
 }
 
 #[needs_wasm_targets]
@@ -167,11 +277,24 @@ fn datagrams_go_between_pods_and_come_back_to_the_port_that_sent_them() {
     serving(&world, OTHER_POD, "main", &["udp-serve", "0.0.0.0:7000"]);
     let said = run(&world, POD, "client", &["udp-ask", "other.test:7000", "hi"]);
     assert_eq!(said, "heard \"hi\", 2 bytes, from 10.42.0.5:6000\n");
-    let said = run(&world, POD, "long", &["udp-ask", "10.42.0.6:7000", "long:60000"]);
+    let said = run(
+        &world,
+        POD,
+        "long",
+        &["udp-ask", "10.42.0.6:7000", "long:60000"],
+    );
     assert!(said.contains(", 60000 bytes,"), "{said}");
-    let said = run(&world, OTHER_POD, "inside", &["udp-ask", "127.0.0.1:7000", "hi"]);
+    let said = run(
+        &world,
+        OTHER_POD,
+        "inside",
+        &["udp-ask", "127.0.0.1:7000", "hi"],
+    );
     assert_eq!(said, "heard \"hi\", 2 bytes, from 127.0.0.1:6000\n");
-    assert_eq!(run(&world, OTHER_POD, "again", &["udp-serve", "0.0.0.0:7000"]), "error AddrInUse\n");
+    assert_eq!(
+        run(&world, OTHER_POD, "again", &["udp-serve", "0.0.0.0:7000"]),
+        "error AddrInUse\n"
+    );
     // A port for streams is another.
     serving(&world, OTHER_POD, "streams", &["serve", "0.0.0.0:7000"]);
 }
@@ -180,7 +303,10 @@ fn datagrams_go_between_pods_and_come_back_to_the_port_that_sent_them() {
 #[test]
 fn names_are_the_nodes() {
     let world = world();
-    assert_eq!(run(&world, POD, "known", &["lookup", "other.test"]), "other.test is [10.42.0.6]\n");
+    assert_eq!(
+        run(&world, POD, "known", &["lookup", "other.test"]),
+        "other.test is [10.42.0.6]\n"
+    );
     assert!(run(&world, POD, "unknown", &["lookup", "nobody.test"]).starts_with("error "));
 }
 
@@ -200,12 +326,33 @@ fn a_stopped_guest_that_waits_for_connections_ends_and_gives_its_port_back() {
 fn connections_count_as_memory_of_who_opens_them() {
     let world = world();
     serving(&world, OTHER_POD, "main", &["hold", "0.0.0.0:7000"]);
-    let limits = |memory: u64| Limits { memory: Some(memory), ..Limits::default() };
-    let few = start_with(&world, POD, "few", &["take", "10.42.0.6:7000", "20"], limits(8 << 20));
-    assert_eq!((world.exit(&few).code, world.log(&few, "stdout").as_str()), (0, "took 20\n"));
-    let greedy = start_with(&world, POD, "greedy", &["take", "10.42.0.6:7000", "1000"], limits(8 << 20));
+    let limits = |memory: u64| Limits {
+        memory: Some(memory),
+        ..Limits::default()
+    };
+    let few = start_with(
+        &world,
+        POD,
+        "few",
+        &["take", "10.42.0.6:7000", "20"],
+        limits(8 << 20),
+    );
+    assert_eq!(
+        (world.exit(&few).code, world.log(&few, "stdout").as_str()),
+        (0, "took 20\n")
+    );
+    let greedy = start_with(
+        &world,
+        POD,
+        "greedy",
+        &["take", "10.42.0.6:7000", "1000"],
+        limits(8 << 20),
+    );
     let exit = world.exit(&greedy);
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("OOMKilled"))
+    );
     // The listening guest survives.
     assert!(run(&world, POD, "after", &["take", "10.42.0.6:7000", "1"]).ends_with("took 1\n"));
 }
@@ -214,10 +361,16 @@ fn connections_count_as_memory_of_who_opens_them() {
 #[test]
 fn connections_that_a_full_container_has_no_memory_for_are_refused() {
     let world = world();
-    let limits = Limits { memory: Some(4 << 20), ..Limits::default() };
+    let limits = Limits {
+        memory: Some(4 << 20),
+        ..Limits::default()
+    };
     let server = start_with(&world, OTHER_POD, "main", &["hold", "0.0.0.0:7000"], limits);
     world.wait_for_output(&server);
-    assert_eq!(run(&world, POD, "client", &["take", "10.42.0.6:7000", "200"]), "error ConnectionRefused\n");
+    assert_eq!(
+        run(&world, POD, "client", &["take", "10.42.0.6:7000", "200"]),
+        "error ConnectionRefused\n"
+    );
     // The incoming traffic has not ended the guest.
     world.send(RuntimeCommand::StopContainer(server.clone()));
     assert_eq!(world.exit(&server).code, 143);
@@ -236,9 +389,16 @@ fn a_pod_has_a_thousand_sockets_and_no_more() {
 #[test]
 fn a_socket_neither_binds_nor_connects_to_a_mapped_or_broadcast_address() {
     let world = world();
-    for (kind, at) in [("mapped", "[::ffff:127.0.0.1]:7000"), ("broadcast", "255.255.255.255:7000")] {
+    for (kind, at) in [
+        ("mapped", "[::ffff:127.0.0.1]:7000"),
+        ("broadcast", "255.255.255.255:7000"),
+    ] {
         for args in [&["ask", at, "hi"][..], &["serve", at], &["udp-serve", at]] {
-            assert_eq!(run(&world, POD, &format!("{kind}-{}", args[0]), args), "error InvalidInput\n", "{args:?}");
+            assert_eq!(
+                run(&world, POD, &format!("{kind}-{}", args[0]), args),
+                "error InvalidInput\n",
+                "{args:?}"
+            );
         }
     }
 }
@@ -247,7 +407,10 @@ fn a_socket_neither_binds_nor_connects_to_a_mapped_or_broadcast_address() {
 #[test]
 fn a_lookup_gives_no_mapped_address() {
     // The brackets keep the standard library from parsing the address itself.
-    assert_eq!(run(&world(), POD, "main", &["lookup", "[::ffff:10.42.0.6]"]), "[::ffff:10.42.0.6] is [10.42.0.6]\n");
+    assert_eq!(
+        run(&world(), POD, "main", &["lookup", "[::ffff:10.42.0.6]"]),
+        "[::ffff:10.42.0.6] is [10.42.0.6]\n"
+    );
 }
 
 #[needs_wasm_targets]
@@ -266,10 +429,20 @@ fn allowed_hosts_bound_the_lookups_connections_and_datagrams_of_sockets() {
     serving(&world, OTHER_POD, "tcp", &["serve", "0.0.0.0:7000"]);
     serving(&world, OTHER_POD, "udp", &["udp-serve", "0.0.0.0:7001"]);
     let restricted = |container: &str, allowed: &str, args: &[&str]| {
-        let id = ContainerId { pod: POD.into(), container: container.to_owned(), instance: 0 };
+        let id = ContainerId {
+            pod: POD.into(),
+            container: container.to_owned(),
+            instance: 0,
+        };
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
-        let mut spec = ContainerSpec { id: id.clone(), args, ..spec("sockets") };
-        spec.pod.annotations.insert("coracle.dev/allowed-hosts".into(), allowed.into());
+        let mut spec = ContainerSpec {
+            id: id.clone(),
+            args,
+            ..spec("sockets")
+        };
+        spec.pod
+            .annotations
+            .insert("coracle.dev/allowed-hosts".into(), allowed.into());
         world.create(spec).unwrap();
         world.start(&id).unwrap();
         id
@@ -281,7 +454,11 @@ fn allowed_hosts_bound_the_lookups_connections_and_datagrams_of_sockets() {
         (&by_address, &by_address, "heard"),
         ("other.test:7001", "other.test:7000", &socket),
         ("other.test", &by_address, &socket),
-        ("https://other.test:7000", "other.test:7000", "does not allow the lookup of \"other.test\""),
+        (
+            "https://other.test:7000",
+            "other.test:7000",
+            "does not allow the lookup of \"other.test\"",
+        ),
     ]
     .into_iter()
     .enumerate()
@@ -289,8 +466,19 @@ fn allowed_hosts_bound_the_lookups_connections_and_datagrams_of_sockets() {
         let id = restricted(&format!("c{index}"), allowed, &["ask", to, "hello"]);
         let code = world.exit(&id).code;
         let log = world.log(&id, "stdout") + &world.log(&id, "stderr");
-        assert!(log.contains(expected) && (code == 0) == (expected == "heard"), "{allowed} to {to}: {code} {log}");
+        assert!(
+            log.contains(expected) && (code == 0) == (expected == "heard"),
+            "{allowed} to {to}: {code} {log}"
+        );
     }
-    let sender = restricted("sender", "other.test:7000", &["udp-ask", "other.test:7001", "hello"]);
-    world.wait_for_log(&sender, "stderr", &format!("does not allow a socket to {OTHER_ADDRESS}:7001"));
+    let sender = restricted(
+        "sender",
+        "other.test:7000",
+        &["udp-ask", "other.test:7001", "hello"],
+    );
+    world.wait_for_log(
+        &sender,
+        "stderr",
+        &format!("does not allow a socket to {OTHER_ADDRESS}:7001"),
+    );
 }

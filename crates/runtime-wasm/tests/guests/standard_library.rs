@@ -4,7 +4,9 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use coracle_runtime::{ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource};
+use coracle_runtime::{
+    ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource,
+};
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{POD, World, spec};
@@ -38,7 +40,11 @@ pub(crate) fn everything() -> &'static [u8] {
 }
 
 fn volume(name: &str, source: VolumeSource) -> RuntimeCommand {
-    RuntimeCommand::WriteVolume { pod: POD.into(), volume: name.to_owned(), source }
+    RuntimeCommand::WriteVolume {
+        pod: POD.into(),
+        volume: name.to_owned(),
+        source,
+    }
 }
 
 fn mount(volume: &str) -> Mount {
@@ -97,19 +103,29 @@ fn check_with(own: VolumeSource) {
     world.start(&id).unwrap();
     let exit = world.exit(&id);
     let printed = world.log(&id, "stdout");
-    assert_eq!((exit.code, exit.message.as_deref()), (200, Some("done")), "{printed}");
+    assert_eq!(
+        (exit.code, exit.message.as_deref()),
+        (200, Some("done")),
+        "{printed}"
+    );
     assert_eq!(printed.split_once("drawn").unwrap().0, PRINTED);
 }
 
 #[needs_wasm_targets]
 #[test]
 fn a_program_of_the_standard_library_finds_its_files_in_an_empty_dir() {
-    check_with(VolumeSource::EmptyDir { size_limit: None, in_memory: false });
+    check_with(VolumeSource::EmptyDir {
+        size_limit: None,
+        in_memory: false,
+    });
 }
 
 #[needs_wasm_targets]
 #[test]
 fn it_finds_the_same_in_a_folder_of_the_node() {
     let node = tempfile::tempdir().unwrap();
-    check_with(crate::mounts::host_path(node.path(), &[node.path().join("data")]));
+    check_with(crate::mounts::host_path(
+        node.path(),
+        &[node.path().join("data")],
+    ));
 }

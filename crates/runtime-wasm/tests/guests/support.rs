@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_runtime::{
-    ByteStream, Connecting, ContainerId, ContainerSpec, Destination, Exit, LogStream, OpenError, OpenPort, ProbeAction,
-    ProbeId, ProbeResult, PullId, PullPolicy, Resolving, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost,
-    RuntimeKind, Sandbox, StreamSpec, Usage,
+    ByteStream, Connecting, ContainerId, ContainerSpec, Destination, Exit, LogStream, OpenError,
+    OpenPort, ProbeAction, ProbeId, ProbeResult, PullId, PullPolicy, Resolving, Runtime,
+    RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox, StreamSpec, Usage,
 };
 use coracle_runtime_wasm::{WasmOptions, WasmRuntime};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -56,7 +56,10 @@ struct Gate {
 
 impl Default for Gate {
     fn default() -> Self {
-        Self { reached: Semaphore::new(0), opened: Semaphore::new(0) }
+        Self {
+            reached: Semaphore::new(0),
+            opened: Semaphore::new(0),
+        }
     }
 }
 
@@ -75,17 +78,34 @@ impl RuntimeHost for Host {
     }
 
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]) {
-        let stream = if stream == LogStream::Stdout { "stdout" } else { "stderr" };
+        let stream = if stream == LogStream::Stdout {
+            "stdout"
+        } else {
+            "stderr"
+        };
         let mut heard = self.heard.lock().unwrap();
-        heard.logs.entry((container.clone(), stream)).or_default().extend_from_slice(bytes);
+        heard
+            .logs
+            .entry((container.clone(), stream))
+            .or_default()
+            .extend_from_slice(bytes);
         self.changed.notify_all();
     }
 
     /// A world in which every name is the pod itself, but for the other pod's address.
     fn connect(&self, from: &Uid, to: Destination) -> Connecting {
         let runtime = self.runtime.get().and_then(Weak::upgrade);
-        let pod = to.host.parse().ok().and_then(pod_at).unwrap_or_else(|| from.clone());
-        let spec = StreamSpec::Port { pod, port: to.port, from: Some((address_of(from), 0).into()) };
+        let pod = to
+            .host
+            .parse()
+            .ok()
+            .and_then(pod_at)
+            .unwrap_or_else(|| from.clone());
+        let spec = StreamSpec::Port {
+            pod,
+            port: to.port,
+            from: Some((address_of(from), 0).into()),
+        };
         let gate = Arc::clone(&self.gate);
         if to.port == GATE {
             return Box::pin(async move {
@@ -94,21 +114,36 @@ impl RuntimeHost for Host {
                 Err(OpenError("connection refused".to_owned()))
             });
         }
-        Box::pin(async move { runtime.ok_or_else(|| OpenError("no runtime".to_owned()))?.open(spec).await })
+        Box::pin(async move {
+            runtime
+                .ok_or_else(|| OpenError("no runtime".to_owned()))?
+                .open(spec)
+                .await
+        })
     }
 
     fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {
         let runtime = self.runtime.get().and_then(Weak::upgrade).unwrap();
         let from = Some(SocketAddr::new(address_of(from), port));
         match pod_at(to.ip()) {
-            Some(pod) => runtime.open(StreamSpec::Datagrams { pod, port: to.port(), from }),
-            None => Box::pin(std::future::ready(Err(OpenError("no route to host".to_owned())))),
+            Some(pod) => runtime.open(StreamSpec::Datagrams {
+                pod,
+                port: to.port(),
+                from,
+            }),
+            None => Box::pin(std::future::ready(Err(OpenError(
+                "no route to host".to_owned(),
+            )))),
         }
     }
 
     fn open_port(&self, pod: &Uid, at: SocketAddr, _datagrams: bool) -> std::io::Result<OpenPort> {
         let runtime = self.runtime.get().and_then(Weak::upgrade).unwrap();
-        let spec = StreamSpec::Port { pod: pod.clone(), port: at.port(), from: None };
+        let spec = StreamSpec::Port {
+            pod: pod.clone(),
+            port: at.port(),
+            from: None,
+        };
         *self.first_client.lock().unwrap() = Some(FirstClient(runtime.open(spec)));
         Ok(OpenPort::new(at.port(), ()))
     }
@@ -125,7 +160,11 @@ impl RuntimeHost for Host {
 
 impl Host {
     /// Waits for the first event that answers the question.
-    pub(crate) fn wait<T>(&self, what: &str, mut answer: impl FnMut(&RuntimeEvent) -> Option<T>) -> T {
+    pub(crate) fn wait<T>(
+        &self,
+        what: &str,
+        mut answer: impl FnMut(&RuntimeEvent) -> Option<T>,
+    ) -> T {
         let heard = self.heard.lock().unwrap();
         let mut found = None;
         let (heard, timeout) = self
@@ -144,7 +183,10 @@ impl Host {
     /// Waits until the recorded events meet a condition.
     fn wait_until(&self, what: &str, holds: impl Fn(&Heard) -> bool) {
         let heard = self.heard.lock().unwrap();
-        let (heard, timeout) = self.changed.wait_timeout_while(heard, PATIENCE, |heard| !holds(heard)).unwrap();
+        let (heard, timeout) = self
+            .changed
+            .wait_timeout_while(heard, PATIENCE, |heard| !holds(heard))
+            .unwrap();
         assert!(!timeout.timed_out(), "no {what}; heard {heard:?}");
     }
 
@@ -175,7 +217,9 @@ impl Host {
             RuntimeEvent::Stats(usage) => usage.values().next().cloned(),
             _ => None,
         });
-        heard.events.retain(|event| !matches!(event, RuntimeEvent::Stats(_)));
+        heard
+            .events
+            .retain(|event| !matches!(event, RuntimeEvent::Stats(_)));
         usage.expect("a container runs")
     }
 }
@@ -205,11 +249,18 @@ const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 0, 5));
 pub(crate) const OTHER_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 0, 6));
 
 fn pod_at(address: IpAddr) -> Option<Uid> {
-    [(ADDRESS, POD), (OTHER_ADDRESS, OTHER_POD)].into_iter().find(|(at, _)| *at == address).map(|(_, pod)| pod.into())
+    [(ADDRESS, POD), (OTHER_ADDRESS, OTHER_POD)]
+        .into_iter()
+        .find(|(at, _)| *at == address)
+        .map(|(_, pod)| pod.into())
 }
 
 fn address_of(pod: &Uid) -> IpAddr {
-    if *pod == OTHER_POD.into() { OTHER_ADDRESS } else { ADDRESS }
+    if *pod == OTHER_POD.into() {
+        OTHER_ADDRESS
+    } else {
+        ADDRESS
+    }
 }
 
 pub(crate) const POD: &str = "7d1f5f2e-0000-4000-8000-000000000001";
@@ -217,12 +268,21 @@ pub(crate) const POD: &str = "7d1f5f2e-0000-4000-8000-000000000001";
 impl World {
     /// A stream to a port of the pod.
     pub(crate) fn open(&self, port: u16) -> Result<ByteStream, OpenError> {
-        block_on(self.runtime.open(StreamSpec::Port { pod: POD.into(), port, from: None }))
+        block_on(self.runtime.open(StreamSpec::Port {
+            pod: POD.into(),
+            port,
+            from: None,
+        }))
     }
 
     /// A stream to a port of the other pod.
     pub(crate) fn open_other(&self, port: u16) -> ByteStream {
-        block_on(self.runtime.open(StreamSpec::Port { pod: OTHER_POD.into(), port, from: None })).unwrap()
+        block_on(self.runtime.open(StreamSpec::Port {
+            pod: OTHER_POD.into(),
+            port,
+            from: None,
+        }))
+        .unwrap()
     }
 
     pub(crate) fn add_other_pod(&self) {
@@ -244,11 +304,20 @@ impl World {
     }
 
     /// Waits until a container has said these words repeatedly.
-    pub(crate) fn wait_for_log_times(&self, id: &ContainerId, stream: LogStreamName, words: &str, times: usize) {
-        self.host.wait_until(&format!("{words:?} in the log of {id}"), |heard| {
-            let said = heard.logs.get(&(id.clone(), stream));
-            said.is_some_and(|said| String::from_utf8_lossy(said).matches(words).count() >= times)
-        });
+    pub(crate) fn wait_for_log_times(
+        &self,
+        id: &ContainerId,
+        stream: LogStreamName,
+        words: &str,
+        times: usize,
+    ) {
+        self.host
+            .wait_until(&format!("{words:?} in the log of {id}"), |heard| {
+                let said = heard.logs.get(&(id.clone(), stream));
+                said.is_some_and(|said| {
+                    String::from_utf8_lossy(said).matches(words).count() >= times
+                })
+            });
     }
 
     pub(crate) fn new() -> Self {
@@ -259,12 +328,20 @@ impl World {
         let host = Arc::new(Host::default());
         let runtime = WasmRuntime::new(options, Arc::clone(&host) as Arc<dyn RuntimeHost>).unwrap();
         host.runtime.set(Arc::downgrade(&runtime)).unwrap();
-        let world = Self { host, runtime, probes: std::cell::Cell::new(0), pulls: std::cell::Cell::new(0) };
-        world.runtime.command(RuntimeCommand::CreateSandbox(sandbox()));
+        let world = Self {
+            host,
+            runtime,
+            probes: std::cell::Cell::new(0),
+            pulls: std::cell::Cell::new(0),
+        };
+        world
+            .runtime
+            .command(RuntimeCommand::CreateSandbox(sandbox()));
         world
     }
 
-    /// Drops the runtime, and waits until nothing of it is left: everything that runs there has the host.
+    /// Drops the runtime, and waits until nothing of it is left: everything that runs there has the
+    /// host.
     pub(crate) fn end(self) {
         let Self { host, runtime, .. } = self;
         let (exists, gone) = mpsc::channel();
@@ -287,16 +364,24 @@ impl World {
         self.host.take_usage()
     }
 
-    pub(crate) fn create(&self, spec: ContainerSpec) -> Result<(), coracle_runtime::ContainerError> {
+    pub(crate) fn create(
+        &self,
+        spec: ContainerSpec,
+    ) -> Result<(), coracle_runtime::ContainerError> {
         let wanted = spec.id.clone();
         self.send(RuntimeCommand::CreateContainer(Box::new(spec)));
         self.host.wait("ContainerCreated", |event| match event {
-            RuntimeEvent::ContainerCreated { id, result } if *id == wanted => Some(result.clone().map(drop)),
+            RuntimeEvent::ContainerCreated { id, result } if *id == wanted => {
+                Some(result.clone().map(drop))
+            }
             _ => None,
         })
     }
 
-    pub(crate) fn start(&self, wanted: &ContainerId) -> Result<(), coracle_runtime::ContainerError> {
+    pub(crate) fn start(
+        &self,
+        wanted: &ContainerId,
+    ) -> Result<(), coracle_runtime::ContainerError> {
         self.send(RuntimeCommand::StartContainer(wanted.clone()));
         self.host.wait("ContainerStarted", |event| match event {
             RuntimeEvent::ContainerStarted { id, result } if id == wanted => Some(result.clone()),
@@ -312,7 +397,11 @@ impl World {
     }
 
     /// Starts a program of `tests/guests`.
-    pub(crate) fn launch_component(&self, name: &str, change: impl FnOnce(&mut ContainerSpec)) -> ContainerId {
+    pub(crate) fn launch_component(
+        &self,
+        name: &str,
+        change: impl FnOnce(&mut ContainerSpec),
+    ) -> ContainerId {
         self.runtime.import(name, &component(name)).unwrap();
         let mut spec = spec(name);
         change(&mut spec);
@@ -341,7 +430,11 @@ impl World {
 
     pub(crate) fn log(&self, id: &ContainerId, stream: LogStreamName) -> String {
         let heard = self.host.heard.lock().unwrap();
-        let bytes = heard.logs.get(&(id.clone(), stream)).cloned().unwrap_or_default();
+        let bytes = heard
+            .logs
+            .get(&(id.clone(), stream))
+            .cloned()
+            .unwrap_or_default();
         String::from_utf8(bytes).unwrap()
     }
 
@@ -366,9 +459,17 @@ impl World {
         self.pulls.set(pull.0 + 1);
         let runtime = Some(RuntimeKind::Wasm);
         let image = wanted.to_owned();
-        self.send(RuntimeCommand::PullImage { pull, image, policy: with, logins: Vec::new(), runtime });
+        self.send(RuntimeCommand::PullImage {
+            pull,
+            image,
+            policy: with,
+            logins: Vec::new(),
+            runtime,
+        });
         self.host.wait("ImageReady", |event| match event {
-            RuntimeEvent::ImageReady { pull: answered, .. } if *answered == pull => Some(event.clone()),
+            RuntimeEvent::ImageReady { pull: answered, .. } if *answered == pull => {
+                Some(event.clone())
+            }
             _ => None,
         })
     }
@@ -403,13 +504,19 @@ pub(crate) fn component(name: &str) -> Vec<u8> {
 }
 
 pub(crate) fn sandbox() -> Sandbox {
-    Sandbox { hostname: "web-0".to_owned(), ..Sandbox::new(RuntimeKind::Wasm, POD.into(), ADDRESS) }
+    Sandbox {
+        hostname: "web-0".to_owned(),
+        ..Sandbox::new(RuntimeKind::Wasm, POD.into(), ADDRESS)
+    }
 }
 
 /// Runs a future that needs no socket.
 #[track_caller]
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap();
     let done = runtime.block_on(async { tokio::time::timeout(PATIENCE, future).await });
     done.expect("it ends sooner")
 }
@@ -438,7 +545,14 @@ pub(crate) fn echo(stream: ByteStream) {
 }
 
 pub(crate) fn spec(image: &str) -> ContainerSpec {
-    ContainerSpec::new(ContainerId { pod: POD.into(), container: "main".to_owned(), instance: 0 }, image)
+    ContainerSpec::new(
+        ContainerId {
+            pod: POD.into(),
+            container: "main".to_owned(),
+            instance: 0,
+        },
+        image,
+    )
 }
 
 /// Instructions that make an image large. After a `return` they compile in no time.
@@ -446,7 +560,8 @@ pub(crate) fn filler() -> String {
     "f64.const 0 drop ".repeat(60_000)
 }
 
-/// Asks a handler that starts its answer and traps at the first byte of the request's body. Checks that the client and the log can tell.
+/// Asks a handler that starts its answer and traps at the first byte of the request's body. Checks
+/// that the client and the log can tell.
 pub(crate) fn check_broken_answer(world: &World, id: &ContainerId) {
     let mut stream = world.open(8080).unwrap().compat();
     let answer = block_on(async {
@@ -460,6 +575,9 @@ pub(crate) fn check_broken_answer(world: &World, id: &ContainerId) {
         let _ = stream.read_to_end(&mut answer).await;
         String::from_utf8(answer).unwrap()
     });
-    assert!(answer.contains("chunked") && answer.ends_with("half\r\n"), "the body has no last chunk: {answer:?}");
+    assert!(
+        answer.contains("chunked") && answer.ends_with("half\r\n"),
+        "the body has no last chunk: {answer:?}"
+    );
     world.wait_for_log(id, "stderr", "POST /half: the answer broke off");
 }

@@ -1,12 +1,18 @@
 //! Containers whose standard streams are a terminal, and clients at it.
 
-use coracle_runtime::{ContainerId, RuntimeCommand, Session, SessionKind, SessionSpec, Terminal, TerminalSize};
+use coracle_runtime::{
+    ContainerId, RuntimeCommand, Session, SessionKind, SessionSpec, Terminal, TerminalSize,
+};
 use coracle_test_targets::needs_wasm_targets;
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::support::{POD, World, block_on};
 
-const AT_A_TERMINAL: Terminal = Terminal { stdin: true, stdin_once: true, tty: true };
+const AT_A_TERMINAL: Terminal = Terminal {
+    stdin: true,
+    stdin_once: true,
+    tty: true,
+};
 
 fn session(world: &World, kind: SessionKind) -> Client {
     use coracle_runtime::Runtime as _;
@@ -21,8 +27,14 @@ fn session(world: &World, kind: SessionKind) -> Client {
     };
     let mut session = block_on(world.runtime.session(spec)).unwrap();
     assert!(session.stderr.is_none(), "a terminal has one output");
-    session.resize.as_mut().unwrap()(TerminalSize { width: 80, height: 24 });
-    Client { session, seen: String::new() }
+    session.resize.as_mut().unwrap()(TerminalSize {
+        width: 80,
+        height: 24,
+    });
+    Client {
+        session,
+        seen: String::new(),
+    }
 }
 
 /// A client at the terminal.
@@ -33,7 +45,14 @@ struct Client {
 
 impl Client {
     fn types(&mut self, keys: &str) {
-        block_on(self.session.stdin.as_mut().unwrap().write_all(keys.as_bytes())).unwrap();
+        block_on(
+            self.session
+                .stdin
+                .as_mut()
+                .unwrap()
+                .write_all(keys.as_bytes()),
+        )
+        .unwrap();
     }
 
     /// Reads until these words appear, and drops the earlier output.
@@ -43,9 +62,11 @@ impl Client {
             let mut buffer = [0; 1024];
             let count = block_on(self.session.stdout.as_mut().unwrap().read(&mut buffer)).unwrap();
             assert_ne!(count, 0, "no {words:?} in {:?}", self.seen);
-            self.seen.push_str(std::str::from_utf8(&buffer[..count]).unwrap());
+            self.seen
+                .push_str(std::str::from_utf8(&buffer[..count]).unwrap());
         }
-        self.seen.drain(..self.seen.find(words).unwrap() + words.len());
+        self.seen
+            .drain(..self.seen.find(words).unwrap() + words.len());
     }
 
     fn exit(self) -> i32 {
@@ -64,7 +85,10 @@ fn talkative(world: &World) -> ContainerId {
 fn who_is_attached_to_a_terminal_types_lines_and_the_next_one_goes_on() {
     let world = World::new();
     let id = talkative(&world);
-    assert_eq!(world.log(&id, "stdout"), "terminals [true, true, true] xterm\r\nit listens\r\n");
+    assert_eq!(
+        world.log(&id, "stdout"),
+        "terminals [true, true, true] xterm\r\nit listens\r\n"
+    );
     let mut first = session(&world, SessionKind::Attach);
     first.types("helo\x7flo\r");
     first.sees("helo\x08 \x08lo\r\nyou said \"hello\"\r\n");
@@ -74,7 +98,10 @@ fn who_is_attached_to_a_terminal_types_lines_and_the_next_one_goes_on() {
     second.sees("again\r\nyou said \"again\"\r\ngood bye\r\n");
     assert_eq!((second.exit(), world.exit(&id).code), (0, 0));
     let log = world.log(&id, "stdout");
-    assert!(log.ends_with("again\r\nyou said \"again\"\r\ngood bye\r\n"), "the log is what was to be seen: {log:?}");
+    assert!(
+        log.ends_with("again\r\nyou said \"again\"\r\ngood bye\r\n"),
+        "the log is what was to be seen: {log:?}"
+    );
     assert_eq!(world.log(&id, "stderr"), "");
 }
 
@@ -118,9 +145,16 @@ fn a_command_at_a_terminal_has_one_of_its_own() {
     client.sees("it listens");
     client.types("\x03");
     assert_eq!(client.exit(), 130);
-    assert_eq!(session(&world, SessionKind::Exec(vec!["sh".to_owned()])).exit(), 127);
+    assert_eq!(
+        session(&world, SessionKind::Exec(vec!["sh".to_owned()])).exit(),
+        127
+    );
     world.send(RuntimeCommand::KillContainer(id.clone()));
-    assert_eq!(world.exit(&id).code, 137, "what a command is told does not concern its container");
+    assert_eq!(
+        world.exit(&id).code,
+        137,
+        "what a command is told does not concern its container"
+    );
 }
 
 #[test]

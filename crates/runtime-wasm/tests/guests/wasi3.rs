@@ -6,19 +6,24 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use coracle_runtime::{
-    ByteStream, ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, Limits, ProbeAction, ProbeResult,
-    RuntimeCommand, Terminal,
+    ByteStream, ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, Limits, ProbeAction,
+    ProbeResult, RuntimeCommand, Terminal,
 };
 use coracle_runtime_wasm::WasmOptions;
 use coracle_test_targets::needs_wasm_targets;
 
-use crate::support::{OTHER_POD, POD, World, block_on, check_broken_answer, exchange_over, filler, spec};
+use crate::support::{
+    OTHER_POD, POD, World, block_on, check_broken_answer, exchange_over, filler, spec,
+};
 
 /// `tests/programs/wasi3`, built once in each process that runs tests.
 pub(crate) fn guest(name: &str) -> Vec<u8> {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     let built = BUILT.get_or_init(|| {
-        let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/wasi3/Cargo.toml");
+        let manifest = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/programs/wasi3/Cargo.toml"
+        );
         let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("wasi3");
         let status = Command::new(env!("CARGO"))
             .args([
@@ -52,9 +57,20 @@ pub(crate) fn world() -> World {
 }
 
 fn start(world: &World, pod: &str, container: &str, args: &[&str], limits: Limits) -> ContainerId {
-    let id = ContainerId { pod: pod.into(), container: container.to_owned(), instance: 0 };
+    let id = ContainerId {
+        pod: pod.into(),
+        container: container.to_owned(),
+        instance: 0,
+    };
     let args = args.iter().map(|arg| (*arg).to_owned()).collect();
-    world.create(ContainerSpec { id: id.clone(), args, limits, ..spec("command") }).unwrap();
+    world
+        .create(ContainerSpec {
+            id: id.clone(),
+            args,
+            limits,
+            ..spec("command")
+        })
+        .unwrap();
     world.start(&id).unwrap();
     id
 }
@@ -67,11 +83,18 @@ fn run(world: &World, container: &str, args: &[&str], limits: Limits) -> (Exit, 
 
 /// Starts the service and waits until it listens.
 pub(crate) fn serving(world: &World, limits: Limits) -> ContainerId {
-    let service = ContainerSpec { limits, ..spec("service") };
+    let service = ContainerSpec {
+        limits,
+        ..spec("service")
+    };
     let id = service.id.clone();
     world.create(service).unwrap();
     world.start(&id).unwrap();
-    while world.probe(ProbeAction::Tcp { host: None, port: 8080 }) != ProbeResult::Success {}
+    while world.probe(ProbeAction::Tcp {
+        host: None,
+        port: 8080,
+    }) != ProbeResult::Success
+    {}
     id
 }
 
@@ -83,11 +106,15 @@ fn get(world: &World, path: &str) -> (u16, String) {
 /// Asks, and does not wait for the answer.
 fn begin(world: &World, path: &str) -> ByteStream {
     let mut stream = world.open(8080).unwrap();
-    block_on(poll_fn(|cx| stream.as_mut().poll_write(cx, request(path).as_bytes()))).unwrap();
+    block_on(poll_fn(|cx| {
+        stream.as_mut().poll_write(cx, request(path).as_bytes())
+    }))
+    .unwrap();
     stream
 }
 
-/// Makes instances spin one after another. A request sent earlier could share a spinning instance and wait for ever.
+/// Makes instances spin one after another. A request sent earlier could share a spinning instance
+/// and wait for ever.
 fn spin(world: &World, id: &ContainerId, instances: usize) -> Vec<ByteStream> {
     let begun = |times| {
         let spinning = begin(world, "/spin");
@@ -106,7 +133,9 @@ fn split(answer: &str) -> (u16, String) {
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     // One chunk, and the last one.
     let body = match body.split_once("\r\n") {
-        Some((_, chunk)) if head.contains("chunked") => chunk.trim_end_matches("0\r\n\r\n").trim_end_matches("\r\n"),
+        Some((_, chunk)) if head.contains("chunked") => {
+            chunk.trim_end_matches("0\r\n\r\n").trim_end_matches("\r\n")
+        }
         _ => body,
     };
     (status, body.to_owned())
@@ -119,19 +148,42 @@ fn a_command_prints_and_ends_with_its_own_code() {
     let (exit, said) = run(&world, "hello", &["hello", "world"], Limits::default());
     assert_eq!((exit.code, said.as_str()), (0, "hello world\n"));
     let (failed, _) = run(&world, "fail", &["fail"], Limits::default());
-    assert_eq!((failed.code, failed.message.as_deref()), (1, Some(EXIT_STATUS_UNKNOWN)));
-    assert_eq!(run(&world, "one", &["exit", "1"], Limits::default()).0.message, None);
-    assert_eq!(run(&world, "exit", &["exit", "7"], Limits::default()).0.code, 7);
-    assert_eq!(run(&world, "trap", &["trap"], Limits::default()).0.code, 134);
+    assert_eq!(
+        (failed.code, failed.message.as_deref()),
+        (1, Some(EXIT_STATUS_UNKNOWN))
+    );
+    assert_eq!(
+        run(&world, "one", &["exit", "1"], Limits::default())
+            .0
+            .message,
+        None
+    );
+    assert_eq!(
+        run(&world, "exit", &["exit", "7"], Limits::default())
+            .0
+            .code,
+        7
+    );
+    assert_eq!(
+        run(&world, "trap", &["trap"], Limits::default()).0.code,
+        134
+    );
 }
 
 #[needs_wasm_targets]
 #[test]
 fn a_command_at_a_terminal_knows_it_and_its_lines_end_with_a_return() {
     let world = world();
-    let terminal = Terminal { tty: true, ..Terminal::default() };
+    let terminal = Terminal {
+        tty: true,
+        ..Terminal::default()
+    };
     let args = vec!["terminal".to_owned()];
-    let wanted = ContainerSpec { terminal, args, ..spec("command") };
+    let wanted = ContainerSpec {
+        terminal,
+        args,
+        ..spec("command")
+    };
     let id = wanted.id.clone();
     world.create(wanted).unwrap();
     world.start(&id).unwrap();
@@ -155,11 +207,18 @@ fn a_command_ends_when_it_is_asked_to_even_while_it_spins() {
 #[test]
 fn a_command_that_asks_for_its_termination_is_told_while_it_does_other_things() {
     let world = World::new();
-    world.runtime.import("steadfast", &guest("steadfast")).unwrap();
+    world
+        .runtime
+        .import("steadfast", &guest("steadfast"))
+        .unwrap();
     let id = spec("steadfast").id;
     world.create(spec("steadfast")).unwrap();
     world.start(&id).unwrap();
-    world.wait_for_log(&id, "stdout", &format!("{POD} is asked to end: false\nit works\nit works\n"));
+    world.wait_for_log(
+        &id,
+        "stdout",
+        &format!("{POD} is asked to end: false\nit works\nit works\n"),
+    );
     assert_eq!(world.host.said_ready(), [false]);
     world.send(RuntimeCommand::StopContainer(id.clone()));
     assert_eq!(world.exit(&id).code, 7);
@@ -171,12 +230,24 @@ fn a_command_that_asks_for_its_termination_is_told_while_it_does_other_things() 
 #[test]
 fn the_limits_of_a_command_hold() {
     let world = world();
-    let memory = Limits { memory: Some(16 << 20), ..Limits::default() };
+    let memory = Limits {
+        memory: Some(16 << 20),
+        ..Limits::default()
+    };
     let (exit, _) = run(&world, "grow", &["grow"], memory);
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
-    let fuel = Limits { fuel: Some(50_000_000), ..Limits::default() };
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("OOMKilled"))
+    );
+    let fuel = Limits {
+        fuel: Some(50_000_000),
+        ..Limits::default()
+    };
     let (exit, _) = run(&world, "fuel", &["spin"], fuel);
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("FuelExhausted")));
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("FuelExhausted"))
+    );
 }
 
 #[needs_wasm_targets]
@@ -194,7 +265,11 @@ fn a_service_that_was_built_as_a_binary_serves_without_its_main() {
     world.runtime.import("binary", &guest("binary")).unwrap();
     world.create(spec("binary")).unwrap();
     world.start(&id).unwrap();
-    while world.probe(ProbeAction::Tcp { host: None, port: 8080 }) != ProbeResult::Success {
+    while world.probe(ProbeAction::Tcp {
+        host: None,
+        port: 8080,
+    }) != ProbeResult::Success
+    {
         assert_eq!(world.log(&id, "stderr"), "");
     }
     assert_eq!(get(&world, "/count").0, 200);
@@ -204,18 +279,50 @@ fn a_service_that_was_built_as_a_binary_serves_without_its_main() {
 #[test]
 fn sockets_are_the_pods() {
     let world = world();
-    let server = start(&world, OTHER_POD, "main", &["serve", "7000"], Limits::default());
+    let server = start(
+        &world,
+        OTHER_POD,
+        "main",
+        &["serve", "7000"],
+        Limits::default(),
+    );
     world.wait_for_output(&server);
-    let (_, said) = run(&world, "ask", &["ask", "other.test", "7000", "hello"], Limits::default());
+    let (_, said) = run(
+        &world,
+        "ask",
+        &["ask", "other.test", "7000", "hello"],
+        Limits::default(),
+    );
     assert_eq!(said, "heard \"hello\"\n");
     let long = "x".repeat(100_000);
-    let (_, said) = run(&world, "long", &["ask", "other.test", "7000", &long], Limits::default());
+    let (_, said) = run(
+        &world,
+        "long",
+        &["ask", "other.test", "7000", &long],
+        Limits::default(),
+    );
     assert_eq!(said.len(), long.len() + "heard \"\"\n".len());
-    let (_, said) = run(&world, "refused", &["ask", "other.test", "7001", "hello"], Limits::default());
+    let (_, said) = run(
+        &world,
+        "refused",
+        &["ask", "other.test", "7001", "hello"],
+        Limits::default(),
+    );
     assert_eq!(said, "error ErrorCode::ConnectionRefused\n");
-    let datagrams = start(&world, OTHER_POD, "datagrams", &["udp-serve", "7000"], Limits::default());
+    let datagrams = start(
+        &world,
+        OTHER_POD,
+        "datagrams",
+        &["udp-serve", "7000"],
+        Limits::default(),
+    );
     world.wait_for_output(&datagrams);
-    let (_, said) = run(&world, "udp", &["udp-ask", "other.test", "7000", "hello"], Limits::default());
+    let (_, said) = run(
+        &world,
+        "udp",
+        &["udp-ask", "other.test", "7000", "hello"],
+        Limits::default(),
+    );
     assert_eq!(said, "heard \"hello\"\n");
     assert_eq!(exchange_over(world.open_other(7000), "hello"), "hello");
 }
@@ -226,9 +333,15 @@ fn an_instance_answers_many_requests_and_another_comes_after_its_last() {
     let world = world();
     let id = serving(&world, Limits::default());
     for number in 1..=128 {
-        assert_eq!(get(&world, "/count"), (200, format!("request {number} of this instance\n")));
+        assert_eq!(
+            get(&world, "/count"),
+            (200, format!("request {number} of this instance\n"))
+        );
     }
-    assert_eq!(get(&world, "/count"), (200, "request 1 of this instance\n".to_owned()));
+    assert_eq!(
+        get(&world, "/count"),
+        (200, "request 1 of this instance\n".to_owned())
+    );
     assert_eq!(get(&world, "/log").0, 200);
     assert_eq!(world.log(&id, "stdout"), "asked 2 times\n");
     assert_eq!(get(&world, "/nothing").0, 404);
@@ -240,7 +353,10 @@ fn an_instance_that_has_nothing_to_do_goes() {
     let world = world();
     serving(&world, Limits::default());
     for _ in 0..2 {
-        assert_eq!(get(&world, "/count"), (200, "request 1 of this instance\n".to_owned()));
+        assert_eq!(
+            get(&world, "/count"),
+            (200, "request 1 of this instance\n".to_owned())
+        );
         // Only instances hold memory.
         while world.usage().memory_bytes > 0 {
             std::thread::yield_now();
@@ -260,7 +376,10 @@ fn an_instance_answers_a_request_while_another_one_waits() {
     let stream = world.open(8080).unwrap();
     let waiting = std::thread::spawn(move || exchange_over(stream, &request("/fetch?gate:5000")));
     block_on(world.host.gate_reached());
-    assert_eq!(get(&world, "/count"), (200, "request 2 of this instance\n".to_owned()));
+    assert_eq!(
+        get(&world, "/count"),
+        (200, "request 2 of this instance\n".to_owned())
+    );
     world.host.open_gate();
     assert_eq!(split(&waiting.join().unwrap()).0, 502);
 }
@@ -274,7 +393,10 @@ fn a_request_is_answered_by_another_instance_where_the_one_that_waited_spins() {
     block_on(world.host.gate_reached());
     world.host.open_gate();
     world.wait_for_log(&id, "stderr", "request 1 spins\n");
-    assert_eq!(get(&world, "/count"), (200, "request 1 of this instance\n".to_owned()));
+    assert_eq!(
+        get(&world, "/count"),
+        (200, "request 1 of this instance\n".to_owned())
+    );
 }
 
 #[needs_wasm_targets]
@@ -282,9 +404,15 @@ fn a_request_is_answered_by_another_instance_where_the_one_that_waited_spins() {
 fn requests_of_a_guest_go_through_the_hosts_dialer() {
     let world = world();
     serving(&world, Limits::default());
-    assert_eq!(get(&world, "/fetch?peer:8080"), (200, "peer:8080 says 200\n".to_owned()));
+    assert_eq!(
+        get(&world, "/fetch?peer:8080"),
+        (200, "peer:8080 says 200\n".to_owned())
+    );
     let (status, why) = get(&world, "/fetch?peer:4000");
-    assert!(status == 502 && why.contains("ConnectionRefused"), "{status} {why}");
+    assert!(
+        status == 502 && why.contains("ConnectionRefused"),
+        "{status} {why}"
+    );
 }
 
 #[needs_wasm_targets]
@@ -293,9 +421,16 @@ fn a_body_is_given_back_as_it_comes() {
     let world = world();
     serving(&world, Limits::default());
     let body = "y".repeat(40_000);
-    let head = format!("POST /echo HTTP/1.0\r\nhost: web\r\ncontent-length: {}\r\n\r\n", body.len());
+    let head = format!(
+        "POST /echo HTTP/1.0\r\nhost: web\r\ncontent-length: {}\r\n\r\n",
+        body.len()
+    );
     let answer = exchange_over(world.open(8080).unwrap(), &(head + &body));
-    assert!(answer.starts_with("HTTP/1.0 200 OK\r\n"), "{}", &answer[..60]);
+    assert!(
+        answer.starts_with("HTTP/1.0 200 OK\r\n"),
+        "{}",
+        &answer[..60]
+    );
     assert_eq!(answer.split_once("\r\n\r\n").unwrap().1.len(), body.len());
 }
 
@@ -307,14 +442,24 @@ fn a_large_service_answers_every_request_while_its_quick_code_is_replaced() {
     options.state_dir = Some(dir.path().to_owned());
     let world = World::with(options);
     // The sections of another component, without its header.
-    let unused = wat::parse_str(format!("(component (core module (func return {})))", filler())).unwrap();
-    world.runtime.import("service", &[&guest("service"), &unused[8..]].concat()).unwrap();
+    let unused = wat::parse_str(format!(
+        "(component (core module (func return {})))",
+        filler()
+    ))
+    .unwrap();
+    world
+        .runtime
+        .import("service", &[&guest("service"), &unused[8..]].concat())
+        .unwrap();
     serving(&world, Limits::default());
     let mut instances_since = 0;
     while instances_since < 2 {
         let (status, body) = get(&world, "/count");
         assert_eq!(status, 200);
-        let is_optimised = std::fs::read_dir(dir.path().join("compiled")).unwrap().next().is_some();
+        let is_optimised = std::fs::read_dir(dir.path().join("compiled"))
+            .unwrap()
+            .next()
+            .is_some();
         instances_since += u32::from(is_optimised && body.starts_with("request 1 of"));
     }
 }
@@ -327,7 +472,11 @@ fn a_trap_is_500_for_those_it_was_at_and_the_service_goes_on() {
     assert_eq!(get(&world, "/count").0, 200);
     assert_eq!(get(&world, "/trap").0, 500);
     world.wait_for_log(&id, "stderr", "a request failed");
-    world.wait_for_log(&id, "stderr", "GET /trap: the guest ended without an answer");
+    world.wait_for_log(
+        &id,
+        "stderr",
+        "GET /trap: the guest ended without an answer",
+    );
     check_broken_answer(&world, &id);
     assert_eq!(get(&world, "/error").0, 500);
     world.wait_for_log(&id, "stderr", "answered with an error");
@@ -361,18 +510,33 @@ fn requests_end_with_their_runtime() {
 #[test]
 fn the_limits_of_a_service_hold_for_all_its_instances() {
     let world = world();
-    let id = serving(&world, Limits { memory: Some(16 << 20), ..Limits::default() });
+    let id = serving(
+        &world,
+        Limits {
+            memory: Some(16 << 20),
+            ..Limits::default()
+        },
+    );
     assert_eq!(get(&world, "/count").0, 200);
     assert_eq!(get(&world, "/grow").0, 500);
     let exit = world.exit(&id);
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("OOMKilled"))
+    );
 }
 
 #[needs_wasm_targets]
 #[test]
 fn the_fuel_of_a_service_is_counted_and_ends() {
     let world = world();
-    let id = serving(&world, Limits { fuel: Some(1_000_000_000), ..Limits::default() });
+    let id = serving(
+        &world,
+        Limits {
+            fuel: Some(1_000_000_000),
+            ..Limits::default()
+        },
+    );
     assert_eq!(get(&world, "/count").0, 200);
     let used = || world.usage().fuel.unwrap();
     let one = used();
@@ -382,7 +546,10 @@ fn the_fuel_of_a_service_is_counted_and_ends() {
     // The request may or may not get an answer.
     exchange_over(world.open(8080).unwrap(), &request("/spin"));
     let exit = world.exit(&id);
-    assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("FuelExhausted")));
+    assert_eq!(
+        (exit.code, exit.reason.as_deref()),
+        (137, Some("FuelExhausted"))
+    );
 }
 
 #[needs_wasm_targets]
@@ -402,5 +569,8 @@ fn a_client_that_leaves_a_stream_ends_no_task_of_another_request() {
     world.wait_for_log(&id, "stderr", "request 2 cleans up\n");
     world.host.open_gate();
     world.wait_for_log(&id, "stderr", "the task of request 1 is done\n");
-    assert_eq!(get(&world, "/count"), (200, "request 1 of this instance\n".to_owned()));
+    assert_eq!(
+        get(&world, "/count"),
+        (200, "request 1 of this instance\n".to_owned())
+    );
 }

@@ -1,4 +1,5 @@
-//! Exercises the standard library on WASI 0.1 and prints the results. The first folder is given, the second its own.
+//! Exercises the standard library on WASI 0.1 and prints the results. The first folder is given,
+//! the second its own.
 
 use std::collections::HashMap;
 use std::fs::{
@@ -22,7 +23,10 @@ fn main() {
 
     fs::write("/tmp/scratch", "private").unwrap();
     assert_eq!(fs::read_to_string("tmp/scratch").unwrap(), "private");
-    let mut top: Vec<_> = fs::read_dir("/").unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let mut top: Vec<_> = fs::read_dir("/")
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
     top.sort();
     assert_eq!(top, ["dev", "given", "own", "tmp"]);
     std::env::set_current_dir(std::env::var("PWD").unwrap()).unwrap();
@@ -30,7 +34,12 @@ fn main() {
     assert!(fs::exists("/own/start/here").unwrap());
 
     fs::create_dir_all("/own/a/b").unwrap();
-    let mut file = OpenOptions::new().read(true).write(true).create_new(true).open("/own/a/b/file").unwrap();
+    let mut file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .open("/own/a/b/file")
+        .unwrap();
     file.write_all(b"hello world").unwrap();
     file.seek(SeekFrom::Start(6)).unwrap();
     file.write_all(b"there").unwrap();
@@ -40,7 +49,12 @@ fn main() {
     file.set_len(5).unwrap();
     file.sync_all().unwrap();
     println!("ends in {end:?}, cut to {}", file.metadata().unwrap().len());
-    OpenOptions::new().append(true).open("/own/a/b/file").unwrap().write_all(b"!").unwrap();
+    OpenOptions::new()
+        .append(true)
+        .open("/own/a/b/file")
+        .unwrap()
+        .write_all(b"!")
+        .unwrap();
     fs::rename("/own/a/b", "/own/c").unwrap();
     println!("moved {:?}", fs::read_to_string("/own/c/file"));
     for name in ["z", "y"] {
@@ -49,28 +63,66 @@ fn main() {
     let mut names: Vec<_> = fs::read_dir("/own/c")
         .unwrap()
         .map(|entry| entry.unwrap())
-        .map(|entry| (entry.file_name().into_string().unwrap(), entry.file_type().unwrap().is_file()))
+        .map(|entry| {
+            (
+                entry.file_name().into_string().unwrap(),
+                entry.file_type().unwrap().is_file(),
+            )
+        })
         .collect();
     names.sort();
     println!("lists {names:?}");
-    println!("not empty: {:?}", fs::remove_dir("/own/c").unwrap_err().raw_os_error());
+    println!(
+        "not empty: {:?}",
+        fs::remove_dir("/own/c").unwrap_err().raw_os_error()
+    );
     fs::remove_dir_all("/own/c").unwrap();
-    println!("gone: {:?}", fs::metadata("/own/c").unwrap_err().kind() == ErrorKind::NotFound);
-    println!("outside: {:?}", fs::read("/own/../given/sub/word").map_err(|error| error.raw_os_error()));
-    println!("a folder: {:?}", fs::read("/given/sub").map_err(|error| error.raw_os_error()));
-    println!("below a file: {:?}", fs::read("/given/sub/word/x").map_err(|error| error.raw_os_error()));
-    println!("there: {:?}", fs::create_dir("/given/sub").map_err(|error| error.raw_os_error()));
-    println!("given stays: {:?}", fs::remove_file("/given/sub/word").map_err(|error| error.raw_os_error()));
-    println!("no folder: {:?}", fs::File::create("/own/x/y").map_err(|error| error.raw_os_error()).is_err());
+    println!(
+        "gone: {:?}",
+        fs::metadata("/own/c").unwrap_err().kind() == ErrorKind::NotFound
+    );
+    println!(
+        "outside: {:?}",
+        fs::read("/own/../given/sub/word").map_err(|error| error.raw_os_error())
+    );
+    println!(
+        "a folder: {:?}",
+        fs::read("/given/sub").map_err(|error| error.raw_os_error())
+    );
+    println!(
+        "below a file: {:?}",
+        fs::read("/given/sub/word/x").map_err(|error| error.raw_os_error())
+    );
+    println!(
+        "there: {:?}",
+        fs::create_dir("/given/sub").map_err(|error| error.raw_os_error())
+    );
+    println!(
+        "given stays: {:?}",
+        fs::remove_file("/given/sub/word").map_err(|error| error.raw_os_error())
+    );
+    println!(
+        "no folder: {:?}",
+        fs::File::create("/own/x/y")
+            .map_err(|error| error.raw_os_error())
+            .is_err()
+    );
 
     let before = Instant::now();
     let wall = SystemTime::now();
     let wait = std::env::var("WAIT").map_or(0, |wait| wait.parse().unwrap());
     std::thread::sleep(Duration::from_secs(wait));
-    println!("slept {} s, {} s by the wall", before.elapsed().as_secs(), wall.elapsed().unwrap().as_secs());
+    println!(
+        "slept {} s, {} s by the wall",
+        before.elapsed().as_secs(),
+        wall.elapsed().unwrap().as_secs()
+    );
 
     let numbers: HashMap<u32, u32> = (0..100).map(|number| (number, number)).collect();
-    println!("drawn order {:?}", numbers.keys().take(3).collect::<Vec<_>>());
+    println!(
+        "drawn order {:?}",
+        numbers.keys().take(3).collect::<Vec<_>>()
+    );
     fs::write("/dev/termination-log", "done").unwrap();
     std::process::exit(200);
 }

@@ -45,7 +45,12 @@ fn serve(address: &str) -> std::io::Result<()> {
         let (mut stream, peer) = listener.accept()?;
         let mut line = String::new();
         BufReader::new(&stream).read_line(&mut line)?;
-        let answer = format!("{} heard {:?} from {}\n", std::env::var("HOSTNAME").unwrap(), line.trim(), peer.ip());
+        let answer = format!(
+            "{} heard {:?} from {}\n",
+            std::env::var("HOSTNAME").unwrap(),
+            line.trim(),
+            peer.ip()
+        );
         // A client that only probes the port reads no answer.
         let _ = stream.write_all(answer.as_bytes());
     }
@@ -86,7 +91,11 @@ fn pour(address: &str, count: usize) -> std::io::Result<()> {
     stream.shutdown(Shutdown::Write)?;
     let mut back = Vec::new();
     stream.read_to_end(&mut back)?;
-    say!("poured {count}, back {}, the same: {}", back.len(), back == bytes);
+    say!(
+        "poured {count}, back {}, the same: {}",
+        back.len(),
+        back == bytes
+    );
     Ok(())
 }
 
@@ -96,7 +105,12 @@ fn ask(to: &str, question: &str) -> std::io::Result<()> {
     stream.shutdown(Shutdown::Write)?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
-    say!("from {} at {}: {}", stream.peer_addr()?, stream.local_addr()?.ip(), answer.trim());
+    say!(
+        "from {} at {}: {}",
+        stream.peer_addr()?,
+        stream.local_addr()?.ip(),
+        answer.trim()
+    );
     Ok(())
 }
 
@@ -119,7 +133,10 @@ fn take(to: &str, count: usize) -> std::io::Result<()> {
 }
 
 fn lookup(name: &str) -> std::io::Result<()> {
-    let found: Vec<_> = (name, 80).to_socket_addrs()?.map(|address| address.ip()).collect();
+    let found: Vec<_> = (name, 80)
+        .to_socket_addrs()?
+        .map(|address| address.ip())
+        .collect();
     say!("{name} is {found:?}");
     Ok(())
 }
@@ -132,7 +149,11 @@ fn udp_serve(address: &str) -> std::io::Result<()> {
     loop {
         let (length, peer) = socket.recv_from(&mut buffer)?;
         let word = String::from_utf8_lossy(&buffer[..length.min(20)]).into_owned();
-        let answer = format!("heard {word:?}, {length} bytes, from {}:{}", peer.ip(), peer.port());
+        let answer = format!(
+            "heard {word:?}, {length} bytes, from {}:{}",
+            peer.ip(),
+            peer.port()
+        );
         socket.send_to(answer.as_bytes(), peer)?;
     }
 }
@@ -175,7 +196,11 @@ fn many() -> std::io::Result<()> {
         match UdpSocket::bind("0.0.0.0:0") {
             Ok(socket) => kept.push(socket),
             Err(error) => {
-                say!("{} sockets, then {:?}", kept.len(), error.raw_os_error().is_some());
+                say!(
+                    "{} sockets, then {:?}",
+                    kept.len(),
+                    error.raw_os_error().is_some()
+                );
                 return Ok(());
             }
         }

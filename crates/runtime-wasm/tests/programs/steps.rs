@@ -1,5 +1,5 @@
-//! Runs steps on files, such as `read:/a` or `rename:/a:/b`, and prints a line for each: its text, `ok`,
-//! `full`, `cross-device`, or `fails` for any other error. Sizes and offsets are in KiB.
+//! Runs steps on files, such as `read:/a` or `rename:/a:/b`, and prints a line for each: its text,
+//! `ok`, `full`, `cross-device`, or `fails` for any other error. Sizes and offsets are in KiB.
 
 use std::ffi::{CString, c_char, c_int};
 use std::fs;
@@ -25,7 +25,9 @@ pub fn run(steps: &[String]) {
             Ok(text) => println!("{text}"),
             Err(error) if error.raw_os_error() == Some(ENOSPC) => println!("full"),
             // On WASI 0.2, wasi-libc drops the cause of a failed write. `hostile fill` asks for it.
-            Err(error) if cfg!(target_env = "p2") && error.raw_os_error() == Some(EIO) => println!("full"),
+            Err(error) if cfg!(target_env = "p2") && error.raw_os_error() == Some(EIO) => {
+                println!("full")
+            }
             Err(error) if error.raw_os_error() == Some(EXDEV) => println!("cross-device"),
             Err(_) => println!("fails"),
         }
@@ -43,18 +45,26 @@ fn one(words: &[&str], held: &mut Vec<fs::File>) -> io::Result<String> {
         ["size", path] => return Ok(fs::metadata(path)?.len().to_string()),
         ["readlink", path] => return Ok(fs::read_link(path)?.display().to_string()),
         ["list", path] => {
-            let mut names: Vec<_> = fs::read_dir(path)?.map(|entry| entry.unwrap().file_name()).collect();
+            let mut names: Vec<_> = fs::read_dir(path)?
+                .map(|entry| entry.unwrap().file_name())
+                .collect();
             names.sort();
             return Ok(names.join(" ".as_ref()).into_string().unwrap());
         }
         ["append", path] => {
-            let mut file = fs::OpenOptions::new().append(true).create(true).open(path)?;
+            let mut file = fs::OpenOptions::new()
+                .append(true)
+                .create(true)
+                .open(path)?;
             file.write_all(b"+")?;
             file.sync_all()?;
         }
         ["write", size, path] => fs::write(path, vec![1; bytes(size) as usize])?,
         ["extend", size, path] => {
-            fs::OpenOptions::new().append(true).open(path)?.write_all(&vec![1; bytes(size) as usize])?;
+            fs::OpenOptions::new()
+                .append(true)
+                .open(path)?
+                .write_all(&vec![1; bytes(size) as usize])?;
         }
         ["pwrite", offset, path] => {
             let file = for_writing(path)?;
@@ -78,13 +88,18 @@ fn one(words: &[&str], held: &mut Vec<fs::File>) -> io::Result<String> {
         ["link", from, to] => fs::hard_link(from, to)?,
         ["symlink", target, path] => {
             // SAFETY: both are texts with an end.
-            if unsafe { symlink(CString::new(target)?.as_ptr(), CString::new(path)?.as_ptr()) } != 0 {
+            if unsafe { symlink(CString::new(target)?.as_ptr(), CString::new(path)?.as_ptr()) } != 0
+            {
                 return Err(io::Error::last_os_error());
             }
         }
         ["hoard", path] => {
             let kept: Vec<_> = std::iter::from_fn(|| fs::File::open(path).ok()).collect();
-            println!("{:?} after {}", fs::File::open(path).unwrap_err().raw_os_error(), kept.len());
+            println!(
+                "{:?} after {}",
+                fs::File::open(path).unwrap_err().raw_os_error(),
+                kept.len()
+            );
             std::thread::sleep(std::time::Duration::from_secs(3_600));
         }
         _ => panic!("no such step: {words:?}"),

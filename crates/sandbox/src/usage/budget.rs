@@ -7,7 +7,8 @@ use coracle_runtime::Footprint;
 
 use super::lock;
 
-/// A change does not fit into a limit. It is the cause of an error of the kind [`std::io::ErrorKind::StorageFull`].
+/// A change does not fit into a limit. It is the cause of an error of the kind
+/// [`std::io::ErrorKind::StorageFull`].
 #[derive(Debug, thiserror::Error)]
 #[error("no space left: {subject} may hold at most {limit} bytes")]
 pub struct Full {
@@ -37,13 +38,19 @@ impl State {
     fn used(&mut self) -> Footprint {
         // Nothing reports the last close of a file, so each look at the usage checks for it.
         self.unlinked.retain(|inode| inode.is_open());
-        self.unlinked.iter().filter_map(|inode| lock(&inode.0).unlinked).fold(self.named, Footprint::plus)
+        self.unlinked
+            .iter()
+            .filter_map(|inode| lock(&inode.0).unlinked)
+            .fold(self.named, Footprint::plus)
     }
 }
 
 impl Budget {
     pub(super) fn new(subject: String) -> Self {
-        Self { subject, state: Mutex::default() }
+        Self {
+            subject,
+            state: Mutex::default(),
+        }
     }
 
     pub(super) fn set_limit(&self, bytes: Option<u64>) {
@@ -63,8 +70,16 @@ impl Budget {
     pub(super) fn try_add(&self, amount: Footprint) -> Result<(), Full> {
         let mut state = lock(&self.state);
         let limit = state.limit.unwrap_or(u64::MAX);
-        if state.used().bytes.checked_add(amount.bytes).is_none_or(|bytes| bytes > limit) {
-            return Err(Full { subject: self.subject.clone(), limit });
+        if state
+            .used()
+            .bytes
+            .checked_add(amount.bytes)
+            .is_none_or(|bytes| bytes > limit)
+        {
+            return Err(Full {
+                subject: self.subject.clone(),
+                limit,
+            });
         }
         state.named = state.named.plus(amount);
         Ok(())
@@ -90,7 +105,8 @@ pub(super) struct OpenInode(Mutex<Opened>);
 
 #[derive(Debug)]
 struct Opened {
-    /// Streams share a descriptor with the guest's handle, so only its last reference tells when it closes.
+    /// Streams share a descriptor with the guest's handle, so only its last reference tells when it
+    /// closes.
     descriptors: Vec<Weak<File>>,
     /// Its size, once it has no name.
     unlinked: Option<Footprint>,
@@ -98,17 +114,26 @@ struct Opened {
 
 impl OpenInode {
     pub(super) fn new(descriptor: &Arc<File>) -> Self {
-        Self(Mutex::new(Opened { descriptors: vec![Arc::downgrade(descriptor)], unlinked: None }))
+        Self(Mutex::new(Opened {
+            descriptors: vec![Arc::downgrade(descriptor)],
+            unlinked: None,
+        }))
     }
 
     pub(super) fn is_open(&self) -> bool {
-        lock(&self.0).descriptors.iter().any(|descriptor| descriptor.strong_count() > 0)
+        lock(&self.0)
+            .descriptors
+            .iter()
+            .any(|descriptor| descriptor.strong_count() > 0)
     }
 
-    /// Adds a descriptor. Returns false if all others have closed: the inode's number may belong to another file by now.
+    /// Adds a descriptor. Returns false if all others have closed: the inode's number may belong to
+    /// another file by now.
     pub(super) fn join(&self, descriptor: &Arc<File>) -> bool {
         let mut opened = lock(&self.0);
-        opened.descriptors.retain(|descriptor| descriptor.strong_count() > 0);
+        opened
+            .descriptors
+            .retain(|descriptor| descriptor.strong_count() > 0);
         let is_open = !opened.descriptors.is_empty();
         if is_open {
             opened.descriptors.push(Arc::downgrade(descriptor));

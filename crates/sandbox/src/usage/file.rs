@@ -18,7 +18,8 @@ pub enum Position {
     End,
 }
 
-/// The meter of one descriptor. It does not keep the descriptor open, so each call takes it as an argument.
+/// The meter of one descriptor. It does not keep the descriptor open, so each call takes it as an
+/// argument.
 #[derive(Clone, Debug)]
 pub struct FileMeter {
     meter: Meter,
@@ -26,7 +27,8 @@ pub struct FileMeter {
 }
 
 impl FileMeter {
-    /// Takes note of a new descriptor in the directory of `meter`. Even one that only reads keeps an unlinked file on the disk.
+    /// Takes note of a new descriptor in the directory of `meter`. Even one that only reads keeps
+    /// an unlinked file on the disk.
     ///
     /// # Errors
     ///
@@ -43,14 +45,21 @@ impl FileMeter {
     ///
     /// # Errors
     ///
-    /// [`io::ErrorKind::StorageFull`] if they do not all fit into the limits. None is written then. Otherwise the system's error.
+    /// [`io::ErrorKind::StorageFull`] if they do not all fit into the limits. None is written then.
+    /// Otherwise the system's error.
     pub fn write(&self, file: &File, position: Position, bytes: &[u8]) -> io::Result<u64> {
         let end = |length: u64| match position {
             Position::At(offset) => offset.saturating_add(bytes.len() as u64),
             Position::End => length.saturating_add(bytes.len() as u64),
         };
         // An empty write extends no file, wherever it begins.
-        let new_length = |length: u64| if bytes.is_empty() { length } else { length.max(end(length)) };
+        let new_length = |length: u64| {
+            if bytes.is_empty() {
+                length
+            } else {
+                length.max(end(length))
+            }
+        };
         let write = |length: u64| match position {
             Position::At(offset) => write_at(file, bytes, offset),
             Position::End => append(file, bytes, length),
@@ -64,10 +73,12 @@ impl FileMeter {
     ///
     /// As for [`Self::write`].
     pub fn set_len(&self, file: &File, length: u64) -> io::Result<()> {
-        self.change(file, |_| length, |_| file.set_len(length)).map(drop)
+        self.change(file, |_| length, |_| file.set_len(length))
+            .map(drop)
     }
 
-    /// Runs `work` if the new length fits. Both functions get the present length, which is also the result.
+    /// Runs `work` if the new length fits. Both functions get the present length, which is also the
+    /// result.
     fn change(
         &self,
         file: &File,

@@ -1,10 +1,12 @@
 //! The running count of one volume, or of one container's root.
 //!
-//! Each change takes the ledger's lock, reserves the most that it may need, runs, and records the sizes before and after it.
-//! So the count is exact however many guests write, and a guest that is killed leaves no change half counted.
+//! Each change takes the ledger's lock, reserves the most that it may need, runs, and records the
+//! sizes before and after it. So the count is exact however many guests write, and a guest that is
+//! killed leaves no change half counted.
 //!
-//! An inode costs its length in whole blocks, and at least one block. So a limit on bytes also limits inodes. Holes count too:
-//! some file systems report allocated blocks only seconds after a write, and a write into a hole must not exceed the limit.
+//! An inode costs its length in whole blocks, and at least one block. So a limit on bytes also
+//! limits inodes. Holes count too: some file systems report allocated blocks only seconds after a
+//! write, and a write into a hole must not exceed the limit.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,7 +27,8 @@ use crate::volume::{Identity, identity, links};
 pub(crate) const BLOCK_BYTES: u64 = 4_096;
 /// The least pause between two walks of a claim.
 const RECOUNT_PAUSE_MIN: Duration = Duration::from_secs(2);
-/// The pause after a walk lasts this many times as long as the walk, so that a guest at its limit cannot keep the disk busy.
+/// The pause after a walk lasts this many times as long as the walk, so that a guest at its limit
+/// cannot keep the disk busy.
 const RECOUNT_PAUSE_FACTOR: u32 = 20;
 
 /// What an inode counts as.
@@ -34,7 +37,13 @@ pub(crate) fn cost(found: &Metadata) -> Footprint {
 }
 
 pub(super) fn cost_of_length(length: u64) -> Footprint {
-    Footprint { bytes: length.div_ceil(BLOCK_BYTES).max(1).saturating_mul(BLOCK_BYTES), inodes: 1 }
+    Footprint {
+        bytes: length
+            .div_ceil(BLOCK_BYTES)
+            .max(1)
+            .saturating_mul(BLOCK_BYTES),
+        inodes: 1,
+    }
 }
 
 /// The count of one directory. All pods that mount the directory share it.
@@ -43,7 +52,8 @@ pub(super) struct Ledger {
     pub(super) budget: Budget,
     /// The budget of the whole pod, for files that are removed with it.
     pod: Option<Arc<Budget>>,
-    /// The directory of a claim. Containers and administrators may change it unseen, so a full claim is counted again.
+    /// The directory of a claim. Containers and administrators may change it unseen, so a full
+    /// claim is counted again.
     claim: Option<PathBuf>,
     /// Locked during a change. It holds the earliest time of the next walk.
     turn: Mutex<Option<Instant>>,
@@ -60,12 +70,20 @@ struct OpenInodes {
 impl Ledger {
     /// An empty ledger for files that are removed with their pod.
     pub(super) fn ephemeral(subject: String, pod: &Arc<Budget>) -> Self {
-        Self { budget: Budget::new(subject), pod: Some(Arc::clone(pod)), ..Self::default() }
+        Self {
+            budget: Budget::new(subject),
+            pod: Some(Arc::clone(pod)),
+            ..Self::default()
+        }
     }
 
     /// An empty ledger for a claim.
     pub(super) fn claim(subject: String, directory: &Path) -> Self {
-        Self { budget: Budget::new(subject), claim: Some(directory.to_owned()), ..Self::default() }
+        Self {
+            budget: Budget::new(subject),
+            claim: Some(directory.to_owned()),
+            ..Self::default()
+        }
     }
 
     /// Sets the count to what is in the ledger's directory, unless a walk has just done so.
@@ -73,17 +91,26 @@ impl Ledger {
         self.count_in_turn(&mut lock(&self.turn), directory)
     }
 
-    fn count_in_turn(&self, next_walk: &mut Option<Instant>, directory: &Path) -> Result<(), WalkError> {
+    fn count_in_turn(
+        &self,
+        next_walk: &mut Option<Instant>,
+        directory: &Path,
+    ) -> Result<(), WalkError> {
         let start = Instant::now();
         if next_walk.is_some_and(|next| start < next) {
             return Ok(());
         }
         let measured = walk(directory, cost);
         // Guests run as the node's user, so they cannot write where the walk may not read.
-        let error = measured.error.filter(|error| error.cause.kind() != io::ErrorKind::PermissionDenied);
-        // Without a first count there is nothing to fall back on, so the next caller must walk again.
+        let error = measured
+            .error
+            .filter(|error| error.cause.kind() != io::ErrorKind::PermissionDenied);
+        // Without a first count there is nothing to fall back on, so the next caller must walk
+        // again.
         if error.is_none() || next_walk.is_some() {
-            *next_walk = Some(Instant::now() + RECOUNT_PAUSE_MIN.max(start.elapsed() * RECOUNT_PAUSE_FACTOR));
+            *next_walk = Some(
+                Instant::now() + RECOUNT_PAUSE_MIN.max(start.elapsed() * RECOUNT_PAUSE_FACTOR),
+            );
         }
         if let Some(error) = error {
             return Err(error);
@@ -109,7 +136,8 @@ impl Ledger {
     }
 
     fn replace(&self, before: Footprint, after: Footprint) {
-        // The files of an image were never counted, so removing one may free less than its size. The pod gets back only that much.
+        // The files of an image were never counted, so removing one may free less than its size.
+        // The pod gets back only that much.
         let named = self.budget.named();
         self.budget.replace(before, after);
         if let Some(pod) = &self.pod {
@@ -128,7 +156,8 @@ impl Ledger {
     }
 }
 
-/// One pod's way to change a counted directory. The default has no limit, and nobody reads its count.
+/// One pod's way to change a counted directory. The default has no limit, and nobody reads its
+/// count.
 #[derive(Clone, Debug, Default)]
 pub struct Meter {
     pub(super) ledger: Arc<Ledger>,
@@ -138,7 +167,10 @@ pub struct Meter {
 
 impl Meter {
     pub(super) fn new(ledger: Arc<Ledger>) -> Self {
-        Self { ledger, added: Arc::default() }
+        Self {
+            ledger,
+            added: Arc::default(),
+        }
     }
 
     pub(super) fn added(&self) -> Footprint {
@@ -152,12 +184,17 @@ impl Meter {
 
     /// Waits for the other changes of the directory, and begins one.
     pub(crate) fn begin(&self) -> Change<'_> {
-        Change { meter: self, next_walk: lock(&self.ledger.turn), reserved: Footprint::default() }
+        Change {
+            meter: self,
+            next_walk: lock(&self.ledger.turn),
+            reserved: Footprint::default(),
+        }
     }
 
     /// Takes note of a new descriptor of a file. It does not wait for other changes.
     pub(super) fn opened(&self, descriptor: &Arc<File>) -> io::Result<Arc<OpenInode>> {
-        // A change that unlinks the file takes this lock afterwards. So either it finds the descriptor, or this call finds no link.
+        // A change that unlinks the file takes this lock afterwards. So either it finds the
+        // descriptor, or this call finds no link.
         let mut open = lock(&self.ledger.open);
         let found = Metadata::from_file(descriptor)?;
         if let Some(inode) = open.by_identity.get(&identity(&found))
@@ -170,7 +207,8 @@ impl Meter {
             open.sweep_at = 2 * open.by_identity.len() + 1;
         }
         let inode = Arc::new(OpenInode::new(descriptor));
-        open.by_identity.insert(identity(&found), Arc::clone(&inode));
+        open.by_identity
+            .insert(identity(&found), Arc::clone(&inode));
         if links(&found) == 0 {
             self.ledger.hold(&inode, cost(&found));
         }
@@ -192,7 +230,9 @@ impl Change<'_> {
         let amount = Footprint { bytes, inodes: 0 };
         let mut reserved = ledger.try_add(amount);
         if let (Err(_), Some(directory)) = (&reserved, &ledger.claim) {
-            ledger.count_in_turn(&mut self.next_walk, directory).map_err(io::Error::other)?;
+            ledger
+                .count_in_turn(&mut self.next_walk, directory)
+                .map_err(io::Error::other)?;
             reserved = ledger.try_add(amount);
         }
         reserved.map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
@@ -222,7 +262,12 @@ impl Change<'_> {
     }
 
     /// Records the new length of an open file.
-    pub(super) fn record_resize(&self, inode: &Arc<OpenInode>, before: &Metadata, after: &Metadata) {
+    pub(super) fn record_resize(
+        &self,
+        inode: &Arc<OpenInode>,
+        before: &Metadata,
+        after: &Metadata,
+    ) {
         if links(after) == 0 {
             self.meter.ledger.hold(inode, cost(after));
         } else {
@@ -233,6 +278,8 @@ impl Change<'_> {
 
 impl Drop for Change<'_> {
     fn drop(&mut self) {
-        self.meter.ledger.replace(self.reserved, Footprint::default());
+        self.meter
+            .ledger
+            .replace(self.reserved, Footprint::default());
     }
 }

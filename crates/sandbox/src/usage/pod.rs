@@ -15,10 +15,12 @@ use super::lock;
 use super::walk::measure_claims;
 use crate::volume::{Identity, identity};
 
-/// The ledgers of the claims that pods of this process mount. A restored claim has its old path but is another directory.
+/// The ledgers of the claims that pods of this process mount. A restored claim has its old path but
+/// is another directory.
 static CLAIMS: Mutex<BTreeMap<(PathBuf, Identity), Weak<Ledger>>> = Mutex::new(BTreeMap::new());
 
-/// The counts of a pod whose writes the node carries out itself. Reading them never waits for the disk.
+/// The counts of a pod whose writes the node carries out itself. Reading them never waits for the
+/// disk.
 #[derive(Debug)]
 pub struct PodUsage {
     /// The sum of the roots and the `emptyDir` volumes.
@@ -45,48 +47,82 @@ struct Claim {
 impl Default for PodUsage {
     fn default() -> Self {
         let total = Budget::new("the pod (the sum of its limits.ephemeral-storage)".to_owned());
-        Self { total: Arc::new(total), meters: Mutex::default() }
+        Self {
+            total: Arc::new(total),
+            meters: Mutex::default(),
+        }
     }
 }
 
 impl PodUsage {
-    /// Counts the files that an `emptyDir` volume has from before a restart of the node, and sets its limit in bytes.
-    pub(crate) fn count_empty_dir(&self, volume: &str, directory: &Path, limit: Option<u64>) -> io::Result<()> {
+    /// Counts the files that an `emptyDir` volume has from before a restart of the node, and sets
+    /// its limit in bytes.
+    pub(crate) fn count_empty_dir(
+        &self,
+        volume: &str,
+        directory: &Path,
+        limit: Option<u64>,
+    ) -> io::Result<()> {
         let new = || {
             let subject = format!("the volume {volume:?} (its sizeLimit)");
             Meter::new(Arc::new(Ledger::ephemeral(subject, &self.total)))
         };
-        let meter = lock(&self.meters).empty_dirs.entry(volume.to_owned()).or_insert_with(new).clone();
+        let meter = lock(&self.meters)
+            .empty_dirs
+            .entry(volume.to_owned())
+            .or_insert_with(new)
+            .clone();
         meter.ledger.budget.set_limit(limit);
         meter.ledger.count(directory).map_err(io::Error::other)
     }
 
-    /// Counts the files of a claim, together with the other pods that mount it, and sets its limit in bytes.
+    /// Counts the files of a claim, together with the other pods that mount it, and sets its limit
+    /// in bytes.
     pub(crate) fn count_claim(&self, volume: &str, directory: &Path, limit: u64) -> io::Result<()> {
         let ledger = ledger_of_claim(directory)?;
         ledger.budget.set_limit(Some(limit));
         ledger.count(directory).map_err(io::Error::other)?;
         let mut meters = lock(&self.meters);
-        // The pod keeps its meter when the claim is resized, and has one meter if it names the claim twice.
-        let known = meters.claims.values().find(|claim| Arc::ptr_eq(&claim.meter.ledger, &ledger));
+        // The pod keeps its meter when the claim is resized, and has one meter if it names the
+        // claim twice.
+        let known = meters
+            .claims
+            .values()
+            .find(|claim| Arc::ptr_eq(&claim.meter.ledger, &ledger));
         let meter = known.map_or_else(|| Meter::new(ledger), |claim| claim.meter.clone());
-        meters.claims.insert(volume.to_owned(), Claim { directory: directory.to_owned(), meter });
+        meters.claims.insert(
+            volume.to_owned(),
+            Claim {
+                directory: directory.to_owned(),
+                meter,
+            },
+        );
         Ok(())
     }
 
     /// The meter of a volume. `None`: it is not counted.
     pub(crate) fn volume(&self, volume: &str) -> Option<Meter> {
         let meters = lock(&self.meters);
-        meters.empty_dirs.get(volume).or_else(|| meters.claims.get(volume).map(|claim| &claim.meter)).cloned()
+        meters
+            .empty_dirs
+            .get(volume)
+            .or_else(|| meters.claims.get(volume).map(|claim| &claim.meter))
+            .cloned()
     }
 
-    /// The meter of a container's new root, in the place of its last one. As in Kubernetes, the files of the image do not count.
+    /// The meter of a container's new root, in the place of its last one. As in Kubernetes, the
+    /// files of the image do not count.
     pub(crate) fn new_root(&self, spec: &ContainerSpec) -> Meter {
         let subject = "the container outside its volumes (limits.ephemeral-storage)".to_owned();
         let meter = Meter::new(Arc::new(Ledger::ephemeral(subject, &self.total)));
-        meter.ledger.budget.set_limit(Some(spec.storage.container.unwrap_or(GUEST_ROOT_BYTES_MAX)));
+        meter
+            .ledger
+            .budget
+            .set_limit(Some(spec.storage.container.unwrap_or(GUEST_ROOT_BYTES_MAX)));
         self.total.set_limit(spec.storage.pod);
-        let last = lock(&self.meters).roots.insert(spec.id.container.clone(), meter.clone());
+        let last = lock(&self.meters)
+            .roots
+            .insert(spec.id.container.clone(), meter.clone());
         if let Some(last) = last {
             last.ledger.close();
         }
@@ -96,7 +132,8 @@ impl PodUsage {
     /// The usage of the files that are removed with the pod.
     pub fn ephemeral(&self) -> StorageUse {
         let meters = lock(&self.meters);
-        let bytes = |(name, meter): (&String, &Meter)| (name.clone(), meter.ledger.budget.used().bytes);
+        let bytes =
+            |(name, meter): (&String, &Meter)| (name.clone(), meter.ledger.budget.used().bytes);
         StorageUse {
             volumes: meters.empty_dirs.iter().map(bytes).collect(),
             containers: meters.roots.iter().map(bytes).collect(),
@@ -110,14 +147,32 @@ impl PodUsage {
     pub fn claims(&self, directories: &[PathBuf]) -> ClaimsUse {
         let meter_of = |directory: &PathBuf| {
             let meters = lock(&self.meters);
-            meters.claims.values().find(|claim| claim.directory == *directory).map(|claim| claim.meter.clone())
+            meters
+                .claims
+                .values()
+                .find(|claim| claim.directory == *directory)
+                .map(|claim| claim.meter.clone())
         };
-        let Some(meters) = directories.iter().map(meter_of).collect::<Option<Vec<Meter>>>() else {
+        let Some(meters) = directories
+            .iter()
+            .map(meter_of)
+            .collect::<Option<Vec<Meter>>>()
+        else {
             return measure_claims(directories);
         };
-        let total = meters.iter().map(|meter| meter.ledger.budget.used()).fold(Footprint::default(), Footprint::plus);
-        let added = meters.iter().map(Meter::added).fold(Footprint::default(), Footprint::plus);
-        ClaimsUse { total, added: Some(added), error: None }
+        let total = meters
+            .iter()
+            .map(|meter| meter.ledger.budget.used())
+            .fold(Footprint::default(), Footprint::plus);
+        let added = meters
+            .iter()
+            .map(Meter::added)
+            .fold(Footprint::default(), Footprint::plus);
+        ClaimsUse {
+            total,
+            added: Some(added),
+            error: None,
+        }
     }
 }
 
@@ -125,12 +180,17 @@ fn ledger_of_claim(directory: &Path) -> io::Result<Arc<Ledger>> {
     let found = Dir::open_ambient_dir(directory, ambient_authority())?.dir_metadata()?;
     let mut claims = lock(&CLAIMS);
     claims.retain(|_, ledger| ledger.strong_count() > 0);
-    let known = claims.entry((directory.to_owned(), identity(&found))).or_default();
+    let known = claims
+        .entry((directory.to_owned(), identity(&found)))
+        .or_default();
     if let Some(ledger) = known.upgrade() {
         return Ok(ledger);
     }
     let name = directory.file_name().unwrap_or_default().display();
-    let ledger = Arc::new(Ledger::claim(format!("the PersistentVolume {name} (the size of its claim)"), directory));
+    let ledger = Arc::new(Ledger::claim(
+        format!("the PersistentVolume {name} (the size of its claim)"),
+        directory,
+    ));
     *known = Arc::downgrade(&ledger);
     Ok(ledger)
 }

@@ -20,7 +20,12 @@ fn with_claim(directory: &Path, limit: u64) -> PodUsage {
 
 fn at(pod: &PodUsage, directory: &Path, name: &str) -> Location {
     let dir = Dir::open_ambient_dir(directory, ambient_authority()).unwrap();
-    Location { dir, name: name.into(), read_only: false, meter: pod.volume("v") }
+    Location {
+        dir,
+        name: name.into(),
+        read_only: false,
+        meter: pod.volume("v"),
+    }
 }
 
 struct Opened {
@@ -30,13 +35,21 @@ struct Opened {
 
 impl Opened {
     fn new(at: &Location) -> io::Result<Self> {
-        let opening = Opening { creation: Creation::IfMissing, truncates: false, reads: false };
+        let opening = Opening {
+            creation: Creation::IfMissing,
+            truncates: false,
+            reads: false,
+        };
         let file = Arc::new(at.open_for_writing(opening)?);
-        Ok(Self { meter: FileMeter::new(at.meter.as_ref(), &file)?, file })
+        Ok(Self {
+            meter: FileMeter::new(at.meter.as_ref(), &file)?,
+            file,
+        })
     }
 
     fn append(&self, bytes: u64) -> io::Result<u64> {
-        self.meter.write(&self.file, Position::End, &vec![1; bytes as usize])
+        self.meter
+            .write(&self.file, Position::End, &vec![1; bytes as usize])
     }
 }
 
@@ -85,7 +98,10 @@ fn a_file_that_grows_after_it_was_unlinked_counts_until_it_closes() {
     file.append(MIB / 2).unwrap();
     assert_eq!(pod.ephemeral().total(), empty.total() + MIB / 2);
     assert_eq!(pod.ephemeral().inodes, empty.inodes + 1);
-    assert_eq!(file.append(MIB / 2).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert_eq!(
+        file.append(MIB / 2).unwrap_err().kind(),
+        io::ErrorKind::StorageFull
+    );
     drop(file);
     assert_eq!(pod.ephemeral(), empty);
 }
@@ -100,7 +116,9 @@ fn the_count_equals_a_walk_after_pods_have_changed_the_same_names_at_once() {
             scope.spawn(move || {
                 let mut state = seed;
                 let mut below = |limit: u64| {
-                    state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                    state = state
+                        .wrapping_mul(6_364_136_223_846_793_005)
+                        .wrapping_add(1);
                     (state >> 33) % limit
                 };
                 for _ in 0..2_000 {
@@ -109,8 +127,11 @@ fn the_count_equals_a_walk_after_pods_have_changed_the_same_names_at_once() {
                     let other = at(pod, directory, &format!("{:0200}", below(30)));
                     // Many of these calls fail, which must change no count.
                     let _ = match below(8) {
-                        0 | 1 => Opened::new(&one).and_then(|file| file.append(below(20_000))).map(drop),
-                        2 => Opened::new(&one).and_then(|file| file.meter.set_len(&file.file, below(20_000))),
+                        0 | 1 => Opened::new(&one)
+                            .and_then(|file| file.append(below(20_000)))
+                            .map(drop),
+                        2 => Opened::new(&one)
+                            .and_then(|file| file.meter.set_len(&file.file, below(20_000))),
                         3 => one.rename(&other),
                         4 => one.hard_link(&other),
                         5 => one.create_dir(),
@@ -121,7 +142,10 @@ fn the_count_equals_a_walk_after_pods_have_changed_the_same_names_at_once() {
             });
         }
     });
-    assert_eq!(pods[0].claims(&[directory.to_owned()]).total, walk(directory, cost).footprint);
+    assert_eq!(
+        pods[0].claims(&[directory.to_owned()]).total,
+        walk(directory, cost).footprint
+    );
 }
 
 #[test]
@@ -129,11 +153,17 @@ fn a_full_claim_takes_writes_again_after_someone_else_has_removed_its_files() {
     let top = tempfile::tempdir().unwrap();
     fs::write(top.path().join("old"), vec![1; MIB as usize]).unwrap();
     let place = at(&with_claim(top.path(), MIB), top.path(), "new");
-    assert_eq!(place.create_dir().unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert_eq!(
+        place.create_dir().unwrap_err().kind(),
+        io::ErrorKind::StorageFull
+    );
     fs::remove_file(top.path().join("old")).unwrap();
     let start = std::time::Instant::now();
     while place.create_dir().is_err() {
-        assert!(start.elapsed().as_secs() < 120, "the claim is not counted again");
+        assert!(
+            start.elapsed().as_secs() < 120,
+            "the claim is not counted again"
+        );
         std::thread::yield_now();
     }
 }

@@ -1,7 +1,8 @@
 //! The one walk that measures a directory.
 //!
-//! It goes from one open directory to the next, so depth and path length have no limit, and it holds only a few descriptors.
-//! It follows no symbolic link, enters no other file system, and counts a file with several hard links once.
+//! It goes from one open directory to the next, so depth and path length have no limit, and it
+//! holds only a few descriptors. It follows no symbolic link, enters no other file system, and
+//! counts a file with several hard links once.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -19,7 +20,8 @@ use crate::volume::{Identity, expect, identity, links};
 pub struct Measured {
     /// All that the walk could read, including the directory itself.
     pub footprint: Footprint,
-    /// The first error. The walk goes on after it, so that one unreadable directory hides no others.
+    /// The first error. The walk goes on after it, so that one unreadable directory hides no
+    /// others.
     pub error: Option<WalkError>,
 }
 
@@ -42,13 +44,22 @@ pub fn measure_volumes(parent: &Path) -> StorageUse {
     let entries = fs::read_dir(parent).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let entries = entries.unwrap_or_else(|cause| {
         if cause.kind() != io::ErrorKind::NotFound {
-            used.error = Some(WalkError { top: parent.to_owned(), cause }.to_string());
+            used.error = Some(
+                WalkError {
+                    top: parent.to_owned(),
+                    cause,
+                }
+                .to_string(),
+            );
         }
         Vec::new()
     });
     for entry in entries {
         let Measured { footprint, error } = measure(&entry.path());
-        used.volumes.insert(entry.file_name().to_string_lossy().into_owned(), footprint.bytes);
+        used.volumes.insert(
+            entry.file_name().to_string_lossy().into_owned(),
+            footprint.bytes,
+        );
         used.inodes += footprint.inodes;
         used.error = used.error.or(error.map(|error| error.to_string()));
     }
@@ -68,11 +79,24 @@ pub fn measure_claims(directories: &[PathBuf]) -> ClaimsUse {
 
 /// Adds up the `cost` of each inode in a directory.
 pub(super) fn walk(top: &Path, cost: fn(&Metadata) -> Footprint) -> Measured {
-    let mut walk = Walk { cost, total: Footprint::default(), linked: BTreeSet::new(), error: None };
-    if let Err(error) = Dir::open_ambient_dir(top, ambient_authority()).and_then(|top| walk.run(&top)) {
+    let mut walk = Walk {
+        cost,
+        total: Footprint::default(),
+        linked: BTreeSet::new(),
+        error: None,
+    };
+    if let Err(error) =
+        Dir::open_ambient_dir(top, ambient_authority()).and_then(|top| walk.run(&top))
+    {
         walk.note(error);
     }
-    Measured { footprint: walk.total, error: walk.error.map(|cause| WalkError { top: top.to_owned(), cause }) }
+    Measured {
+        footprint: walk.total,
+        error: walk.error.map(|cause| WalkError {
+            top: top.to_owned(),
+            cause,
+        }),
+    }
 }
 
 struct Walk {
@@ -109,7 +133,10 @@ impl Walk {
     fn run(&mut self, top: &Dir) -> io::Result<()> {
         let found = top.dir_metadata()?;
         self.count(&found);
-        let directory = Subdirectory { name: ".".into(), identity: identity(&found) };
+        let directory = Subdirectory {
+            name: ".".into(),
+            identity: identity(&found),
+        };
         let waiting = self.list(top, directory.identity);
         let mut levels = vec![Level { directory, waiting }];
         let mut current = top.try_clone()?;
@@ -141,7 +168,8 @@ impl Walk {
         {
             return Ok(parent);
         }
-        // A container has moved or removed the directory. The walk returns from the top, as far as the names still lead.
+        // A container has moved or removed the directory. The walk returns from the top, as far as
+        // the names still lead.
         let mut reached = top.try_clone()?;
         let mut depth = 0;
         for level in levels.iter() {
@@ -175,14 +203,20 @@ impl Walk {
 
     /// Counts one entry, and returns it if it is a directory to enter.
     fn visit(&mut self, dir: &Dir, (device, _): Identity, name: &OsStr) -> Option<Subdirectory> {
-        let found = dir.symlink_metadata(name).map_err(|error| self.note(error)).ok()?;
+        let found = dir
+            .symlink_metadata(name)
+            .map_err(|error| self.note(error))
+            .ok()?;
         let identity = identity(&found);
         let is_mount_point = found.is_dir() && identity.0 != device;
         if is_mount_point {
             return None;
         }
         self.count(&found);
-        found.is_dir().then(|| Subdirectory { name: name.to_owned(), identity })
+        found.is_dir().then(|| Subdirectory {
+            name: name.to_owned(),
+            identity,
+        })
     }
 
     fn count(&mut self, found: &Metadata) {
@@ -203,10 +237,16 @@ impl Walk {
 #[cfg(unix)]
 fn allocated(found: &Metadata) -> Footprint {
     use cap_std::fs::MetadataExt as _;
-    Footprint { bytes: found.blocks().saturating_mul(512), inodes: 1 }
+    Footprint {
+        bytes: found.blocks().saturating_mul(512),
+        inodes: 1,
+    }
 }
 
 #[cfg(not(unix))]
 fn allocated(found: &Metadata) -> Footprint {
-    Footprint { bytes: found.len(), inodes: 1 }
+    Footprint {
+        bytes: found.len(),
+        inodes: 1,
+    }
 }

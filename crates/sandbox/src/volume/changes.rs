@@ -1,6 +1,7 @@
 //! The calls that add or remove a name in a directory. Each is counted by the meter of its mount.
 //!
-//! They fail with `EPERM` in a read-only mount, with [`io::ErrorKind::StorageFull`] at a limit, and otherwise as the system does.
+//! They fail with `EPERM` in a read-only mount, with [`io::ErrorKind::StorageFull`] at a limit, and
+//! otherwise as the system does.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +17,8 @@ use coracle_runtime::Footprint;
 use super::mounts::{Location, errno, expect, identity};
 use crate::usage::{BLOCK_BYTES, FileMeter, Meter, cost};
 
-/// How often opening a file begins again because another guest has removed or replaced it at that moment.
+/// How often opening a file begins again because another guest has removed or replaced it at that
+/// moment.
 pub const OPEN_ATTEMPTS_MAX: usize = 8;
 
 /// Whether opening a file may create it.
@@ -58,9 +60,13 @@ impl Location {
         options.read(opening.reads).write(true);
         for _ in 0..OPEN_ATTEMPTS_MAX {
             if opening.creation != Creation::Never {
-                match self.create(|| self.dir.open_with(&self.name, options.clone().create_new(true))) {
+                match self.create(|| {
+                    self.dir
+                        .open_with(&self.name, options.clone().create_new(true))
+                }) {
                     Err(error)
-                        if error.kind() == io::ErrorKind::AlreadyExists && opening.creation == Creation::IfMissing => {}
+                        if error.kind() == io::ErrorKind::AlreadyExists
+                            && opening.creation == Creation::IfMissing => {}
                     created => return created.map(cap_std::fs::File::into_std),
                 }
             }
@@ -88,7 +94,8 @@ impl Location {
         Ok(file)
     }
 
-    /// Gives this file the further name `to`. It fails with [`io::ErrorKind::CrossesDevices`] if that is in another volume.
+    /// Gives this file the further name `to`. It fails with [`io::ErrorKind::CrossesDevices`] if
+    /// that is in another volume.
     pub fn hard_link(&self, to: &Self) -> io::Result<()> {
         let meter = self.meter_shared_with(to)?;
         let mut change = meter.begin();
@@ -101,19 +108,26 @@ impl Location {
         Ok(())
     }
 
-    /// Moves this name to `to`. It fails with [`io::ErrorKind::CrossesDevices`] if that is in another volume.
+    /// Moves this name to `to`. It fails with [`io::ErrorKind::CrossesDevices`] if that is in
+    /// another volume.
     pub fn rename(&self, to: &Self) -> io::Result<()> {
         let meter = self.meter_shared_with(to)?;
         let mut change = meter.begin();
         let moved = identity(&self.metadata()?);
         let replaced = to.metadata().ok();
         if replaced.is_none() {
-            // A full volume allows the move, until new names have grown its directories beyond the limit.
+            // A full volume allows the move, until new names have grown its directories beyond the
+            // limit.
             change.reserve(0)?;
         }
-        let is_same_directory = identity(&self.dir.dir_metadata()?) == identity(&to.dir.dir_metadata()?);
+        let is_same_directory =
+            identity(&self.dir.dir_metadata()?) == identity(&to.dir.dir_metadata()?);
         let cost_of_directories = || -> io::Result<Footprint> {
-            let other = if is_same_directory { Footprint::default() } else { to.cost_of_directory()? };
+            let other = if is_same_directory {
+                Footprint::default()
+            } else {
+                to.cost_of_directory()?
+            };
             Ok(self.cost_of_directory()?.plus(other))
         };
         let before = cost_of_directories()?;
@@ -150,7 +164,10 @@ impl Location {
         let before = self.cost_of_directory()?;
         let created = work()?;
         // Only a writer that is not counted can have removed it again.
-        let inode = self.metadata().map(|found| cost(&found)).unwrap_or_default();
+        let inode = self
+            .metadata()
+            .map(|found| cost(&found))
+            .unwrap_or_default();
         change.record(before, self.cost_of_directory()?.plus(inode));
         Ok(created)
     }
@@ -169,7 +186,11 @@ impl Location {
 
     /// Programs that make a directory unless it exists expect this error on a full disk too.
     fn check_vacant(&self) -> io::Result<()> {
-        if self.metadata().is_ok() { Err(io::ErrorKind::AlreadyExists.into()) } else { Ok(()) }
+        if self.metadata().is_ok() {
+            Err(io::ErrorKind::AlreadyExists.into())
+        } else {
+            Ok(())
+        }
     }
 
     fn cost_of_directory(&self) -> io::Result<Footprint> {
@@ -177,7 +198,11 @@ impl Location {
     }
 
     fn meter_for_writing(&self) -> io::Result<Meter> {
-        if self.read_only { Err(errno(EPERM)) } else { Ok(self.meter.clone().unwrap_or_default()) }
+        if self.read_only {
+            Err(errno(EPERM))
+        } else {
+            Ok(self.meter.clone().unwrap_or_default())
+        }
     }
 
     /// As between the mounts of a container on Linux, no inode moves from one count to another.
@@ -185,6 +210,10 @@ impl Location {
         let own = self.meter_for_writing()?;
         let others = other.meter_for_writing()?;
         let are_uncounted = self.meter.is_none() && other.meter.is_none();
-        if are_uncounted || own.shares_ledger(&others) { Ok(own) } else { Err(io::ErrorKind::CrossesDevices.into()) }
+        if are_uncounted || own.shares_ledger(&others) {
+            Ok(own)
+        } else {
+            Err(io::ErrorKind::CrossesDevices.into())
+        }
     }
 }

@@ -1,8 +1,9 @@
 //! The mounts of a container, and the resolution of a path in them.
 //!
-//! WASI gives guests only whole folders. This module adds what a kernel's mount table would: a single file at a mount point, and
-//! protected paths of the node that no mount shows. It resolves a path one name at a time, from open folders. So a guest that swaps
-//! links meanwhile cannot lead the call elsewhere.
+//! WASI gives guests only whole folders. This module adds what a kernel's mount table would: a
+//! single file at a mount point, and protected paths of the node that no mount shows. It resolves a
+//! path one name at a time, from open folders. So a guest that swaps links meanwhile cannot lead
+//! the call elsewhere.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -55,14 +56,19 @@ pub enum Access {
     NoFollow,
     /// It removes, renames, replaces or links the name.
     Move,
-    /// It needs a folder. Missing folders of the whole path are made, unless the mount is read-only.
+    /// It needs a folder. Missing folders of the whole path are made, unless the mount is
+    /// read-only.
     CreateFolders,
 }
 
 impl Access {
     /// The access of a call with or without the flag `symlink-follow`.
     pub fn following(follows: bool) -> Self {
-        if follows { Self::Follow } else { Self::NoFollow }
+        if follows {
+            Self::Follow
+        } else {
+            Self::NoFollow
+        }
     }
 }
 
@@ -104,48 +110,81 @@ impl Location {
 impl Mounts {
     /// Hides these paths of the node as well, under their given and their canonical names.
     pub(super) fn protect(&mut self, paths: &[PathBuf]) {
-        self.protected.extend(paths.iter().flat_map(|path| [Some(path.clone()), path.canonicalize().ok()]).flatten());
+        self.protected.extend(
+            paths
+                .iter()
+                .flat_map(|path| [Some(path.clone()), path.canonicalize().ok()])
+                .flatten(),
+        );
         self.protected.sort();
         self.protected.dedup();
     }
 
     /// Shows a file at a mount point.
-    pub(super) fn mount_file(&mut self, path: PathBuf, at: Location, file: MountedFile) -> io::Result<()> {
-        self.host_files.insert(path, file.folder.host.join(&file.name));
-        self.files.insert((identity(&at.dir.dir_metadata()?), at.name), file);
+    pub(super) fn mount_file(
+        &mut self,
+        path: PathBuf,
+        at: Location,
+        file: MountedFile,
+    ) -> io::Result<()> {
+        self.host_files
+            .insert(path, file.folder.host.join(&file.name));
+        self.files
+            .insert((identity(&at.dir.dir_metadata()?), at.name), file);
         Ok(())
     }
 
-    /// Whether the container has only whole folders of its pod. wasmtime then resolves its paths alone.
+    /// Whether the container has only whole folders of its pod. wasmtime then resolves its paths
+    /// alone.
     pub fn is_plain(&self) -> bool {
         self.files.is_empty() && self.protected.is_empty()
     }
 
     /// The innermost folder that holds a guest's absolute path, and the rest of the path.
     pub fn innermost<'a>(&'a self, path: &'a Path) -> Option<(&'a Preopen, &'a Path)> {
-        let above = self.preopens.iter().filter_map(|preopen| Some((preopen, path.strip_prefix(&preopen.guest).ok()?)));
+        let above = self
+            .preopens
+            .iter()
+            .filter_map(|preopen| Some((preopen, path.strip_prefix(&preopen.guest).ok()?)));
         above.max_by_key(|(preopen, _)| preopen.guest.len())
     }
 
     /// Resolves a guest's absolute path.
     pub fn locate(&self, path: &Path, access: Access) -> io::Result<Location> {
         let Some((preopen, rest)) = self.innermost(path) else {
-            let why = format!("{}: not in a volume; a Wasm container has no other files", path.display());
+            let why = format!(
+                "{}: not in a volume; a Wasm container has no other files",
+                path.display()
+            );
             return Err(io::Error::new(io::ErrorKind::NotFound, why));
         };
         let folder = &preopen.folder;
-        self.resolve(folder.open()?, preopen.read_only, folder.meter.as_ref(), &Path::new(".").join(rest), access)
+        self.resolve(
+            folder.open()?,
+            preopen.read_only,
+            folder.meter.as_ref(),
+            &Path::new(".").join(rest),
+            access,
+        )
     }
 
-    /// The place of a container's absolute path on this machine. It fails as [`Self::locate`] does at this moment.
+    /// The place of a container's absolute path on this machine. It fails as [`Self::locate`] does
+    /// at this moment.
     pub fn host_path(&self, path: &Path) -> io::Result<PathBuf> {
         self.locate(path, Access::Follow)?;
-        let in_folder = || self.innermost(path).map(|(preopen, rest)| preopen.folder.host.iter().chain(rest).collect());
-        self.host_files.get(path).cloned().or_else(in_folder).ok_or_else(|| errno(ENOENT))
+        let in_folder = || {
+            self.innermost(path)
+                .map(|(preopen, rest)| preopen.folder.host.iter().chain(rest).collect())
+        };
+        self.host_files
+            .get(path)
+            .cloned()
+            .or_else(in_folder)
+            .ok_or_else(|| errno(ENOENT))
     }
 
-    /// Resolves a path below a folder. It fails with `EPERM` where the path leaves the folder, and with `EBUSY` for a move of a
-    /// mount point.
+    /// Resolves a path below a folder. It fails with `EPERM` where the path leaves the folder, and
+    /// with `EBUSY` for a move of a mount point.
     pub fn resolve(
         &self,
         mut dir: Dir,
@@ -154,7 +193,12 @@ impl Mounts {
         path: &Path,
         access: Access,
     ) -> io::Result<Location> {
-        let location = |dir, name| Location { dir, name, read_only, meter: meter.cloned() };
+        let location = |dir, name| Location {
+            dir,
+            name,
+            read_only,
+            meter: meter.cloned(),
+        };
         let bytes = path.as_os_str().as_encoded_bytes();
         match bytes.len() {
             0 => return Err(errno(ENOENT)),
@@ -202,7 +246,8 @@ impl Mounts {
                 Err(_) if access == Access::CreateFolders && !read_only => {
                     // Another container may make the same folder at this moment.
                     let made = location(dir.try_clone()?, name.clone()).create_dir();
-                    dir.symlink_metadata(&name).map_err(|missing| made.err().unwrap_or(missing))?
+                    dir.symlink_metadata(&name)
+                        .map_err(|missing| made.err().unwrap_or(missing))?
                 }
                 found => found?,
             };
@@ -225,46 +270,74 @@ impl Mounts {
         Ok(location(dir, ".".into()))
     }
 
-    /// Resolves an absolute path of the node. Only its existing part may have links to absolute paths.
+    /// Resolves an absolute path of the node. Only its existing part may have links to absolute
+    /// paths.
     pub(super) fn resolve_host_path(&self, path: &Path, access: Access) -> io::Result<Location> {
-        // A share may show a protected folder without its parents, and its server would get this user's credentials.
+        // A share may show a protected folder without its parents, and its server would get this
+        // user's credentials.
         if let Some(Component::Prefix(prefix)) = path.components().next()
             && !self.protected.is_empty()
             && !matches!(prefix.kind(), Prefix::Disk(_) | Prefix::VerbatimDisk(_))
         {
-            return Err(io::Error::other("network shares and devices are not supported as a hostPath"));
+            return Err(io::Error::other(
+                "network shares and devices are not supported as a hostPath",
+            ));
         }
-        let existing = path.ancestors().find_map(|above| Some((above, above.canonicalize().ok()?)));
+        let existing = path
+            .ancestors()
+            .find_map(|above| Some((above, above.canonicalize().ok()?)));
         let (above, mut whole) = existing.ok_or_else(|| errno(ENOENT))?;
         whole.extend(path.strip_prefix(above).into_iter().flatten());
         let top = whole.ancestors().last().unwrap_or(&whole);
         let rest = Path::new(".").join(whole.strip_prefix(top).unwrap_or(&whole));
-        self.resolve(Dir::open_ambient_dir(top, ambient_authority())?, false, None, &rest, access)
+        self.resolve(
+            Dir::open_ambient_dir(top, ambient_authority())?,
+            false,
+            None,
+            &rest,
+            access,
+        )
     }
 }
 
-/// The protected paths as they are at the moment of a call. The node replaces some of them while it runs.
+/// The protected paths as they are at the moment of a call. The node replaces some of them while it
+/// runs.
 #[derive(Default)]
 struct Hidden {
     /// Their folders and names: a guest must not make a missing one either.
     names: Vec<(Identity, OsString)>,
     /// The files themselves, which a bind mount or a hard link may show under another name.
     files: Vec<Identity>,
-    /// The folders and links above them, for a call that moves a name. After such a move the paths would lead elsewhere.
+    /// The folders and links above them, for a call that moves a name. After such a move the paths
+    /// would lead elsewhere.
     ancestors: Vec<Identity>,
     applies: bool,
 }
 
 impl Hidden {
     fn of(protected: &[PathBuf], access: Access) -> Self {
-        let of = |path, follows| metadata_of(path, follows).ok().map(|found| identity(&found));
-        let mut hidden = Self { applies: !protected.is_empty(), ..Self::default() };
+        let of = |path, follows| {
+            metadata_of(path, follows)
+                .ok()
+                .map(|found| identity(&found))
+        };
+        let mut hidden = Self {
+            applies: !protected.is_empty(),
+            ..Self::default()
+        };
         for path in protected {
             let folder = path.parent().and_then(|folder| of(folder, true));
-            hidden.names.extend(folder.zip(path.file_name().map(|name| names::folded(name).into_owned())));
+            hidden.names.extend(
+                folder.zip(
+                    path.file_name()
+                        .map(|name| names::folded(name).into_owned()),
+                ),
+            );
             hidden.files.extend(of(path, true));
             if access == Access::Move {
-                hidden.ancestors.extend(path.ancestors().filter_map(|above| of(above, false)));
+                hidden
+                    .ancestors
+                    .extend(path.ancestors().filter_map(|above| of(above, false)));
             }
         }
         hidden
@@ -272,8 +345,15 @@ impl Hidden {
 
     /// Guests run in the node's own process, whose memory and open files `/proc` shows.
     fn check_name(&self, dir: &Dir, entry: &(Identity, OsString)) -> io::Result<()> {
-        let is_named = self.names.iter().any(|(folder, name)| *folder == entry.0 && *name == names::folded(&entry.1));
-        if is_named || (self.applies && is_proc(dir)?) { Err(protected()) } else { Ok(()) }
+        let is_named = self
+            .names
+            .iter()
+            .any(|(folder, name)| *folder == entry.0 && *name == names::folded(&entry.1));
+        if is_named || (self.applies && is_proc(dir)?) {
+            Err(protected())
+        } else {
+            Ok(())
+        }
     }
 
     /// A device may be the node's disk or its memory.
@@ -281,7 +361,11 @@ impl Hidden {
         if self.files.contains(&identity(found)) || (self.applies && is_device(found)) {
             return Err(protected());
         }
-        if is_last && self.ancestors.contains(&identity(found)) { Err(errno(EBUSY)) } else { Ok(()) }
+        if is_last && self.ancestors.contains(&identity(found)) {
+            Err(errno(EBUSY))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -316,7 +400,11 @@ fn open_dir(dir: &Dir, name: &OsStr, found: &Metadata) -> io::Result<Dir> {
 
 /// Fails like a missing file if another file took the expected one's place.
 pub(crate) fn expect(expected: Identity, opened: &Metadata) -> io::Result<()> {
-    if identity(opened) == expected { Ok(()) } else { Err(errno(ENOENT)) }
+    if identity(opened) == expected {
+        Ok(())
+    } else {
+        Err(errno(ENOENT))
+    }
 }
 
 pub(crate) fn identity(found: &Metadata) -> Identity {
@@ -338,7 +426,12 @@ pub(crate) fn links(found: &Metadata) -> u64 {
 
 #[cfg(unix)]
 fn metadata_of(path: &Path, follows: bool) -> io::Result<Metadata> {
-    (if follows { path.metadata() } else { path.symlink_metadata() }).map(Metadata::from_just_metadata)
+    (if follows {
+        path.metadata()
+    } else {
+        path.symlink_metadata()
+    })
+    .map(Metadata::from_just_metadata)
 }
 
 /// Windows tells the identity only of an open file.

@@ -1,6 +1,7 @@
 //! Pods that hold their place on a node while their claims are being bound.
 //!
-//! A local volume never moves. Without the place, two replicas that must keep apart could both get their volumes on one node.
+//! A local volume never moves. Without the place, two replicas that must keep apart could both get
+//! their volumes on one node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,18 +34,30 @@ impl Scheduler {
         patches: Patches,
         before: Option<Reservation>,
     ) -> Decision {
-        let until = before.filter(|_| patches.is_empty()).map_or(self.now + PATIENCE, |before| before.until);
+        let until = before
+            .filter(|_| patches.is_empty())
+            .map_or(self.now + PATIENCE, |before| before.until);
         let writing = patches.iter().map(|(key, _)| key.clone()).collect();
-        self.reserved.insert(pod.key.clone(), Reservation { until, writing });
+        self.reserved
+            .insert(pod.key.clone(), Reservation { until, writing });
         if until <= self.now {
-            return self.refuse(pod, format!("persistentvolumeclaim {claim:?} is not bound yet: its Events say why"));
+            return self.refuse(
+                pod,
+                format!("persistentvolumeclaim {claim:?} is not bound yet: its Events say why"),
+            );
         }
-        Decision::Reserve { pod: pod.key.clone(), uid: pod.uid.clone(), patches }
+        Decision::Reserve {
+            pod: pod.key.clone(),
+            uid: pod.uid.clone(),
+            patches,
+        }
     }
 
     /// The writes of a pod's reservation are done, or refused.
     pub(super) fn reservation_finished(&mut self, pod: &ObjectKey, ok: bool) {
-        let Some(reservation) = self.reserved.get_mut(pod) else { return };
+        let Some(reservation) = self.reserved.get_mut(pod) else {
+            return;
+        };
         reservation.writing.clear();
         if ok {
             self.queue.hold(pod, reservation.until, self.now);
@@ -64,9 +77,15 @@ impl Scheduler {
     pub(super) fn storage_changed(&mut self, object: &Object) {
         let key = object.key();
         if key.resource == PERSISTENT_VOLUME_CLAIMS {
-            let neighbours = self.pods.range(ObjectKey::new(PODS, &key.namespace, "")..).map(|(_, pod)| pod);
+            let neighbours = self
+                .pods
+                .range(ObjectKey::new(PODS, &key.namespace, "")..)
+                .map(|(_, pod)| pod);
             let uses = |pod: &&Arc<PodInfo>| pod.claims.contains(key);
-            for pod in neighbours.take_while(|pod| pod.key.namespace == key.namespace).filter(uses) {
+            for pod in neighbours
+                .take_while(|pod| pod.key.namespace == key.namespace)
+                .filter(uses)
+            {
                 self.queue.wake(&pod.key, self.now);
             }
         } else if key.resource == STORAGE_CLASSES

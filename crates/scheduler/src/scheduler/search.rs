@@ -1,4 +1,5 @@
-//! The search for a pod's node: among all nodes of a small cluster, and in a rotating sample of a large one.
+//! The search for a pod's node: among all nodes of a small cluster, and in a rotating sample of a
+//! large one.
 
 use std::sync::Arc;
 
@@ -15,9 +16,11 @@ use crate::runtimes::{Needs, NodeRuntimes};
 use crate::score::{has_preferences, scores, untolerated};
 use crate::volumes::Volumes;
 
-/// The scheduler checks all nodes of a cluster up to this size. In a larger one it samples, until at least this many fit.
+/// The scheduler checks all nodes of a cluster up to this size. In a larger one it samples, until
+/// at least this many fit.
 const SAMPLE_MIN: usize = 100;
-/// The sample during a flood, for pods without preferences. So many pods reach every node through the rotation alone.
+/// The sample during a flood, for pods without preferences. So many pods reach every node through
+/// the rotation alone.
 const SAMPLE_IN_FLOOD: usize = 16;
 
 /// The kinds that replace a deleted pod of theirs and count no failure.
@@ -38,11 +41,18 @@ impl Scheduler {
         let runtimes = cluster.runtimes();
         let stored = view.object(&pod.key);
         let stored = stored.filter(|_| !runtimes.is_empty() && cluster.nodes().len() > 1);
-        let needs = stored.map(|stored| Needs::of(view, stored, &runtimes)).unwrap_or_default();
+        let needs = stored
+            .map(|stored| Needs::of(view, stored, &runtimes))
+            .unwrap_or_default();
         let check = |node: &Node| {
-            let lack = node.spec.runtimes.as_deref().and_then(|runtimes| needs.refusal(runtimes));
+            let lack = node
+                .spec
+                .runtimes
+                .as_deref()
+                .and_then(|runtimes| needs.refusal(runtimes));
             let lack = lack.map(|why| Refusal::after(None, why.into(), false));
-            lack.or_else(|| volumes.refusal(node)).or_else(|| refusal(cluster, pod, &around, node))
+            lack.or_else(|| volumes.refusal(node))
+                .or_else(|| refusal(cluster, pod, &around, node))
         };
         if let Some(node) = pod.only_node.as_deref().and_then(|name| cluster.node(name))
             && check(node).is_none()
@@ -50,7 +60,9 @@ impl Scheduler {
             return Ok(Arc::clone(&node.name));
         }
         let total = cluster.nodes().len();
-        let hurries = total > SAMPLE_MIN && !has_preferences(pod, &around) && !self.full_samples.take(self.now);
+        let hurries = total > SAMPLE_MIN
+            && !has_preferences(pod, &around)
+            && !self.full_samples.take(self.now);
         let enough = sample(total);
         let mut untainted = 0;
         let mut fit = Vec::new();
@@ -67,16 +79,29 @@ impl Scheduler {
                 fit.push(node);
             }
         }
-        // A node deletes a replica that it cannot run. Other pods and claims keep their first node, and a node with Docker runs both kinds.
+        // A node deletes a replica that it cannot run. Other pods and claims keep their first node,
+        // and a node with Docker runs both kinds.
         let is_replica = stored.and_then(|stored| stored.metadata().controller());
-        let is_replica =
-            pod.claims.is_empty() && is_replica.is_some_and(|owner| REPLICATING.contains(&owner.kind.as_str()));
-        let runs_containers = |node: &&Node| node.spec.runtimes.as_deref().map(NodeRuntimes::runs_containers);
-        if needs.is_uncertain && !is_replica && fit.iter().any(|node| runs_containers(node) == Some(true)) {
+        let is_replica = pod.claims.is_empty()
+            && is_replica.is_some_and(|owner| REPLICATING.contains(&owner.kind.as_str()));
+        let runs_containers = |node: &&Node| {
+            node.spec
+                .runtimes
+                .as_deref()
+                .map(NodeRuntimes::runs_containers)
+        };
+        if needs.is_uncertain
+            && !is_replica
+            && fit.iter().any(|node| runs_containers(node) == Some(true))
+        {
             fit.retain(|node| runs_containers(node) != Some(false));
         }
-        best(pod, &around, &fit, rng)
-            .ok_or_else(|| refused.into_iter().map(|(node, why)| (Arc::clone(&node.name), why)).collect())
+        best(pod, &around, &fit, rng).ok_or_else(|| {
+            refused
+                .into_iter()
+                .map(|(node, why)| (Arc::clone(&node.name), why))
+                .collect()
+        })
     }
 }
 
@@ -87,8 +112,12 @@ fn best(pod: &PodInfo, around: &Surroundings, fit: &[&Node], rng: &mut Rng) -> O
     }
     let scores = scores(pod, around, fit);
     let highest = scores.iter().max()?;
-    let top: Vec<&&Node> =
-        fit.iter().zip(&scores).filter(|(_, score)| *score == highest).map(|(node, _)| node).collect();
+    let top: Vec<&&Node> = fit
+        .iter()
+        .zip(&scores)
+        .filter(|(_, score)| *score == highest)
+        .map(|(node, _)| node)
+        .collect();
     let chosen = top[rng.below(top.len() as u64) as usize];
     Some(Arc::clone(&chosen.name))
 }

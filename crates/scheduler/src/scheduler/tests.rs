@@ -19,9 +19,18 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        let now = Now { wall: Timestamp::from_secs(1_800_000_000), ..Now::default() };
+        let now = Now {
+            wall: Timestamp::from_secs(1_800_000_000),
+            ..Now::default()
+        };
         let store = Store::new(StoreOptions::default());
-        Self { store, scheduler: Scheduler::new(), rng: Rng::seeded(1), now, uids: 0 }
+        Self {
+            store,
+            scheduler: Scheduler::new(),
+            rng: Rng::seeded(1),
+            now,
+            uids: 0,
+        }
     }
 
     fn write(&mut self, write: Write) {
@@ -30,7 +39,10 @@ impl Cluster {
         };
         let before = self.store.view().revision();
         let mut entry = Entry::at(self.now.wall);
-        entry.transactions.push(Transaction { writes: vec![write], ..Transaction::default() });
+        entry.transactions.push(Transaction {
+            writes: vec![write],
+            ..Transaction::default()
+        });
         for result in self.store.apply(1, &entry) {
             result.unwrap();
         }
@@ -42,10 +54,26 @@ impl Cluster {
 
     fn put(&mut self, key: &ObjectKey, value: &Value) {
         let attributes = Attributes::from([
-            ("spec.nodeName".to_owned(), value["spec"]["nodeName"].as_str().unwrap_or_default().to_owned()),
-            ("status.phase".to_owned(), value["status"]["phase"].as_str().unwrap_or_default().to_owned()),
+            (
+                "spec.nodeName".to_owned(),
+                value["spec"]["nodeName"]
+                    .as_str()
+                    .unwrap_or_default()
+                    .to_owned(),
+            ),
+            (
+                "status.phase".to_owned(),
+                value["status"]["phase"]
+                    .as_str()
+                    .unwrap_or_default()
+                    .to_owned(),
+            ),
         ]);
-        let write = Write::Put { key: key.clone(), body: canonical_json(value).into(), attributes };
+        let write = Write::Put {
+            key: key.clone(),
+            body: canonical_json(value).into(),
+            attributes,
+        };
         self.write(write);
     }
 
@@ -78,7 +106,12 @@ impl Cluster {
     }
 
     fn set_phase(&mut self, name: &str, phase: &str) {
-        let mut value = self.store.view().object(&pod_key(name)).unwrap().value(None);
+        let mut value = self
+            .store
+            .view()
+            .object(&pod_key(name))
+            .unwrap()
+            .value(None);
         if let Some(metadata) = value["metadata"].as_object_mut() {
             metadata.remove("resourceVersion");
         }
@@ -93,8 +126,13 @@ impl Cluster {
     /// Schedules and carries out the decisions, a line each.
     fn schedule(&mut self) -> Vec<String> {
         let view = self.store.view();
-        let decisions = self.scheduler.schedule(&view, self.now, &mut self.rng, 10_000);
-        decisions.iter().map(|decision| self.carry_out(decision)).collect()
+        let decisions = self
+            .scheduler
+            .schedule(&view, self.now, &mut self.rng, 10_000);
+        decisions
+            .iter()
+            .map(|decision| self.carry_out(decision))
+            .collect()
     }
 
     fn carry_out(&mut self, decision: &Decision) -> String {
@@ -111,15 +149,24 @@ impl Cluster {
                 format!("{} -> {node}", pod.name)
             }
             Decision::Reserve { .. } => panic!("no pod here has a claim"),
-            Decision::Unschedulable { pod, message, nominated, victims, .. } => {
+            Decision::Unschedulable {
+                pod,
+                message,
+                nominated,
+                victims,
+                ..
+            } => {
                 if let Some(patch) = decision.status_patch(&view, self.now) {
-                    value["status"] = coracle_api::patch::merge_patch(&value["status"], &patch["status"]).unwrap();
+                    value["status"] =
+                        coracle_api::patch::merge_patch(&value["status"], &patch["status"])
+                            .unwrap();
                     self.put(pod, &value);
                 }
                 self.scheduler.finished(self.now, pod, true);
                 match nominated {
                     Some(node) => {
-                        let names: Vec<&str> = victims.iter().map(|victim| &*victim.pod.name).collect();
+                        let names: Vec<&str> =
+                            victims.iter().map(|victim| &*victim.pod.name).collect();
                         format!("{} waits for {node} without {}", pod.name, names.join(","))
                     }
                     None => format!("{}: {message}", pod.name),
@@ -138,7 +185,11 @@ fn pods_go_where_the_most_is_free() {
     let mut c = Cluster::new();
     c.node("a", json!({}));
     c.node("b", json!({}));
-    c.cpu("big", "2", json!({"nodeSelector": {"kubernetes.io/hostname": "a"}}));
+    c.cpu(
+        "big",
+        "2",
+        json!({"nodeSelector": {"kubernetes.io/hostname": "a"}}),
+    );
     assert_eq!(c.schedule(), ["big -> a"]);
     c.pod("one", json!({}));
     assert_eq!(c.schedule(), ["one -> b"]);
@@ -150,7 +201,10 @@ fn a_pod_that_restarts_all_containers_needs_a_node_that_declares_the_feature() {
     c.node("a", json!({}));
     c.pod("p", json!({"containers": [{"name": "c", "restartPolicyRules": [{"action": "RestartAllContainers"}]}]}));
     assert!(c.schedule()[0].contains("1 node(s) didn't match Pod's required features."));
-    c.node("a", json!({"status": {"declaredFeatures": ["RestartAllContainersOnContainerExits"]}}));
+    c.node(
+        "a",
+        json!({"status": {"declaredFeatures": ["RestartAllContainersOnContainerExits"]}}),
+    );
     c.now = c.now.after(Duration::from_secs(10));
     assert_eq!(c.schedule(), ["p -> a"]);
 }
@@ -165,7 +219,9 @@ fn an_image_that_is_a_function_somewhere_runs_only_on_nodes_with_that_function()
     c.pod("plain", of("worker:2"));
     assert_eq!(c.schedule(), ["plain -> a"]);
     c.pod("p", of("worker"));
-    assert!(c.schedule()[0].contains("1 node(s) didn't have the function that the pod's image names"));
+    assert!(
+        c.schedule()[0].contains("1 node(s) didn't have the function that the pod's image names")
+    );
     c.node("b", offering("docker.io/library/worker:latest", false));
     c.now = c.now.after(Duration::from_secs(10));
     assert_eq!(c.schedule(), ["p -> b"]);
@@ -187,22 +243,32 @@ fn reporting(role: &str, annotation: &str, value: &str) -> Value {
     })
 }
 
-/// Whether a pod of the image `web` gets the node that it selects, in a cluster of the nodes `other` and `reporter`.
+/// Whether a pod of the image `web` gets the node that it selects, in a cluster of the nodes
+/// `other` and `reporter`.
 fn is_placed_on(node: &str, reporter: Value) -> bool {
     let mut c = Cluster::new();
     c.node("other", reporting("control-plane", "example.com/note", ""));
     c.node("reporter", reporter);
     let selector = json!({"kubernetes.io/hostname": node});
-    c.pod("p", json!({"nodeSelector": selector, "containers": [{"name": "c", "image": "web"}]}));
+    c.pod(
+        "p",
+        json!({"nodeSelector": selector, "containers": [{"name": "c", "image": "web"}]}),
+    );
     c.schedule() == [format!("p -> {node}")]
 }
 
 #[test]
 fn what_a_worker_reports_about_an_image_counts_only_for_that_worker() {
     let obstacles = [
-        ("coracle.dev/image-imports", json!({WEB: ["acme:shop/stock"]})),
+        (
+            "coracle.dev/image-imports",
+            json!({WEB: ["acme:shop/stock"]}),
+        ),
         ("coracle.dev/container-images", json!({WEB: "container"})),
-        ("coracle.dev/container-images", json!({WEB: "otherArchitecture"})),
+        (
+            "coracle.dev/container-images",
+            json!({WEB: "otherArchitecture"}),
+        ),
     ];
     for (annotation, value) in obstacles {
         let report = |role| reporting(role, annotation, &value.to_string());
@@ -223,10 +289,23 @@ fn a_function_of_a_worker_keeps_no_pod_from_other_nodes() {
 #[test]
 fn other_functions_of_a_worker_do_not_stand_in_for_the_one_that_it_lacks() {
     let mut c = Cluster::new();
-    c.node("member", reporting("control-plane", "coracle.dev/functions", WEB));
-    c.node("worker", reporting("worker", "coracle.dev/functions", "docker.io/library/other:latest"));
+    c.node(
+        "member",
+        reporting("control-plane", "coracle.dev/functions", WEB),
+    );
+    c.node(
+        "worker",
+        reporting(
+            "worker",
+            "coracle.dev/functions",
+            "docker.io/library/other:latest",
+        ),
+    );
     let selector = json!({"kubernetes.io/hostname": "worker"});
-    c.pod("p", json!({"nodeSelector": selector, "containers": [{"name": "c", "image": "web"}]}));
+    c.pod(
+        "p",
+        json!({"nodeSelector": selector, "containers": [{"name": "c", "image": "web"}]}),
+    );
     assert!(c.schedule()[0].contains("1 node(s) didn't have the function"));
 }
 
@@ -263,15 +342,23 @@ fn without_nodes_the_pod_is_told_so() {
 fn every_reason_is_counted() {
     let mut c = Cluster::new();
     c.node("cordoned", json!({"spec": {"unschedulable": true}}));
-    c.node("tainted", json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}}));
-    c.node("small", json!({"status": {"allocatable": {"cpu": "500m", "memory": "1Mi"}}}));
+    c.node(
+        "tainted",
+        json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}}),
+    );
+    c.node(
+        "small",
+        json!({"status": {"allocatable": {"cpu": "500m", "memory": "1Mi"}}}),
+    );
     c.node("full", json!({"status": {"allocatable": {"pods": "0"}}}));
     c.pod("p", json!({}));
     assert_eq!(
         c.schedule(),
-        ["p: 0/4 nodes are available: 1 Insufficient cpu, 1 Insufficient memory, 1 Too many pods, \
+        [
+            "p: 0/4 nodes are available: 1 Insufficient cpu, 1 Insufficient memory, 1 Too many pods, \
           1 node(s) had untolerated taint(s), 1 node(s) were unschedulable. \
-          preemption: 0/4 nodes are available: 4 Preemption is not helpful for scheduling."]
+          preemption: 0/4 nodes are available: 4 Preemption is not helpful for scheduling."
+        ]
     );
 }
 
@@ -280,11 +367,20 @@ fn own_settings_of_a_runtime_are_no_resource_that_a_node_lacks() {
     let mut c = Cluster::new();
     c.node("a", json!({}));
     let resources = json!({"requests": {"coracle.dev/fuel": "1000"}});
-    c.pod("fuel", json!({"containers": [{"name": "c", "resources": resources}]}));
-    c.pod("gpu", json!({"containers": [{"name": "c", "resources": {"requests": {"example.com/gpu": "1"}}}]}));
+    c.pod(
+        "fuel",
+        json!({"containers": [{"name": "c", "resources": resources}]}),
+    );
+    c.pod(
+        "gpu",
+        json!({"containers": [{"name": "c", "resources": {"requests": {"example.com/gpu": "1"}}}]}),
+    );
     let decided = c.schedule();
     assert_eq!(decided[0], "fuel -> a");
-    assert!(decided[1].starts_with("gpu: 0/1 nodes are available: 1 Insufficient example.com/gpu."), "{decided:?}");
+    assert!(
+        decided[1].starts_with("gpu: 0/1 nodes are available: 1 Insufficient example.com/gpu."),
+        "{decided:?}"
+    );
 }
 
 #[test]
@@ -292,9 +388,9 @@ fn node_affinity_and_tolerations_are_respected() {
     let mut c = Cluster::new();
     c.node("a", json!({"metadata": {"labels": {"disk": "ssd"}}, "spec": {"taints": [{"key": "k", "value": "v", "effect": "NoSchedule"}]}}));
     c.node("b", json!({}));
-    let terms = json!([{"matchExpressions": [{"key": "disk", "operator": "In", "values": ["ssd"]}]}]);
-    let affinity =
-        json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}});
+    let terms =
+        json!([{"matchExpressions": [{"key": "disk", "operator": "In", "values": ["ssd"]}]}]);
+    let affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}});
     c.pod("strict", json!({"affinity": affinity}));
     c.pod("tolerant", json!({"affinity": affinity, "tolerations": [{"key": "k", "operator": "Equal", "value": "v"}]}));
     assert_eq!(
@@ -312,7 +408,8 @@ fn node_affinity_and_tolerations_are_respected() {
 fn a_port_of_the_node_is_taken_once() {
     let mut c = Cluster::new();
     c.node("a", json!({}));
-    let spec = json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
+    let spec =
+        json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
     c.pod("first", spec.clone());
     c.pod("second", spec);
     let decided = c.schedule();
@@ -331,9 +428,14 @@ fn anti_affinity_keeps_pods_apart_and_affinity_brings_them_together() {
         c.pod(name, apart.clone());
     }
     let decided = c.schedule();
-    assert!(decided[0].contains("->") && decided[1].contains("->"), "{decided:?}");
+    assert!(
+        decided[0].contains("->") && decided[1].contains("->"),
+        "{decided:?}"
+    );
     assert_ne!(decided[0].rsplit(' ').next(), decided[1].rsplit(' ').next());
-    assert!(decided[2].starts_with("three: 0/2 nodes are available: 2 node(s) didn't match pod anti-affinity rules."));
+    assert!(decided[2].starts_with(
+        "three: 0/2 nodes are available: 2 node(s) didn't match pod anti-affinity rules."
+    ));
     c.pod("plain", json!({}));
     assert!(c.schedule()[0].contains("2 node(s) didn't satisfy existing pods anti-affinity rules"));
 
@@ -344,7 +446,11 @@ fn anti_affinity_keeps_pods_apart_and_affinity_brings_them_together() {
     for name in ["one", "two", "three"] {
         c.pod(name, together.clone());
     }
-    let nodes: Vec<String> = c.schedule().iter().map(|line| line.rsplit(' ').next().unwrap().to_owned()).collect();
+    let nodes: Vec<String> = c
+        .schedule()
+        .iter()
+        .map(|line| line.rsplit(' ').next().unwrap().to_owned())
+        .collect();
     assert!(nodes.iter().all(|node| *node == nodes[0]), "{nodes:?}");
 }
 
@@ -365,7 +471,10 @@ fn a_waiting_pod_is_placed_once_its_companion_arrives_or_its_rival_gets_other_la
         if let Some(app) = before {
             c.put(&pod_key("x"), &pod(app, "a"));
         }
-        c.pod("y", json!({"affinity": {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}}));
+        c.pod(
+            "y",
+            json!({"affinity": {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}}),
+        );
         assert!(c.schedule()[0].starts_with("y: 0/1 nodes"));
         c.put(&pod_key("x"), &pod(app, node));
         c.schedule();
@@ -378,7 +487,10 @@ fn a_waiting_pod_is_placed_once_its_companion_arrives_or_its_rival_gets_other_la
 fn spread_constraints_bound_the_skew() {
     let mut c = Cluster::new();
     c.node("a", json!({"metadata": {"labels": {"zone": "1"}}}));
-    c.node("b", json!({"metadata": {"labels": {"zone": "2"}}, "status": {"allocatable": {"pods": "1"}}}));
+    c.node(
+        "b",
+        json!({"metadata": {"labels": {"zone": "2"}}, "status": {"allocatable": {"pods": "1"}}}),
+    );
     c.node("c", json!({}));
     let constraint = json!({
         "maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule",
@@ -388,8 +500,16 @@ fn spread_constraints_bound_the_skew() {
         c.pod(name, json!({"topologySpreadConstraints": [constraint]}));
     }
     let decided = c.schedule();
-    assert_eq!(decided.iter().filter(|line| line.ends_with("-> a")).count(), 2, "{decided:?}");
-    assert_eq!(decided.iter().filter(|line| line.ends_with("-> b")).count(), 1, "{decided:?}");
+    assert_eq!(
+        decided.iter().filter(|line| line.ends_with("-> a")).count(),
+        2,
+        "{decided:?}"
+    );
+    assert_eq!(
+        decided.iter().filter(|line| line.ends_with("-> b")).count(),
+        1,
+        "{decided:?}"
+    );
     assert!(
         decided[3].contains(
             "0/3 nodes are available: 1 Too many pods, 1 node(s) didn't match pod topology spread constraints, \
@@ -410,7 +530,11 @@ fn pods_of_one_controller_are_spread_over_nodes() {
     }
     let decided = c.schedule();
     for node in ["a", "b", "c"] {
-        assert_eq!(decided.iter().filter(|line| line.ends_with(node)).count(), 2, "{decided:?}");
+        assert_eq!(
+            decided.iter().filter(|line| line.ends_with(node)).count(),
+            2,
+            "{decided:?}"
+        );
     }
 }
 
@@ -438,10 +562,16 @@ fn a_pod_that_never_preempts_says_so() {
     c.node("a", json!({}));
     c.cpu("low", "4", json!({"priority": 1}));
     c.schedule();
-    c.cpu("high", "4", json!({"priority": 10, "preemptionPolicy": "Never"}));
+    c.cpu(
+        "high",
+        "4",
+        json!({"priority": 10, "preemptionPolicy": "Never"}),
+    );
     assert_eq!(
         c.schedule(),
-        ["high: 0/1 nodes are available: 1 Insufficient cpu. preemption: not eligible due to preemptionPolicy=Never."]
+        [
+            "high: 0/1 nodes are available: 1 Insufficient cpu. preemption: not eligible due to preemptionPolicy=Never."
+        ]
     );
 }
 
@@ -501,7 +631,9 @@ fn three_thousand_pods_fill_a_hundred_nodes_evenly() {
     let decisions = c.scheduler.schedule(&view, c.now, &mut c.rng, 3000);
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for decision in &decisions {
-        let Decision::Bind { node, .. } = decision else { panic!("{decision:?}") };
+        let Decision::Bind { node, .. } = decision else {
+            panic!("{decision:?}")
+        };
         *counts.entry(node.clone()).or_default() += 1;
     }
     assert!(counts.values().all(|count| *count == 30), "{counts:?}");
@@ -523,7 +655,8 @@ fn a_pod_that_ends_makes_room_and_a_status_that_changes_does_not() {
 }
 
 #[test]
-fn a_pod_that_makes_the_scheduler_panic_waits_and_the_others_are_placed_with_all_that_is_known_made_anew() {
+fn a_pod_that_makes_the_scheduler_panic_waits_and_the_others_are_placed_with_all_that_is_known_made_anew()
+ {
     let mut c = Cluster::new();
     c.node("a", json!({}));
     c.cpu("placed", "1", json!({}));
@@ -540,9 +673,15 @@ fn a_pod_that_makes_the_scheduler_panic_waits_and_the_others_are_placed_with_all
         scheduler.cluster.remove_node("a");
         panic!("a fault");
     });
-    assert_eq!(c.carry_out(&decision), format!("bad: {}", reasons::PANICKED));
+    assert_eq!(
+        c.carry_out(&decision),
+        format!("bad: {}", reasons::PANICKED)
+    );
     let decided = c.schedule();
-    assert!(decided[0].starts_with("large: 0/1 nodes are available: 1 Insufficient cpu."), "{decided:?}");
+    assert!(
+        decided[0].starts_with("large: 0/1 nodes are available: 1 Insufficient cpu."),
+        "{decided:?}"
+    );
     assert_eq!(decided.len(), 1);
     c.now = c.now.after(Duration::from_secs(1));
     assert!(c.schedule().contains(&"bad -> a".to_owned()));
@@ -554,10 +693,21 @@ fn requests_beyond_all_bounds_fit_nowhere_and_leave_room_to_count() {
     c.node("a", json!({}));
     c.cpu("low", "1", json!({"priority": 1}));
     assert_eq!(c.schedule(), ["low -> a"]);
-    let resources = json!({"requests": {"cpu": "9223372036854775807", "memory": "9223372036854775807"}});
-    c.pod("by-hand", json!({"nodeName": "a", "containers": [{"name": "c", "resources": resources}]}));
-    c.pod("more", json!({"priority": 9, "containers": [{"name": "c", "resources": resources}]}));
-    assert!(c.schedule()[0].starts_with("more: 0/1 nodes are available: 1 Insufficient cpu, 1 Insufficient memory."));
+    let resources =
+        json!({"requests": {"cpu": "9223372036854775807", "memory": "9223372036854775807"}});
+    c.pod(
+        "by-hand",
+        json!({"nodeName": "a", "containers": [{"name": "c", "resources": resources}]}),
+    );
+    c.pod(
+        "more",
+        json!({"priority": 9, "containers": [{"name": "c", "resources": resources}]}),
+    );
+    assert!(
+        c.schedule()[0].starts_with(
+            "more: 0/1 nodes are available: 1 Insufficient cpu, 1 Insufficient memory."
+        )
+    );
 }
 
 #[test]
@@ -576,8 +726,17 @@ fn a_flood_fills_a_large_cluster_evenly_and_still_follows_preferences() {
     }
     c.schedule();
     for node in c.scheduler.cluster.nodes() {
-        let expected = if node.name.starts_with("roomy") { 8..=12 } else { 0..=0 };
-        assert!(expected.contains(&node.pods.len()), "{} has {} pods", node.name, node.pods.len());
+        let expected = if node.name.starts_with("roomy") {
+            8..=12
+        } else {
+            0..=0
+        };
+        assert!(
+            expected.contains(&node.pods.len()),
+            "{} has {} pods",
+            node.name,
+            node.pods.len()
+        );
     }
 }
 
@@ -589,7 +748,10 @@ fn equal_pods_share_their_template_and_labels() {
     c.pod("two", json!({}));
     c.schedule();
     let pods: Vec<_> = c.scheduler.cluster.placed().map(|(_, pod)| pod).collect();
-    assert!(Arc::ptr_eq(&pods[0].template, &pods[1].template) && Arc::ptr_eq(&pods[0].labels, &pods[1].labels));
+    assert!(
+        Arc::ptr_eq(&pods[0].template, &pods[1].template)
+            && Arc::ptr_eq(&pods[0].labels, &pods[1].labels)
+    );
 }
 
 #[test]
@@ -598,7 +760,8 @@ fn adjusted_surroundings_equal_those_counted_anew() {
     for (name, zone) in [("a", "1"), ("b", "1"), ("c", "2")] {
         c.node(name, json!({"metadata": {"labels": {"zone": zone}}}));
     }
-    let by = |key: &str| json!({"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": key});
+    let by =
+        |key: &str| json!({"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": key});
     let spec = json!({"topologySpreadConstraints": [by("zone")], "affinity": {"podAntiAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": [by("kubernetes.io/hostname")],
         "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 5, "podAffinityTerm": by("zone")}],
@@ -624,7 +787,9 @@ fn a_node_that_comes_back_still_has_its_pods() {
     let mut c = Cluster::new();
     c.cpu("early", "4", json!({"nodeName": "a"}));
     c.node("a", json!({}));
-    c.write(Write::Delete { key: ObjectKey::new(NODES, "", "a") });
+    c.write(Write::Delete {
+        key: ObjectKey::new(NODES, "", "a"),
+    });
     c.node("a", json!({}));
     c.pod("p", json!({}));
     assert!(c.schedule()[0].contains("Insufficient cpu"));

@@ -1,4 +1,5 @@
-//! Members agree: at most one leads in a term, equal places of two logs hold the same, and equal revisions are equal states.
+//! Members agree: at most one leads in a term, equal places of two logs hold the same, and equal
+//! revisions are equal states.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +38,10 @@ impl Agreement {
             return Ok(());
         }
         let why = format!("members {} and {} lead in term {term}", other.0, member.0);
-        Err(Broken { property: "one leader a term", why })
+        Err(Broken {
+            property: "one leader a term",
+            why,
+        })
     }
 
     /// A member hands entries to its disk.
@@ -48,11 +52,20 @@ impl Agreement {
             hash.update([entry.kind as u8]);
             hash.update(&entry.data);
             let hash: Hash = hash.finalize().into();
-            let known = self.log.entry((entry.index, entry.term)).or_insert((hash, before));
+            let known = self
+                .log
+                .entry((entry.index, entry.term))
+                .or_insert((hash, before));
             let other_before = before.is_some() && known.1.is_some() && known.1 != before;
             if known.0 != hash || other_before {
-                let why = format!("entry {} of term {} is another one on member {}", entry.index, entry.term, member.0);
-                return Err(Broken { property: "log matching", why });
+                let why = format!(
+                    "entry {} of term {} is another one on member {}",
+                    entry.index, entry.term, member.0
+                );
+                return Err(Broken {
+                    property: "log matching",
+                    why,
+                });
             }
             known.1 = known.1.or(before);
             before = Some(entry.term);
@@ -64,7 +77,10 @@ impl Agreement {
     pub(crate) fn changed(&mut self, member: MemberId, view: &View, changes: &[Change]) -> Checked {
         let broken = |revision: Revision| {
             let why = format!("revision {revision} is another one on member {}", member.0);
-            Err(Broken { property: "state machine safety", why })
+            Err(Broken {
+                property: "state machine safety",
+                why,
+            })
         };
         for group in changes.chunk_by(|a, b| a.revision == b.revision) {
             let mut each: Vec<Hash> = group.iter().map(hash_of).collect();
@@ -74,7 +90,11 @@ impl Agreement {
                 return broken(group[0].revision);
             }
         }
-        if view.revision().0.is_multiple_of(WHOLE_EVERY) { self.whole(member, view) } else { Ok(()) }
+        if view.revision().0.is_multiple_of(WHOLE_EVERY) {
+            self.whole(member, view)
+        } else {
+            Ok(())
+        }
     }
 
     /// Compares a member's whole state.
@@ -83,8 +103,15 @@ impl Agreement {
         if *self.states.entry(view.revision()).or_insert(digest) == digest {
             return Ok(());
         }
-        let why = format!("the state of revision {} is another one on member {}", view.revision(), member.0);
-        Err(Broken { property: "state machine safety", why })
+        let why = format!(
+            "the state of revision {} is another one on member {}",
+            view.revision(),
+            member.0
+        );
+        Err(Broken {
+            property: "state machine safety",
+            why,
+        })
     }
 }
 

@@ -1,4 +1,5 @@
-//! A container has at most one running instance and a pod one node, across all restarts and crashes.
+//! A container has at most one running instance and a pod one node, across all restarts and
+//! crashes.
 
 use std::collections::BTreeMap;
 
@@ -20,21 +21,36 @@ impl OneInstance {
         match event {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) } => {
                 let key = (id.pod.clone(), id.container.clone());
-                if let Some((other, instance)) = self.running.insert(key, (node.to_owned(), id.instance)) {
-                    let why = format!("{id} started on {node} while instance {instance} runs on {other}");
-                    return Err(Broken { property: "one instance of a container", why });
+                if let Some((other, instance)) =
+                    self.running.insert(key, (node.to_owned(), id.instance))
+                {
+                    let why =
+                        format!("{id} started on {node} while instance {instance} runs on {other}");
+                    return Err(Broken {
+                        property: "one instance of a container",
+                        why,
+                    });
                 }
                 let elsewhere = self.running.range((id.pod.clone(), String::new())..);
                 let mut elsewhere = elsewhere.take_while(|((pod, _), _)| *pod == id.pod);
-                if let Some(((_, container), (other, _))) = elsewhere.find(|(_, (other, _))| other != node) {
-                    let why = format!("{id} started on {node} while {container} of its pod runs on {other}");
-                    return Err(Broken { property: "one node of a pod", why });
+                if let Some(((_, container), (other, _))) =
+                    elsewhere.find(|(_, (other, _))| other != node)
+                {
+                    let why = format!(
+                        "{id} started on {node} while {container} of its pod runs on {other}"
+                    );
+                    return Err(Broken {
+                        property: "one node of a pod",
+                        why,
+                    });
                 }
             }
             RuntimeEvent::ContainerExited { id, .. } => {
                 self.running.remove(&(id.pod.clone(), id.container.clone()));
             }
-            RuntimeEvent::SandboxRemoved { pod } => self.running.retain(|(owner, _), _| owner != pod),
+            RuntimeEvent::SandboxRemoved { pod } => {
+                self.running.retain(|(owner, _), _| owner != pod)
+            }
             _ => {}
         }
         Ok(())
@@ -53,7 +69,9 @@ impl OneInstance {
 /// A pod that has a node keeps it.
 pub(super) fn changed(changes: &[Change]) -> Checked {
     for change in changes {
-        let (Some(old), Some(new)) = (&change.old, &change.new) else { continue };
+        let (Some(old), Some(new)) = (&change.old, &change.new) else {
+            continue;
+        };
         if new.key().resource != PODS || old.metadata().uid != new.metadata().uid {
             continue;
         }
@@ -61,7 +79,10 @@ pub(super) fn changed(changes: &[Change]) -> Checked {
         let now = new.attribute("spec.nodeName");
         if !before.is_empty() && before != now {
             let why = format!("{} went from {before} to {now:?}", new.key());
-            return Err(Broken { property: "one node of a pod", why });
+            return Err(Broken {
+                property: "one node of a pod",
+                why,
+            });
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! A ReplicaSet never has more pods than it was asked for, not even after a crash in the middle of making them.
+//! A ReplicaSet never has more pods than it was asked for, not even after a crash in the middle of
+//! making them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +33,8 @@ impl ReplicaBounds {
             match (&change.old, &change.new) {
                 (_, Some(set)) if set.key().resource == REPLICA_SETS => self.note(at, set),
                 (Some(set), None) if set.key().resource == REPLICA_SETS => {
-                    self.wanted.retain(|uid, _| set.metadata().uid.as_ref() != Some(uid));
+                    self.wanted
+                        .retain(|uid, _| set.metadata().uid.as_ref() != Some(uid));
                 }
                 (None, Some(pod)) if pod.key().resource == PODS => self.check(at, view, pod)?,
                 _ => {}
@@ -42,7 +44,9 @@ impl ReplicaBounds {
     }
 
     fn note(&mut self, at: Instant, set: &Object) {
-        let Some(uid) = set.metadata().uid.clone() else { return };
+        let Some(uid) = set.metadata().uid.clone() else {
+            return;
+        };
         let replicas = replicas_of(set);
         let wanted = self.wanted.entry(uid).or_default();
         wanted.before.retain(|(until, _)| *until > at);
@@ -54,17 +58,39 @@ impl ReplicaBounds {
 
     /// Looks at a new pod's ReplicaSet.
     fn check(&self, at: Instant, view: &View, pod: &Object) -> Checked {
-        let Some(owner) = pod.metadata().owner_references.iter().find(|owner| owner.controller == Some(true)) else {
+        let Some(owner) = pod
+            .metadata()
+            .owner_references
+            .iter()
+            .find(|owner| owner.controller == Some(true))
+        else {
             return Ok(());
         };
-        let Some(wanted) = self.wanted.get(&owner.uid) else { return Ok(()) };
-        let before = wanted.before.iter().filter(|(until, _)| *until > at).map(|(_, replicas)| *replicas);
+        let Some(wanted) = self.wanted.get(&owner.uid) else {
+            return Ok(());
+        };
+        let before = wanted
+            .before
+            .iter()
+            .filter(|(until, _)| *until > at)
+            .map(|(_, replicas)| *replicas);
         // A change of the set can leave the window before the check sees it.
-        let most = before.chain(view.by_uid(&owner.uid).map(|set| replicas_of(set))).fold(wanted.now, u64::max);
-        let active = view.owned_by(&owner.uid).filter(|pod| is_active(pod)).count() as u64;
+        let most = before
+            .chain(view.by_uid(&owner.uid).map(|set| replicas_of(set)))
+            .fold(wanted.now, u64::max);
+        let active = view
+            .owned_by(&owner.uid)
+            .filter(|pod| is_active(pod))
+            .count() as u64;
         if active > most {
-            let why = format!("ReplicaSet {} has {active} pods and wants {most}", owner.name);
-            return Err(Broken { property: "replica bounds", why });
+            let why = format!(
+                "ReplicaSet {} has {active} pods and wants {most}",
+                owner.name
+            );
+            return Err(Broken {
+                property: "replica bounds",
+                why,
+            });
         }
         Ok(())
     }

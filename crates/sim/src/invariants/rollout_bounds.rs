@@ -1,8 +1,9 @@
-//! While only rollouts change Deployments, each keeps its `maxSurge` and `maxUnavailable`. That holds for any behaviour of the new
-//! containers, and under any fault.
+//! While only rollouts change Deployments, each keeps its `maxSurge` and `maxUnavailable`. That
+//! holds for any behaviour of the new containers, and under any fault.
 //!
-//! The nodes' runtimes decide availability, not the statuses. Failed members change nothing here. Pods lost with a node are not the rollout's
-//! fault. They may be missing until they are replaced, but not again afterwards.
+//! The nodes' runtimes decide availability, not the statuses. Failed members change nothing here.
+//! Pods lost with a node are not the rollout's fault. They may be missing until they are replaced,
+//! but not again afterwards.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use super::replica_bounds::is_active;
 use super::serving::Serving;
 use super::{Broken, Checked};
 
-/// The least time that a failure excuses missing pods. Decisions from before the failure may be in flight.
+/// The least time that a failure excuses missing pods. Decisions from before the failure may be in
+/// flight.
 const ON_ITS_WAY: Duration = Duration::from_secs(10);
 
 /// The state of the check.
@@ -25,18 +27,29 @@ const ON_ITS_WAY: Duration = Duration::from_secs(10);
 pub(crate) struct RolloutBounds {
     /// Whether the bounds apply now, because no client changes replica counts.
     pub(crate) hold: bool,
-    /// By Deployment: when each of its ready pods lost its containers with its node, unless that was made up for.
+    /// By Deployment: when each of its ready pods lost its containers with its node, unless that
+    /// was made up for.
     lost: BTreeMap<Uid, BTreeMap<Uid, Timestamp>>,
 }
 
 impl RolloutBounds {
     /// Looks at every Deployment when a pod or one of its owners changed.
-    pub(super) fn changed(&mut self, now: Now, view: &View, serving: &Serving, changes: &[Change]) -> Checked {
+    pub(super) fn changed(
+        &mut self,
+        now: Now,
+        view: &View,
+        serving: &Serving,
+        changes: &[Change],
+    ) -> Checked {
         let matters = |change: &Change| {
             let resource = change.object().map(|object| &object.key().resource);
             resource.is_some_and(|resource| [PODS, REPLICA_SETS, DEPLOYMENTS].contains(resource))
         };
-        if changes.iter().any(matters) { self.check(now, view, serving) } else { Ok(()) }
+        if changes.iter().any(matters) {
+            self.check(now, view, serving)
+        } else {
+            Ok(())
+        }
     }
 
     /// Looks at every Deployment.
@@ -44,24 +57,46 @@ impl RolloutBounds {
         if !self.hold {
             return Ok(());
         }
-        view.list(&DEPLOYMENTS, None).try_for_each(|deployment| self.one(now.wall, view, serving, deployment))
+        view.list(&DEPLOYMENTS, None)
+            .try_for_each(|deployment| self.one(now.wall, view, serving, deployment))
     }
 
     /// A node's containers end with it.
     pub(super) fn node_lost(&mut self, now: Now, node: &str, view: &View, serving: &Serving) {
-        let owner = |object: &Object| object.metadata().controller().map(|owner| owner.uid.clone());
-        for pod in view.list(&PODS, None).filter(|pod| pod.attribute("spec.nodeName") == node) {
+        let owner = |object: &Object| {
+            object
+                .metadata()
+                .controller()
+                .map(|owner| owner.uid.clone())
+        };
+        for pod in view
+            .list(&PODS, None)
+            .filter(|pod| pod.attribute("spec.nodeName") == node)
+        {
             let deployment = owner(pod).and_then(|set| owner(view.by_uid(&set)?));
-            let (Some(deployment), Some(uid)) = (deployment, &pod.metadata().uid) else { continue };
+            let (Some(deployment), Some(uid)) = (deployment, &pod.metadata().uid) else {
+                continue;
+            };
             if serving.ready_since(now.wall, pod).is_some() {
-                self.lost.entry(deployment).or_default().insert(uid.clone(), now.wall);
+                self.lost
+                    .entry(deployment)
+                    .or_default()
+                    .insert(uid.clone(), now.wall);
             }
         }
     }
 
-    fn one(&mut self, now: Timestamp, view: &View, serving: &Serving, deployment: &Object) -> Checked {
+    fn one(
+        &mut self,
+        now: Timestamp,
+        view: &View,
+        serving: &Serving,
+        deployment: &Object,
+    ) -> Checked {
         let spec = &deployment.value(None)["spec"];
-        let Some(uid) = &deployment.metadata().uid else { return Ok(()) };
+        let Some(uid) = &deployment.metadata().uid else {
+            return Ok(());
+        };
         let rolling = &spec["strategy"]["rollingUpdate"];
         if rolling.is_null() {
             return Ok(());
@@ -70,15 +105,25 @@ impl RolloutBounds {
         let surge = share(&rolling["maxSurge"], replicas, u64::div_ceil);
         let unavailable = share(&rolling["maxUnavailable"], replicas, |a, b| a / b);
         // Both cannot be nothing, or it would never roll.
-        let unavailable = if surge == 0 { unavailable.max(1) } else { unavailable };
+        let unavailable = if surge == 0 {
+            unavailable.max(1)
+        } else {
+            unavailable
+        };
         let min_ready = Duration::from_secs(spec["minReadySeconds"].as_u64().unwrap_or(0));
-        let sets = view.owned_by(uid).filter_map(|set| set.metadata().uid.as_ref());
-        let pods = sets.flat_map(|set| view.owned_by(set)).filter(|pod| is_active(pod));
-        // Each with whether it is available; the API counts from the second in which a pod became ready.
+        let sets = view
+            .owned_by(uid)
+            .filter_map(|set| set.metadata().uid.as_ref());
+        let pods = sets
+            .flat_map(|set| view.owned_by(set))
+            .filter(|pod| is_active(pod));
+        // Each with whether it is available; the API counts from the second in which a pod became
+        // ready.
         let pods: BTreeMap<Option<&Uid>, bool> = pods
             .map(|pod| {
                 let since = serving.ready_since(now, pod);
-                let available = since.is_some_and(|since| since.truncate_to_secs() + min_ready <= now);
+                let available =
+                    since.is_some_and(|since| since.truncate_to_secs() + min_ready <= now);
                 (pod.metadata().uid.as_ref(), available)
             })
             .collect();
@@ -93,14 +138,22 @@ impl RolloutBounds {
                 "Deployment {name} has {active} pods, {available} of them available, and is to have {replicas} + {surge} - {unavailable}; \
                  nodes took {lost}"
             );
-            return Err(Broken { property: "rollout bounds", why });
+            return Err(Broken {
+                property: "rollout bounds",
+                why,
+            });
         }
         // A pod with a stale status looks available to controllers until it recovers or is gone.
         let is_over = |(pod, at): &(&Uid, &Timestamp)| {
             **at + ON_ITS_WAY < now && pods.get(&Some(*pod)).is_none_or(|available| *available)
         };
-        let mut over: Vec<Uid> = lost.iter().filter(is_over).map(|(pod, _)| pod.clone()).collect();
-        // Recovered pods go first. If one stayed in place of a deleted pod, its next loss would not count.
+        let mut over: Vec<Uid> = lost
+            .iter()
+            .filter(is_over)
+            .map(|(pod, _)| pod.clone())
+            .collect();
+        // Recovered pods go first. If one stayed in place of a deleted pod, its next loss would not
+        // count.
         over.sort_by_key(|pod| !pods.contains_key(&Some(pod)));
         over.truncate(lost.len() - missing);
         lost.retain(|pod, _| !over.contains(pod));
@@ -110,6 +163,11 @@ impl RolloutBounds {
 
 /// A number or a percentage.
 fn share(value: &Value, of: u64, divide: impl Fn(u64, u64) -> u64) -> u64 {
-    let percent = value.as_str().and_then(|text| text.strip_suffix('%')?.parse::<u64>().ok());
-    percent.map_or_else(|| value.as_u64().unwrap_or(0), |percent| divide(percent * of, 100))
+    let percent = value
+        .as_str()
+        .and_then(|text| text.strip_suffix('%')?.parse::<u64>().ok());
+    percent.map_or_else(
+        || value.as_u64().unwrap_or(0),
+        |percent| divide(percent * of, 100),
+    )
 }

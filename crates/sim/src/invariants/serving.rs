@@ -1,4 +1,5 @@
-//! Which pods serve, as the runtimes of their nodes have it. Statuses say the same, or they are wrong.
+//! Which pods serve, as the runtimes of their nodes have it. Statuses say the same, or they are
+//! wrong.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use coracle_base::Timestamp;
 use coracle_runtime::RuntimeEvent;
 use serde_json::Value;
 
-/// How long a container without a readiness probe runs before it is ready, unless it listens earlier.
+/// How long a container without a readiness probe runs before it is ready, unless it listens
+/// earlier.
 const READY_AFTER: Duration = Duration::from_secs(1);
 
 /// The containers that run, by pod and name.
@@ -32,18 +34,30 @@ impl Serving {
     pub(super) fn runtime(&mut self, now: Timestamp, node: &str, event: &RuntimeEvent) -> bool {
         match event {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) } => {
-                let running = Running { node: node.to_owned(), instance: id.instance, started: now, listens: None };
-                self.running.insert((id.pod.clone(), id.container.clone()), running);
+                let running = Running {
+                    node: node.to_owned(),
+                    instance: id.instance,
+                    started: now,
+                    listens: None,
+                };
+                self.running
+                    .insert((id.pod.clone(), id.container.clone()), running);
             }
             RuntimeEvent::Listening { id } => {
-                let running = self.running.get_mut(&(id.pod.clone(), id.container.clone()));
+                let running = self
+                    .running
+                    .get_mut(&(id.pod.clone(), id.container.clone()));
                 if let Some(running) = running.filter(|running| running.instance == id.instance) {
                     running.listens.get_or_insert(now);
                 }
             }
             RuntimeEvent::ContainerExited { id, .. } => {
                 let key = (id.pod.clone(), id.container.clone());
-                if self.running.get(&key).is_some_and(|running| running.instance == id.instance) {
+                if self
+                    .running
+                    .get(&key)
+                    .is_some_and(|running| running.instance == id.instance)
+                {
                     self.running.remove(&key);
                     return true;
                 }
@@ -74,8 +88,12 @@ impl Serving {
     }
 
     fn container_ready_since(&self, pod: &Uid, container: &Value) -> Option<Timestamp> {
-        let running = self.running.get(&(pod.clone(), container["name"].as_str()?.to_owned()))?;
-        let lasted = container["readinessProbe"].is_null().then(|| running.started + READY_AFTER);
+        let running = self
+            .running
+            .get(&(pod.clone(), container["name"].as_str()?.to_owned()))?;
+        let lasted = container["readinessProbe"]
+            .is_null()
+            .then(|| running.started + READY_AFTER);
         [running.listens, lasted].into_iter().flatten().min()
     }
 }

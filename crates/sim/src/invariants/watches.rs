@@ -1,5 +1,5 @@
-//! Watches are gapless and ordered. A client gets every committed change exactly once, through any members. It must list again only
-//! if the window has dropped a change that it missed.
+//! Watches are gapless and ordered. A client gets every committed change exactly once, through any
+//! members. It must list again only if the window has dropped a change that it missed.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ pub(crate) struct Topic {
     /// Some changes up to here were gone before they could be seen.
     unseen: Revision,
     facts: Vec<Fact>,
-    /// The changes in other namespaces. A resource has one window, as in Kubernetes, so they also end a watch.
+    /// The changes in other namespaces. A resource has one window, as in Kubernetes, so they also
+    /// end a watch.
     elsewhere: Vec<(Revision, Timestamp)>,
 }
 
@@ -52,23 +53,40 @@ impl Cursor {
 }
 
 fn broken(why: String) -> Checked {
-    Err(Broken { property: "watches are gapless and in order", why })
+    Err(Broken {
+        property: "watches are gapless and in order",
+        why,
+    })
 }
 
 impl Topic {
     pub(crate) fn new(resource: GroupResource, namespace: Option<String>, since: Revision) -> Self {
-        Self { resource, namespace, since, unseen: Revision(0), facts: Vec::new(), elsewhere: Vec::new() }
+        Self {
+            resource,
+            namespace,
+            since,
+            unseen: Revision(0),
+            facts: Vec::new(),
+            elsewhere: Vec::new(),
+        }
     }
 
     /// Notes the changes after a view whose last entry was made at a time.
     pub(crate) fn changed(&mut self, before: Timestamp, changes: &[Change]) {
         for change in changes {
-            let Some(object) = change.object().filter(|object| object.key().resource == self.resource) else {
+            let Some(object) = change
+                .object()
+                .filter(|object| object.key().resource == self.resource)
+            else {
                 continue;
             };
             let namespace = object.key().namespace.to_string();
             let name = object.key().name.to_string();
-            if self.namespace.as_ref().is_some_and(|wanted| *wanted != namespace) {
+            if self
+                .namespace
+                .as_ref()
+                .is_some_and(|wanted| *wanted != namespace)
+            {
                 self.elsewhere.push((change.revision, before));
                 continue;
             }
@@ -77,7 +95,13 @@ impl Topic {
                 (Some(_), Some(_)) => "MODIFIED",
                 (Some(_), None) => "DELETED",
             };
-            self.facts.push(Fact { revision: change.revision, kind, namespace, name, at: before });
+            self.facts.push(Fact {
+                revision: change.revision,
+                kind,
+                namespace,
+                name,
+                at: before,
+            });
         }
     }
 
@@ -98,23 +122,40 @@ impl Topic {
 
     /// A list was answered: it is the state at its revision.
     pub(crate) fn listed(&self, cursor: &mut Cursor, list: &Value, now: &View) -> Checked {
-        let Some(revision) = revision(&list["metadata"]) else { return broken("a list has no revision".into()) };
+        let Some(revision) = revision(&list["metadata"]) else {
+            return broken("a list has no revision".into());
+        };
         if revision < cursor.position {
-            return broken(format!("a list is at {revision} after {} was seen", cursor.position));
+            return broken(format!(
+                "a list is at {revision} after {} was seen",
+                cursor.position
+            ));
         }
         if let Ok(then) = now.at(revision) {
             let there = then.list(&self.resource, self.namespace.as_deref());
-            let there: Vec<(String, Option<Revision>)> =
-                there.map(|object| (object.key().name.to_string(), Some(object.revision()))).collect();
+            let there: Vec<(String, Option<Revision>)> = there
+                .map(|object| (object.key().name.to_string(), Some(object.revision())))
+                .collect();
             let items = list["items"].as_array().into_iter().flatten();
-            let listed: Vec<(String, Option<Revision>)> =
-                items.map(|item| (text(&item["metadata"]["name"]), self::revision(&item["metadata"]))).collect();
+            let listed: Vec<(String, Option<Revision>)> = items
+                .map(|item| {
+                    (
+                        text(&item["metadata"]["name"]),
+                        self::revision(&item["metadata"]),
+                    )
+                })
+                .collect();
             if listed != there {
-                return broken(format!("the list at {revision} has {listed:?}, the state {there:?}"));
+                return broken(format!(
+                    "the list at {revision} has {listed:?}, the state {there:?}"
+                ));
             }
         }
         let next = self.facts.partition_point(|fact| fact.revision <= revision);
-        *cursor = Cursor { position: revision, next };
+        *cursor = Cursor {
+            position: revision,
+            next,
+        };
         Ok(())
     }
 
@@ -126,26 +167,43 @@ impl Topic {
         };
         if cursor.position < self.unseen {
             cursor.position = cursor.position.max(revision);
-            cursor.next = self.facts.partition_point(|fact| fact.revision <= cursor.position);
+            cursor.next = self
+                .facts
+                .partition_point(|fact| fact.revision <= cursor.position);
             return Ok(());
         }
         let next = self.facts.get(cursor.next);
         if kind == "BOOKMARK" {
             if let Some(next) = next.filter(|next| next.revision <= revision) {
-                return broken(format!("a bookmark is at {revision}, and nobody told of {next:?}"));
+                return broken(format!(
+                    "a bookmark is at {revision}, and nobody told of {next:?}"
+                ));
             }
             cursor.position = cursor.position.max(revision);
             return Ok(());
         }
-        let Some(next) = next else { return broken(format!("{kind} at {revision} never happened")) };
+        let Some(next) = next else {
+            return broken(format!("{kind} at {revision} never happened"));
+        };
         let namespace = text(&metadata["namespace"]);
         let name = text(&metadata["name"]);
-        if (revision, &*kind, namespace, name) != (next.revision, next.kind, next.namespace.clone(), next.name.clone())
+        if (revision, &*kind, namespace, name)
+            != (
+                next.revision,
+                next.kind,
+                next.namespace.clone(),
+                next.name.clone(),
+            )
         {
             let name = &metadata["name"];
-            return broken(format!("{kind} of {name} at {revision} came where {next:?} is next"));
+            return broken(format!(
+                "{kind} of {name} at {revision} came where {next:?} is next"
+            ));
         }
-        *cursor = Cursor { position: revision, next: cursor.next + 1 };
+        *cursor = Cursor {
+            position: revision,
+            next: cursor.next + 1,
+        };
         Ok(())
     }
 
@@ -153,12 +211,19 @@ impl Topic {
     pub(crate) fn expired(&self, cursor: Cursor, window: Duration, now: Timestamp) -> Checked {
         match self.facts.get(cursor.next) {
             _ if cursor.position < self.since.max(self.unseen) => Ok(()),
-            _ if self.elsewhere.iter().any(|(revision, at)| *revision > cursor.position && *at + window < now) => {
+            _ if self
+                .elsewhere
+                .iter()
+                .any(|(revision, at)| *revision > cursor.position && *at + window < now) =>
+            {
                 Ok(())
             }
             Some(missed) if missed.at + window < now => Ok(()),
             missed => {
-                let why = format!("{} is too old, and what comes next is {missed:?}, at {now}", cursor.position);
+                let why = format!(
+                    "{} is too old, and what comes next is {missed:?}, at {now}",
+                    cursor.position
+                );
                 broken(why)
             }
         }
@@ -170,7 +235,11 @@ fn text(value: &Value) -> String {
 }
 
 fn revision(metadata: &Value) -> Option<Revision> {
-    metadata["resourceVersion"].as_str()?.parse().ok().map(Revision)
+    metadata["resourceVersion"]
+        .as_str()?
+        .parse()
+        .ok()
+        .map(Revision)
 }
 
 #[cfg(test)]
@@ -189,24 +258,36 @@ mod tests {
             at: Timestamp::EPOCH,
         };
         let facts = vec![fact(3, "ADDED"), fact(5, "MODIFIED"), fact(9, "DELETED")];
-        Topic { facts, ..Topic::new(CONFIG_MAPS, None, Revision(0)) }
+        Topic {
+            facts,
+            ..Topic::new(CONFIG_MAPS, None, Revision(0))
+        }
     }
 
     fn frame(kind: &str, revision: u64) -> Value {
-        let metadata = json!({"namespace": "default", "name": "a", "resourceVersion": revision.to_string()});
+        let metadata =
+            json!({"namespace": "default", "name": "a", "resourceVersion": revision.to_string()});
         json!({"type": kind, "object": {"metadata": metadata}})
     }
 
     fn hear(frames: &[(&str, u64)]) -> Result<Cursor, Broken> {
         let topic = topic();
         let mut cursor = Cursor::default();
-        frames.iter().try_for_each(|(kind, revision)| topic.heard(&mut cursor, &frame(kind, *revision)))?;
+        frames
+            .iter()
+            .try_for_each(|(kind, revision)| topic.heard(&mut cursor, &frame(kind, *revision)))?;
         Ok(cursor)
     }
 
     #[test]
     fn every_change_once_and_in_order_is_what_a_watch_tells() {
-        let all = [("ADDED", 3), ("MODIFIED", 5), ("BOOKMARK", 8), ("DELETED", 9), ("BOOKMARK", 12)];
+        let all = [
+            ("ADDED", 3),
+            ("MODIFIED", 5),
+            ("BOOKMARK", 8),
+            ("DELETED", 9),
+            ("BOOKMARK", 12),
+        ];
         assert_eq!(hear(&all).unwrap().position, Revision(12));
     }
 
@@ -227,7 +308,13 @@ mod tests {
         let topic = topic();
         let cursor = hear(&[("ADDED", 3)]).unwrap();
         let expired = |seconds| {
-            topic.expired(cursor, Duration::from_secs(10), Timestamp::EPOCH + Duration::from_secs(seconds)).is_ok()
+            topic
+                .expired(
+                    cursor,
+                    Duration::from_secs(10),
+                    Timestamp::EPOCH + Duration::from_secs(seconds),
+                )
+                .is_ok()
         };
         assert!(expired(11) && !expired(10));
     }

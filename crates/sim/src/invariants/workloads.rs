@@ -1,7 +1,8 @@
 //! The invariants of StatefulSets, Jobs, CronJobs, DaemonSets, budgets, quotas and finalizers.
 //!
-//! They hold only for well-behaved clients, so a run turns them on. Such a client forces no deletion, and deletes no Node and no claim.
-//! It creates no pod for a controller, lowers no quota, and changes no bound of a Job or a budget.
+//! They hold only for well-behaved clients, so a run turns them on. Such a client forces no
+//! deletion, and deletes no Node and no claim. It creates no pod for a controller, lowers no quota,
+//! and changes no bound of a Job or a budget.
 
 mod at_rest;
 mod budgets;
@@ -36,7 +37,12 @@ pub(crate) struct Workloads {
 
 impl Workloads {
     /// The state changed.
-    pub(super) fn changed(&mut self, view: &View, changes: &[Change], running: &OneInstance) -> Checked {
+    pub(super) fn changed(
+        &mut self,
+        view: &View,
+        changes: &[Change],
+        running: &OneInstance,
+    ) -> Checked {
         for change in changes {
             if let Some(class) = class_of(change) {
                 self.totals.add(class, 1);
@@ -61,33 +67,53 @@ impl Workloads {
 
 /// An object with finalizers never goes at once: their owners must see that it is terminating.
 fn finalizers_hold(change: &Change) -> Checked {
-    let (Some(old), None) = (&change.old, &change.new) else { return Ok(()) };
+    let (Some(old), None) = (&change.old, &change.new) else {
+        return Ok(());
+    };
     let holds = old.metadata().finalizers.is_empty() || is_terminating(old);
-    require(holds, "finalizers hold an object", || format!("{} went with {:?}", old.key(), old.metadata().finalizers))
+    require(holds, "finalizers hold an object", || {
+        format!("{} went with {:?}", old.key(), old.metadata().finalizers)
+    })
 }
 
 /// The class in which a change counts.
 fn class_of(change: &Change) -> Option<Class> {
     let object = change.object()?;
     let resource = &object.key().resource;
-    match (change.old.is_some(), change.new.is_some(), controller_kind(object)) {
+    match (
+        change.old.is_some(),
+        change.new.is_some(),
+        controller_kind(object),
+    ) {
         (false, _, "StatefulSet") if *resource == PODS => Some(Class::StatefulPods),
         (false, _, "DaemonSet") if *resource == PODS => Some(Class::DaemonPods),
         (false, _, "Job") => Some(Class::JobPods),
         (false, _, "CronJob") if *resource == JOBS => Some(Class::CronRuns),
-        (_, false, "StatefulSet" | "Pod") if *resource == PERSISTENT_VOLUME_CLAIMS => Some(Class::CollectedClaims),
+        (_, false, "StatefulSet" | "Pod") if *resource == PERSISTENT_VOLUME_CLAIMS => {
+            Some(Class::CollectedClaims)
+        }
         (_, false, _) if resource.group == "example.com" => Some(Class::FinalizedObjects),
         _ => budgets::evicted(change).map(|_| Class::Evictions),
     }
 }
 
 fn require(holds: bool, property: &'static str, why: impl FnOnce() -> String) -> Checked {
-    if holds { Ok(()) } else { Err(Broken { property, why: why() }) }
+    if holds {
+        Ok(())
+    } else {
+        Err(Broken {
+            property,
+            why: why(),
+        })
+    }
 }
 
 /// The kind of an object's controller; empty without one.
 fn controller_kind(object: &Object) -> &str {
-    object.metadata().controller().map_or("", |owner| &owner.kind)
+    object
+        .metadata()
+        .controller()
+        .map_or("", |owner| &owner.kind)
 }
 
 fn is_terminating(object: &Object) -> bool {
@@ -97,14 +123,21 @@ fn is_terminating(object: &Object) -> bool {
 /// The condition of this type, if it is true.
 fn condition<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     let conditions = object["status"]["conditions"].as_array()?;
-    conditions.iter().find(|condition| condition["type"] == name && condition["status"] == "True")
+    conditions
+        .iter()
+        .find(|condition| condition["type"] == name && condition["status"] == "True")
 }
 
 fn is_finished(job: &Value) -> bool {
-    condition(job, "Complete").or(condition(job, "Failed")).is_some()
+    condition(job, "Complete")
+        .or(condition(job, "Failed"))
+        .is_some()
 }
 
 /// A count in an object, where an absent one is zero.
 fn number(value: &Value) -> usize {
-    value.as_u64().or_else(|| value.as_str()?.parse().ok()).unwrap_or(0) as usize
+    value
+        .as_u64()
+        .or_else(|| value.as_str()?.parse().ok())
+        .unwrap_or(0) as usize
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::{Run, plan};
 use crate::{Class, MemberId, Side, Wants};
 
-/// How many members a run has at most, those that went among them, and how many are left when others go.
+/// How many members a run has at most, those that went among them, and how many are left when
+/// others go.
 const MEMBERS_MAX: usize = 7;
 const MEMBERS_MIN: usize = 3;
 /// How many events a crash waits for a write at most.
@@ -49,7 +50,8 @@ pub(super) enum Fault {
     LosePower,
     /// The leader and the one follower that hears it lose their power, and that one comes back.
     LoseMajority,
-    /// A member restarts again and again just after it has voted, while the others do not hear each other.
+    /// A member restarts again and again just after it has voted, while the others do not hear each
+    /// other.
     Flap,
     /// A leader is cut off while its controllers have actions in flight.
     CutWorkingLeader,
@@ -90,13 +92,22 @@ impl Fault {
 
     /// Whether it breaks something rather than mend it.
     pub(super) fn hurts(self) -> bool {
-        !matches!(self, Self::Restart | Self::Heal | Self::RestartNode | Self::HealNode)
+        !matches!(
+            self,
+            Self::Restart | Self::Heal | Self::RestartNode | Self::HealNode
+        )
     }
 
     /// Whether it concerns the network between members, or their number.
     fn needs_peers(self) -> bool {
-        let cuts = matches!(self, Self::Cut | Self::CutOneWay | Self::CutPair | Self::CutWorkingLeader);
-        cuts || matches!(self, Self::Heal | Self::Weather | Self::TransferLead | Self::Join)
+        let cuts = matches!(
+            self,
+            Self::Cut | Self::CutOneWay | Self::CutPair | Self::CutWorkingLeader
+        );
+        cuts || matches!(
+            self,
+            Self::Heal | Self::Weather | Self::TransferLead | Self::Join
+        )
     }
 
     /// Does it, if it is possible now.
@@ -183,7 +194,12 @@ impl Run<'_> {
 
     fn with_down(&mut self, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
         let running = self.c.running_members();
-        let down: Vec<MemberId> = self.c.member_ids().into_iter().filter(|id| !running.contains(id)).collect();
+        let down: Vec<MemberId> = self
+            .c
+            .member_ids()
+            .into_iter()
+            .filter(|id| !running.contains(id))
+            .collect();
         let possible = !down.is_empty();
         if possible {
             let member = self.pick(&down);
@@ -192,7 +208,8 @@ impl Run<'_> {
         possible
     }
 
-    /// Restarts a member. The clients of a single member have no other one, so they read while it replays its log.
+    /// Restarts a member. The clients of a single member have no other one, so they read while it
+    /// replays its log.
     fn restart(&mut self, member: MemberId) {
         self.c.restart(member);
         if self.plan.members > 1 {
@@ -243,13 +260,16 @@ impl Run<'_> {
 
     fn lose_majority(&mut self) -> bool {
         let running = self.c.running_members();
-        let Some(leader) = self.c.leader_of(Side::All).filter(|_| running.len() >= 3) else { return false };
+        let Some(leader) = self.c.leader_of(Side::All).filter(|_| running.len() >= 3) else {
+            return false;
+        };
         let others: Vec<MemberId> = running.into_iter().filter(|id| *id != leader).collect();
         let follower = self.pick(&others);
         for other in others.into_iter().filter(|id| *id != follower) {
             self.c.cut(leader, Side::One(other));
         }
-        self.c.slow_disk(follower, self.plan.slow_factor, Duration::from_secs(1));
+        self.c
+            .slow_disk(follower, self.plan.slow_factor, Duration::from_secs(1));
         let time = self.up_to(Duration::from_millis(800));
         self.c.run_for(time);
         for member in [leader, follower] {
@@ -269,7 +289,13 @@ impl Run<'_> {
                 self.c.cut(*one, Side::One(*other));
             }
         }
-        let term = |run: &Self| run.c.statuses().iter().find(|status| status.id == member).map(|status| status.term);
+        let term = |run: &Self| {
+            run.c
+                .statuses()
+                .iter()
+                .find(|status| status.id == member)
+                .map(|status| status.term)
+        };
         for _ in 0..FLAPS {
             let before = term(self);
             for _ in 0..VOTE_WAIT_EVENTS {
@@ -286,7 +312,9 @@ impl Run<'_> {
     }
 
     fn cut_working_leader(&mut self) -> bool {
-        let Some(leader) = self.c.leader_of(Side::All).filter(|_| self.plan.nodes > 0) else { return false };
+        let Some(leader) = self.c.leader_of(Side::All).filter(|_| self.plan.nodes > 0) else {
+            return false;
+        };
         let replicas = 4 + self.rng.below(5);
         self.scale_up(leader, replicas);
         for _ in 0..WORK_WAIT_EVENTS {
@@ -298,7 +326,8 @@ impl Run<'_> {
         let events = self.rng.below(10);
         self.c.advance_events(events);
         self.c.cut(leader, Side::All);
-        // Long enough for another one to lead, and short enough for the begun actions to be still wanted.
+        // Long enough for another one to lead, and short enough for the begun actions to be still
+        // wanted.
         let time = self.up_to(Duration::from_millis(2_500));
         self.c.run_for(time);
         self.c.heal_member(leader);
@@ -315,14 +344,24 @@ impl Run<'_> {
         if self.c.member_ids().len() >= MEMBERS_MAX {
             return false;
         }
-        let wants = if self.rng.below(3) == 0 { Wants::Voter } else { Wants::Auto };
+        let wants = if self.rng.below(3) == 0 {
+            Wants::Voter
+        } else {
+            Wants::Auto
+        };
         let new = self.c.start_joining();
         self.with_running(1, |run, via| run.c.ask(via, new, wants))
     }
 
     fn remove(&mut self) -> bool {
-        let newest = self.c.statuses().into_iter().max_by_key(|status| status.applied);
-        let mut left = newest.map(|status| status.membership.members()).unwrap_or_default();
+        let newest = self
+            .c
+            .statuses()
+            .into_iter()
+            .max_by_key(|status| status.applied);
+        let mut left = newest
+            .map(|status| status.membership.members())
+            .unwrap_or_default();
         left.retain(|id| !self.removed.contains(id));
         if left.len() <= MEMBERS_MIN {
             return false;
@@ -353,7 +392,9 @@ impl Run<'_> {
     }
 
     fn restart_node(&mut self) -> bool {
-        let Some(node) = self.dead_nodes.pop() else { return false };
+        let Some(node) = self.dead_nodes.pop() else {
+            return false;
+        };
         self.c.restart_node(&node);
         true
     }
@@ -368,7 +409,9 @@ impl Run<'_> {
     }
 
     fn heal_node(&mut self) -> bool {
-        let Some(node) = self.cut_nodes.pop() else { return false };
+        let Some(node) = self.cut_nodes.pop() else {
+            return false;
+        };
         self.c.heal_node(&node);
         true
     }

@@ -1,4 +1,5 @@
-//! The second phase: the swarm repairs all faults, and the cluster must come right within a bounded time.
+//! The second phase: the swarm repairs all faults, and the cluster must come right within a bounded
+//! time.
 
 use std::time::Duration;
 
@@ -18,7 +19,9 @@ impl Run<'_> {
     pub(super) fn heal_a_quorum(&mut self) {
         // Paused members resume.
         self.c.run_for(self.plan.pause_max);
-        let Some(left) = self.spare_voter() else { return };
+        let Some(left) = self.spare_voter() else {
+            return;
+        };
         self.c.count(Class::Quorums);
         self.c.heal();
         self.c.weather(calm());
@@ -41,8 +44,14 @@ impl Run<'_> {
     /// A voter without which the others are a majority. No membership change is in progress.
     fn spare_voter(&mut self) -> Option<MemberId> {
         let statuses = self.c.statuses();
-        let membership = statuses.iter().max_by_key(|status| status.applied)?.membership.clone();
-        let agreed = statuses.iter().all(|status| status.membership == membership);
+        let membership = statuses
+            .iter()
+            .max_by_key(|status| status.applied)?
+            .membership
+            .clone();
+        let agreed = statuses
+            .iter()
+            .all(|status| status.membership == membership);
         let members = membership.members();
         let is_stable = self.c.member_ids().into_iter().all(|id| {
             let goes = self.removed.contains(&id);
@@ -68,7 +77,11 @@ impl Run<'_> {
             if matches!(outcome, Outcome::Acknowledged(_)) {
                 return;
             }
-            assert!(self.c.elapsed() < until, "{why}: {outcome:?} through member {}", member.0);
+            assert!(
+                self.c.elapsed() < until,
+                "{why}: {outcome:?} through member {}",
+                member.0
+            );
             self.c.run_for(Duration::from_secs(1));
         }
     }
@@ -76,10 +89,16 @@ impl Run<'_> {
     /// Reads the last write through this member.
     fn must_read(&mut self, member: MemberId) {
         let read = self.c.read(member, "healed");
-        assert!(read == Some(self.value), "member {} reads {read:?} after {} was acknowledged", member.0, self.value);
+        assert!(
+            read == Some(self.value),
+            "member {} reads {read:?} after {} was acknowledged",
+            member.0,
+            self.value
+        );
     }
 
-    /// Everything is mended: members agree, every request has an end, and every register is linearizable.
+    /// Everything is mended: members agree, every request has an end, and every register is
+    /// linearizable.
     pub(super) fn heal_everybody(&mut self) {
         self.c.heal();
         self.c.weather(calm());
@@ -93,14 +112,19 @@ impl Run<'_> {
             self.c.heal_node(&node);
         }
         if self.c.totals().of(Class::WallClockJumps) > 0 {
-            // As in Kubernetes, a stored time in the future delays the controller that waits for it. So the clock passes every time that it has shown.
+            // As in Kubernetes, a stored time in the future delays the controller that waits for
+            // it. So the clock passes every time that it has shown.
             self.c.set_wall_clock(self.plan.jump_max);
         }
         self.c.run_for(REQUEST_MAX);
         self.repeat_what_was_asked();
         self.c.run_until_members_agree();
-        let members: Vec<MemberId> =
-            self.c.running_members().into_iter().filter(|id| !self.removed.contains(id)).collect();
+        let members: Vec<MemberId> = self
+            .c
+            .running_members()
+            .into_iter()
+            .filter(|id| !self.removed.contains(id))
+            .collect();
         self.must_write(members[0], "a healed cluster takes no write");
         for member in members {
             self.must_read(member);
@@ -110,7 +134,10 @@ impl Run<'_> {
         }
         self.c.run_until_told();
         for record in self.c.history().records() {
-            assert!(record.outcome != Outcome::Pending, "a request has no end: {record:?}");
+            assert!(
+                record.outcome != Outcome::Pending,
+                "a request has no end: {record:?}"
+            );
         }
         self.c.history().check_linearizable();
     }
@@ -124,27 +151,46 @@ impl Run<'_> {
                 self.c.want(id, Wants::Auto);
             }
         }
-        // A real member that has heard nothing dials the others, and the handshake tells it of its removal. This network has no handshake.
-        for status in self.c.statuses().iter().filter(|status| status.term == 0 && self.removed.contains(&status.id)) {
+        // A real member that has heard nothing dials the others, and the handshake tells it of its
+        // removal. This network has no handshake.
+        for status in self
+            .c
+            .statuses()
+            .iter()
+            .filter(|status| status.term == 0 && self.removed.contains(&status.id))
+        {
             self.c.crash(status.id);
         }
         let until = self.c.elapsed() + CHANGES_MAX;
         while !self.group_is_as_asked() {
             let statuses = self.c.statuses();
-            assert!(self.c.elapsed() < until, "the group is not as asked, without {:?}: {statuses:#?}", self.removed);
+            assert!(
+                self.c.elapsed() < until,
+                "the group is not as asked, without {:?}: {statuses:#?}",
+                self.removed
+            );
             self.c.run_for(Duration::from_millis(500));
         }
     }
 
     fn group_is_as_asked(&self) -> bool {
         let statuses = self.c.statuses();
-        let Some(newest) = statuses.iter().max_by_key(|status| status.applied) else { return false };
+        let Some(newest) = statuses.iter().max_by_key(|status| status.applied) else {
+            return false;
+        };
         let members = newest.membership.members();
-        let here = self.c.member_ids().into_iter().all(|id| members.contains(&id) != self.removed.contains(&id));
-        here && statuses.iter().all(|status| !self.removed.contains(&status.id))
+        let here = self
+            .c
+            .member_ids()
+            .into_iter()
+            .all(|id| members.contains(&id) != self.removed.contains(&id));
+        here && statuses
+            .iter()
+            .all(|status| !self.removed.contains(&status.id))
     }
 
-    /// Workloads come to rest; half of them are rolled once more and keep their bounds; then they go with all that is theirs.
+    /// Workloads come to rest; half of them are rolled once more and keep their bounds; then they
+    /// go with all that is theirs.
     pub(super) fn roll_out(&mut self) {
         if self.plan.nodes == 0 {
             return;
@@ -171,11 +217,14 @@ impl Run<'_> {
         self.c.run_until_converged();
         self.check_containers();
         self.c.run_until_told();
-        assert!(self.c.list("replicasets").is_empty() && self.c.list("pods").is_empty(), "dependents were left behind");
+        assert!(
+            self.c.list("replicasets").is_empty() && self.c.list("pods").is_empty(),
+            "dependents were left behind"
+        );
     }
 
-    /// The cluster continues after a backup, is lost, and is restored. Watching clients must list again, because no revision may
-    /// have two meanings.
+    /// The cluster continues after a backup, is lost, and is restored. Watching clients must list
+    /// again, because no revision may have two meanings.
     pub(super) fn restore_a_backup(&mut self) {
         if self.rng.below(2) == 0 {
             return;
@@ -195,12 +244,20 @@ impl Run<'_> {
     /// As many containers run as there are pods wanted.
     pub(super) fn check_containers(&mut self) {
         let deployments = self.c.list("deployments");
-        let wanted: u64 =
-            deployments.iter().map(|deployment| deployment["spec"]["replicas"].as_u64().unwrap_or_default()).sum();
+        let wanted: u64 = deployments
+            .iter()
+            .map(|deployment| deployment["spec"]["replicas"].as_u64().unwrap_or_default())
+            .sum();
         let nodes = self.c.running_nodes();
-        let running: usize = nodes.iter().map(|node| self.c.running_containers(node)).sum();
+        let running: usize = nodes
+            .iter()
+            .map(|node| self.c.running_containers(node))
+            .sum();
         let pods = self.c.show("pods");
         let containers = self.c.show_containers();
-        assert_eq!(running as u64, wanted, "a container of no pod runs, or a pod has none:\n{pods}\n{containers}");
+        assert_eq!(
+            running as u64, wanted,
+            "a container of no pod runs, or a pod has none:\n{pods}\n{containers}"
+        );
     }
 }

@@ -36,7 +36,9 @@ impl Run<'_> {
     /// A user scales a Deployment up through this member.
     pub(super) fn scale_up(&mut self, via: MemberId, replicas: u64) {
         let name = self.pick(&DEPLOYMENTS);
-        let asked = self.c.apply_via(via, &format!("deployment/{name} replicas={replicas}"));
+        let asked = self
+            .c
+            .apply_via(via, &format!("deployment/{name} replicas={replicas}"));
         self.tickets.extend(asked);
     }
 
@@ -44,26 +46,42 @@ impl Run<'_> {
     pub(super) fn is_short_of_pods(&self) -> bool {
         let view = self.c.view();
         view.list(&REPLICA_SETS, None).any(|set| {
-            let wanted = set.value(None)["spec"]["replicas"].as_u64().unwrap_or_default();
-            let pods = set.metadata().uid.as_ref().map_or(0, |uid| view.owned_by(uid).count());
+            let wanted = set.value(None)["spec"]["replicas"]
+                .as_u64()
+                .unwrap_or_default();
+            let pods = set
+                .metadata()
+                .uid
+                .as_ref()
+                .map_or(0, |uid| view.owned_by(uid).count());
             wanted > pods as u64
         })
     }
 
-    /// A client that may edit a Deployment tries to store an unreadable object, or one that would take all memory.
+    /// A client that may edit a Deployment tries to store an unreadable object, or one that would
+    /// take all memory.
     fn attack(&mut self, via: MemberId, name: &str) {
         let managed = |fields: Value| json!([{"manager": "m", "operation": "Update", "apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": fields}]);
         let deep = |levels: usize| (0..levels).fold(json!({}), |value, _| json!({ "f:x": value }));
         let fields = "/metadata/managedFields";
         let (kind, patch) = match self.rng.below(4) {
-            0 => ("merge-patch", json!({"metadata": {"managedFields": managed(deep(110))}})),
-            1 => ("json-patch", json!([{"op": "add", "path": fields, "value": managed(deep(110))}])),
+            0 => (
+                "merge-patch",
+                json!({"metadata": {"managedFields": managed(deep(110))}}),
+            ),
+            1 => (
+                "json-patch",
+                json!([{"op": "add", "path": fields, "value": managed(deep(110))}]),
+            ),
             2 => {
-                let mut steps = vec![json!({"op": "add", "path": fields, "value": managed(json!({}))})];
+                let mut steps =
+                    vec![json!({"op": "add", "path": fields, "value": managed(json!({}))})];
                 for _ in 0..200 {
                     steps.push(json!({"op": "add", "path": "/x", "value": {}}));
                     steps.push(json!({"op": "move", "from": format!("{fields}/0/fieldsV1"), "path": "/x/f:x"}));
-                    steps.push(json!({"op": "move", "from": "/x", "path": format!("{fields}/0/fieldsV1")}));
+                    steps.push(
+                        json!({"op": "move", "from": "/x", "path": format!("{fields}/0/fieldsV1")}),
+                    );
                 }
                 ("json-patch", steps.into())
             }
@@ -71,12 +89,20 @@ impl Run<'_> {
                 let labels = "/metadata/labels";
                 let begin = json!({"op": "add", "path": labels, "value": {"x": "x".repeat(1_000)}});
                 let double = |step: usize| json!({"op": "copy", "from": labels, "path": format!("{labels}/x{step}")});
-                ("json-patch", std::iter::once(begin).chain((0..100).map(double)).collect())
+                (
+                    "json-patch",
+                    std::iter::once(begin).chain((0..100).map(double)).collect(),
+                )
             }
         };
         let path = format!("/apis/apps/v1/namespaces/default/deployments/{name}");
         let request = Request::new(Method::Patch, path, UserInfo::default());
-        let ticket = self.c.submit_via(via, request.content_type(&format!("application/{kind}+json")).json(patch));
+        let ticket = self.c.submit_via(
+            via,
+            request
+                .content_type(&format!("application/{kind}+json"))
+                .json(patch),
+        );
         self.tickets.push(ticket);
         self.attacks.push(ticket);
     }
@@ -105,10 +131,15 @@ impl Run<'_> {
         let replicas = 1 + self.rng.below(4);
         if self.c.get(&object).is_none() {
             // Without a probe it is the node that says when a pod is ready.
-            let probe = if self.rng.below(2) == 0 { " probe=1" } else { "" };
+            let probe = if self.rng.below(2) == 0 {
+                " probe=1"
+            } else {
+                ""
+            };
             let unavailable = self.rng.below(2);
-            let lines =
-                format!("{object} replicas={replicas} image={image}{probe} maxSurge=1 maxUnavailable={unavailable}");
+            let lines = format!(
+                "{object} replicas={replicas} image={image}{probe} maxSurge=1 maxUnavailable={unavailable}"
+            );
             return self.tickets.extend(self.c.apply_via(member, &lines));
         }
         if self.rng.below(4) == 0 {
@@ -120,7 +151,9 @@ impl Run<'_> {
                 vec![self.c.delete_via(member, &object, how)]
             }
             1 | 2 => self.c.apply_via(member, &format!("{object} image={image}")),
-            _ => self.c.apply_via(member, &format!("{object} replicas={replicas}")),
+            _ => self
+                .c
+                .apply_via(member, &format!("{object} replicas={replicas}")),
         };
         self.tickets.extend(asked);
     }

@@ -9,7 +9,8 @@ use super::Fault;
 use super::workloads::{WORKLOADS, Workload};
 use crate::{Mutation, Weather};
 
-/// The longest that a container runs that flaps, in microseconds: much less than it needs to become available.
+/// The longest that a container runs that flaps, in microseconds: much less than it needs to become
+/// available.
 const FLAP_MAX: u64 = 3_000_000;
 /// The salt that separates a plan's draws from its run's.
 const DRAWS: u64 = 0x706c_616e;
@@ -59,7 +60,8 @@ pub struct Plan {
     pub(super) flap_after: Duration,
     /// How long one that flaps runs before it listens.
     pub(super) flap_listens_after: Duration,
-    /// How long pods have to be ready before they count as available while they are rolled, in seconds.
+    /// How long pods have to be ready before they count as available while they are rolled, in
+    /// seconds.
     pub(super) min_ready: u64,
     /// The longest that a process stands still, and that a clock jumps.
     pub(super) pause_max: Duration,
@@ -74,7 +76,8 @@ pub struct Plan {
     pub(super) workloads: Vec<&'static Workload>,
     pub(super) change_every: Duration,
     pub(super) has_quota: bool,
-    /// How many requests about them a webhook refuses, in thousandths, and how long it takes. With 0 there is no webhook.
+    /// How many requests about them a webhook refuses, in thousandths, and how long it takes. With
+    /// 0 there is no webhook.
     pub(super) refusals: u64,
     pub(super) webhook_takes: Duration,
 }
@@ -86,7 +89,10 @@ impl Plan {
         let rng = &mut Rng::seeded(seed ^ WORKLOAD_DRAWS);
         plan.faults.push((Fault::WallClockJump, weight(rng)));
         Self {
-            workloads: WORKLOADS.iter().filter(|_| plan.nodes > 0 && rng.below(2) == 0).collect(),
+            workloads: WORKLOADS
+                .iter()
+                .filter(|_| plan.nodes > 0 && rng.below(2) == 0)
+                .collect(),
             change_every: micros(rng, 500_000, 3_000_000),
             has_quota: rng.below(2) == 0,
             refusals: [0, 0, 50, 300][rng.below(4) as usize],
@@ -102,10 +108,17 @@ impl Plan {
         // Half of the runs have pods, which cost most of the time.
         let nodes = [0, 0, 2, 3][rng.below(4) as usize];
         let least = micros(rng, 50, 300);
-        let mut faults: Vec<(Fault, u64)> = Fault::LOCAL.iter().map(|fault| (*fault, weight(rng))).collect();
+        let mut faults: Vec<(Fault, u64)> = Fault::LOCAL
+            .iter()
+            .map(|fault| (*fault, weight(rng)))
+            .collect();
         // Every plan has at least one fault, and some repairs.
         for (fault, weight) in &mut faults {
-            *weight += if fault.hurts() { u64::from(*fault == Fault::Crash) } else { MENDS };
+            *weight += if fault.hurts() {
+                u64::from(*fault == Fault::Crash)
+            } else {
+                MENDS
+            };
         }
         Self {
             seed,
@@ -124,9 +137,12 @@ impl Plan {
             window: Duration::from_secs([10, 30, 300][rng.below(3) as usize]),
             disk: (least, least + micros(rng, 300, 8_000)),
             weather: weather(rng),
-            skew: (0..members.max(3)).map(|_| micros(rng, 0, 400_000)).collect(),
+            skew: (0..members.max(3))
+                .map(|_| micros(rng, 0, 400_000))
+                .collect(),
             ready_after: micros(rng, 0, 3_000_000),
-            stop_after: [Some(Duration::ZERO), Some(Duration::from_secs(3)), None][rng.below(3) as usize],
+            stop_after: [Some(Duration::ZERO), Some(Duration::from_secs(3)), None]
+                [rng.below(3) as usize],
             crash_after: micros(rng, 0, 900_000),
             flap_after: micros(rng, 1_200_000, FLAP_MAX),
             pause_max: micros(rng, 500_000, 6_000_000),
@@ -144,12 +160,20 @@ impl Plan {
         }
     }
 
-    /// The plan of a seed with a mutation. It stresses the fault that exposes the mutation, so a few seeds suffice.
+    /// The plan of a seed with a mutation. It stresses the fault that exposes the mutation, so a
+    /// few seeds suffice.
     #[must_use]
     pub fn against(mutation: Mutation, seed: u64) -> Self {
-        let mut plan = Self { mutation: Some(mutation), ..Self::basic(seed) };
+        let mut plan = Self {
+            mutation: Some(mutation),
+            ..Self::basic(seed)
+        };
         // Most mutations concern replication, which a single member lacks.
-        plan.members = if mutation == Mutation::EmptyStoreRead { 1 } else { plan.members.max(3) };
+        plan.members = if mutation == Mutation::EmptyStoreRead {
+            1
+        } else {
+            plan.members.max(3)
+        };
         let shown_by = match mutation {
             Mutation::WordBeforeFsync => Some(Fault::LoseMajority),
             Mutation::VoteForgotten => Some(Fault::Flap),
@@ -157,7 +181,11 @@ impl Plan {
             _ => None,
         };
         for (fault, weight) in &mut plan.faults {
-            *weight += if shown_by == Some(*fault) { EMPHASIS } else { 0 };
+            *weight += if shown_by == Some(*fault) {
+                EMPHASIS
+            } else {
+                0
+            };
         }
         if matches!(mutation, Mutation::OldLeaderActs | Mutation::ReadyAtOnce) {
             plan.nodes = plan.nodes.max(2);
@@ -165,8 +193,8 @@ impl Plan {
         plan
     }
 
-    /// Three members without pods and faults in a good network, whose clients begin ten operations a second. It measures the
-    /// simulator's own cost, with everything checked.
+    /// Three members without pods and faults in a good network, whose clients begin ten operations
+    /// a second. It measures the simulator's own cost, with everything checked.
     #[must_use]
     pub fn steady(seed: u64) -> Self {
         let never = Duration::from_hours(1);
@@ -187,12 +215,20 @@ impl Plan {
 
 /// A network between members that is anything from good to bad.
 pub(super) fn weather(rng: &mut Rng) -> Weather {
-    Weather { loss: rng.below(80), duplicates: rng.below(80), delay: micros(rng, 1_000, 50_000) }
+    Weather {
+        loss: rng.below(80),
+        duplicates: rng.below(80),
+        delay: micros(rng, 1_000, 50_000),
+    }
 }
 
 /// How often there is something: in a third of the plans never.
 fn weight(rng: &mut Rng) -> u64 {
-    if rng.below(3) == 0 { 0 } else { 1 + rng.below(WEIGHT_MAX) }
+    if rng.below(3) == 0 {
+        0
+    } else {
+        1 + rng.below(WEIGHT_MAX)
+    }
 }
 
 /// A time between these, in microseconds.
@@ -202,15 +238,39 @@ fn micros(rng: &mut Rng, least: u64, most: u64) -> Duration {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, members, nodes, operation_every, fault_every, work_every, registers, reads, .. } = self;
+        let Self {
+            seed,
+            members,
+            nodes,
+            operation_every,
+            fault_every,
+            work_every,
+            registers,
+            reads,
+            ..
+        } = self;
         writeln!(f, "seed {seed}: {members} members, {nodes} nodes")?;
-        writeln!(f, "  an operation every {operation_every:?}: {reads} of 1000 read one of {registers} registers")?;
-        writeln!(f, "  and {} delete; a fault every {fault_every:?}, work every {work_every:?}", self.deletions)?;
+        writeln!(
+            f,
+            "  an operation every {operation_every:?}: {reads} of 1000 read one of {registers} registers"
+        )?;
+        writeln!(
+            f,
+            "  and {} delete; a fault every {fault_every:?}, work every {work_every:?}",
+            self.deletions
+        )?;
         let after = self.snapshot_after;
         let tail = self.tail;
         let window = self.window;
-        writeln!(f, "  snapshots after {after} bytes with {tail} entries behind, a window of {window:?}")?;
-        writeln!(f, "  disk {:?}, slow {} times; {:?}", self.disk, self.slow_factor, self.weather)?;
+        writeln!(
+            f,
+            "  snapshots after {after} bytes with {tail} entries behind, a window of {window:?}"
+        )?;
+        writeln!(
+            f,
+            "  disk {:?}, slow {} times; {:?}",
+            self.disk, self.slow_factor, self.weather
+        )?;
         writeln!(
             f,
             "  clocks ahead {:?}, jumps up to {:?}, pauses up to {:?}",
@@ -218,20 +278,45 @@ impl fmt::Display for Plan {
         )?;
         let ready = self.ready_after;
         let stop = self.stop_after;
-        writeln!(f, "  containers ready after {ready:?} and stopped after {stop:?}")?;
+        writeln!(
+            f,
+            "  containers ready after {ready:?} and stopped after {stop:?}"
+        )?;
         let crash = self.crash_after;
         let flap = self.flap_after;
         let listens = self.flap_listens_after;
-        writeln!(f, "  those that crash after {crash:?}, those that flap after {flap:?} and listen after {listens:?}")?;
+        writeln!(
+            f,
+            "  those that crash after {crash:?}, those that flap after {flap:?} and listen after {listens:?}"
+        )?;
         writeln!(f, "  rolled with at least {} ready seconds", self.min_ready)?;
         if !self.workloads.is_empty() {
-            let objects: Vec<&str> = self.workloads.iter().map(|workload| workload.object).collect();
-            writeln!(f, "  {} with a change every {:?}", objects.join(", "), self.change_every)?;
-            let Self { has_quota, refusals, webhook_takes, .. } = self;
-            writeln!(f, "  a quota: {has_quota}; a webhook refuses {refusals} of 1000 after {webhook_takes:?}")?;
+            let objects: Vec<&str> = self
+                .workloads
+                .iter()
+                .map(|workload| workload.object)
+                .collect();
+            writeln!(
+                f,
+                "  {} with a change every {:?}",
+                objects.join(", "),
+                self.change_every
+            )?;
+            let Self {
+                has_quota,
+                refusals,
+                webhook_takes,
+                ..
+            } = self;
+            writeln!(
+                f,
+                "  a quota: {has_quota}; a webhook refuses {refusals} of 1000 after {webhook_takes:?}"
+            )?;
         }
         let faults = self.faults.iter().filter(|(_, weight)| *weight > 0);
-        let faults: Vec<String> = faults.map(|(fault, weight)| format!("{fault:?} {weight}")).collect();
+        let faults: Vec<String> = faults
+            .map(|(fault, weight)| format!("{fault:?} {weight}"))
+            .collect();
         write!(f, "  faults: {}", faults.join(", "))
     }
 }

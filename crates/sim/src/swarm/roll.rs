@@ -1,4 +1,5 @@
-//! Rollouts to working and broken containers while members and nodes fail. Each Deployment must keep its strategy's promises throughout.
+//! Rollouts to working and broken containers while members and nodes fail. Each Deployment must
+//! keep its strategy's promises throughout.
 
 use std::time::Duration;
 
@@ -21,24 +22,34 @@ const ROLLOUT_MAX: Duration = Duration::from_mins(1);
 const FAULTS_APART: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(20));
 /// How long a member or a node is away: too short for its pods to count as lost.
 const AWAY_MAX: Duration = Duration::from_secs(8);
-/// How long pods have to be ready before they count as available, in seconds, where containers flap. A container that flaps ends 16 seconds
-/// earlier at least, because members that fail may refuse a node's report of it for so long.
+/// How long pods have to be ready before they count as available, in seconds, where containers
+/// flap. A container that flaps ends 16 seconds earlier at least, because members that fail may
+/// refuse a node's report of it for so long.
 pub(super) const MIN_READY: u64 = 20;
 
 impl Run<'_> {
     /// Rolls every Deployment several times, and at last to a working image.
     pub(super) fn roll(&mut self) {
         let objects = DEPLOYMENTS.map(|name| format!("deployment/{name}"));
-        let objects: Vec<String> = objects.into_iter().filter(|object| self.c.get(object).is_some()).collect();
+        let objects: Vec<String> = objects
+            .into_iter()
+            .filter(|object| self.c.get(object).is_some())
+            .collect();
         for member in self.c.member_ids() {
             // How long a pod is ready is a matter of two clocks.
             self.c.set_clock(member, Duration::ZERO);
         }
         let min_ready = self.plan.min_ready;
-        // Without a minimum a container that flaps is available each time that it runs, and takes copies that work with it.
-        let images = if min_ready == 0 { &READY_OR_NEVER[..] } else { &ALL[..] };
+        // Without a minimum a container that flaps is available each time that it runs, and takes
+        // copies that work with it.
+        let images = if min_ready == 0 {
+            &READY_OR_NEVER[..]
+        } else {
+            &ALL[..]
+        };
         for object in &objects {
-            self.c.apply(&format!("{object} minReadySeconds={min_ready}"));
+            self.c
+                .apply(&format!("{object} minReadySeconds={min_ready}"));
         }
         self.c.run_until_converged();
         self.c.begin_promises();
@@ -66,7 +77,8 @@ impl Run<'_> {
         loop {
             let (least, most) = FAULTS_APART;
             let apart = least + self.up_to(most.saturating_sub(least));
-            self.c.run_for(apart.min(until.saturating_sub(self.c.elapsed())));
+            self.c
+                .run_for(apart.min(until.saturating_sub(self.c.elapsed())));
             if self.c.elapsed() >= until {
                 return;
             }

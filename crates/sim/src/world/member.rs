@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use coracle_base::{Instant, Now, Rng};
 use coracle_engine::{
-    ControlPlane, InboxOrder, Input, Interrupted, NodeSet, Output, PeerMessage, Priority, ProposalId, Published,
-    QuorumLoss, Readiness, Restored, clock_jumped,
+    ControlPlane, InboxOrder, Input, Interrupted, NodeSet, Output, PeerMessage, Priority,
+    ProposalId, Published, QuorumLoss, Readiness, Restored, clock_jumped,
 };
 use coracle_raft::{MemberId, PersistId, ReadId};
 use coracle_store::{Store, View};
@@ -41,7 +41,8 @@ pub(crate) struct Member {
     held: VecDeque<(PersistId, MemberId, PeerMessage)>,
     /// Everything that was acknowledged before this start is in its view again.
     serving: bool,
-    /// The state as it was before the last crash, and as the cluster had it when this member started.
+    /// The state as it was before the last crash, and as the cluster had it when this member
+    /// started.
     pub(super) lost: Option<View>,
     /// The state that it had last, where that is deliberately kept.
     kept: Option<Vec<u8>>,
@@ -71,7 +72,9 @@ impl Published for Member {
         let plane = self.plane.as_ref().expect("the member runs");
         match (plane.readiness(), self.mutation) {
             (Readiness::Starting, Some(Mutation::ServedTooEarly)) => Readiness::Current,
-            (Readiness::Starting, Some(Mutation::EmptyStoreRead)) if plane.membership().members() == [self.id] => {
+            (Readiness::Starting, Some(Mutation::EmptyStoreRead))
+                if plane.membership().members() == [self.id] =>
+            {
                 Readiness::Alone
             }
             (readiness, _) => readiness,
@@ -143,7 +146,10 @@ impl Member {
 
     /// Its view, once it has caught up since its start.
     pub(crate) fn serving_view(&self) -> Option<&View> {
-        self.plane.as_ref().filter(|_| self.serving).map(ControlPlane::view)
+        self.plane
+            .as_ref()
+            .filter(|_| self.serving)
+            .map(ControlPlane::view)
     }
 
     /// Whether it leads and its controllers run.
@@ -177,7 +183,11 @@ impl Member {
 
     /// The requests that wait for a read or a proposal.
     pub(super) fn waiting_flows(&self) -> Vec<u64> {
-        self.reads.values().chain(self.proposals.values().map(|(flow, _)| flow)).copied().collect()
+        self.reads
+            .values()
+            .chain(self.proposals.values().map(|(flow, _)| flow))
+            .copied()
+            .collect()
     }
 
     /// Drops the reads and proposals of a request.
@@ -188,18 +198,28 @@ impl Member {
 
     /// Whether a new event must wait: the member is paused, or has not worked off its last pause.
     pub(super) fn is_behind(&self, now: Instant) -> bool {
-        self.paused.is_some_and(|until| until > now) || !self.urgent.is_empty() || !self.ordinary.is_empty()
+        self.paused.is_some_and(|until| until > now)
+            || !self.urgent.is_empty()
+            || !self.ordinary.is_empty()
     }
 
     fn backlog(&mut self, priority: Priority) -> &mut VecDeque<Event> {
-        if priority == Priority::Urgent { &mut self.urgent } else { &mut self.ordinary }
+        if priority == Priority::Urgent {
+            &mut self.urgent
+        } else {
+            &mut self.ordinary
+        }
     }
 }
 
 impl World {
     /// Starts a member from its disk.
     pub(crate) fn start_member(&mut self, m: usize) {
-        let owed = if self.members.len() > 1 { self.seen.revision() } else { coracle_api::Revision(0) };
+        let owed = if self.members.len() > 1 {
+            self.seen.revision()
+        } else {
+            coracle_api::Revision(0)
+        };
         let store = &self.settings.store;
         let member = &mut self.members[m];
         assert!(member.plane.is_none(), "the member runs");
@@ -207,13 +227,22 @@ impl World {
         member.owed = owed;
         member.checked = None;
         member.last_step = None;
-        member.fake_nodes = Some(NodeSet::new(self.scripts.clone(), member.rng.clone().fork()));
+        member.fake_nodes = Some(NodeSet::new(
+            self.scripts.clone(),
+            member.rng.clone().fork(),
+        ));
         let seed = member.rng.next_u64();
         let id = member.id;
         let voters = member.voters.clone();
         let restored = member.disk.restored(store);
-        let kept = member.kept.take().map(|kept| Store::restore(store.clone(), &kept).expect("a state is whole"));
-        let restored = restored.map(|(store, raft)| Restored { store: kept.or(store), raft });
+        let kept = member
+            .kept
+            .take()
+            .map(|kept| Store::restore(store.clone(), &kept).expect("a state is whole"));
+        let restored = restored.map(|(store, raft)| Restored {
+            store: kept.or(store),
+            raft,
+        });
         let options = self.plane_options(id, voters, seed);
         let now = self.time_of(m);
         self.members[m].plane = Some(ControlPlane::new(now, options, restored));
@@ -245,7 +274,11 @@ impl World {
         member.held.clear();
         member.durable = PersistId(0);
         member.paused = None;
-        let backlog: Vec<Event> = member.urgent.drain(..).chain(member.ordinary.drain(..)).collect();
+        let backlog: Vec<Event> = member
+            .urgent
+            .drain(..)
+            .chain(member.ordinary.drain(..))
+            .collect();
         member.looking &= alone;
         let mut rng = member.rng.fork();
         let lost = member.disk.crash(&mut rng);
@@ -277,26 +310,55 @@ impl World {
         let is_work = event.is_work();
         let until = member.paused.unwrap_or_default();
         member.backlog(event.priority()).push_back(event);
-        self.schedule_at(until.max(self.now.mono), Event::Unpause { member: m, boot, is_work });
+        self.schedule_at(
+            until.max(self.now.mono),
+            Event::Unpause {
+                member: m,
+                boot,
+                is_work,
+            },
+        );
     }
 
     /// A member takes the next event of its backlog, unless it was paused again.
     pub(super) fn unpause(&mut self, m: usize, boot: u64, is_work: bool) {
-        let Member { urgent, ordinary, order, paused, boot: current, .. } = &mut self.members[m];
+        let Member {
+            urgent,
+            ordinary,
+            order,
+            paused,
+            boot: current,
+            ..
+        } = &mut self.members[m];
         if boot != *current {
             return;
         }
         if let Some(until) = paused.filter(|until| *until > self.now.mono) {
-            return self.schedule_at(until, Event::Unpause { member: m, boot, is_work });
+            return self.schedule_at(
+                until,
+                Event::Unpause {
+                    member: m,
+                    boot,
+                    is_work,
+                },
+            );
         }
-        let next =
-            order.next(|queue| if queue == Priority::Urgent { urgent.pop_front() } else { ordinary.pop_front() });
+        let next = order.next(|queue| {
+            if queue == Priority::Urgent {
+                urgent.pop_front()
+            } else {
+                ordinary.pop_front()
+            }
+        });
         self.dispatch(next.expect("an event waits"));
     }
 
     /// A member's clocks: they run as the world's do, and its wall clock may be wrong.
     pub(super) fn time_of(&self, m: usize) -> Now {
-        Now { mono: self.now.mono, wall: self.now.wall + self.members[m].ahead }
+        Now {
+            mono: self.now.mono,
+            wall: self.now.wall + self.members[m].ahead,
+        }
     }
 
     /// One step of a brain.
@@ -311,10 +373,18 @@ impl World {
     }
 
     fn step_plane(&mut self, m: usize, now: Now, input: Input) {
-        let Member { plane: Some(plane), wakeup, .. } = &mut self.members[m] else { return };
+        let Member {
+            plane: Some(plane),
+            wakeup,
+            ..
+        } = &mut self.members[m]
+        else {
+            return;
+        };
         let led = plane.is_leading();
         let outputs = plane.step(now, input);
-        let serves = plane.current_view().is_some() || self.settings.mutation == Some(Mutation::ServedTooEarly);
+        let serves = plane.current_view().is_some()
+            || self.settings.mutation == Some(Mutation::ServedTooEarly);
         let lead_changed = led != plane.is_leading();
         *wakeup = plane.next_wakeup();
         for output in outputs {
@@ -334,7 +404,11 @@ impl World {
         let member = &mut self.members[m];
         let Some(plane) = &member.plane else { return };
         let view = plane.view().clone();
-        assert!(view.revision() >= member.owed, "member {} serves a state that is too old", member.id.0);
+        assert!(
+            view.revision() >= member.owed,
+            "member {} serves a state that is too old",
+            member.id.0
+        );
         if let Some(lost) = member.lost.take()
             && let Err(broken) = Invariants::recovered(&lost, &view)
         {
@@ -353,23 +427,42 @@ impl World {
                     panic!("{broken}");
                 }
                 let durable = member.disk.write(id, batch, now, &mut member.rng);
-                self.schedule_at(durable, Event::Persisted { member: m, boot, id });
+                self.schedule_at(
+                    durable,
+                    Event::Persisted {
+                        member: m,
+                        boot,
+                        id,
+                    },
+                );
             }
             Output::Send { to, message, after } => match after {
-                Some(after) if after > self.members[m].durable && !self.is_wrong(Mutation::WordBeforeFsync) => {
+                Some(after)
+                    if after > self.members[m].durable
+                        && !self.is_wrong(Mutation::WordBeforeFsync) =>
+                {
                     self.members[m].held.push_back((after, to, message));
                 }
                 _ => self.transmit(m, to, &message),
             },
-            Output::SendSnapshot { to, message, mark } => self.send_state(m, to, message, mark.index),
+            Output::SendSnapshot { to, message, mark } => {
+                self.send_state(m, to, message, mark.index)
+            }
             Output::Outcome(id, outcome) => {
                 if let Some(from) = self.members[m].proposals.remove(&id) {
                     self.proposal_ended(from, outcome);
                 }
             }
             Output::Readable(id) => {
-                let has_view = self.members[m].plane.as_ref().is_none_or(|plane| plane.current_view().is_some());
-                assert!(has_view, "member {} allows a read before it shows its state", m + 1);
+                let has_view = self.members[m]
+                    .plane
+                    .as_ref()
+                    .is_none_or(|plane| plane.current_view().is_some());
+                assert!(
+                    has_view,
+                    "member {} allows a read before it shows its state",
+                    m + 1
+                );
                 if let Some(flow) = self.members[m].reads.remove(&id) {
                     self.readable(flow);
                 }
@@ -380,10 +473,15 @@ impl World {
                 }
             }
             Output::CheckLinks(others) => {
-                let down = others.into_iter().filter(|other| !self.is_linked(self.members[m].id, *other));
+                let down = others
+                    .into_iter()
+                    .filter(|other| !self.is_linked(self.members[m].id, *other));
                 self.tell_member(
                     m,
-                    Input::LinksDown(down.map(|other| (other, format!("member-{}", other.0))).collect()),
+                    Input::LinksDown(
+                        down.map(|other| (other, format!("member-{}", other.0)))
+                            .collect(),
+                    ),
                 );
             }
             Output::Prepare { id, term, request } => {
@@ -393,7 +491,16 @@ impl World {
             Output::SaveSnapshot { index, term, view } => {
                 let bytes = view.snapshot();
                 let took = self.pieces(m);
-                self.schedule(took, Event::Snapshot { member: m, boot, index, term, bytes });
+                self.schedule(
+                    took,
+                    Event::Snapshot {
+                        member: m,
+                        boot,
+                        index,
+                        term,
+                        bytes,
+                    },
+                );
             }
             Output::Installed(_) => {
                 self.totals.add(Class::Snapshots, 1);
@@ -408,18 +515,30 @@ impl World {
 
     /// Whether a member has a connection to another. A connection needs both directions.
     fn is_linked(&self, from: MemberId, to: MemberId) -> bool {
-        let runs = self.members.iter().any(|member| member.id == to && member.is_running());
+        let runs = self
+            .members
+            .iter()
+            .any(|member| member.id == to && member.is_running());
         runs && !self.network.is_cut(from, to) && !self.network.is_cut(to, from)
     }
 
     /// Sends a message as the network lets it.
     fn transmit(&mut self, from: usize, to: MemberId, message: &PeerMessage) {
         let id = self.members[from].id;
-        let Some(target) = self.members.iter().position(|member| member.id == to) else { return };
+        let Some(target) = self.members.iter().position(|member| member.id == to) else {
+            return;
+        };
         self.note_forward(from, message);
         for delay in self.network.send(id, to) {
             let bytes = message.encode();
-            self.schedule(delay, Event::Peer { from, to: target, bytes });
+            self.schedule(
+                delay,
+                Event::Peer {
+                    from,
+                    to: target,
+                    bytes,
+                },
+            );
         }
     }
 
@@ -446,16 +565,34 @@ impl World {
         let boot = self.members[m].boot;
         let target = self.members.iter().position(|member| member.id == to);
         let bytes = self.members[m].disk.snapshot(index);
-        let arrives = target.is_some_and(|target| self.members[target].is_running()) && !self.network.is_cut(from, to);
+        let arrives = target.is_some_and(|target| self.members[target].is_running())
+            && !self.network.is_cut(from, to);
         let took = self.pieces(m);
         match (target, bytes) {
             (Some(target), Some(bytes)) if arrives => {
                 let receiver = self.members[target].boot;
-                self.schedule(took, Event::State { from: m, to: target, boot: receiver, message, index, bytes });
+                self.schedule(
+                    took,
+                    Event::State {
+                        from: m,
+                        to: target,
+                        boot: receiver,
+                        message,
+                        index,
+                        bytes,
+                    },
+                );
             }
             _ => {
                 let input = Input::SnapshotSent(to, false);
-                self.schedule(took, Event::Brain { member: m, boot, input });
+                self.schedule(
+                    took,
+                    Event::Brain {
+                        member: m,
+                        boot,
+                        input,
+                    },
+                );
             }
         }
     }
@@ -478,16 +615,31 @@ impl World {
         let target = self.members[to].id;
         let complete = self.members[to].boot == boot && !self.network.is_cut(sender, target);
         if complete {
-            let mut store = Store::restore(self.settings.store.clone(), &bytes).expect("a state is whole");
+            let mut store =
+                Store::restore(self.settings.store.clone(), &bytes).expect("a state is whole");
             if self.is_wrong(Mutation::HalfSnapshot) {
                 store = half(&store);
             }
             self.members[to].disk.keep_snapshot(index, bytes);
-            self.step_member(to, Input::SnapshotReceived { from: sender, message, store: Box::new(store) });
+            self.step_member(
+                to,
+                Input::SnapshotReceived {
+                    from: sender,
+                    message,
+                    store: Box::new(store),
+                },
+            );
         }
         let boot = self.members[from].boot;
         let input = Input::SnapshotSent(target, complete);
-        self.schedule(Duration::from_millis(1), Event::Brain { member: from, boot, input });
+        self.schedule(
+            Duration::from_millis(1),
+            Event::Brain {
+                member: from,
+                boot,
+                input,
+            },
+        );
     }
 
     pub(super) fn persisted(&mut self, m: usize, boot: u64, id: PersistId) {
@@ -495,14 +647,24 @@ impl World {
         if boot == member.boot {
             member.disk.written(id);
             member.durable = id;
-            while let Some((_, to, message)) = self.members[m].held.pop_front_if(|(after, ..)| *after <= id) {
+            while let Some((_, to, message)) = self.members[m]
+                .held
+                .pop_front_if(|(after, ..)| *after <= id)
+            {
                 self.transmit(m, to, &message);
             }
             self.step_member(m, Input::Persisted(id));
         }
     }
 
-    pub(super) fn snapshot_saved(&mut self, m: usize, boot: u64, index: u64, term: u64, bytes: Vec<u8>) {
+    pub(super) fn snapshot_saved(
+        &mut self,
+        m: usize,
+        boot: u64,
+        index: u64,
+        term: u64,
+        bytes: Vec<u8>,
+    ) {
         if boot == self.members[m].boot {
             self.members[m].disk.keep_snapshot(index, bytes);
             self.step_member(m, Input::SnapshotSaved { index, term });
@@ -515,7 +677,14 @@ impl World {
     /// A member is told something by its driver.
     pub(crate) fn tell_member(&mut self, m: usize, input: Input) {
         let boot = self.members[m].boot;
-        self.schedule(Duration::ZERO, Event::Brain { member: m, boot, input });
+        self.schedule(
+            Duration::ZERO,
+            Event::Brain {
+                member: m,
+                boot,
+                input,
+            },
+        );
     }
 
     /// A member's process stands still until then.

@@ -17,12 +17,24 @@ const LOST_OF: u64 = 40;
 impl World {
     /// Schedules a duplicate of a forwarded message.
     pub(super) fn note_forward(&mut self, from: usize, message: &PeerMessage) {
-        let PeerMessage::Forward { boot, transactions, .. } = message else { return };
+        let PeerMessage::Forward {
+            boot, transactions, ..
+        } = message
+        else {
+            return;
+        };
         if self.is_wrong(Mutation::ForwardedTwice) {
             let delay = Duration::from_micros(AGAIN_MICROS.0 + self.mutant.below(AGAIN_MICROS.1));
             let transactions = transactions.clone();
             let boot = *boot;
-            self.schedule(delay, Event::ForwardAgain { from, transactions, boot });
+            self.schedule(
+                delay,
+                Event::ForwardAgain {
+                    from,
+                    transactions,
+                    boot,
+                },
+            );
         }
     }
 
@@ -30,18 +42,50 @@ impl World {
     pub(super) fn note_work(&mut self, from: usize, number: u64, transaction: &Transaction) {
         if transaction.term.is_some() && self.is_wrong(Mutation::OldLeaderActs) {
             let delay = Duration::from_micros(AGAIN_MICROS.0 + self.mutant.below(AGAIN_MICROS.1));
-            let transactions = vec![(number, Transaction { term: None, ..transaction.clone() })];
+            let transactions = vec![(
+                number,
+                Transaction {
+                    term: None,
+                    ..transaction.clone()
+                },
+            )];
             let boot = self.members[from].boot;
-            self.schedule(delay, Event::ForwardAgain { from, transactions, boot });
+            self.schedule(
+                delay,
+                Event::ForwardAgain {
+                    from,
+                    transactions,
+                    boot,
+                },
+            );
         }
     }
 
-    pub(super) fn forward_again(&mut self, from: usize, transactions: Vec<(u64, Transaction)>, boot: u64) {
-        let Some(to) = self.leader(|_| true) else { return };
-        let Some(term) = self.members[to].plane().and_then(coracle_engine::ControlPlane::lead_term) else { return };
+    pub(super) fn forward_again(
+        &mut self,
+        from: usize,
+        transactions: Vec<(u64, Transaction)>,
+        boot: u64,
+    ) {
+        let Some(to) = self.leader(|_| true) else {
+            return;
+        };
+        let Some(term) = self.members[to]
+            .plane()
+            .and_then(coracle_engine::ControlPlane::lead_term)
+        else {
+            return;
+        };
         // Under other numbers, or the leader would see that it has them already.
-        let transactions = transactions.into_iter().map(|(number, transaction)| (number + (1 << 40), transaction));
-        let bytes = PeerMessage::Forward { term, boot, transactions: transactions.collect() }.encode();
+        let transactions = transactions
+            .into_iter()
+            .map(|(number, transaction)| (number + (1 << 40), transaction));
+        let bytes = PeerMessage::Forward {
+            term,
+            boot,
+            transactions: transactions.collect(),
+        }
+        .encode();
         if to != from {
             self.schedule(Duration::ZERO, Event::Peer { from, to, bytes });
         }
@@ -50,7 +94,9 @@ impl World {
     /// A false `Listening` event for a container that has just started.
     pub(super) fn listens_too_early(&self, event: &RuntimeEvent) -> Option<RuntimeEvent> {
         match event {
-            RuntimeEvent::ContainerStarted { id, result: Ok(()) } if self.is_wrong(Mutation::ReadyAtOnce) => {
+            RuntimeEvent::ContainerStarted { id, result: Ok(()) }
+                if self.is_wrong(Mutation::ReadyAtOnce) =>
+            {
                 Some(RuntimeEvent::Listening { id: id.clone() })
             }
             _ => None,
@@ -66,24 +112,44 @@ impl World {
 /// A transaction's outcome if no other write came first.
 pub(super) fn foretell(view: &View, transaction: &Transaction) -> Result<Applied, Refused> {
     let mut store = copy(view);
-    let entry = Entry { transactions: vec![transaction.clone()], ..Entry::at(view.time()) };
-    store.apply(transaction.term.unwrap_or(0), &entry).pop().expect("a result of each")
+    let entry = Entry {
+        transactions: vec![transaction.clone()],
+        ..Entry::at(view.time())
+    };
+    store
+        .apply(transaction.term.unwrap_or(0), &entry)
+        .pop()
+        .expect("a result of each")
 }
 
 /// A state without half of its objects.
 pub(super) fn half(whole: &Store) -> Store {
     let view = whole.view();
     let mut store = copy(&view);
-    let objects = view
-        .resources()
-        .into_iter()
-        .flat_map(|resource| view.list(&resource, None).map(|object| object.key().clone()).collect::<Vec<_>>());
-    let writes = objects.step_by(2).map(|key| Write::Delete { key }).collect();
-    let transactions = vec![Transaction { writes, ..Transaction::default() }];
-    store.apply(0, &Entry { transactions, ..Entry::at(view.time()) });
+    let objects = view.resources().into_iter().flat_map(|resource| {
+        view.list(&resource, None)
+            .map(|object| object.key().clone())
+            .collect::<Vec<_>>()
+    });
+    let writes = objects
+        .step_by(2)
+        .map(|key| Write::Delete { key })
+        .collect();
+    let transactions = vec![Transaction {
+        writes,
+        ..Transaction::default()
+    }];
+    store.apply(
+        0,
+        &Entry {
+            transactions,
+            ..Entry::at(view.time())
+        },
+    );
     store
 }
 
 fn copy(view: &View) -> Store {
-    Store::restore(StoreOptions::default(), &view.snapshot()).expect("a state is read as it was written")
+    Store::restore(StoreOptions::default(), &view.snapshot())
+        .expect("a state is read as it was written")
 }

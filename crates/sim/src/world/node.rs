@@ -1,6 +1,7 @@
 //! The nodes: an agent, a runtime, and the state that survives each kind of failure.
 //!
-//! Each node is a process with a [`NodeSet`] of its own. Each member has one more, for the fake nodes that it runs while it leads.
+//! Each node is a process with a [`NodeSet`] of its own. Each member has one more, for the fake
+//! nodes that it runs while it leads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +9,9 @@ use std::time::Duration;
 
 use coracle_api::resources::NODES;
 use coracle_api::{ObjectKey, Request, Response, Revision};
-use coracle_engine::{Input as BrainInput, NodeRequest, NodeSet, NodeSetInput, NodeSetOutput, unavailable};
+use coracle_engine::{
+    Input as BrainInput, NodeRequest, NodeSet, NodeSetInput, NodeSetOutput, unavailable,
+};
 use coracle_node::fake::FakeRuntime;
 use coracle_node::{Checkpoint, Input, NodeAgent, NodeConfig};
 use coracle_runtime::{RuntimeCommand, RuntimeEvent};
@@ -81,8 +84,13 @@ impl SimulatedNode {
 impl World {
     /// A node that has never run; its Node object is there.
     pub(crate) fn add_node(&mut self, mut config: NodeConfig) {
-        let node = self.view().object(&ObjectKey::new(NODES, "", &config.name)).map(|node| node.value(None));
-        let range = node.as_ref().and_then(|node| node["spec"]["podCIDR"].as_str()?.split_once('/'));
+        let node = self
+            .view()
+            .object(&ObjectKey::new(NODES, "", &config.name))
+            .map(|node| node.value(None));
+        let range = node
+            .as_ref()
+            .and_then(|node| node["spec"]["podCIDR"].as_str()?.split_once('/'));
         if let Some((network, prefix)) = range
             && let (Ok(network), Ok(prefix)) = (network.parse(), prefix.parse())
         {
@@ -119,7 +127,9 @@ impl World {
     }
 
     pub(crate) fn node_mut(&mut self, node: &str) -> &mut SimulatedNode {
-        self.nodes.get_mut(node).unwrap_or_else(|| panic!("there is no node {node:?}"))
+        self.nodes
+            .get_mut(node)
+            .unwrap_or_else(|| panic!("there is no node {node:?}"))
     }
 
     /// The agent starts, from its checkpoint where there is one.
@@ -127,21 +137,26 @@ impl World {
         let mut rng = self.rng.fork();
         let simulated = self.node_mut(node);
         assert!(simulated.agent.is_none(), "{node} runs");
-        let checkpoint: Option<Checkpoint> = simulated
-            .checkpoint
-            .as_ref()
-            .map(|bytes| serde_json::from_slice(bytes).expect("a checkpoint is read as it was written"));
+        let checkpoint: Option<Checkpoint> = simulated.checkpoint.as_ref().map(|bytes| {
+            serde_json::from_slice(bytes).expect("a checkpoint is read as it was written")
+        });
         simulated.starts += 1;
         simulated.listed_by = None;
         simulated.agent = Some(NodeSet::new(BTreeMap::new(), rng.fork()));
         let agent = NodeAgent::new(simulated.config.clone(), checkpoint, rng);
-        self.step_set(&Host::Node(node.to_owned()), NodeSetInput::Join(Box::new(agent)));
+        self.step_set(
+            &Host::Node(node.to_owned()),
+            NodeSetInput::Join(Box::new(agent)),
+        );
         self.reconnect(node);
     }
 
     /// The agent's process ends; containers go on as Docker's would.
     pub(crate) fn stop_agent(&mut self, node: &str) {
-        assert!(self.node_mut(node).agent.take().is_some(), "{node} does not run");
+        assert!(
+            self.node_mut(node).agent.take().is_some(),
+            "{node} does not run"
+        );
         self.timers.remove(&Host::Node(node.to_owned()));
     }
 
@@ -155,7 +170,8 @@ impl World {
         self.timelines.node_lost(self.now.mono, node);
     }
 
-    /// The node goes on, and nothing it says reaches the API server any more, nor the other way round.
+    /// The node goes on, and nothing it says reaches the API server any more, nor the other way
+    /// round.
     pub(crate) fn cut_node(&mut self, node: &str) {
         self.node_mut(node).connected = false;
         self.node_mut(node).listed_by = None;
@@ -178,18 +194,31 @@ impl World {
         let told = self.node_mut(node).told;
         let answers = |m: &usize| {
             let member = &self.members[*m];
-            let newer = member.serving_view().is_some_and(|view| view.revision() >= told);
+            let newer = member
+                .serving_view()
+                .is_some_and(|view| view.revision() >= told);
             newer && member.paused.is_none_or(|until| until <= now)
         };
-        let Some(member) = (0..members).map(|next| (first + next) % members).find(answers) else {
-            // A single member feeds its nodes when it starts, but not when it resumes after a pause.
+        let Some(member) = (0..members)
+            .map(|next| (first + next) % members)
+            .find(answers)
+        else {
+            // A single member feeds its nodes when it starts, but not when it resumes after a
+            // pause.
             if members > 1 || self.members[first].is_serving() {
-                self.schedule(RECONNECT_WAIT, Event::Reconnect { node: node.to_owned() });
+                self.schedule(
+                    RECONNECT_WAIT,
+                    Event::Reconnect {
+                        node: node.to_owned(),
+                    },
+                );
             }
             return;
         };
         self.node_mut(node).member = member;
-        let Some(view) = self.members[member].serving_view().cloned() else { return };
+        let Some(view) = self.members[member].serving_view().cloned() else {
+            return;
+        };
         self.feed_node(node, &view);
     }
 
@@ -223,23 +252,36 @@ impl World {
         let member = self.node_mut(node).member;
         self.node_mut(node).told = view.revision();
         self.node_mut(node).listed_by = Some((member, self.members[member].boot));
-        self.step_set(&Host::Node(node.to_owned()), NodeSetInput::List(node.into(), view.clone()));
+        self.step_set(
+            &Host::Node(node.to_owned()),
+            NodeSetInput::List(node.into(), view.clone()),
+        );
     }
 
     /// Passes a member's newest view to the nodes that follow it.
     pub(super) fn look(&mut self, member: usize) {
         self.members[member].looking = false;
-        let Some(view) = self.members[member].serving_view().cloned() else { return };
+        let Some(view) = self.members[member].serving_view().cloned() else {
+            return;
+        };
         let listed_by = Some((member, self.members[member].boot));
         let mut following = Vec::new();
-        for (name, simulated) in
-            self.nodes.iter_mut().filter(|(_, simulated)| simulated.hears() && simulated.listed_by == listed_by)
+        for (name, simulated) in self
+            .nodes
+            .iter_mut()
+            .filter(|(_, simulated)| simulated.hears() && simulated.listed_by == listed_by)
         {
             simulated.told = view.revision();
             following.push(Host::Node(name.clone()));
         }
         for host in following {
-            self.step_set(&host, NodeSetInput::View { view: view.clone(), leads: false });
+            self.step_set(
+                &host,
+                NodeSetInput::View {
+                    view: view.clone(),
+                    leads: false,
+                },
+            );
         }
         let leads = self.members[member].leads();
         self.step_set(&Host::Member(member), NodeSetInput::View { view, leads });
@@ -247,7 +289,9 @@ impl World {
 
     pub(super) fn tick_nodes(&mut self, host: Host) {
         if let Host::Member(m) = host
-            && let Some(until) = self.members[m].paused.filter(|until| *until > self.now.mono)
+            && let Some(until) = self.members[m]
+                .paused
+                .filter(|until| *until > self.now.mono)
         {
             return self.timers.set(host, until);
         }
@@ -265,11 +309,24 @@ impl World {
         }
     }
 
-    pub(super) fn answer_node(&mut self, Requester { host, start, node, id }: Requester, response: Response) {
+    pub(super) fn answer_node(
+        &mut self,
+        Requester {
+            host,
+            start,
+            node,
+            id,
+        }: Requester,
+        response: Response,
+    ) {
         let (current, _, connected) = self.connection(&host);
         if current == start {
             // An answer that cannot reach the node is a failure there.
-            let response = if connected { response } else { unavailable("the network is down").into() };
+            let response = if connected {
+                response
+            } else {
+                unavailable("the network is down").into()
+            };
             self.step_set(&host, NodeSetInput::Answer(node, id, response));
         }
     }
@@ -280,7 +337,8 @@ impl World {
             return;
         }
         let started = matches!(event, RuntimeEvent::ContainerStarted { result: Ok(()), .. });
-        self.totals.add(crate::Class::Containers, u64::from(started));
+        self.totals
+            .add(crate::Class::Containers, u64::from(started));
         self.timelines.runtime(self.now.mono, node, &event);
         if let Err(broken) = self.invariants.runtime(self.now, node, &event, &self.seen) {
             panic!("{broken}");
@@ -302,7 +360,10 @@ impl World {
     }
 
     fn step_node(&mut self, node: &str, input: Input) {
-        self.step_set(&Host::Node(node.to_owned()), NodeSetInput::Agent(node.into(), input));
+        self.step_set(
+            &Host::Node(node.to_owned()),
+            NodeSetInput::Agent(node.into(), input),
+        );
     }
 
     fn step_set(&mut self, host: &Host, input: NodeSetInput) {
@@ -331,19 +392,42 @@ impl World {
         let (start, member, connected) = self.connection(host);
         match output {
             NodeSetOutput::Request(id, request) => {
-                self.send(Requester { host: host.clone(), start, node, id }, request);
+                self.send(
+                    Requester {
+                        host: host.clone(),
+                        start,
+                        node,
+                        id,
+                    },
+                    request,
+                );
             }
             NodeSetOutput::Runtime(command) => self.command(&node, &command),
             NodeSetOutput::Checkpoint(checkpoint) => {
                 let bytes = serde_json::to_vec(&checkpoint).expect("a checkpoint is JSON");
                 let took = latency(LATENCY, &mut self.rng);
                 let power = self.node_mut(&node).power;
-                self.schedule(took, Event::Checkpoint { node: node.to_string(), agent: start, power, bytes });
+                self.schedule(
+                    took,
+                    Event::Checkpoint {
+                        node: node.to_string(),
+                        agent: start,
+                        power,
+                        bytes,
+                    },
+                );
             }
             NodeSetOutput::Heartbeat(_) if connected => {
                 let delay = self.travel();
                 let boot = self.members[member].boot;
-                self.schedule(delay, Event::Brain { member, boot, input: BrainInput::Heartbeat(node.to_string()) });
+                self.schedule(
+                    delay,
+                    Event::Brain {
+                        member,
+                        boot,
+                        input: BrainInput::Heartbeat(node.to_string()),
+                    },
+                );
             }
             // The simulator has no Dialer and keeps no logs.
             _ => {}
@@ -356,7 +440,15 @@ impl World {
         let power = simulated.power;
         for (after, event) in simulated.runtime.command(command, now) {
             let later = after > Duration::ZERO;
-            self.schedule(after, Event::Runtime { node: node.to_owned(), power, event, later });
+            self.schedule(
+                after,
+                Event::Runtime {
+                    node: node.to_owned(),
+                    power,
+                    event,
+                    later,
+                },
+            );
         }
     }
 

@@ -6,7 +6,8 @@ use coracle_api::{Method, Request, Response, Revision, Status};
 use coracle_apiserver::{Callout, Heartbeats, WebhookScript};
 use coracle_base::Instant;
 use coracle_engine::{
-    ActionId, Answer, Input, Interrupted, ProposalOutcome, RequestHandler, Step, Wait, Waited, unavailable,
+    ActionId, Answer, Input, Interrupted, ProposalOutcome, RequestHandler, Step, Wait, Waited,
+    unavailable,
 };
 use coracle_store::Transaction;
 
@@ -44,7 +45,12 @@ pub(crate) struct Flow {
 
 impl Flow {
     pub(crate) fn new(origin: Origin, term: Option<u64>, request: Request) -> Self {
-        Self { origin, member: 0, term, request }
+        Self {
+            origin,
+            member: 0,
+            term,
+            request,
+        }
     }
 
     /// The same to a member.
@@ -54,7 +60,11 @@ impl Flow {
 
     /// The method, path and user, for the trace.
     pub(super) fn summary(&self) -> (Method, &str, &str) {
-        (self.request.method, &self.request.path, &self.request.user.name)
+        (
+            self.request.method,
+            &self.request.path,
+            &self.request.user.name,
+        )
     }
 }
 
@@ -80,44 +90,81 @@ enum Waiting {
 }
 
 impl World {
-    /// A request reaches its member. While that member is down, the client tries the others. It begins with the serving ones.
+    /// A request reaches its member. While that member is down, the client tries the others. It
+    /// begins with the serving ones.
     pub(super) fn arrive(&mut self, flow: Flow) {
-        let tried = if matches!(flow.origin, Origin::Brain(..)) { 1 } else { self.members.len() };
+        let tried = if matches!(flow.origin, Origin::Brain(..)) {
+            1
+        } else {
+            self.members.len()
+        };
         let tried = (0..tried).map(|next| (flow.member + next) % self.members.len());
         let running = tried.filter(|m| self.members[*m].is_running());
-        let Some(member) = running.min_by_key(|m| *m != flow.member && !self.members[*m].is_serving()) else {
+        let Some(member) =
+            running.min_by_key(|m| *m != flow.member && !self.members[*m].is_serving())
+        else {
             // Refused before anything was done: the request can be made again.
             return self.answer(flow.origin, unavailable("the server is not up").into());
         };
-        if let Some(until) = self.members[member].paused.filter(|until| *until > self.now.mono) {
+        if let Some(until) = self.members[member]
+            .paused
+            .filter(|until| *until > self.now.mono)
+        {
             return self.schedule_at(until, Event::Arrive(Box::new(flow.via(member))));
         }
-        let Flow { origin, term, request, .. } = flow;
+        let Flow {
+            origin,
+            term,
+            request,
+            ..
+        } = flow;
         let rng = self.rng.fork();
         let server = (&self.options, &Heartbeats::default());
-        let (handler, step) = RequestHandler::start(&self.members[member], server, self.now, request, term, rng);
+        let (handler, step) =
+            RequestHandler::start(&self.members[member], server, self.now, request, term, rng);
         let id = self.next_flow;
         self.next_flow += 1;
-        self.flows.insert(id, Running { origin, member, handler, waiting: None, deadline: None });
+        self.flows.insert(
+            id,
+            Running {
+                origin,
+                member,
+                handler,
+                waiting: None,
+                deadline: None,
+            },
+        );
         self.take_step(id, member, step);
     }
 
     /// A request goes on after its wait.
     pub(super) fn resume(&mut self, id: u64, waited: Waited) {
-        let Some(&mut Running { ref mut handler, member, .. }) = self.flows.get_mut(&id) else { return };
+        let Some(&mut Running {
+            ref mut handler,
+            member,
+            ..
+        }) = self.flows.get_mut(&id)
+        else {
+            return;
+        };
         let step = handler.resume(&self.members[member], self.now, waited);
         self.take_step(id, member, step);
     }
 
     fn take_step(&mut self, id: u64, member: usize, step: Step) {
         match step {
-            Step::Done(answer) => match (self.flows.remove(&id).expect("the request runs").origin, answer) {
+            Step::Done(answer) => match (
+                self.flows.remove(&id).expect("the request runs").origin,
+                answer,
+            ) {
                 (Origin::Follower { follower, attempt }, Answer::Watch(watcher)) => {
                     self.stream(member, follower, attempt, watcher);
                 }
                 (origin, answer) => self.answer(origin, answer.into_response()),
             },
-            Step::Wait(Wait::Read) if self.is_wrong(Mutation::StaleRead) && self.members[member].is_serving() => {
+            Step::Wait(Wait::Read)
+                if self.is_wrong(Mutation::StaleRead) && self.members[member].is_serving() =>
+            {
                 self.resume(id, Waited::Read(Ok(())));
             }
             Step::Wait(Wait::Read) => {
@@ -129,8 +176,15 @@ impl World {
                 self.begin_wait(id, Waiting::Submit, Some(until));
                 self.submit(member, (id, 0), transaction);
             }
-            Step::Wait(Wait::SubmitAll { transactions, until }) => {
-                self.begin_wait(id, Waiting::SubmitAll(vec![None; transactions.len()]), Some(until));
+            Step::Wait(Wait::SubmitAll {
+                transactions,
+                until,
+            }) => {
+                self.begin_wait(
+                    id,
+                    Waiting::SubmitAll(vec![None; transactions.len()]),
+                    Some(until),
+                );
                 for (index, transaction) in transactions.into_iter().enumerate() {
                     self.submit(member, (id, index), transaction);
                 }
@@ -140,10 +194,15 @@ impl World {
             }
             Step::Call(Callout::Webhooks(calls)) => {
                 let absent = WebhookScript::unreachable();
-                let played = calls.iter().map(|call| self.webhooks.get(&call.name).unwrap_or(&absent).play(call));
+                let played = calls
+                    .iter()
+                    .map(|call| self.webhooks.get(&call.name).unwrap_or(&absent).play(call));
                 let (took, outcomes): (Vec<_>, _) = played.unzip();
                 let waited = Waited::Webhooks(outcomes);
-                self.schedule(took.into_iter().max().unwrap_or_default(), Event::Resume { flow: id, waited });
+                self.schedule(
+                    took.into_iter().max().unwrap_or_default(),
+                    Event::Resume { flow: id, waited },
+                );
             }
             Step::Call(_) => {
                 let status = Status::internal("no script answers this callout");
@@ -157,7 +216,9 @@ impl World {
         if matches!(self.flows[&from.0].origin, Origin::Test(_))
             && matches!(self.flows[&from.0].waiting, Some(Waiting::Submit))
             && self.is_wrong(Mutation::AnswerBeforeCommit)
-            && let Some(foretold) = self.members[member].serving_view().map(|view| foretell(view, &transaction))
+            && let Some(foretold) = self.members[member]
+                .serving_view()
+                .map(|view| foretell(view, &transaction))
         {
             self.members[member].forget_waits(from.0);
             self.proposal_ended(from, ProposalOutcome::Applied(foretold));
@@ -168,7 +229,8 @@ impl World {
 
     fn begin_wait(&mut self, id: u64, waiting: Waiting, until: Option<Instant>) {
         let is_work = matches!(waiting, Waiting::Revision(_));
-        let deadline = until.map(|until| self.schedule_keyed(until, Event::Deadline { flow: id, is_work }));
+        let deadline =
+            until.map(|until| self.schedule_keyed(until, Event::Deadline { flow: id, is_work }));
         let flow = self.flows.get_mut(&id).expect("the request runs");
         flow.waiting = Some(waiting);
         flow.deadline = deadline;
@@ -176,31 +238,51 @@ impl World {
 
     /// Ends a request's wait.
     fn end_wait(&mut self, id: u64, result: impl FnOnce(Waiting) -> Waited) {
-        let Some(flow) = self.flows.get_mut(&id) else { return };
-        let Some(waiting) = flow.waiting.take() else { return };
+        let Some(flow) = self.flows.get_mut(&id) else {
+            return;
+        };
+        let Some(waiting) = flow.waiting.take() else {
+            return;
+        };
         if let Some(deadline) = flow.deadline.take() {
             self.cancel(deadline);
         }
-        self.schedule(Duration::ZERO, Event::Resume { flow: id, waited: result(waiting) });
+        self.schedule(
+            Duration::ZERO,
+            Event::Resume {
+                flow: id,
+                waited: result(waiting),
+            },
+        );
     }
 
     /// Ends a request's wait without the member's answer. A later answer is dropped.
     pub(super) fn interrupt(&mut self, id: u64, why: Interrupted) {
-        let Some(flow) = self.flows.get(&id) else { return };
+        let Some(flow) = self.flows.get(&id) else {
+            return;
+        };
         self.members[flow.member].forget_waits(id);
         self.end_wait(id, |waiting| match waiting {
             Waiting::Read => Waited::Read(Err(why)),
             Waiting::Submit => Waited::Submitted(Err(why)),
-            Waiting::SubmitAll(outcomes) => {
-                Waited::SubmittedAll(outcomes.into_iter().map(|outcome| outcome.ok_or_else(|| why.clone())).collect())
-            }
+            Waiting::SubmitAll(outcomes) => Waited::SubmittedAll(
+                outcomes
+                    .into_iter()
+                    .map(|outcome| outcome.ok_or_else(|| why.clone()))
+                    .collect(),
+            ),
             Waiting::Revision(_) => Waited::Revision { reached: false },
         });
     }
 
     /// Interrupts the reads and proposals of a member that reaches no majority.
     pub(super) fn interrupt_without_quorum(&mut self, member: usize) {
-        let Some(loss) = self.members[member].plane().and_then(|plane| plane.quorum_loss().cloned()) else { return };
+        let Some(loss) = self.members[member]
+            .plane()
+            .and_then(|plane| plane.quorum_loss().cloned())
+        else {
+            return;
+        };
         for id in self.members[member].waiting_flows() {
             self.interrupt(id, Interrupted::QuorumLost(loss.clone()));
         }
@@ -211,9 +293,14 @@ impl World {
         self.end_wait(id, |_| Waited::Read(Ok(())));
     }
 
-    /// Takes a proposal's outcome: the request goes on when it was its only one, or the last of its round.
+    /// Takes a proposal's outcome: the request goes on when it was its only one, or the last of its
+    /// round.
     pub(super) fn proposal_ended(&mut self, (id, index): Proposer, outcome: ProposalOutcome) {
-        let Some(Waiting::SubmitAll(outcomes)) = self.flows.get_mut(&id).and_then(|flow| flow.waiting.as_mut()) else {
+        let Some(Waiting::SubmitAll(outcomes)) = self
+            .flows
+            .get_mut(&id)
+            .and_then(|flow| flow.waiting.as_mut())
+        else {
             return self.end_wait(id, |_| Waited::Submitted(Ok(outcome)));
         };
         outcomes[index] = Some(outcome);
@@ -226,7 +313,10 @@ impl World {
     /// Resumes the requests that waited for this revision on a member.
     pub(super) fn reached(&mut self, member: usize, revision: Revision) {
         let is_reached = |flow: &Running| matches!(flow.waiting, Some(Waiting::Revision(wanted)) if wanted <= revision);
-        let reached = self.flows.iter().filter(|(_, flow)| flow.member == member && is_reached(flow));
+        let reached = self
+            .flows
+            .iter()
+            .filter(|(_, flow)| flow.member == member && is_reached(flow));
         for id in reached.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.end_wait(id, |_| Waited::Revision { reached: true });
         }
@@ -234,7 +324,11 @@ impl World {
 
     /// A member has stopped, and its clients lose their connections.
     pub(super) fn requests_lost(&mut self, member: usize) {
-        for (_, flow) in self.flows.extract_if(.., |_, flow| flow.member == member).collect::<Vec<_>>() {
+        for (_, flow) in self
+            .flows
+            .extract_if(.., |_, flow| flow.member == member)
+            .collect::<Vec<_>>()
+        {
             if let Some(deadline) = flow.deadline {
                 self.cancel(deadline);
             }
@@ -257,10 +351,19 @@ impl World {
                 };
                 self.history.end(self.now.mono, ticket, outcome);
             }
-            Origin::Follower { follower, attempt } => self.follower_answered(follower, attempt, &response),
+            Origin::Follower { follower, attempt } => {
+                self.follower_answered(follower, attempt, &response)
+            }
             Origin::Brain(member, boot, id) => {
                 let input = Input::Answered(id, response);
-                self.schedule(Duration::ZERO, Event::Brain { member, boot, input });
+                self.schedule(
+                    Duration::ZERO,
+                    Event::Brain {
+                        member,
+                        boot,
+                        input,
+                    },
+                );
             }
             Origin::Node(to) => {
                 let delay = self.travel();

@@ -20,12 +20,21 @@ impl World {
     pub(crate) fn back_up(&self, m: usize) -> Backup {
         let plane = self.members[m].plane().expect("the member runs");
         let status = plane.status();
-        Backup { mark: SnapshotMark { index: status.applied, term: status.term }, state: plane.view().snapshot() }
+        Backup {
+            mark: SnapshotMark {
+                index: status.applied,
+                term: status.term,
+            },
+            state: plane.view().snapshot(),
+        }
     }
 
     /// Every member is lost, and one begins again with a backup and a group of its own.
     pub(crate) fn restore(&mut self, m: usize, backup: &Backup) {
-        let terms = self.members.iter().filter_map(|member| Some(member.plane()?.status().term));
+        let terms = self
+            .members
+            .iter()
+            .filter_map(|member| Some(member.plane()?.status().term));
         let term = terms.max().unwrap_or_default().max(backup.mark.term) + 1;
         for other in 0..self.members.len() {
             if self.members[other].is_running() {
@@ -33,17 +42,36 @@ impl World {
             }
         }
         let id = self.members[m].id;
-        let mut store = Store::restore(self.settings.store.clone(), &backup.state).expect("a backup is whole");
+        let mut store =
+            Store::restore(self.settings.store.clone(), &backup.state).expect("a backup is whole");
         if !self.is_wrong(Mutation::RevisionReused) {
             let name = format!("member-{}", id.0);
-            let new = MemberRecord { id, name, addresses: Vec::new(), wants: Wants::Voter, identity: String::new() };
+            let new = MemberRecord {
+                id,
+                name,
+                addresses: Vec::new(),
+                wants: Wants::Voter,
+                identity: String::new(),
+            };
             let survivor = MemberRecord::find(&store.view(), id).unwrap_or(new);
-            found_anew(&mut store, term, &MemberRecord { wants: Wants::Voter, ..survivor }, &self.rng.uuid());
+            found_anew(
+                &mut store,
+                term,
+                &MemberRecord {
+                    wants: Wants::Voter,
+                    ..survivor
+                },
+                &self.rng.uuid(),
+            );
         }
         let mark = backup.mark;
         let membership = Membership::of_voters(&[id]);
         let log = Restored {
-            hard_state: HardState { term, vote: 0, commit: mark.index },
+            hard_state: HardState {
+                term,
+                vote: 0,
+                commit: mark.index,
+            },
             snapshot: SnapshotPointer { mark, membership },
             base: mark,
             entries: Vec::new(),

@@ -1,5 +1,5 @@
-//! Clients that follow a resource through any members. Each lists, watches, and resumes from its last revision at any member. The
-//! checker compares their events with the real changes.
+//! Clients that follow a resource through any members. Each lists, watches, and resumes from its
+//! last revision at any member. The checker compares their events with the real changes.
 
 use std::time::Duration;
 
@@ -53,10 +53,22 @@ impl Follower {
 impl World {
     /// A new client, of one namespace or of all.
     pub(crate) fn follow(&mut self, resource: &Resource, path: String, namespace: Option<String>) {
-        let topic = Topic::new(resource.group_resource.clone(), namespace, self.seen.revision());
+        let topic = Topic::new(
+            resource.group_resource.clone(),
+            namespace,
+            self.seen.revision(),
+        );
         let rng = self.rng.fork();
         let cursor = Cursor::default();
-        self.followers.push(Follower { path, topic, cursor, listed: false, attempt: 0, stream: None, rng });
+        self.followers.push(Follower {
+            path,
+            topic,
+            cursor,
+            listed: false,
+            attempt: 0,
+            stream: None,
+            rng,
+        });
         self.ask_again(self.followers.len() - 1);
     }
 
@@ -67,7 +79,13 @@ impl World {
         follower.attempt += 1;
         let attempt = follower.attempt;
         let delay = Duration::from_micros(follower.rng.below(RETRY.as_micros() as u64));
-        self.schedule(delay, Event::Follow { follower: f, attempt });
+        self.schedule(
+            delay,
+            Event::Follow {
+                follower: f,
+                attempt,
+            },
+        );
     }
 
     pub(super) fn begin_following(&mut self, f: usize, attempt: u64) {
@@ -86,9 +104,23 @@ impl World {
                 .query("resourceVersion", follower.cursor.position.to_string())
                 .query("timeoutSeconds", seconds.to_string());
         }
-        let flow = Flow::new(Origin::Follower { follower: f, attempt }, None, request).via(member);
+        let flow = Flow::new(
+            Origin::Follower {
+                follower: f,
+                attempt,
+            },
+            None,
+            request,
+        )
+        .via(member);
         self.schedule(Duration::ZERO, Event::Arrive(Box::new(flow)));
-        self.schedule(PATIENCE, Event::Unfollow { follower: f, attempt });
+        self.schedule(
+            PATIENCE,
+            Event::Unfollow {
+                follower: f,
+                attempt,
+            },
+        );
     }
 
     /// A client gives up waiting for an answer.
@@ -107,8 +139,12 @@ impl World {
         }
         match response.failure() {
             None => {
-                let list: Value = serde_json::from_slice(&response.body.concat()).expect("a list is JSON");
-                if let Err(broken) = follower.topic.listed(&mut follower.cursor, &list, &self.seen) {
+                let list: Value =
+                    serde_json::from_slice(&response.body.concat()).expect("a list is JSON");
+                if let Err(broken) = follower
+                    .topic
+                    .listed(&mut follower.cursor, &list, &self.seen)
+                {
                     panic!("{broken}");
                 }
                 follower.listed = true;
@@ -121,7 +157,10 @@ impl World {
 
     /// A client lists again, because its missed changes are gone.
     fn expired(&mut self, f: usize) {
-        let times = self.members.iter().filter_map(|member| Some(member.plane()?.view().time()));
+        let times = self
+            .members
+            .iter()
+            .filter_map(|member| Some(member.plane()?.view().time()));
         let now = times.max().unwrap_or_default();
         let window = self.settings.store.window;
         let follower = &mut self.followers[f];
@@ -136,7 +175,12 @@ impl World {
         let now = self.now.mono;
         let follower = &mut self.followers[f];
         if follower.attempt == attempt {
-            follower.stream = Some(Stream { member, watcher, arrives: now, wakes: None });
+            follower.stream = Some(Stream {
+                member,
+                watcher,
+                arrives: now,
+                wakes: None,
+            });
             self.totals.add(Class::Rewatches, u64::from(attempt > 2));
             self.poll_watch(f);
         }
@@ -145,7 +189,11 @@ impl World {
     /// A member's view has moved: its streams are told.
     pub(super) fn poll_watches(&mut self, member: usize) {
         for f in 0..self.followers.len() {
-            if self.followers[f].stream.as_ref().is_some_and(|stream| stream.member == member) {
+            if self.followers[f]
+                .stream
+                .as_ref()
+                .is_some_and(|stream| stream.member == member)
+            {
                 self.poll_watch(f);
             }
         }
@@ -155,29 +203,52 @@ impl World {
         let now = self.now;
         let delay = self.travel();
         let follower = &mut self.followers[f];
-        let Some(stream) = &mut follower.stream else { return };
-        let Some(view) = self.members[stream.member].serving_view() else { return };
+        let Some(stream) = &mut follower.stream else {
+            return;
+        };
+        let Some(view) = self.members[stream.member].serving_view() else {
+            return;
+        };
         let mut poll = stream.watcher.poll(view, now);
         let calls = stream.watcher.calls();
         if !calls.is_empty() {
             let absent = crate::WebhookScript::unreachable();
-            let played = calls.iter().map(|call| self.webhooks.get(&call.name).unwrap_or(&absent).play(call));
+            let played = calls
+                .iter()
+                .map(|call| self.webhooks.get(&call.name).unwrap_or(&absent).play(call));
             let (took, outcomes): (Vec<_>, _) = played.unzip();
             stream.watcher.answered(outcomes);
-            stream.arrives = stream.arrives.max(now.mono) + took.into_iter().max().unwrap_or_default();
+            stream.arrives =
+                stream.arrives.max(now.mono) + took.into_iter().max().unwrap_or_default();
             poll.wake_at = Some(now.mono);
         }
         stream.arrives = stream.arrives.max(now.mono + delay);
         let attempt = follower.attempt;
         let arrives = stream.arrives;
-        let wakes = poll.wake_at.filter(|at| stream.wakes.replace(*at) != Some(*at));
+        let wakes = poll
+            .wake_at
+            .filter(|at| stream.wakes.replace(*at) != Some(*at));
         if poll.closed || !poll.frames.is_empty() {
             let frames = poll.frames;
             let closed = poll.closed;
-            self.schedule_at(arrives, Event::Frames { follower: f, attempt, frames, closed });
+            self.schedule_at(
+                arrives,
+                Event::Frames {
+                    follower: f,
+                    attempt,
+                    frames,
+                    closed,
+                },
+            );
         }
         if let Some(at) = wakes {
-            self.schedule_at(at, Event::Watch { follower: f, attempt });
+            self.schedule_at(
+                at,
+                Event::Watch {
+                    follower: f,
+                    attempt,
+                },
+            );
         }
     }
 
@@ -185,7 +256,12 @@ impl World {
     pub(super) fn wake_watch(&mut self, f: usize, attempt: u64) {
         let now = self.now.mono;
         let follower = &self.followers[f];
-        if follower.attempt == attempt && follower.stream.as_ref().is_some_and(|stream| stream.wakes == Some(now)) {
+        if follower.attempt == attempt
+            && follower
+                .stream
+                .as_ref()
+                .is_some_and(|stream| stream.wakes == Some(now))
+        {
             // A stream with more to tell asks for the same time again.
             if let Some(stream) = &mut self.followers[f].stream {
                 stream.wakes = None;
@@ -221,17 +297,27 @@ impl World {
     /// A member is gone, and with it the frames that its streams had on their way.
     pub(super) fn streams_lost(&mut self, member: usize) {
         for f in 0..self.followers.len() {
-            if self.followers[f].stream.as_ref().is_some_and(|stream| stream.member == member) {
+            if self.followers[f]
+                .stream
+                .as_ref()
+                .is_some_and(|stream| stream.member == member)
+            {
                 self.ask_again(f);
             }
         }
     }
 
     /// Records changes for the watching clients.
-    pub(super) fn note_for_followers(&mut self, before: coracle_base::Timestamp, changes: &[coracle_store::Change]) {
+    pub(super) fn note_for_followers(
+        &mut self,
+        before: coracle_base::Timestamp,
+        changes: &[coracle_store::Change],
+    ) {
         for follower in &mut self.followers {
             let matters = |change: &coracle_store::Change| {
-                change.object().is_some_and(|object| follower.watches(&object.key().resource))
+                change
+                    .object()
+                    .is_some_and(|object| follower.watches(&object.key().resource))
             };
             if changes.iter().any(matters) {
                 follower.topic.changed(before, changes);

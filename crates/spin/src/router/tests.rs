@@ -3,7 +3,8 @@
 use super::*;
 use crate::locked::Locked;
 
-/// Each route has a component of its own, named `c` and its index. Every component may call `hosts`.
+/// Each route has a component of its own, named `c` and its index. Every component may call
+/// `hosts`.
 fn router(routes: &[Value], hosts: &[&str]) -> Result<(SpinRouter, Vec<String>), String> {
     let ids = || (0..routes.len()).map(|index| format!("c{index}"));
     let trigger = |(id, route)| json!({"trigger_type": "http", "trigger_config": {"component": id, "route": route}});
@@ -13,30 +14,62 @@ fn router(routes: &[Value], hosts: &[&str]) -> Result<(SpinRouter, Vec<String>),
     let mut ignored = Vec::new();
     let routes = Routes::new(&locked.served(None, &mut ignored)?, &mut ignored)?;
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
-    let components = ids().map(|id| (id, Hosts::parse(&hosts).unwrap())).collect();
-    Ok((SpinRouter { routes, components, info: Bytes::new(), port: 80 }, ignored))
+    let components = ids()
+        .map(|id| (id, Hosts::parse(&hosts).unwrap()))
+        .collect();
+    Ok((
+        SpinRouter {
+            routes,
+            components,
+            info: Bytes::new(),
+            port: 80,
+        },
+        ignored,
+    ))
 }
 
 fn request(uri: &str) -> Parts {
-    http::Request::get(uri).header("host", "shop").header("spin-path-info", "forged").body(()).unwrap().into_parts().0
+    http::Request::get(uri)
+        .header("host", "shop")
+        .header("spin-path-info", "forged")
+        .body(())
+        .unwrap()
+        .into_parts()
+        .0
 }
 
 /// The component and its `spin-path-info`, or the status.
 fn outcome(route: Route, request: &Parts) -> String {
     match route {
-        Route::Component(index) => format!("c{index} {}", request.headers["spin-path-info"].to_str().unwrap()),
+        Route::Component(index) => format!(
+            "c{index} {}",
+            request.headers["spin-path-info"].to_str().unwrap()
+        ),
         Route::Answer(answer) => answer.status().as_str().to_owned(),
     }
 }
 
 fn from_client(router: &SpinRouter, uri: &str) -> (String, Parts) {
     let mut request = request(uri);
-    (outcome(router.incoming(&mut request, "10.0.0.1:5".parse().unwrap()), &request), request)
+    (
+        outcome(
+            router.incoming(&mut request, "10.0.0.1:5".parse().unwrap()),
+            &request,
+        ),
+        request,
+    )
 }
 
 #[test]
 fn an_exact_route_comes_before_a_named_wildcard_and_that_before_the_longest_prefix() {
-    let routes = ["/...", "/users/...", "/users/:user_id", "/users/me", "/users/:user_id/cart/..."].map(Value::from);
+    let routes = [
+        "/...",
+        "/users/...",
+        "/users/:user_id",
+        "/users/me",
+        "/users/:user_id/cart/...",
+    ]
+    .map(Value::from);
     let (router, _) = router(&routes, &[]).unwrap();
     for (path, wanted) in [
         ("/", "c0 /"),
@@ -54,10 +87,22 @@ fn an_exact_route_comes_before_a_named_wildcard_and_that_before_the_longest_pref
         assert_eq!(from_client(&router, path).0, wanted, "{path}");
     }
     let (_, request) = from_client(&router, "/users/7/cart/a?q");
-    let names = ["full-url", "matched-route", "component-route", "path-match-user-id", "client-addr"];
+    let names = [
+        "full-url",
+        "matched-route",
+        "component-route",
+        "path-match-user-id",
+        "client-addr",
+    ];
     assert_eq!(
         names.map(|name| request.headers[format!("spin-{name}")].to_str().unwrap()),
-        ["http://shop/users/7/cart/a?q", "/users/:user_id/cart/...", "/users/:user_id/cart", "7", "10.0.0.1:5"]
+        [
+            "http://shop/users/7/cart/a?q",
+            "/users/:user_id/cart/...",
+            "/users/:user_id/cart",
+            "7",
+            "10.0.0.1:5"
+        ]
     );
 }
 
@@ -70,10 +115,19 @@ fn a_route_that_cannot_match_is_refused_and_one_that_gets_no_request_is_named() 
         json!({"private": false}),
         json!("a".repeat(ROUTE_BYTES_MAX + 1)),
     ] {
-        assert!(router(std::slice::from_ref(&route), &[]).unwrap_err().starts_with("the route"), "{route}");
+        assert!(
+            router(std::slice::from_ref(&route), &[])
+                .unwrap_err()
+                .starts_with("the route"),
+            "{route}"
+        );
     }
-    let (router, ignored) = router(&["/a", "/a", "/.well-known/spin/a"].map(Value::from), &[]).unwrap();
-    assert_eq!((from_client(&router, "/a").0.as_str(), ignored.len()), ("c1 ", 2));
+    let (router, ignored) =
+        router(&["/a", "/a", "/.well-known/spin/a"].map(Value::from), &[]).unwrap();
+    assert_eq!(
+        (from_client(&router, "/a").0.as_str(), ignored.len()),
+        ("c1 ", 2)
+    );
 }
 
 #[test]
@@ -82,16 +136,30 @@ fn a_component_reaches_its_application_and_other_components_only_by_its_allowed_
         let (router, _) = router(&[json!("/a/..."), json!({"private": true})], hosts).unwrap();
         let mut request = request(uri);
         let route = router.outgoing(0, &mut request);
-        route.map_or_else(|why| why, |route| route.map_or("network".into(), |route| outcome(route, &request)))
+        route.map_or_else(
+            |why| why,
+            |route| route.map_or("network".into(), |route| outcome(route, &request)),
+        )
     };
     assert_eq!(sent(&["http://self"], "https://:443/a/b"), "c0 /b");
     assert_eq!(sent(&["http://self"], "http://self.alt/else"), "404");
-    assert_eq!(sent(&["http://*.spin.internal"], "http://c1.spin.internal/x"), "c1 /x");
-    assert_eq!(sent(&["https://example.com"], "https://example.com/"), "network");
+    assert_eq!(
+        sent(&["http://*.spin.internal"], "http://c1.spin.internal/x"),
+        "c1 /x"
+    );
+    assert_eq!(
+        sent(&["https://example.com"], "https://example.com/"),
+        "network"
+    );
     assert!(sent(&["*://*:*"], "http://c2.spin.internal/").contains("no such component"));
-    for uri in ["http://self.alt/a", "http://c1.spin.internal/", "http://localhost/a"] {
+    for uri in [
+        "http://self.alt/a",
+        "http://c1.spin.internal/",
+        "http://localhost/a",
+    ] {
         assert!(
-            sent(&["http://c0.spin.internal"], uri).starts_with("allowed_outbound_hosts of the component c0"),
+            sent(&["http://c0.spin.internal"], uri)
+                .starts_with("allowed_outbound_hosts of the component c0"),
             "{uri}"
         );
     }

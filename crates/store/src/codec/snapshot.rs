@@ -1,9 +1,12 @@
-//! The whole state in one piece: objects, counters and pools, then the window, then a SHA-256 over all of it.
+//! The whole state in one piece: objects, counters and pools, then the window, then a SHA-256 over
+//! all of it.
 //!
-//! The encoded window runs from the newest change to the oldest, and holds only the old objects. Undoing the changes in that
-//! order recovers the new ones. Allocations of earlier revisions are not carried.
+//! The encoded window runs from the newest change to the oldest, and holds only the old objects.
+//! Undoing the changes in that order recovers the new ones. Allocations of earlier revisions are
+//! not carried.
 //!
-//! Objects are encoded and decoded one by one, after their count, so that neither side holds a second copy of the state.
+//! Objects are encoded and decoded one by one, after their count, so that neither side holds a
+//! second copy of the state.
 
 use std::sync::Arc;
 
@@ -29,9 +32,15 @@ const CHECKSUM_LEN: usize = 32;
 type Stored = (Revision, Attributes, Bytes);
 
 pub(crate) fn encode_snapshot(view: &View) -> Vec<u8> {
-    let old = view.window().steps().iter().flat_map(|step| &step.replaced).filter_map(|old| old.object.as_ref());
+    let old = view
+        .window()
+        .steps()
+        .iter()
+        .flat_map(|step| &step.replaced)
+        .filter_map(|old| old.object.as_ref());
     let bodies = view.total_bytes() + old.map(|object| object.body().len()).sum::<usize>();
-    // A buffer that doubles leaves its smaller copies with the allocator. The quarter is for keys and attributes.
+    // A buffer that doubles leaves its smaller copies with the allocator. The quarter is for keys
+    // and attributes.
     let mut out = Vec::with_capacity(bodies + bodies / 4);
     append(&mut out, &(MAGIC, FORMAT));
     write_state(&mut out, view.root());
@@ -54,9 +63,15 @@ pub(crate) fn decode_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Sto
 }
 
 fn read_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Store, Damage> {
-    let content = bytes.len().checked_sub(CHECKSUM_LEN).map(|length| bytes.split_at(length));
+    let content = bytes
+        .len()
+        .checked_sub(CHECKSUM_LEN)
+        .map(|length| bytes.split_at(length));
     let (content, checksum) = content.ok_or("it ends early")?;
-    let input = &mut wire::strip_version(FORMAT, content.strip_prefix(MAGIC).ok_or("it is not a snapshot")?)?;
+    let input = &mut wire::strip_version(
+        FORMAT,
+        content.strip_prefix(MAGIC).ok_or("it is not a snapshot")?,
+    )?;
     if *Sha256::digest(content) != *checksum {
         return Err("its checksum is wrong".into());
     }
@@ -67,7 +82,10 @@ fn read_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Store, Damage> {
 }
 
 fn write_state(out: &mut Vec<u8>, root: &Root) {
-    append(out, &(root.revision, root.compacted, root.pools.iter().len()));
+    append(
+        out,
+        &(root.revision, root.compacted, root.pools.iter().len()),
+    );
     for (name, pool) in root.pools.iter() {
         append(out, &(name, pool.cursor, pool.values.len()));
         for held in &pool.values {
@@ -78,7 +96,10 @@ fn write_state(out: &mut Vec<u8>, root: &Root) {
     for (resource, table) in root.tables() {
         append(out, &(resource, table.last_change, table.count(None)));
         for object in table.list(None, None) {
-            append(out, &(&object.key().namespace, &object.key().name, stored(object)));
+            append(
+                out,
+                &(&object.key().namespace, &object.key().name, stored(object)),
+            );
         }
     }
 }
@@ -99,7 +120,11 @@ fn read_state(input: &mut &[u8], options: &StoreOptions) -> Result<Root, Damage>
         for _ in 0..take::<usize>(input)? {
             let (text, name, stored): (&str, &str, Stored) = take(input)?;
             namespace = shared(namespace, text);
-            let key = ObjectKey { resource: resource.clone(), namespace: namespace.clone(), name: name.into() };
+            let key = ObjectKey {
+                resource: resource.clone(),
+                namespace: namespace.clone(),
+                name: name.into(),
+            };
             root.put(object(key, stored)?, last_change);
         }
         root.touch(&resource, last_change);
@@ -119,7 +144,9 @@ fn stored(object: &Object) -> (Revision, &Attributes, &Bytes) {
 
 fn object(key: ObjectKey, (revision, attributes, body): Stored) -> Result<Arc<Object>, Damage> {
     let object = Object::from_body(key, revision, body, attributes);
-    object.map(Arc::new).map_err(|error| format!("{error}: {}", error.source).into())
+    object
+        .map(Arc::new)
+        .map_err(|error| format!("{error}: {}", error.source).into())
 }
 
 fn write_window(out: &mut Vec<u8>, window: &Window) {
@@ -128,7 +155,10 @@ fn write_window(out: &mut Vec<u8>, window: &Window) {
     for step in steps.iter().skip(1).rev() {
         append(out, &(step.revision, step.time, step.replaced.len()));
         for replaced in &step.replaced {
-            append(out, &(&replaced.key, replaced.object.as_deref().map(stored)));
+            append(
+                out,
+                &(&replaced.key, replaced.object.as_deref().map(stored)),
+            );
         }
     }
     if let Some(oldest) = steps.front() {
@@ -149,12 +179,23 @@ fn read_window(input: &mut &[u8], root: &mut Root) -> Result<Window, Damage> {
     for _ in 0..take::<usize>(input)? {
         let (revision, time, count): (Revision, Timestamp, usize) = take(input)?;
         if revision != root.revision {
-            return Err(format!("the window has revision {revision} where {} is next", root.revision).into());
+            return Err(format!(
+                "the window has revision {revision} where {} is next",
+                root.revision
+            )
+            .into());
         }
-        let changed = (0..count).map(|_| undo(input, root, &floors)).collect::<Result<_, _>>()?;
+        let changed = (0..count)
+            .map(|_| undo(input, root, &floors))
+            .collect::<Result<_, _>>()?;
         undone.push(Undone { time, changed });
         // Revisions follow each other: only a bump leaves a gap, and it empties the window.
-        root.revision = Revision(revision.0.checked_sub(1).ok_or("the window goes back too far")?);
+        root.revision = Revision(
+            revision
+                .0
+                .checked_sub(1)
+                .ok_or("the window goes back too far")?,
+        );
     }
     let (oldest, time): (Revision, Timestamp) = wire::decode(input)?;
     if oldest != root.revision {
@@ -166,7 +207,10 @@ fn read_window(input: &mut &[u8], root: &mut Root) -> Result<Window, Damage> {
         window.raise_floor(resource, *floor);
     }
     for Undone { time, changed } in undone.into_iter().rev() {
-        let edits = Edits { pools: root.pools.clone(), objects: changed };
+        let edits = Edits {
+            pools: root.pools.clone(),
+            objects: changed,
+        };
         window.advance(root, time, edits);
     }
     Ok(window)
@@ -178,11 +222,17 @@ fn undo(
     floors: &[(GroupResource, Revision)],
 ) -> Result<(ObjectKey, Option<Arc<Object>>), Damage> {
     let (key, old): (ObjectKey, Option<Stored>) = take(input)?;
-    let floor = floors.iter().find(|(resource, _)| *resource == key.resource).map_or(Revision(0), |(_, floor)| *floor);
+    let floor = floors
+        .iter()
+        .find(|(resource, _)| *resource == key.resource)
+        .map_or(Revision(0), |(_, floor)| *floor);
     let before = floor.max(root.compacted);
     let new = match old {
         Some(old) => root.put(object(key.clone(), old)?, before),
-        None => Some(root.remove(&key, before).ok_or_else(|| format!("nothing happened to {key}"))?),
+        None => Some(
+            root.remove(&key, before)
+                .ok_or_else(|| format!("nothing happened to {key}"))?,
+        ),
     };
     Ok((key, new))
 }

@@ -7,14 +7,23 @@ use proptest::prelude::*;
 use sha2::{Digest, Sha256};
 
 use super::*;
-use crate::{DeferredOp, Pool, Precondition, Render, Store, StoreOptions, Transaction, Want, Write};
+use crate::{
+    DeferredOp, Pool, Precondition, Render, Store, StoreOptions, Transaction, Want, Write,
+};
 
 /// An entry with one of everything.
 fn entry() -> Entry {
     let key = ObjectKey::new(CONFIG_MAPS, "default", "a");
-    let custom = GroupResource { group: "example.com".to_owned().into(), resource: "widgets".to_owned().into() };
+    let custom = GroupResource {
+        group: "example.com".to_owned().into(),
+        resource: "widgets".to_owned().into(),
+    };
     let allocate = |want, render, attribute: Option<&str>| DeferredOp::Allocate {
-        pool: Pool { name: "numbers".into(), low: 0, high: u64::MAX },
+        pool: Pool {
+            name: "numbers".into(),
+            low: 0,
+            high: u64::MAX,
+        },
         owner: key.clone(),
         want,
         write: 0,
@@ -29,22 +38,40 @@ fn entry() -> Entry {
     };
     let namespace = ObjectKey::new(NAMESPACES, "", "default");
     let everything = Transaction {
-        preconditions: vec![Precondition::Absent(key.clone()), Precondition::At(namespace.clone(), Revision(1))],
-        writes: vec![put("a", &key), Write::Delete { key: namespace.clone() }],
+        preconditions: vec![
+            Precondition::Absent(key.clone()),
+            Precondition::At(namespace.clone(), Revision(1)),
+        ],
+        writes: vec![
+            put("a", &key),
+            Write::Delete {
+                key: namespace.clone(),
+            },
+        ],
         deferred_ops: vec![
             DeferredOp::NotTerminating(namespace.clone()),
             allocate(Want::Any, Render::Number, None),
             allocate(Want::Exactly(300), Render::Ipv4, Some("x")),
             allocate(Want::Exactly(512), Render::Ipv4Range(24), None),
-            DeferredOp::Release { pool: "numbers".into(), owner: key.clone(), value: 7 },
+            DeferredOp::Release {
+                pool: "numbers".into(),
+                owner: key.clone(),
+                value: 7,
+            },
         ],
         term: Some(3),
     };
     let first = Transaction {
-        writes: vec![put("default", &namespace), put("w", &ObjectKey::new(custom, "default", "w"))],
+        writes: vec![
+            put("default", &namespace),
+            put("w", &ObjectKey::new(custom, "default", "w")),
+        ],
         ..Transaction::default()
     };
-    Entry { time: Timestamp::from_nanos(-5), transactions: vec![first, everything] }
+    Entry {
+        time: Timestamp::from_nanos(-5),
+        transactions: vec![first, everything],
+    }
 }
 
 fn snapshot() -> Vec<u8> {
@@ -76,25 +103,41 @@ fn the_formats_stay_as_they_are() {
     };
     entry.transactions[1].deferred_ops.push(charge);
     let digest = |bytes: &[u8]| format!("{:.16x}", Sha256::digest(bytes));
-    assert_eq!([digest(&entry.encode()), digest(&snapshot())], ["4d0f1a0cf4437648", "ae79fa9ee0227a22"]);
+    assert_eq!(
+        [digest(&entry.encode()), digest(&snapshot())],
+        ["4d0f1a0cf4437648", "ae79fa9ee0227a22"]
+    );
 }
 
 #[test]
 fn a_known_resource_is_decoded_as_its_constant() {
     let decoded = Entry::decode(&entry().encode()).unwrap();
     let owned = |write: &Write| matches!(write.key().resource.resource, std::borrow::Cow::Owned(_));
-    assert_eq!(decoded.transactions[0].writes.iter().map(owned).collect::<Vec<_>>(), [false, true]);
+    assert_eq!(
+        decoded.transactions[0]
+            .writes
+            .iter()
+            .map(owned)
+            .collect::<Vec<_>>(),
+        [false, true]
+    );
 }
 
 #[test]
 fn what_is_cut_off_anywhere_is_refused() {
     let entry = entry().encode();
     for length in 0..entry.len() {
-        assert!(Entry::decode(&entry[..length]).is_err(), "{length} bytes of an entry");
+        assert!(
+            Entry::decode(&entry[..length]).is_err(),
+            "{length} bytes of an entry"
+        );
     }
     let snapshot = snapshot();
     for length in 0..snapshot.len() {
-        assert!(Store::restore(StoreOptions::default(), &snapshot[..length]).is_err(), "{length} bytes of a snapshot");
+        assert!(
+            Store::restore(StoreOptions::default(), &snapshot[..length]).is_err(),
+            "{length} bytes of a snapshot"
+        );
     }
 }
 
@@ -102,7 +145,10 @@ fn what_is_cut_off_anywhere_is_refused() {
 fn what_follows_the_end_is_refused() {
     let mut entry = entry().encode().to_vec();
     entry.push(0);
-    assert_eq!(Entry::decode(&entry).unwrap_err().to_string(), "the entry cannot be read: 1 bytes are left over");
+    assert_eq!(
+        Entry::decode(&entry).unwrap_err().to_string(),
+        "the entry cannot be read: 1 bytes are left over"
+    );
 }
 
 #[test]
@@ -110,11 +156,17 @@ fn another_version_is_named() {
     let mut bytes = entry().encode().to_vec();
     bytes[0] = 9;
     let error = Entry::decode(&bytes).unwrap_err();
-    assert_eq!(error.to_string(), "the entry cannot be read: its format version is 9, not 2");
+    assert_eq!(
+        error.to_string(),
+        "the entry cannot be read: its format version is 9, not 2"
+    );
     let mut bytes = snapshot();
     bytes[8] = 9;
     let error = Store::restore(StoreOptions::default(), &bytes).unwrap_err();
-    assert_eq!(error.to_string(), "the snapshot cannot be read: its format version is 9, not 2");
+    assert_eq!(
+        error.to_string(),
+        "the snapshot cannot be read: its format version is 9, not 2"
+    );
 }
 
 #[test]
@@ -123,7 +175,10 @@ fn a_flipped_bit_in_a_snapshot_is_found() {
     for index in 0..good.len() {
         let mut bad = good.clone();
         bad[index] ^= 1 << (index % 8);
-        assert!(Store::restore(StoreOptions::default(), &bad).is_err(), "byte {index}");
+        assert!(
+            Store::restore(StoreOptions::default(), &bad).is_err(),
+            "byte {index}"
+        );
     }
 }
 

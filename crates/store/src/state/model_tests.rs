@@ -56,13 +56,23 @@ struct Model {
 }
 
 fn keys() -> impl Strategy<Value = ObjectKey> {
-    (select(vec![CONFIG_MAPS, PODS]), select(vec!["a", "b", "bb"]), select(vec!["x", "y", "z"]))
+    (
+        select(vec![CONFIG_MAPS, PODS]),
+        select(vec!["a", "b", "bb"]),
+        select(vec!["x", "y", "z"]),
+    )
         .prop_map(|(resource, namespace, name)| ObjectKey::new(resource, namespace, name))
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let expected = select(vec![Expected::Absent, Expected::Current, Expected::Current, Expected::Stale]);
-    let content = (0..3_u8, 0..3_u8, 0..3_u8).prop_map(|(data, owner, node)| Content { data, owner, node });
+    let expected = select(vec![
+        Expected::Absent,
+        Expected::Current,
+        Expected::Current,
+        Expected::Stale,
+    ]);
+    let content =
+        (0..3_u8, 0..3_u8, 0..3_u8).prop_map(|(data, owner, node)| Content { data, owner, node });
     let deferred = prop_oneof![
         Just(Deferred::Any),
         (0..POOL_SIZE + 1).prop_map(Deferred::Exactly),
@@ -74,29 +84,53 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         proptest::collection::vec((keys(), proptest::option::weighted(0.7, content)), 0..4),
         proptest::option::weighted(0.3, deferred),
     );
-    let step =
-        step.prop_map(|(seconds, precondition, writes, deferred)| Step { seconds, precondition, writes, deferred });
+    let step = step.prop_map(|(seconds, precondition, writes, deferred)| Step {
+        seconds,
+        precondition,
+        writes,
+        deferred,
+    });
     proptest::collection::vec(step, 1..40)
 }
 
 fn transaction(step: &Step, model: &Model) -> Transaction {
-    let revision_of = |key: &ObjectKey| model.objects.get(key).map_or(Revision(1), |(revision, ..)| *revision);
-    let precondition = step.precondition.iter().map(|(key, expected)| match expected {
-        Expected::Absent => Precondition::Absent(key.clone()),
-        Expected::Current => Precondition::At(key.clone(), revision_of(key)),
-        Expected::Stale => Precondition::At(key.clone(), Revision(revision_of(key).0 + 1)),
-    });
-    let writes: Vec<Write> = step.writes.iter().map(|(key, content)| write(key, content.as_ref())).collect();
+    let revision_of = |key: &ObjectKey| {
+        model
+            .objects
+            .get(key)
+            .map_or(Revision(1), |(revision, ..)| *revision)
+    };
+    let precondition = step
+        .precondition
+        .iter()
+        .map(|(key, expected)| match expected {
+            Expected::Absent => Precondition::Absent(key.clone()),
+            Expected::Current => Precondition::At(key.clone(), revision_of(key)),
+            Expected::Stale => Precondition::At(key.clone(), Revision(revision_of(key).0 + 1)),
+        });
+    let writes: Vec<Write> = step
+        .writes
+        .iter()
+        .map(|(key, content)| write(key, content.as_ref()))
+        .collect();
     let deferred_ops = match (step.deferred, writes.first()) {
         (Some(deferred), Some(Write::Put { key, .. })) => vec![deferred_op(deferred, key)],
         _ => Vec::new(),
     };
-    Transaction { preconditions: precondition.collect(), writes, deferred_ops, term: None }
+    Transaction {
+        preconditions: precondition.collect(),
+        writes,
+        deferred_ops,
+        term: None,
+    }
 }
 
 fn write(key: &ObjectKey, content: Option<&Content>) -> Write {
-    let Some(Content { data, owner, node }) = content else { return Write::Delete { key: key.clone() } };
-    let owner = json!({"apiVersion": "v1", "kind": "K", "name": "o", "uid": format!("owner-{owner}")});
+    let Some(Content { data, owner, node }) = content else {
+        return Write::Delete { key: key.clone() };
+    };
+    let owner =
+        json!({"apiVersion": "v1", "kind": "K", "name": "o", "uid": format!("owner-{owner}")});
     let meta = json!({"name": &*key.name, "uid": key.to_string(), "ownerReferences": [owner]});
     Write::Put {
         key: key.clone(),
@@ -109,10 +143,20 @@ fn deferred_op(deferred: Deferred, owner: &ObjectKey) -> DeferredOp {
     let want = match deferred {
         Deferred::Any => Want::Any,
         Deferred::Exactly(value) => Want::Exactly(value),
-        Deferred::Release(value) => return DeferredOp::Release { pool: POOL.into(), owner: owner.clone(), value },
+        Deferred::Release(value) => {
+            return DeferredOp::Release {
+                pool: POOL.into(),
+                owner: owner.clone(),
+                value,
+            };
+        }
     };
     DeferredOp::Allocate {
-        pool: Pool { name: POOL.into(), low: 0, high: POOL_SIZE - 1 },
+        pool: Pool {
+            name: POOL.into(),
+            low: 0,
+            high: POOL_SIZE - 1,
+        },
         owner: owner.clone(),
         want,
         write: 0,
@@ -130,7 +174,9 @@ impl Model {
                 Precondition::Absent(key) if self.objects.contains_key(key) => {
                     return Some(Refused::Exists(key.clone()));
                 }
-                Precondition::At(key, _) if !self.objects.contains_key(key) => return Some(Refused::Gone(key.clone())),
+                Precondition::At(key, _) if !self.objects.contains_key(key) => {
+                    return Some(Refused::Gone(key.clone()));
+                }
                 Precondition::At(key, revision) if self.objects[key].0 != *revision => {
                     return Some(Refused::Modified(key.clone()));
                 }
@@ -142,17 +188,26 @@ impl Model {
             return Some(Refused::Malformed(keys[twice].clone()));
         }
         match transaction.deferred_ops.first() {
-            Some(DeferredOp::Allocate { want: Want::Exactly(value), .. }) if *value >= POOL_SIZE => {
-                Some(Refused::OutOfRange { pool: POOL.into(), value: *value })
+            Some(DeferredOp::Allocate {
+                want: Want::Exactly(value),
+                ..
+            }) if *value >= POOL_SIZE => Some(Refused::OutOfRange {
+                pool: POOL.into(),
+                value: *value,
+            }),
+            Some(DeferredOp::Allocate {
+                want: Want::Exactly(value),
+                owner,
+                ..
+            }) if self.held.get(value).is_some_and(|holder| holder != owner) => {
+                Some(Refused::Taken {
+                    pool: POOL.into(),
+                    value: *value,
+                })
             }
-            Some(DeferredOp::Allocate { want: Want::Exactly(value), owner, .. })
-                if self.held.get(value).is_some_and(|holder| holder != owner) =>
-            {
-                Some(Refused::Taken { pool: POOL.into(), value: *value })
-            }
-            Some(DeferredOp::Allocate { want: Want::Any, .. }) if self.held.len() as u64 == POOL_SIZE => {
-                Some(Refused::Exhausted(POOL.into()))
-            }
+            Some(DeferredOp::Allocate {
+                want: Want::Any, ..
+            }) if self.held.len() as u64 == POOL_SIZE => Some(Refused::Exhausted(POOL.into())),
             _ => None,
         }
     }
@@ -171,18 +226,26 @@ impl Model {
                 }
                 self.held.insert(value, owner.clone());
             }
-            Some(DeferredOp::Release { owner, value, .. }) if self.held.get(value) == Some(owner) => {
+            Some(DeferredOp::Release { owner, value, .. })
+                if self.held.get(value) == Some(owner) =>
+            {
                 self.held.remove(value);
             }
             _ => {}
         }
         for (write, object) in transaction.writes.iter().zip(&applied.objects) {
             match write {
-                Write::Put { key, attributes, .. } => {
+                Write::Put {
+                    key, attributes, ..
+                } => {
                     let body = object.as_ref().unwrap().body().clone();
-                    let same = self.objects.get(key).is_some_and(|(_, b, a)| *b == body && a == attributes);
+                    let same = self
+                        .objects
+                        .get(key)
+                        .is_some_and(|(_, b, a)| *b == body && a == attributes);
                     if !same {
-                        self.objects.insert(key.clone(), (next, body, attributes.clone()));
+                        self.objects
+                            .insert(key.clone(), (next, body, attributes.clone()));
                     }
                 }
                 Write::Delete { key } => {
@@ -208,8 +271,17 @@ impl Model {
 }
 
 fn objects(view: &View) -> Objects {
-    let listed = [CONFIG_MAPS, PODS].into_iter().flat_map(|r| view.list(&r, None).collect::<Vec<_>>());
-    listed.map(|o| (o.key().clone(), (o.revision(), o.body().clone(), o.attributes().clone()))).collect()
+    let listed = [CONFIG_MAPS, PODS]
+        .into_iter()
+        .flat_map(|r| view.list(&r, None).collect::<Vec<_>>());
+    listed
+        .map(|o| {
+            (
+                o.key().clone(),
+                (o.revision(), o.body().clone(), o.attributes().clone()),
+            )
+        })
+        .collect()
 }
 
 /// The state of a watcher that knew `before` and received these changes.
@@ -217,8 +289,14 @@ fn told(mut before: Objects, changes: Vec<Change>) -> Objects {
     for change in changes {
         let key = change.object().unwrap().key().clone();
         if let Some(new) = change.new {
-            assert_eq!(change.old.map(|o| o.revision()), before.get(&key).map(|(r, ..)| *r));
-            before.insert(key, (new.revision(), new.body().clone(), new.attributes().clone()));
+            assert_eq!(
+                change.old.map(|o| o.revision()),
+                before.get(&key).map(|(r, ..)| *r)
+            );
+            before.insert(
+                key,
+                (new.revision(), new.body().clone(), new.attributes().clone()),
+            );
         } else {
             assert_eq!(change.old.unwrap().revision(), change.revision);
             assert!(before.remove(&key).is_some());
@@ -228,7 +306,11 @@ fn told(mut before: Objects, changes: Vec<Change>) -> Objects {
 }
 
 fn of(resource: &GroupResource, objects: &Objects) -> Objects {
-    objects.iter().filter(|(key, _)| key.resource == *resource).map(|(k, v)| (k.clone(), v.clone())).collect()
+    objects
+        .iter()
+        .filter(|(key, _)| key.resource == *resource)
+        .map(|(k, v)| (k.clone(), v.clone()))
+        .collect()
 }
 
 /// Every kept revision is unchanged, and a watcher from there arrives at the present.
@@ -243,7 +325,10 @@ fn assert_past_holds(view: &View, past: &[Model]) {
         }
         for resource in [CONFIG_MAPS, PODS] {
             match view.changes_after(&resource, model.revision) {
-                Ok(changes) => assert_eq!(told(of(&resource, &model.objects), changes), of(&resource, present)),
+                Ok(changes) => assert_eq!(
+                    told(of(&resource, &model.objects), changes),
+                    of(&resource, present)
+                ),
                 Err(expired) => assert!(view.at(model.revision).is_err(), "{expired}"),
             }
         }

@@ -15,10 +15,15 @@ pub(crate) fn get(host: &str) -> Result<String, ErrorCode> {
     set.map_err(|()| ErrorCode::HttpRequestUriInvalid)?;
     let pending = outgoing_handler::handle(request, None)?;
     pending.subscribe().block();
-    let response = pending.get().expect("it is ready").expect("it is taken once")?;
+    let response = pending
+        .get()
+        .expect("it is ready")
+        .expect("it is taken once")?;
     let body = response.consume().expect("it is taken once");
     let mut stream = body.stream().expect("it is taken once");
     let mut text = String::new();
-    stream.read_to_string(&mut text).map_err(|error| ErrorCode::InternalError(Some(error.to_string())))?;
+    stream
+        .read_to_string(&mut text)
+        .map_err(|error| ErrorCode::InternalError(Some(error.to_string())))?;
     Ok(text)
 }

@@ -1,4 +1,5 @@
-//! The guide's web application as a Wasm guest: a `wasi:http` service that checks its configuration before it serves.
+//! The guide's web application as a Wasm guest: a `wasi:http` service that checks its configuration
+//! before it serves.
 //!
 //! Its two binaries are the two releases that the guide rolls between. They differ in one constant.
 
@@ -10,12 +11,14 @@ use std::hint::black_box;
 use std::io::Write;
 use std::time::Duration;
 
-use wasip2::http::types::{Fields, IncomingRequest, Method, OutgoingBody, OutgoingResponse, ResponseOutparam};
+use wasip2::http::types::{
+    Fields, IncomingRequest, Method, OutgoingBody, OutgoingResponse, ResponseOutparam,
+};
 
 use crate::config::Config;
 
-/// Runs once, before the first request: connects to the database with the configured password. A failure ends the
-/// process with exit code 1, as it would any web application's.
+/// Runs once, before the first request: connects to the database with the configured password. A
+/// failure ends the process with exit code 1, as it would any web application's.
 pub fn start(version: &str) {
     println!("express-api {version} is starting");
     let config = match Config::from_env() {
@@ -23,7 +26,10 @@ pub fn start(version: &str) {
         Err(error) => fail(&error.to_string()),
     };
     match database::connect(&config) {
-        Ok(()) => println!("connected to {} as {}", config.database_host, config.database_user),
+        Ok(()) => println!(
+            "connected to {} as {}",
+            config.database_host, config.database_user
+        ),
         Err(error) => fail(&error.to_string()),
     }
 }
@@ -33,12 +39,16 @@ fn fail(reason: &str) -> ! {
     std::process::exit(1)
 }
 
-/// Answers one request. `/` greets, `/healthz` is for probes, `/fetch?HOST` relays another service's answer, and
-/// `/wait/MILLISECONDS` sleeps. Two pages show failures: `/crash` panics, and `/memory/MEBIBYTES` allocates.
+/// Answers one request. `/` greets, `/healthz` is for probes, `/fetch?HOST` relays another
+/// service's answer, and `/wait/MILLISECONDS` sleeps. Two pages show failures: `/crash` panics, and
+/// `/memory/MEBIBYTES` allocates.
 pub fn handle(version: &str, request: &IncomingRequest, out: ResponseOutparam) {
     let path = request.path_with_query().unwrap_or_else(|| "/".to_owned());
     let (page, query) = path.split_once('?').unwrap_or((&path, ""));
-    let (page, number) = page.rsplit_once('/').filter(|(page, _)| !page.is_empty()).unwrap_or((page, ""));
+    let (page, number) = page
+        .rsplit_once('/')
+        .filter(|(page, _)| !page.is_empty())
+        .unwrap_or((page, ""));
     let (status, body) = match (request.method(), page) {
         (Method::Get | Method::Head, "/") => (200, greeting(version)),
         (Method::Get | Method::Head, "/healthz") => (200, "ok\n".to_owned()),
@@ -60,7 +70,10 @@ pub fn handle(version: &str, request: &IncomingRequest, out: ResponseOutparam) {
 
 /// The response of a page that takes a number.
 fn numbered(number: &str, page: impl FnOnce(u32) -> String) -> (u16, String) {
-    number.parse().map_or_else(|_| (400, format!("no number: {number}\n")), |number| (200, page(number)))
+    number.parse().map_or_else(
+        |_| (400, format!("no number: {number}\n")),
+        |number| (200, page(number)),
+    )
 }
 
 fn wait(milliseconds: u32) -> String {
@@ -74,21 +87,27 @@ fn take(mebibytes: u32) -> String {
 }
 
 fn greeting(version: &str) -> String {
-    let greeting = std::env::var("GREETING").unwrap_or_else(|_| "Hello from express-api".to_owned());
+    let greeting =
+        std::env::var("GREETING").unwrap_or_else(|_| "Hello from express-api".to_owned());
     let pod = std::env::var("HOSTNAME").unwrap_or_else(|_| "an unnamed pod".to_owned());
     format!("{greeting} {version}, served by {pod}\n")
 }
 
-/// Sends a response. A client that has gone away is none of this guest's business, so a failed write ends it quietly.
+/// Sends a response. A client that has gone away is none of this guest's business, so a failed
+/// write ends it quietly.
 fn respond(out: ResponseOutparam, status: u16, text: &str) {
     let headers = Fields::new();
     let _ = headers.set("content-type", &[b"text/plain; charset=utf-8".to_vec()]);
     let response = OutgoingResponse::new(headers);
-    response.set_status_code(status).expect("the codes above are valid");
+    response
+        .set_status_code(status)
+        .expect("the codes above are valid");
     let body = response.body().expect("the body is taken once");
     ResponseOutparam::set(out, Ok(response));
     let mut stream = body.write().expect("the stream is taken once");
-    let sent = stream.write_all(text.as_bytes()).and_then(|()| Write::flush(&mut stream));
+    let sent = stream
+        .write_all(text.as_bytes())
+        .and_then(|()| Write::flush(&mut stream));
     drop(stream);
     if sent.is_ok() {
         let _ = OutgoingBody::finish(body, None);

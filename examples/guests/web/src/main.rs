@@ -7,7 +7,8 @@ wasip2::http::proxy::export!(Web);
 
 struct Web;
 
-/// Coracle's build makes release v2 by changing this text in the module, so that the repository holds only one.
+/// Coracle's build makes release v2 by changing this text in the module, so that the repository
+/// holds only one.
 fn release() -> &'static str {
     std::hint::black_box("release=v1").trim_start_matches("release=")
 }

@@ -1,4 +1,5 @@
-//! The record of a write that changes only `status`. Entries that own nothing there keep their text.
+//! The record of a write that changes only `status`. Entries that own nothing there keep their
+//! text.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +13,11 @@ use crate::{Fields, Outline, canonical_json};
 /// An entry without the fields that it owns.
 const HEAD: Fields = Fields::Except(&[("fieldsV1", Fields::Nothing)]);
 
-/// The text of `metadata.managedFields` that [`super::track_update`] makes of the stored text `record`.
+/// The text of `metadata.managedFields` that [`super::track_update`] makes of the stored text
+/// `record`.
 ///
-/// `live` and `new` hold only `status`. `None` leaves the write to that function: the record is empty, invalid, long, or has other versions.
+/// `live` and `new` hold only `status`. `None` leaves the write to that function: the record is
+/// empty, invalid, long, or has other versions.
 pub fn track_status(
     schema: &Schema,
     type_id: TypeId,
@@ -22,17 +25,31 @@ pub fn track_status(
     (live, new): (&Value, &Value),
     options: &UpdateOptions<'_>,
 ) -> Option<Vec<u8>> {
-    let own = compare_owned(schema, type_id, Some(live), new, options.subresource, options.status_subresource);
+    let own = compare_owned(
+        schema,
+        type_id,
+        Some(live),
+        new,
+        options.subresource,
+        options.status_subresource,
+    );
     if own.is_empty() {
         return Some(record.to_vec());
     }
-    let texts = items(record).ok().filter(|texts| (1..UPDATE_ENTRIES_MAX).contains(&texts.len()))?;
+    let texts = items(record)
+        .ok()
+        .filter(|texts| (1..UPDATE_ENTRIES_MAX).contains(&texts.len()))?;
     let mut concerned = Managed::default();
     let mut written = Vec::new();
     for (index, text) in texts.into_iter().enumerate() {
-        // The word is in each entry of the subresource, and in each that owns `f:status`. A false match costs only time.
+        // The word is in each entry of the subresource, and in each that owns `f:status`. A false
+        // match costs only time.
         let is_concerned = std::str::from_utf8(text).ok()?.contains("status\"");
-        let value = if is_concerned { parse(text) } else { HEAD.read(text) };
+        let value = if is_concerned {
+            parse(text)
+        } else {
+            HEAD.read(text)
+        };
         let (identity, entry) = Entry::decode(index, &value.ok()?).ok()?;
         if entry.api_version != options.api_version {
             return None;
@@ -43,7 +60,13 @@ pub fn track_status(
             written.push((identity, entry, text.to_vec()));
         }
     }
-    concerned.update(Changes { own, elsewhere: BTreeMap::new() }, options);
+    concerned.update(
+        Changes {
+            own,
+            elsewhere: BTreeMap::new(),
+        },
+        options,
+    );
     for (identity, mut entry) in concerned.entries {
         let fields = std::mem::take(&mut entry.fields);
         let head = canonical_json(&entry.encode(&identity));
@@ -53,5 +76,12 @@ pub fn track_status(
     }
     written.sort_by(|left, right| left.1.rank(&left.0).cmp(&right.1.rank(&right.0)));
     let texts: Vec<Vec<u8>> = written.into_iter().map(|(_, _, text)| text).collect();
-    (!texts.is_empty()).then(|| [b"[".as_slice(), texts.join(&b',').as_slice(), b"]".as_slice()].concat())
+    (!texts.is_empty()).then(|| {
+        [
+            b"[".as_slice(),
+            texts.join(&b',').as_slice(),
+            b"]".as_slice(),
+        ]
+        .concat()
+    })
 }

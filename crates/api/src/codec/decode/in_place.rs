@@ -1,4 +1,5 @@
-//! Strict decoding of a value that the caller owns. Its maps and texts stay in place, and the visitor reads all rare shapes.
+//! Strict decoding of a value that the caller owns. Its maps and texts stay in place, and the
+//! visitor reads all rare shapes.
 
 use serde::de::DeserializeSeed as _;
 use serde_json::Value;
@@ -7,11 +8,15 @@ use super::Strictness;
 use super::visit::{Context, ITEMS_MAX, Seed, fill, is_dropped, zero};
 use crate::schema::{Schema, Shape, TypeId};
 
-/// The result of [`super::decode_value`] under [`Strictness::Strict`], without a copy. After `None`, that function names the fault.
+/// The result of [`super::decode_value`] under [`Strictness::Strict`], without a copy. After
+/// `None`, that function names the fault.
 pub fn decode_owned(schema: &Schema, id: TypeId, mut value: Value) -> Option<Value> {
     let mut context = Context::new(schema, Strictness::Strict);
     decode(&mut context, &Shape::Object(id), &mut value)?;
-    context.finish(value, Strictness::Strict).ok().map(|decoded| decoded.value)
+    context
+        .finish(value, Strictness::Strict)
+        .ok()
+        .map(|decoded| decoded.value)
 }
 
 fn decode(context: &mut Context<'_>, shape: &Shape, value: &mut Value) -> Option<()> {
@@ -22,7 +27,9 @@ fn decode(context: &mut Context<'_>, shape: &Shape, value: &mut Value) -> Option
             let fields = &schema.get(*id).fields;
             let mut valid = true;
             object.retain(|name, child| {
-                let field = fields.get(name).filter(|field| valid && decode(context, &field.shape, child).is_some());
+                let field = fields
+                    .get(name)
+                    .filter(|field| valid && decode(context, &field.shape, child).is_some());
                 valid = field.is_some();
                 field.is_some_and(|field| !is_dropped(schema, *id, field, child))
             });

@@ -1,6 +1,8 @@
-//! The visitor for custom resources: it drops unknown fields and keeps every other value as the client sent it.
+//! The visitor for custom resources: it drops unknown fields and keeps every other value as the
+//! client sent it.
 //!
-//! A value of the wrong type is no decoding error here: validation refuses it with 422. Only metadata has Go's types.
+//! A value of the wrong type is no decoding error here: validation refuses it with 422. Only
+//! metadata has Go's types.
 
 use std::fmt;
 
@@ -20,7 +22,9 @@ impl<'de> DeserializeSeed<'de> for Pruned<'_, '_, '_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         match self.shape {
-            Shape::Object(id) if !id.is_custom() => Seed::new(self.context, self.shape).deserialize(deserializer),
+            Shape::Object(id) if !id.is_custom() => {
+                Seed::new(self.context, self.shape).deserialize(deserializer)
+            }
             _ => deserializer.deserialize_any(self),
         }
     }
@@ -58,12 +62,19 @@ impl<'de> Visitor<'de> for Pruned<'_, '_, '_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
-        let shape = if let Shape::List(item) = self.shape { item } else { &Shape::Any };
+        let shape = if let Shape::List(item) = self.shape {
+            item
+        } else {
+            &Shape::Any
+        };
         let length = self.context.path.len();
         let mut items = Vec::new();
         loop {
             self.context.enter_item(items.len());
-            let next = seq.next_element_seed(Pruned { context: &mut *self.context, shape })?;
+            let next = seq.next_element_seed(Pruned {
+                context: &mut *self.context,
+                shape,
+            })?;
             self.context.path.truncate(length);
             match next {
                 Some(item) => items.push(item),
@@ -74,7 +85,11 @@ impl<'de> Visitor<'de> for Pruned<'_, '_, '_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let context = self.context;
-        let declared = if let Shape::Object(id) = self.shape { Some(context.schema.get(*id)) } else { None };
+        let declared = if let Shape::Object(id) = self.shape {
+            Some(context.schema.get(*id))
+        } else {
+            None
+        };
         let length = context.path.len();
         let mut object = Map::new();
         while let Some(Key(key)) = map.next_key::<Key<'de>>()? {
@@ -91,7 +106,10 @@ impl<'de> Visitor<'de> for Pruned<'_, '_, '_> {
                 context.report("duplicate", &key);
             }
             context.enter(&key);
-            let value = map.next_value_seed(Pruned { context: &mut *context, shape })?;
+            let value = map.next_value_seed(Pruned {
+                context: &mut *context,
+                shape,
+            })?;
             context.path.truncate(length);
             object.insert(key.into_owned(), value);
         }

@@ -9,31 +9,39 @@ use serde_json::Value;
 
 use crate::Quantity;
 
-/// A number as Go writes a `float64`: a whole one has no fraction, so `2.0` reads back as the integer 2.
+/// A number as Go writes a `float64`: a whole one has no fraction, so `2.0` reads back as the
+/// integer 2.
 pub fn float(number: f64) -> Value {
-    if number.fract() == 0.0 && number.abs() < i64::MAX as f64 { (number as i64).into() } else { number.into() }
+    if number.fract() == 0.0 && number.abs() < i64::MAX as f64 {
+        (number as i64).into()
+    } else {
+        number.into()
+    }
 }
 
 /// Rewrites a quantity in its canonical form.
 pub(super) fn quantity(text: &str) -> Result<Value, String> {
     let text = text.trim();
-    Quantity::canonical(text).map(Value::String).map_err(|error| {
-        let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-        let suffix = unsigned.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-        let number = &unsigned[..unsigned.len() - suffix.len()];
-        let exponent = suffix.trim_start_matches(|c| "eEinumkKMGTP".contains(c));
-        let digits = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
-        if number.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-            error.to_string()
-        } else if number.matches('.').count() > 1 || number == "." {
-            "unable to parse numeric part of quantity".to_owned()
-        } else {
-            "unable to parse quantity's suffix".to_owned()
-        }
-    })
+    Quantity::canonical(text)
+        .map(Value::String)
+        .map_err(|error| {
+            let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+            let suffix = unsigned.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+            let number = &unsigned[..unsigned.len() - suffix.len()];
+            let exponent = suffix.trim_start_matches(|c| "eEinumkKMGTP".contains(c));
+            let digits = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
+            if number.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+                error.to_string()
+            } else if number.matches('.').count() > 1 || number == "." {
+                "unable to parse numeric part of quantity".to_owned()
+            } else {
+                "unable to parse quantity's suffix".to_owned()
+            }
+        })
 }
 
-/// Go's `base64.StdEncoding`: padding is required, line ends are skipped, stray bits at the end are let through.
+/// Go's `base64.StdEncoding`: padding is required, line ends are skipped, stray bits at the end are
+/// let through.
 const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new()
@@ -52,14 +60,21 @@ pub(super) fn base64(text: &str) -> Result<Value, String> {
     };
     match GO_BASE64.decode(compact) {
         Ok(bytes) => Ok(Value::String(GO_BASE64.encode(bytes))),
-        Err(_) => Err(format!("illegal base64 data at input byte {}", corrupt_byte(text))),
+        Err(_) => Err(format!(
+            "illegal base64 data at input byte {}",
+            corrupt_byte(text)
+        )),
     }
 }
 
-/// The byte that Go's decoder complains of: the first that does not belong, or the start of a last group that is cut short.
+/// The byte that Go's decoder complains of: the first that does not belong, or the start of a last
+/// group that is cut short.
 fn corrupt_byte(text: &str) -> usize {
     let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'+' || byte == b'/';
-    let mut bytes = text.bytes().enumerate().filter(|(_, byte)| !matches!(byte, b'\r' | b'\n'));
+    let mut bytes = text
+        .bytes()
+        .enumerate()
+        .filter(|(_, byte)| !matches!(byte, b'\r' | b'\n'));
     loop {
         for place in 0..4 {
             match bytes.next() {
@@ -94,7 +109,9 @@ pub(super) fn time(text: &str) -> Result<Value, String> {
     if time.is_some() && text.len() == "2006-01-02T15:04:05Z".len() {
         return Ok(text.into());
     }
-    Ok(time.map_or(Value::Null, |time| Value::String(format!("{}Z", without_fraction(time)))))
+    Ok(time.map_or(Value::Null, |time| {
+        Value::String(format!("{}Z", without_fraction(time)))
+    }))
 }
 
 /// `metav1.MicroTime`: exactly six digits of a second, in UTC.
@@ -120,35 +137,54 @@ enum TimeError {
     Extra { at: usize },
 }
 
-/// Reads a time as Go's `time.Parse` does, in UTC and in the years 0 to 9999; `None` is Go's zero time.
+/// Reads a time as Go's `time.Parse` does, in UTC and in the years 0 to 9999; `None` is Go's zero
+/// time.
 fn read_time(text: &str, layout: &str, fraction: Fraction) -> Result<Option<DateTime>, String> {
     match scan_time(text.as_bytes(), fraction) {
         Ok(()) => {
-            let time = utc(text).ok_or_else(|| format!("parsing time {text:?}: day out of range"))?;
+            let time =
+                utc(text).ok_or_else(|| format!("parsing time {text:?}: day out of range"))?;
             Ok(Some(time).filter(|time| *time != ZERO_TIME))
         }
         Err(TimeError::Shape { at, element }) => {
             let rest = &text[at..];
-            Err(format!("parsing time {text:?} as {layout:?}: cannot parse {rest:?} as {element:?}"))
+            Err(format!(
+                "parsing time {text:?} as {layout:?}: cannot parse {rest:?} as {element:?}"
+            ))
         }
         Err(TimeError::Range(what)) => Err(format!("parsing time {text:?}: {what} out of range")),
-        Err(TimeError::Extra { at }) => Err(format!("parsing time {text:?}: extra text: {:?}", &text[at..])),
+        Err(TimeError::Extra { at }) => Err(format!(
+            "parsing time {text:?}: extra text: {:?}",
+            &text[at..]
+        )),
     }
 }
 
-/// The time of a text that has the form of one. `jiff::Timestamp` ends a day too early: clients write 9999-12-31 for "never".
+/// The time of a text that has the form of one. `jiff::Timestamp` ends a day too early: clients
+/// write 9999-12-31 for "never".
 fn utc(text: &str) -> Option<DateTime> {
     let (local, offset) = if let Some(local) = text.strip_suffix('Z') {
         (local, SignedDuration::ZERO)
     } else {
         let (local, zone) = text.split_at_checked(text.len().checked_sub(6)?)?;
         let minutes = zone[1..3].parse::<i64>().ok()? * 60 + zone[4..].parse::<i64>().ok()?;
-        (local, SignedDuration::from_mins(if zone.starts_with('-') { -minutes } else { minutes }))
+        (
+            local,
+            SignedDuration::from_mins(if zone.starts_with('-') {
+                -minutes
+            } else {
+                minutes
+            }),
+        )
     };
     // Go takes any number of digits; of a second nothing below a microsecond is ever written.
     let local = local.get(..MICRO_LENGTH).unwrap_or(local);
     let time = local.parse::<DateTime>().ok()?;
-    let time = if offset.is_zero() { time } else { time.checked_sub(offset).ok()? };
+    let time = if offset.is_zero() {
+        time
+    } else {
+        time.checked_sub(offset).ok()?
+    };
     (time.year() >= 0).then_some(time)
 }
 
@@ -165,7 +201,10 @@ fn scan_time(bytes: &[u8], fraction: Fraction) -> Result<(), TimeError> {
     let mut at = 0;
     for (separator, width, element, least, most, name) in PARTS {
         if !bytes[at..].starts_with(separator.as_bytes()) {
-            return Err(TimeError::Shape { at, element: separator });
+            return Err(TimeError::Shape {
+                at,
+                element: separator,
+            });
         }
         at += separator.len();
         let number = digits(bytes, at, width).ok_or(TimeError::Shape { at, element })?;
@@ -177,18 +216,33 @@ fn scan_time(bytes: &[u8], fraction: Fraction) -> Result<(), TimeError> {
     let has_fraction = matches!(bytes.get(at), Some(b'.' | b','));
     match fraction {
         Fraction::Micro if has_fraction && digits(bytes, at + 1, 6).is_some() => at += 7,
-        Fraction::Micro => return Err(TimeError::Shape { at, element: ".000000" }),
+        Fraction::Micro => {
+            return Err(TimeError::Shape {
+                at,
+                element: ".000000",
+            });
+        }
         Fraction::Any if has_fraction && digits(bytes, at + 1, 1).is_some() => {
-            at += 1 + bytes[at + 1..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+            at += 1 + bytes[at + 1..]
+                .iter()
+                .take_while(|byte| byte.is_ascii_digit())
+                .count();
         }
         Fraction::Any => {}
     }
     at += scan_zone(bytes, at)?;
-    if at < bytes.len() { Err(TimeError::Extra { at }) } else { Ok(()) }
+    if at < bytes.len() {
+        Err(TimeError::Extra { at })
+    } else {
+        Ok(())
+    }
 }
 
 fn scan_zone(bytes: &[u8], at: usize) -> Result<usize, TimeError> {
-    let shape = TimeError::Shape { at, element: "Z07:00" };
+    let shape = TimeError::Shape {
+        at,
+        element: "Z07:00",
+    };
     match bytes.get(at) {
         Some(b'Z') => Ok(1),
         Some(b'+' | b'-') if bytes.get(at + 3) == Some(&b':') => {
@@ -204,5 +258,8 @@ fn scan_zone(bytes: &[u8], at: usize) -> Result<usize, TimeError> {
 
 fn digits(bytes: &[u8], at: usize, width: usize) -> Option<u32> {
     let part = bytes.get(at..at + width)?;
-    part.iter().all(u8::is_ascii_digit).then(|| part.iter().fold(0, |n, digit| n * 10 + u32::from(digit - b'0')))
+    part.iter().all(u8::is_ascii_digit).then(|| {
+        part.iter()
+            .fold(0, |n, digit| n * 10 + u32::from(digit - b'0'))
+    })
 }

@@ -5,18 +5,22 @@ use super::*;
 #[track_caller]
 fn decode(kind: &str, body: &str, strictness: Strictness) -> Result<Decoded, DecodeError> {
     let schema = Schema::builtin();
-    let id = schema.find(&format!("io.k8s.api.{kind}")).expect("the type is in the table");
+    let id = schema
+        .find(&format!("io.k8s.api.{kind}"))
+        .expect("the type is in the table");
     let decoded = decode_json(&schema, id, body.as_bytes(), strictness);
     if let Ok(value) = serde_json::from_str::<Value>(body) {
-        let copied = decode_value(&schema, id, &value, Strictness::Strict).ok().map(|decoded| decoded.value);
+        let copied = decode_value(&schema, id, &value, Strictness::Strict)
+            .ok()
+            .map(|decoded| decoded.value);
         assert_eq!(decode_owned(&schema, id, value), copied);
     }
     if let (Ok(decoded), Ok(value)) = (&decoded, serde_json::from_str::<Value>(body)) {
-        let of_value =
-            decode_value(&schema, id, &value, Strictness::Ignore).expect("the value decodes as the bytes do");
+        let of_value = decode_value(&schema, id, &value, Strictness::Ignore)
+            .expect("the value decodes as the bytes do");
         assert_eq!(of_value.value, decoded.value);
-        let again =
-            decode_value(&schema, id, &decoded.value, Strictness::Strict).expect("what is decoded decodes again");
+        let again = decode_value(&schema, id, &decoded.value, Strictness::Strict)
+            .expect("what is decoded decodes again");
         assert_eq!(again.value, decoded.value);
     }
     decoded
@@ -75,7 +79,11 @@ fn times_quantities_and_bytes_are_made_canonical() {
         json!({"metadata": {"creationTimestamp": "2026-11-22T11:31:34.9+01:00"}, "spec": {"renewTime": "2026-11-22T10:31:34.123456Z"}}),
         json!({"metadata": {"creationTimestamp": "2026-11-22T10:31:34Z"}, "spec": {"renewTime": "2026-11-22T10:31:34.123456Z"}}),
     );
-    check("core.v1.Secret", json!({"data": {"a": "aGVs\nbG8="}}), json!({"metadata": {}, "data": {"a": "aGVsbG8="}}));
+    check(
+        "core.v1.Secret",
+        json!({"data": {"a": "aGVs\nbG8="}}),
+        json!({"metadata": {}, "data": {"a": "aGVsbG8="}}),
+    );
     check(
         "core.v1.ResourceRequirements",
         json!({"requests": {"cpu": "1000m", "memory": 0.5, "pods": " 1e3 "}}),
@@ -85,12 +93,21 @@ fn times_quantities_and_bytes_are_made_canonical() {
 
 #[test]
 fn times_are_those_of_the_years_0_to_9999() {
-    for time in ["0000-01-01T00:00:00Z", "0001-01-02T00:00:00Z", "1970-01-01T00:00:00Z", "9999-12-31T23:59:59Z"] {
+    for time in [
+        "0000-01-01T00:00:00Z",
+        "0001-01-02T00:00:00Z",
+        "1970-01-01T00:00:00Z",
+        "9999-12-31T23:59:59Z",
+    ] {
         let body = json!({"metadata": {"deletionTimestamp": time}});
         check("core.v1.ConfigMap", body.clone(), body);
     }
     let precise = json!({"metadata": {"deletionTimestamp": "2026-11-22T10:31:34.12345678901234Z"}});
-    check("core.v1.ConfigMap", precise, json!({"metadata": {"deletionTimestamp": "2026-11-22T10:31:34Z"}}));
+    check(
+        "core.v1.ConfigMap",
+        precise,
+        json!({"metadata": {"deletionTimestamp": "2026-11-22T10:31:34Z"}}),
+    );
     let zero = json!({"metadata": {"creationTimestamp": "0001-01-01T01:00:00+01:00"}});
     check("core.v1.ConfigMap", zero, json!({"metadata": {}}));
     let early = json!({"spec": {"renewTime": "0001-01-01T00:00:00.000001Z"}});
@@ -104,7 +121,11 @@ fn times_are_those_of_the_years_0_to_9999() {
 #[test]
 fn fields_of_features_that_are_off_are_known_and_dropped() {
     let lease = json!({"spec": {"holderIdentity": "a", "strategy": "OldestEmulationVersion"}});
-    check("coordination.v1.Lease", lease, json!({"metadata": {}, "spec": {"holderIdentity": "a"}}));
+    check(
+        "coordination.v1.Lease",
+        lease,
+        json!({"metadata": {}, "spec": {"holderIdentity": "a"}}),
+    );
     let wrong = "json: cannot unmarshal number into Go struct field LeaseSpec.spec.strategy of type v1.CoordinatedLeaseStrategy";
     check_error("coordination.v1.Lease", r#"{"spec":{"strategy":1}}"#, wrong);
 }
@@ -113,10 +134,25 @@ fn fields_of_features_that_are_off_are_known_and_dropped() {
 fn unknown_and_duplicate_fields_are_reported_in_their_order() {
     let body = r#"{"metadata":{"name":"w"},"data":{"a":"1","a":"2"},"foo":1}"#;
     let decoded = decode("core.v1.ConfigMap", body, Strictness::Warn).unwrap();
-    assert_eq!(decoded.warnings, [r#"duplicate field "data.a""#, r#"unknown field "foo""#]);
-    assert_eq!(decoded.value, json!({"metadata": {"name": "w"}, "data": {"a": "2"}}));
-    assert!(decode("core.v1.ConfigMap", body, Strictness::Ignore).unwrap().warnings.is_empty());
-    check_error("core.v1.ConfigMap", body, r#"strict decoding error: duplicate field "data.a", unknown field "foo""#);
+    assert_eq!(
+        decoded.warnings,
+        [r#"duplicate field "data.a""#, r#"unknown field "foo""#]
+    );
+    assert_eq!(
+        decoded.value,
+        json!({"metadata": {"name": "w"}, "data": {"a": "2"}})
+    );
+    assert!(
+        decode("core.v1.ConfigMap", body, Strictness::Ignore)
+            .unwrap()
+            .warnings
+            .is_empty()
+    );
+    check_error(
+        "core.v1.ConfigMap",
+        body,
+        r#"strict decoding error: duplicate field "data.a", unknown field "foo""#,
+    );
     check_error(
         "apps.v1.Deployment",
         r#"{"spec":{"foo":1,"replicas":1,"replicas":2,"template":{"spec":{"containers":[{"name":"c"},{"foo":{"x":[1]}}]}}}}"#,
@@ -127,7 +163,12 @@ fn unknown_and_duplicate_fields_are_reported_in_their_order() {
 #[test]
 fn at_most_a_hundred_problems_are_reported() {
     let fields: Vec<String> = (0..150).map(|n| format!("\"f{n}\":1")).collect();
-    let decoded = decode("core.v1.ConfigMap", &format!("{{{}}}", fields.join(",")), Strictness::Warn).unwrap();
+    let decoded = decode(
+        "core.v1.ConfigMap",
+        &format!("{{{}}}", fields.join(",")),
+        Strictness::Warn,
+    )
+    .unwrap();
     assert_eq!(decoded.warnings.len(), 100);
 }
 
@@ -190,8 +231,16 @@ fn a_value_of_another_type_is_named_as_go_names_it() {
             r#"{"spec":{"strategy":{"type":1}}}"#,
             "number into Go struct field DeploymentStrategy.spec.strategy.type of type v1.DeploymentStrategyType",
         ),
-        ("core.v1.Secret", r#"{"data":{"a":1}}"#, "number into Go struct field Secret.data of type []uint8"),
-        ("core.v1.Secret", "[]", "array into Go value of type v1.Secret"),
+        (
+            "core.v1.Secret",
+            r#"{"data":{"a":1}}"#,
+            "number into Go struct field Secret.data of type []uint8",
+        ),
+        (
+            "core.v1.Secret",
+            "[]",
+            "array into Go value of type v1.Secret",
+        ),
     ] {
         check_error(kind, body, &unmarshal(rest));
     }
@@ -217,16 +266,39 @@ fn texts_with_rules_fail_with_their_rules_words() {
         (r#""1KiB""#, regex),
         (r#""1Kii""#, "unable to parse quantity's suffix"),
     ] {
-        check_error("core.v1.ResourceRequirements", &format!(r#"{{"limits":{{"cpu":{quantity}}}}}"#), expected);
+        check_error(
+            "core.v1.ResourceRequirements",
+            &format!(r#"{{"limits":{{"cpu":{quantity}}}}}"#),
+            expected,
+        );
     }
     for (time, expected) in [
-        ("yesterday", r#"parsing time "yesterday" as "2006-01-02T15:04:05Z07:00": cannot parse "yesterday" as "2006""#),
-        ("2026-11-22", r#"parsing time "2026-11-22" as "2006-01-02T15:04:05Z07:00": cannot parse "" as "T""#),
-        ("2026-13-22T00:00:00Z", r#"parsing time "2026-13-22T00:00:00Z": month out of range"#),
-        ("2026-02-30T00:00:00Z", r#"parsing time "2026-02-30T00:00:00Z": day out of range"#),
-        ("2026-11-22T00:00:00Zé", r#"parsing time "2026-11-22T00:00:00Zé": extra text: "é""#),
+        (
+            "yesterday",
+            r#"parsing time "yesterday" as "2006-01-02T15:04:05Z07:00": cannot parse "yesterday" as "2006""#,
+        ),
+        (
+            "2026-11-22",
+            r#"parsing time "2026-11-22" as "2006-01-02T15:04:05Z07:00": cannot parse "" as "T""#,
+        ),
+        (
+            "2026-13-22T00:00:00Z",
+            r#"parsing time "2026-13-22T00:00:00Z": month out of range"#,
+        ),
+        (
+            "2026-02-30T00:00:00Z",
+            r#"parsing time "2026-02-30T00:00:00Z": day out of range"#,
+        ),
+        (
+            "2026-11-22T00:00:00Zé",
+            r#"parsing time "2026-11-22T00:00:00Zé": extra text: "é""#,
+        ),
     ] {
-        check_error("core.v1.Pod", &format!(r#"{{"metadata":{{"deletionTimestamp":"{time}"}}}}"#), expected);
+        check_error(
+            "core.v1.Pod",
+            &format!(r#"{{"metadata":{{"deletionTimestamp":"{time}"}}}}"#),
+            expected,
+        );
     }
     check_error(
         "coordination.v1.Lease",
@@ -244,13 +316,21 @@ fn texts_with_rules_fail_with_their_rules_words() {
 
 #[test]
 fn a_text_that_is_no_json_fails_before_its_types_are_looked_at() {
-    check_error("core.v1.ConfigMap", r#"{"metadata":"#, "unexpected end of JSON input");
+    check_error(
+        "core.v1.ConfigMap",
+        r#"{"metadata":"#,
+        "unexpected end of JSON input",
+    );
     check_error(
         "apps.v1.Deployment",
         r#"{"spec":{"replicas":"2"},}"#,
         "invalid character '}' looking for beginning of object key string",
     );
-    check_error("core.v1.ConfigMap", "{} {}", "invalid character '{' after top-level value");
+    check_error(
+        "core.v1.ConfigMap",
+        "{} {}",
+        "invalid character '{' after top-level value",
+    );
 }
 
 #[test]
@@ -265,12 +345,22 @@ fn embedded_json_is_kept_as_it_is() {
 
 #[test]
 fn kind_and_version_are_read_without_a_type() {
-    let meta = TypeMeta::of_json(br#"{"spec":{"kind":"x"},"kind":"Pod","apiVersion":"v1"}"#).unwrap();
-    assert_eq!(meta, TypeMeta { api_version: "v1".into(), kind: "Pod".into() });
+    let meta =
+        TypeMeta::of_json(br#"{"spec":{"kind":"x"},"kind":"Pod","apiVersion":"v1"}"#).unwrap();
+    assert_eq!(
+        meta,
+        TypeMeta {
+            api_version: "v1".into(),
+            kind: "Pod".into()
+        }
+    );
     assert_eq!(TypeMeta::of_json(b"{}"), Ok(TypeMeta::default()));
     let error = |text: &str| TypeMeta::of_json(text.as_bytes()).unwrap_err().to_string();
     assert_eq!(error(r#"{"metadata":"#), "unexpected end of JSON input");
-    assert_eq!(error(r#"{"kind":1}"#), "json: cannot unmarshal number into Go struct field .kind of type string");
+    assert_eq!(
+        error(r#"{"kind":1}"#),
+        "json: cannot unmarshal number into Go struct field .kind of type string"
+    );
     assert!(error("[]").starts_with("json: cannot unmarshal array into Go value of type struct {"));
 }
 

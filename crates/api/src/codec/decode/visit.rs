@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::LazyLock;
 
-use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor,
+};
 use serde_json::{Map, Number, Value};
 
 use super::prune::Pruned;
@@ -14,7 +16,8 @@ use crate::schema::{Field, Schema, Shape, TypeId};
 
 /// How many unknown and duplicate fields are reported, as in Kubernetes.
 const PROBLEMS_MAX: usize = 100;
-/// Items of all lists of a body. Three bytes of JSON make an item, which takes up to a kilobyte once it is decoded.
+/// Items of all lists of a body. Three bytes of JSON make an item, which takes up to a kilobyte
+/// once it is decoded.
 pub(super) const ITEMS_MAX: usize = 100_000;
 
 /// The state of reading a body.
@@ -51,11 +54,18 @@ impl<'s> Context<'s> {
         }
     }
 
-    pub(super) fn finish(self, value: Value, strictness: Strictness) -> Result<Decoded, DecodeError> {
+    pub(super) fn finish(
+        self,
+        value: Value,
+        strictness: Strictness,
+    ) -> Result<Decoded, DecodeError> {
         if strictness == Strictness::Strict && !self.problems.is_empty() {
             return Err(DecodeError::Strict(self.problems));
         }
-        Ok(Decoded { value, warnings: self.problems })
+        Ok(Decoded {
+            value,
+            warnings: self.problems,
+        })
     }
 
     pub(super) fn fail(self, error: &serde_json::Error, syntax: Result<(), String>) -> DecodeError {
@@ -102,21 +112,31 @@ impl<'s> Context<'s> {
             Some(parent) => {
                 let name = self.schema.get(parent).short_name();
                 let path = self.fields.join(".");
-                format!("json: cannot unmarshal {found} into Go struct field {name}.{path} of type {wanted}")
+                format!(
+                    "json: cannot unmarshal {found} into Go struct field {name}.{path} of type {wanted}"
+                )
             }
         }
     }
 
     /// The Go type of the value that is read, as Go's errors print it.
     fn expected(&self, shape: &Shape) -> String {
-        let own = self.parent.zip(self.fields.last()).and_then(|(parent, field)| {
-            let name = &self.schema.get(parent).name;
-            let short = name.strip_prefix("io.k8s.api.").or_else(|| Some(name.split_once(".pkg.apis.")?.1));
-            OWN_TYPES.get(format!("{}.{field}", short?).as_str())
-        });
+        let own = self
+            .parent
+            .zip(self.fields.last())
+            .and_then(|(parent, field)| {
+                let name = &self.schema.get(parent).name;
+                let short = name
+                    .strip_prefix("io.k8s.api.")
+                    .or_else(|| Some(name.split_once(".pkg.apis.")?.1));
+                OWN_TYPES.get(format!("{}.{field}", short?).as_str())
+            });
         match (own, shape) {
             (Some(own), Shape::List(_) | Shape::Map(_)) => (*own).to_owned(),
-            (Some(own), Shape::String) => own.rsplit_once(']').map_or(*own, |(_, item)| item).to_owned(),
+            (Some(own), Shape::String) => own
+                .rsplit_once(']')
+                .map_or(*own, |(_, item)| item)
+                .to_owned(),
             _ => self.go_type(shape),
         }
     }
@@ -147,7 +167,9 @@ impl<'s> Context<'s> {
 
 /// The Go types of texts that have one of their own, by type and field.
 static OWN_TYPES: LazyLock<BTreeMap<&str, &str>> = LazyLock::new(|| {
-    let lines = include_str!("go_types.tsv").lines().filter(|line| !line.starts_with('#'));
+    let lines = include_str!("go_types.tsv")
+        .lines()
+        .filter(|line| !line.starts_with('#'));
     lines.filter_map(|line| line.split_once('\t')).collect()
 });
 
@@ -210,14 +232,20 @@ impl<'c, 's, 'p> Seed<'c, 's, 'p> {
     fn number<E: serde::de::Error>(self, number: Number) -> Result<Value, E> {
         let whole = number.as_i64();
         match self.shape {
-            Shape::Number if whole.is_none() => Ok(number.as_f64().map_or(Value::Null, scalar::float)),
+            Shape::Number if whole.is_none() => {
+                Ok(number.as_f64().map_or(Value::Null, scalar::float))
+            }
             Shape::Any | Shape::Number => Ok(Value::Number(number)),
             Shape::Quantity => self.checked(scalar::quantity(&number.to_string())),
             Shape::Integer { bits: 64 } if whole.is_some() => Ok(Value::Number(number)),
-            Shape::Integer { .. } | Shape::IntOrString if whole.is_some_and(|n| i32::try_from(n).is_ok()) => {
+            Shape::Integer { .. } | Shape::IntOrString
+                if whole.is_some_and(|n| i32::try_from(n).is_ok()) =>
+            {
                 Ok(Value::Number(number))
             }
-            Shape::Integer { .. } | Shape::IntOrString => self.mismatch(&format!("number {number}")),
+            Shape::Integer { .. } | Shape::IntOrString => {
+                self.mismatch(&format!("number {number}"))
+            }
             _ => self.mismatch("number"),
         }
     }
@@ -229,9 +257,11 @@ impl<'de> DeserializeSeed<'de> for Seed<'_, '_, '_> {
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         match self.shape {
             Shape::Any => Value::deserialize(deserializer),
-            Shape::Object(id) if id.is_custom() => {
-                Pruned { context: self.context, shape: self.shape }.deserialize(deserializer)
+            Shape::Object(id) if id.is_custom() => Pruned {
+                context: self.context,
+                shape: self.shape,
             }
+            .deserialize(deserializer),
             _ => deserializer.deserialize_any(self),
         }
     }
@@ -272,7 +302,9 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Value, E> {
         match self.shape {
-            Shape::String | Shape::IntOrString | Shape::Duration => Ok(Value::String(text.to_owned())),
+            Shape::String | Shape::IntOrString | Shape::Duration => {
+                Ok(Value::String(text.to_owned()))
+            }
             Shape::Bytes => self.checked(scalar::base64(text)),
             Shape::Quantity => self.checked(scalar::quantity(text)),
             Shape::Time => self.checked(scalar::time(text)),
@@ -301,8 +333,9 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
             }
             context.items += 1;
             if context.items > ITEMS_MAX {
-                return Seed::new(context, item)
-                    .fail(format!("the lists of an object must have at most {ITEMS_MAX} items in all"));
+                return Seed::new(context, item).fail(format!(
+                    "the lists of an object must have at most {ITEMS_MAX} items in all"
+                ));
             }
         }
     }
@@ -311,7 +344,8 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
         match self.shape {
             Shape::Object(id) => read_object(self.context, *id, map),
             Shape::ObjectOr(id) => {
-                // Kubernetes reads these with a decoder that is not strict, and published definitions rely on that.
+                // Kubernetes reads these with a decoder that is not strict, and published
+                // definitions rely on that.
                 let reports = std::mem::replace(&mut self.context.reports, false);
                 let object = read_object(self.context, *id, map);
                 self.context.reports = reports;
@@ -323,7 +357,11 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
     }
 }
 
-fn read_object<'de, A: MapAccess<'de>>(context: &mut Context<'_>, id: TypeId, mut map: A) -> Result<Value, A::Error> {
+fn read_object<'de, A: MapAccess<'de>>(
+    context: &mut Context<'_>,
+    id: TypeId,
+    mut map: A,
+) -> Result<Value, A::Error> {
     let schema = context.schema;
     let fields = &schema.get(id).fields;
     let length = context.path.len();
@@ -336,7 +374,10 @@ fn read_object<'de, A: MapAccess<'de>>(context: &mut Context<'_>, id: TypeId, mu
             map.next_value::<IgnoredAny>()?;
             continue;
         };
-        if context.seen[outer..].iter().any(|other| std::ptr::eq(*other, field)) {
+        if context.seen[outer..]
+            .iter()
+            .any(|other| std::ptr::eq(*other, field))
+        {
             context.report("duplicate", &key);
         } else {
             context.seen.push(field);
@@ -359,7 +400,11 @@ fn read_object<'de, A: MapAccess<'de>>(context: &mut Context<'_>, id: TypeId, mu
     Ok(Value::Object(object))
 }
 
-fn read_map<'de, A: MapAccess<'de>>(context: &mut Context<'_>, item: &Shape, mut map: A) -> Result<Value, A::Error> {
+fn read_map<'de, A: MapAccess<'de>>(
+    context: &mut Context<'_>,
+    item: &Shape,
+    mut map: A,
+) -> Result<Value, A::Error> {
     let length = context.path.len();
     let mut object = Map::new();
     while let Some(Key(key)) = map.next_key::<Key<'de>>()? {
@@ -369,7 +414,11 @@ fn read_map<'de, A: MapAccess<'de>>(context: &mut Context<'_>, item: &Shape, mut
         context.enter(&key);
         let value = map.next_value_seed(Seed::new(&mut *context, item))?;
         context.path.truncate(length);
-        let value = if value.is_null() { zero(context.schema, item) } else { value };
+        let value = if value.is_null() {
+            zero(context.schema, item)
+        } else {
+            value
+        };
         object.insert(key.into_owned(), value);
     }
     Ok(Value::Object(object))
@@ -380,14 +429,16 @@ pub(super) fn is_dropped(schema: &Schema, id: TypeId, field: &Field, value: &Val
     value.is_null() || field.off || (is_omitted(field, value) && !stays_empty(schema, id, field))
 }
 
-/// Whether Go's `omitempty` leaves a value out. Pointers are left out only when nothing was given; structs never are, but for
-/// `IntOrString`: a zero `targetPort` means that none was given.
+/// Whether Go's `omitempty` leaves a value out. Pointers are left out only when nothing was given;
+/// structs never are, but for `IntOrString`: a zero `targetPort` means that none was given.
 fn is_omitted(field: &Field, value: &Value) -> bool {
     if !field.omit_empty || field.pointer {
         return false;
     }
     match (&field.shape, value) {
-        (Shape::Object(_) | Shape::Any | Shape::Quantity | Shape::Time | Shape::MicroTime, _) => false,
+        (Shape::Object(_) | Shape::Any | Shape::Quantity | Shape::Time | Shape::MicroTime, _) => {
+            false
+        }
         (_, Value::String(text)) => text.is_empty(),
         (_, Value::Bool(value)) => !value,
         (_, Value::Number(number)) => number.as_f64() == Some(0.0),
@@ -397,7 +448,8 @@ fn is_omitted(field: &Field, value: &Value) -> bool {
     }
 }
 
-/// Whether defaulting must tell an empty list from an absent one. Validation then refuses the empty list, so no object stores it.
+/// Whether defaulting must tell an empty list from an absent one. Validation then refuses the empty
+/// list, so no object stores it.
 fn stays_empty(schema: &Schema, id: TypeId, field: &Field) -> bool {
     field.name == "policies" && schema.get(id).short_name() == "HPAScalingRules"
 }
@@ -406,11 +458,19 @@ fn stays_empty(schema: &Schema, id: TypeId, field: &Field) -> bool {
 pub(super) fn fill(schema: &Schema, id: TypeId, object: &mut Map<String, Value>) {
     let fields = &schema.get(id).fields;
     for name in schema.written_when_absent(id) {
-        // Equality compares lengths first, which is faster than an ordered search among the few fields of a struct.
+        // Equality compares lengths first, which is faster than an ordered search among the few
+        // fields of a struct.
         if object.keys().all(|key| key != name) {
             let field = &fields[name.as_str()];
             let nil = field.pointer || matches!(field.shape, Shape::Bytes);
-            object.insert(name.clone(), if nil { Value::Null } else { zero(schema, &field.shape) });
+            object.insert(
+                name.clone(),
+                if nil {
+                    Value::Null
+                } else {
+                    zero(schema, &field.shape)
+                },
+            );
         }
     }
 }
@@ -423,9 +483,12 @@ pub(super) fn zero(schema: &Schema, shape: &Shape) -> Value {
         Shape::Boolean => Value::Bool(false),
         Shape::Quantity => Value::from("0"),
         Shape::Duration => Value::from("0s"),
-        Shape::Time | Shape::MicroTime | Shape::List(_) | Shape::Map(_) | Shape::Any | Shape::ObjectOr(_) => {
-            Value::Null
-        }
+        Shape::Time
+        | Shape::MicroTime
+        | Shape::List(_)
+        | Shape::Map(_)
+        | Shape::Any
+        | Shape::ObjectOr(_) => Value::Null,
         Shape::Object(id) => {
             let mut object = Map::new();
             fill(schema, *id, &mut object);

@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use serde::de::IgnoredAny;
 
-/// The large parts of a body, as slices of it. Each is a whole object or list, or empty where it is unknown.
+/// The large parts of a body, as slices of it. Each is a whole object or list, or empty where it is
+/// unknown.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Parts<'a> {
     pub(crate) metadata: &'a [u8],
@@ -17,7 +18,10 @@ impl Parts<'_> {
     /// The length of the part that starts at the same address as `rest`.
     pub(super) fn length_at(&self, rest: &[u8]) -> Option<usize> {
         let parts = [self.metadata, self.managed, self.spec, self.status];
-        parts.into_iter().find(|part| part.as_ptr() == rest.as_ptr() && !part.is_empty()).map(<[u8]>::len)
+        parts
+            .into_iter()
+            .find(|part| part.as_ptr() == rest.as_ptr() && !part.is_empty())
+            .map(<[u8]>::len)
     }
 }
 
@@ -31,14 +35,22 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Checks a body's syntax, and finds its parts. `None` leaves the verdict on an unusual body to a full parser.
+    /// Checks a body's syntax, and finds its parts. `None` leaves the verdict on an unusual body to
+    /// a full parser.
     ///
-    /// A part that equals its counterpart in `checked` needs no second check. The result does not depend on `checked`.
+    /// A part that equals its counterpart in `checked` needs no second check. The result does not
+    /// depend on `checked`.
     pub(crate) fn of(body: &[u8], checked: &Parts<'_>) -> Option<Self> {
         let mut layout = Self::default();
         let part = |span: &mut Range<u32>, at: usize, same: &[u8]| {
-            let rest = body.get(at..).filter(|rest| matches!(rest.first(), Some(b'{' | b'[')))?;
-            let end = if !same.is_empty() && rest.starts_with(same) { at + same.len() } else { value_end(body, at)? };
+            let rest = body
+                .get(at..)
+                .filter(|rest| matches!(rest.first(), Some(b'{' | b'[')))?;
+            let end = if !same.is_empty() && rest.starts_with(same) {
+                at + same.len()
+            } else {
+                value_end(body, at)?
+            };
             record(span, at, end)
         };
         let end = object_end(body, 0, |name, at| match name {
@@ -59,14 +71,25 @@ impl Layout {
     /// The parts of the body that this layout was made of.
     pub(crate) fn parts<'a>(&self, body: &'a [u8]) -> Parts<'a> {
         let [metadata, managed, spec, status] =
-            [&self.metadata, &self.managed, &self.spec, &self.status].map(|span| cut(body, span.start, span.end));
-        Parts { metadata, managed, spec, status }
+            [&self.metadata, &self.managed, &self.spec, &self.status]
+                .map(|span| cut(body, span.start, span.end));
+        Parts {
+            metadata,
+            managed,
+            spec,
+            status,
+        }
     }
 
-    /// The metadata's text before and behind the value of `managedFields`. Without that field, the first text is all of it.
+    /// The metadata's text before and behind the value of `managedFields`. Without that field, the
+    /// first text is all of it.
     pub(crate) fn around_managed<'a>(&self, body: &'a [u8]) -> [&'a [u8]; 2] {
         let Range { start, end } = self.metadata;
-        let gap = if self.managed.is_empty() { end..end } else { self.managed.clone() };
+        let gap = if self.managed.is_empty() {
+            end..end
+        } else {
+            self.managed.clone()
+        };
         [cut(body, start, gap.start), cut(body, gap.end, end)]
     }
 }
@@ -83,17 +106,26 @@ fn record(span: &mut Range<u32>, start: usize, end: usize) -> Option<usize> {
 
 /// Checks the value at a position, and gives its end.
 fn value_end(body: &[u8], at: usize) -> Option<usize> {
-    let mut values = serde_json::Deserializer::from_slice(body.get(at..)?).into_iter::<IgnoredAny>();
+    let mut values =
+        serde_json::Deserializer::from_slice(body.get(at..)?).into_iter::<IgnoredAny>();
     values.next()?.ok()?;
     Some(at + values.byte_offset())
 }
 
-/// The end of an object that has fields, no spaces and no escapes in names. `field` gets each name and the start of its value.
-fn object_end(body: &[u8], mut at: usize, mut field: impl FnMut(&[u8], usize) -> Option<usize>) -> Option<usize> {
+/// The end of an object that has fields, no spaces and no escapes in names. `field` gets each name
+/// and the start of its value.
+fn object_end(
+    body: &[u8],
+    mut at: usize,
+    mut field: impl FnMut(&[u8], usize) -> Option<usize>,
+) -> Option<usize> {
     let mut opening = b"{\"";
     loop {
         let rest = body.get(at..)?.strip_prefix(opening)?;
-        let (name, rest) = rest.split_at(rest.iter().position(|&byte| matches!(byte, ..b' ' | b'"' | b'\\'))?);
+        let (name, rest) = rest.split_at(
+            rest.iter()
+                .position(|&byte| matches!(byte, ..b' ' | b'"' | b'\\'))?,
+        );
         at = field(name, body.len() - rest.strip_prefix(b"\":")?.len())?;
         if body.get(at) == Some(&b'}') {
             return Some(at + 1);

@@ -8,7 +8,8 @@ use super::Parts;
 use super::reader::Reader;
 use crate::codec::canonical::write_value;
 
-/// One level of a canonical JSON object: the name and the text of each field. Callers name only fields that need no escapes.
+/// One level of a canonical JSON object: the name and the text of each field. Callers name only
+/// fields that need no escapes.
 #[derive(Debug, Default)]
 pub struct Outline<'a> {
     fields: Vec<(&'a [u8], Cow<'a, [u8]>)>,
@@ -24,23 +25,35 @@ impl<'a> Outline<'a> {
     /// [`Self::of`], which jumps over the known parts of the text.
     pub(crate) fn with(text: &'a [u8], parts: Parts<'a>) -> Self {
         let mut fields = Vec::with_capacity(16);
-        let read = Reader::with(text, parts).each_field(|name, value| fields.push((name, Cow::Borrowed(value))));
-        if read.is_ok() { Self { fields, parts } } else { Self::default() }
+        let read = Reader::with(text, parts)
+            .each_field(|name, value| fields.push((name, Cow::Borrowed(value))));
+        if read.is_ok() {
+            Self { fields, parts }
+        } else {
+            Self::default()
+        }
     }
 
     /// The text of a field.
     pub fn text(&self, name: &str) -> Option<&[u8]> {
-        self.fields.iter().find(|(known, _)| *known == name.as_bytes()).map(|(_, text)| &**text)
+        self.fields
+            .iter()
+            .find(|(known, _)| *known == name.as_bytes())
+            .map(|(_, text)| &**text)
     }
 
     /// The outline of a field.
     pub fn child(&self, name: &str) -> Outline<'_> {
-        self.text(name).map(|text| Outline::with(text, self.parts)).unwrap_or_default()
+        self.text(name)
+            .map(|text| Outline::with(text, self.parts))
+            .unwrap_or_default()
     }
 
     /// The value of a field, null where it is absent.
     pub fn value(&self, name: &str) -> Value {
-        self.text(name).and_then(|text| super::parse(text).ok()).unwrap_or_default()
+        self.text(name)
+            .and_then(|text| super::parse(text).ok())
+            .unwrap_or_default()
     }
 
     /// Gives a field a value.
@@ -56,14 +69,22 @@ impl<'a> Outline<'a> {
         if let Some((_, old)) = self.fields.iter_mut().find(|(known, _)| *known == name) {
             *old = Cow::Owned(text);
         } else {
-            let at = self.fields.iter().rposition(|(known, _)| *known < name).map_or(0, |before| before + 1);
+            let at = self
+                .fields
+                .iter()
+                .rposition(|(known, _)| *known < name)
+                .map_or(0, |before| before + 1);
             self.fields.insert(at, (name, Cow::Owned(text)));
         }
     }
 
     /// The text of the object. It has no spare capacity, because a body lives long.
     pub fn into_text(self) -> Vec<u8> {
-        let bytes: usize = self.fields.iter().map(|(name, text)| name.len() + text.len() + br#""":,"#.len()).sum();
+        let bytes: usize = self
+            .fields
+            .iter()
+            .map(|(name, text)| name.len() + text.len() + br#""":,"#.len())
+            .sum();
         let mut out = Vec::with_capacity(bytes.max(1) + 1);
         out.push(b'{');
         for (index, (name, text)) in self.fields.iter().enumerate() {

@@ -37,7 +37,11 @@ impl<'a> Reader<'a> {
     /// Nothing but space may follow.
     pub(super) fn end(&mut self) -> Result<(), Error> {
         self.skip_space();
-        if self.at == self.text.len() { Ok(()) } else { Err(Error::custom("trailing characters")) }
+        if self.at == self.text.len() {
+            Ok(())
+        } else {
+            Err(Error::custom("trailing characters"))
+        }
     }
 
     /// Skips a value, and gives its text.
@@ -77,11 +81,16 @@ impl<'a> Reader<'a> {
     }
 
     /// Calls `each` with the name, without its quotes, and the text of each field of an object.
-    pub(super) fn each_field(&mut self, mut each: impl FnMut(&'a [u8], &'a [u8])) -> Result<(), Error> {
+    pub(super) fn each_field(
+        &mut self,
+        mut each: impl FnMut(&'a [u8], &'a [u8]),
+    ) -> Result<(), Error> {
         self.skip_byte(b'{')?;
         let mut ended = self.peek()? == b'}';
         while !ended {
-            let [b'"', name @ .., b'"'] = self.raw()? else { return Err(Error::custom("a field has no name")) };
+            let [b'"', name @ .., b'"'] = self.raw()? else {
+                return Err(Error::custom("a field has no name"));
+            };
             self.skip_byte(b':')?;
             each(name, self.raw()?);
             ended = self.is_last(b'}')?;
@@ -104,7 +113,11 @@ impl<'a> Reader<'a> {
     fn skip_byte(&mut self, expected: u8) -> Result<(), Error> {
         let found = self.peek()?;
         self.at += 1;
-        if found == expected { Ok(()) } else { Err(Error::custom("an unexpected character")) }
+        if found == expected {
+            Ok(())
+        } else {
+            Err(Error::custom("an unexpected character"))
+        }
     }
 
     fn object(&mut self, fields: Fields) -> Result<Value, Error> {
@@ -175,12 +188,19 @@ impl<'a> Reader<'a> {
 
     fn skip_scalar(&mut self) {
         let ends = |byte: &u8| matches!(byte, b',' | b'}' | b']') || byte.is_ascii_whitespace();
-        self.at += self.text[self.at..].iter().position(ends).unwrap_or(self.text.len() - self.at);
+        self.at += self.text[self.at..]
+            .iter()
+            .position(ends)
+            .unwrap_or(self.text.len() - self.at);
     }
 
     fn skip_brackets(&mut self) -> Result<(), Error> {
         let rest = &self.text[self.at..];
-        self.at += self.parts.length_at(rest).or_else(|| brackets_end(rest)).ok_or_else(early)?;
+        self.at += self
+            .parts
+            .length_at(rest)
+            .or_else(|| brackets_end(rest))
+            .ok_or_else(early)?;
         Ok(())
     }
 
@@ -219,7 +239,8 @@ fn text_end(text: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
-/// The first quote or backslash at or behind a position: eight bytes at a time, as most of a stored object is text to skip.
+/// The first quote or backslash at or behind a position: eight bytes at a time, as most of a stored
+/// object is text to skip.
 #[inline]
 fn quote_or_backslash(text: &[u8], mut at: usize) -> Option<(usize, u8)> {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
@@ -228,7 +249,8 @@ fn quote_or_backslash(text: &[u8], mut at: usize) -> Option<(usize, u8)> {
     let zeros = |word: u64| word.wrapping_sub(ONES) & !word & HIGHS;
     while let Some(word) = text.get(at..).and_then(<[u8]>::first_chunk::<8>) {
         let word = u64::from_le_bytes(*word);
-        let found = zeros(word ^ (ONES * u64::from(b'"'))) | zeros(word ^ (ONES * u64::from(b'\\')));
+        let found =
+            zeros(word ^ (ONES * u64::from(b'"'))) | zeros(word ^ (ONES * u64::from(b'\\')));
         if found != 0 {
             at += (found.trailing_zeros() / 8) as usize;
             return Some((at, text[at]));
@@ -245,7 +267,9 @@ fn decode(raw: &[u8]) -> Result<Value, Error> {
     if let [b'"', inside @ .., b'"'] = raw
         && !inside.contains(&b'\\')
     {
-        return std::str::from_utf8(inside).map(Value::from).map_err(Error::custom);
+        return std::str::from_utf8(inside)
+            .map(Value::from)
+            .map_err(Error::custom);
     }
     super::parse(raw)
 }

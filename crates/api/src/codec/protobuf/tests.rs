@@ -39,7 +39,9 @@ fn write_object(schema: &Schema, id: TypeId, value: &Value) -> Vec<u8> {
         for (number, member) in schema.proto_members(id) {
             match member {
                 ProtoMember::Field(name) => write_field(schema, id, *number, name, value, w),
-                ProtoMember::Embedded(inner) => w.bytes(*number, &write_object(schema, *inner, value)),
+                ProtoMember::Embedded(inner) => {
+                    w.bytes(*number, &write_object(schema, *inner, value))
+                }
                 ProtoMember::Nested(members) => {
                     let inner = message(|w| {
                         for (number, name) in members {
@@ -55,7 +57,14 @@ fn write_object(schema: &Schema, id: TypeId, value: &Value) -> Vec<u8> {
     })
 }
 
-fn write_field(schema: &Schema, id: TypeId, number: u32, name: &str, object: &Value, w: &mut Writer) {
+fn write_field(
+    schema: &Schema,
+    id: TypeId,
+    number: u32,
+    name: &str,
+    object: &Value,
+    w: &mut Writer,
+) {
     let field = &schema.get(id).fields[name];
     match (&field.shape, &object[name]) {
         (_, Value::Null) => {}
@@ -90,9 +99,16 @@ fn write_field(schema: &Schema, id: TypeId, number: u32, name: &str, object: &Va
 fn write_value(schema: &Schema, number: u32, shape: &Shape, value: &Value, w: &mut Writer) {
     match (shape, value) {
         (Shape::Object(id), value) => w.bytes(number, &write_object(schema, *id, value)),
-        (Shape::Any, value) => w.bytes(number, &message(|w| w.bytes(1, value.to_string().as_bytes()))),
-        (Shape::Quantity, Value::String(text)) => w.bytes(number, &message(|w| w.bytes(1, text.as_bytes()))),
-        (Shape::Bytes, Value::String(text)) => w.bytes(number, &BASE64_STANDARD.decode(text).unwrap()),
+        (Shape::Any, value) => w.bytes(
+            number,
+            &message(|w| w.bytes(1, value.to_string().as_bytes())),
+        ),
+        (Shape::Quantity, Value::String(text)) => {
+            w.bytes(number, &message(|w| w.bytes(1, text.as_bytes())))
+        }
+        (Shape::Bytes, Value::String(text)) => {
+            w.bytes(number, &BASE64_STANDARD.decode(text).unwrap())
+        }
         (Shape::Time | Shape::MicroTime, Value::String(text)) => {
             let nanos = Timestamp::parse(text).unwrap().as_nanos();
             let inner = message(|w| {
@@ -109,7 +125,10 @@ fn write_value(schema: &Schema, number: u32, shape: &Shape, value: &Value, w: &m
             w.bytes(number, &inner);
         }
         (Shape::IntOrString, value) => {
-            w.bytes(number, &message(|w| w.number(2, value.as_i64().unwrap().cast_unsigned())));
+            w.bytes(
+                number,
+                &message(|w| w.number(2, value.as_i64().unwrap().cast_unsigned())),
+            );
         }
         (_, Value::String(text)) => w.bytes(number, text.as_bytes()),
         (_, Value::Bool(value)) => w.number(number, u64::from(*value)),
@@ -139,13 +158,16 @@ fn decode(type_name: &str, body: &[u8]) -> Result<Value, ProtobufError> {
     Envelope::open(body)?.decode(&schema, id)
 }
 
-/// Writes a value as a client would, and reads it back: the result equals that of the same value in JSON.
+/// Writes a value as a client would, and reads it back: the result equals that of the same value in
+/// JSON.
 #[track_caller]
 fn round_trip(type_name: &str, api_version: &str, value: Value) {
     let schema = Schema::builtin();
     let id = schema.find(type_name).expect("the type is in the table");
     let kind = schema.get(id).short_name();
-    let mut expected = decode_value(&schema, id, &value, Strictness::Strict).expect("the value decodes").value;
+    let mut expected = decode_value(&schema, id, &value, Strictness::Strict)
+        .expect("the value decodes")
+        .value;
     expected["apiVersion"] = api_version.into();
     expected["kind"] = kind.into();
     let body = body(api_version, kind, &write_object(&schema, id, &value));
@@ -157,8 +179,13 @@ fn a_config_map_written_by_hand_is_read() {
     // metadata: {name: "a", generation: 0}, data: {"k": "v"}
     let raw = b"\x0a\x05\x0a\x01a\x38\x00\x12\x06\x0a\x01k\x12\x01v";
     assert_eq!(
-        decode("io.k8s.api.core.v1.ConfigMap", &body("v1", "ConfigMap", raw)),
-        Ok(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "v"}}))
+        decode(
+            "io.k8s.api.core.v1.ConfigMap",
+            &body("v1", "ConfigMap", raw)
+        ),
+        Ok(
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "v"}})
+        )
     );
 }
 
@@ -184,7 +211,11 @@ fn a_deployment_means_the_same_in_both_encodings() {
 
 #[test]
 fn other_kinds_mean_the_same_in_both_encodings() {
-    round_trip("io.k8s.api.core.v1.Secret", "v1", json!({"data": {"a": "aGVsbG8=", "b": ""}, "type": "Opaque"}));
+    round_trip(
+        "io.k8s.api.core.v1.Secret",
+        "v1",
+        json!({"data": {"a": "aGVsbG8=", "b": ""}, "type": "Opaque"}),
+    );
     round_trip(
         "io.k8s.api.coordination.v1.Lease",
         "coordination.k8s.io/v1",
@@ -200,13 +231,20 @@ fn other_kinds_mean_the_same_in_both_encodings() {
         "v1",
         json!({"gracePeriodSeconds": 0, "propagationPolicy": "Foreground", "preconditions": {"uid": "u"}, "dryRun": ["All"]}),
     );
-    round_trip("io.k8s.api.apps.v1.ControllerRevision", "apps/v1", json!({"data": {"spec": {"a": 1}}, "revision": 3}));
+    round_trip(
+        "io.k8s.api.apps.v1.ControllerRevision",
+        "apps/v1",
+        json!({"data": {"spec": {"a": 1}}, "revision": 3}),
+    );
 }
 
 /// Bodies as kubectl 1.32 sent them, in hexadecimal.
 #[track_caller]
 fn sent_by_kubectl(type_name: &str, hex: &str, expected: Value) {
-    let body: Vec<u8> = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+    let body: Vec<u8> = (0..hex.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+        .collect();
     assert_eq!(decode(type_name, &body), Ok(expected));
 }
 
@@ -259,7 +297,9 @@ fn packed_numbers_are_read() {
     // supplementalGroups (4) as one field with 1, 300
     let raw = message(|w| w.bytes(4, b"\x01\xac\x02"));
     let schema = Schema::builtin();
-    let id = schema.find("io.k8s.api.core.v1.PodSecurityContext").unwrap();
+    let id = schema
+        .find("io.k8s.api.core.v1.PodSecurityContext")
+        .unwrap();
     let value = object(&schema, id, &raw, 0).unwrap();
     assert_eq!(value["supplementalGroups"], json!([1, 300]));
 }
@@ -271,9 +311,20 @@ fn bytes_that_are_no_message_are_refused() {
     assert_eq!(pod(b"\x0a\x05"), Err(ProtobufError::UnexpectedEnd));
     assert_eq!(pod(b"\x00"), Err(ProtobufError::IllegalTag(0)));
     assert_eq!(pod(b"\x0b"), Err(ProtobufError::IllegalWireType(3)));
-    assert_eq!(pod(b"\x08\x01"), Err(ProtobufError::WrongWireType { found: 0, field: "metadata".into() }));
+    assert_eq!(
+        pod(b"\x08\x01"),
+        Err(ProtobufError::WrongWireType {
+            found: 0,
+            field: "metadata".into()
+        })
+    );
     assert_eq!(pod(&[0xff; 11]), Err(ProtobufError::Overflow));
-    assert_eq!(pod(b"\x0a\x03\x0a\x01\xff"), Err(ProtobufError::Utf8 { field: "name".into() }));
+    assert_eq!(
+        pod(b"\x0a\x03\x0a\x01\xff"),
+        Err(ProtobufError::Utf8 {
+            field: "name".into()
+        })
+    );
 }
 
 #[test]
@@ -290,7 +341,10 @@ fn nesting_is_bounded() {
     for _ in 0..=DEPTH_MAX {
         raw = message(|w| w.bytes(1, &raw));
     }
-    assert_eq!(object(&schema, TypeId(0), &raw, 0), Err(ProtobufError::TooDeep));
+    assert_eq!(
+        object(&schema, TypeId(0), &raw, 0),
+        Err(ProtobufError::TooDeep)
+    );
 }
 
 proptest::proptest! {
@@ -317,7 +371,9 @@ proptest::proptest! {
 
 #[test]
 fn times_of_the_years_1_and_9999_keep_their_year() {
-    let read = |seconds: i64, digits| time(&message(|w| w.number(1, seconds.cast_unsigned())), digits).unwrap();
+    let read = |seconds: i64, digits| {
+        time(&message(|w| w.number(1, seconds.cast_unsigned())), digits).unwrap()
+    };
     assert_eq!(read(-62_135_596_798, 6), "0001-01-01T00:00:02.000000Z");
     assert_eq!(read(253_402_300_799, 0), "9999-12-31T23:59:59Z");
     assert_eq!(read(i64::MAX, 0), "9999-12-31T23:59:59Z");

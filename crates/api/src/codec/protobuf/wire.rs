@@ -27,19 +27,34 @@ impl<'a> Payload<'a> {
     }
 
     fn wrong(&self, field: &str) -> ProtobufError {
-        ProtobufError::WrongWireType { found: self.wire_type(), field: field.to_owned() }
+        ProtobufError::WrongWireType {
+            found: self.wire_type(),
+            field: field.to_owned(),
+        }
     }
 
     pub(super) fn varint(&self, field: &str) -> Result<u64, ProtobufError> {
-        if let Self::Varint(number) = self { Ok(*number) } else { Err(self.wrong(field)) }
+        if let Self::Varint(number) = self {
+            Ok(*number)
+        } else {
+            Err(self.wrong(field))
+        }
     }
 
     pub(super) fn double(&self, field: &str) -> Result<f64, ProtobufError> {
-        if let Self::Fixed64(bits) = self { Ok(f64::from_bits(*bits)) } else { Err(self.wrong(field)) }
+        if let Self::Fixed64(bits) = self {
+            Ok(f64::from_bits(*bits))
+        } else {
+            Err(self.wrong(field))
+        }
     }
 
     pub(super) fn bytes(&self, field: &str) -> Result<&'a [u8], ProtobufError> {
-        if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err(self.wrong(field)) }
+        if let Self::Bytes(bytes) = self {
+            Ok(bytes)
+        } else {
+            Err(self.wrong(field))
+        }
     }
 
     /// A message is written as bytes are.
@@ -48,7 +63,9 @@ impl<'a> Payload<'a> {
     }
 
     pub(super) fn text(&self, field: &str) -> Result<&'a str, ProtobufError> {
-        str::from_utf8(self.bytes(field)?).map_err(|_| ProtobufError::Utf8 { field: field.to_owned() })
+        str::from_utf8(self.bytes(field)?).map_err(|_| ProtobufError::Utf8 {
+            field: field.to_owned(),
+        })
     }
 }
 
@@ -81,7 +98,8 @@ impl<'a> Reader<'a> {
             0 => Payload::Varint(self.varint()?),
             1 => Payload::Fixed64(u64::from_le_bytes(self.fixed()?)),
             2 => {
-                let length = usize::try_from(self.varint()?).map_err(|_| ProtobufError::UnexpectedEnd)?;
+                let length =
+                    usize::try_from(self.varint()?).map_err(|_| ProtobufError::UnexpectedEnd)?;
                 Payload::Bytes(self.take(length)?)
             }
             5 => Payload::Fixed32(u32::from_le_bytes(self.fixed()?)),
@@ -104,13 +122,19 @@ impl<'a> Reader<'a> {
     }
 
     fn fixed<const N: usize>(&mut self) -> Result<[u8; N], ProtobufError> {
-        let (bytes, rest) = self.rest.split_first_chunk::<N>().ok_or(ProtobufError::UnexpectedEnd)?;
+        let (bytes, rest) = self
+            .rest
+            .split_first_chunk::<N>()
+            .ok_or(ProtobufError::UnexpectedEnd)?;
         self.rest = rest;
         Ok(*bytes)
     }
 
     fn take(&mut self, length: usize) -> Result<&'a [u8], ProtobufError> {
-        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(ProtobufError::UnexpectedEnd)?;
+        let (bytes, rest) = self
+            .rest
+            .split_at_checked(length)
+            .ok_or(ProtobufError::UnexpectedEnd)?;
         self.rest = rest;
         Ok(bytes)
     }

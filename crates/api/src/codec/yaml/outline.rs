@@ -20,25 +20,40 @@ pub struct Outline {
 impl Outline {
     /// Some JSON is no YAML to the parser. Everything in it then has the document's place.
     pub(super) fn of(text: &str, origin: Position, start: Position) -> Self {
-        let events = parser(text).map_while(Result::ok).map(|(event, span)| (event, position(origin, &span.start)));
-        Self::next(&mut events.skip_while(|(event, _)| !event.is_node())).unwrap_or_else(|| Self::at(start))
+        let events = parser(text)
+            .map_while(Result::ok)
+            .map(|(event, span)| (event, position(origin, &span.start)));
+        Self::next(&mut events.skip_while(|(event, _)| !event.is_node()))
+            .unwrap_or_else(|| Self::at(start))
     }
 
     fn at(position: Position) -> Self {
-        Self { position, key: String::new(), text: String::new(), children: Vec::new() }
+        Self {
+            position,
+            key: String::new(),
+            text: String::new(),
+            children: Vec::new(),
+        }
     }
 
-    /// The next value; `None` at the end of its list or mapping. The first reading has bounded the depth.
+    /// The next value; `None` at the end of its list or mapping. The first reading has bounded the
+    /// depth.
     fn next<'a>(events: &mut impl Iterator<Item = (Event<'a>, Position)>) -> Option<Self> {
         let (event, position) = events.next()?;
         let mut node = Self::at(position);
         match event {
             Event::Scalar(text, ..) => node.text = text.into_owned(),
             Event::Alias(_) => {}
-            Event::SequenceStart(..) => node.children.extend(std::iter::from_fn(|| Self::next(events))),
+            Event::SequenceStart(..) => node
+                .children
+                .extend(std::iter::from_fn(|| Self::next(events))),
             Event::MappingStart(..) => {
                 while let Some(key) = Self::next(events) {
-                    node.children.push(Self { position: key.position, key: key.text, ..Self::next(events)? });
+                    node.children.push(Self {
+                        position: key.position,
+                        key: key.text,
+                        ..Self::next(events)?
+                    });
                 }
             }
             _ => return None,
@@ -46,8 +61,8 @@ impl Outline {
         Some(node)
     }
 
-    /// The field of a path as the API server writes it: `spec.containers[0].image`, `data[a.txt]` or `.spec.ports[port=80].name`.
-    /// For an absent field the answer is the nearest one around it.
+    /// The field of a path as the API server writes it: `spec.containers[0].image`, `data[a.txt]`
+    /// or `.spec.ports[port=80].name`. For an absent field the answer is the nearest one around it.
     pub fn find(&self, mut path: &str) -> &Self {
         let mut node = self;
         while let Some((child, rest)) = node.child(path.strip_prefix('.').unwrap_or(path)) {
@@ -62,7 +77,8 @@ impl Outline {
             // A key may contain dots, so the longest one counts.
             let keyed = self.children.iter().filter(|child| !child.key.is_empty());
             let rests = keyed.filter_map(|child| Some((child, path.strip_prefix(&*child.key)?)));
-            let whole = rests.filter(|(_, rest)| rest.is_empty() || rest.starts_with(['.', '[', ':']));
+            let whole =
+                rests.filter(|(_, rest)| rest.is_empty() || rest.starts_with(['.', '[', ':']));
             return whole.max_by_key(|(child, _)| child.key.len());
         };
         let (inner, rest) = bracketed.split_once(']')?;
@@ -76,9 +92,15 @@ impl Outline {
 
     /// Whether an item fits `port=80,protocol="TCP"`. A key that the item lacks has its default.
     fn has_keys(&self, keys: &str) -> bool {
-        keys.split(',').filter_map(|pair| pair.split_once('=')).all(|(key, wanted)| {
-            let found = if key.is_empty() { Some(self) } else { self.children.iter().find(|child| child.key == key) };
-            found.is_none_or(|found| found.text == wanted.trim_matches('"'))
-        })
+        keys.split(',')
+            .filter_map(|pair| pair.split_once('='))
+            .all(|(key, wanted)| {
+                let found = if key.is_empty() {
+                    Some(self)
+                } else {
+                    self.children.iter().find(|child| child.key == key)
+                };
+                found.is_none_or(|found| found.text == wanted.trim_matches('"'))
+            })
     }
 }

@@ -16,7 +16,8 @@ const DEPTH_MAX: usize = 100;
 const SCALAR_BYTES_MAX: usize = 16 << 20;
 /// The repeated keys that a document reports.
 const DUPLICATES_MAX: usize = 8;
-/// Each repair reads its document again. All repairs together may read the text this many times, or this many bytes.
+/// Each repair reads its document again. All repairs together may read the text this many times, or
+/// this many bytes.
 const REPAIR_READS_MAX: usize = 16;
 const REPAIR_BYTES_MIN: usize = 1 << 20;
 
@@ -38,8 +39,15 @@ pub(super) struct Budget {
 
 impl Budget {
     pub(super) fn new(nodes_max: usize, length: usize) -> Self {
-        let repair_bytes_left = length.saturating_mul(REPAIR_READS_MAX).max(REPAIR_BYTES_MIN);
-        Self { nodes_max, nodes: 0, bytes: 0, repair_bytes_left }
+        let repair_bytes_left = length
+            .saturating_mul(REPAIR_READS_MAX)
+            .max(REPAIR_BYTES_MIN);
+        Self {
+            nodes_max,
+            nodes: 0,
+            bytes: 0,
+            repair_bytes_left,
+        }
     }
 
     fn spend(&mut self, nodes: usize, bytes: usize, at: Position) -> Result<(), YamlError> {
@@ -52,12 +60,19 @@ impl Budget {
         } else {
             return Ok(());
         };
-        Err(YamlError::new(at, format!("the text has more than {excess}; each alias counts as a copy")))
+        Err(YamlError::new(
+            at,
+            format!("the text has more than {excess}; each alias counts as a copy"),
+        ))
     }
 }
 
 /// Reads one JSON object.
-pub(super) fn json(text: &str, origin: Position, budget: &mut Budget) -> Result<Document, YamlError> {
+pub(super) fn json(
+    text: &str,
+    origin: Position,
+    budget: &mut Budget,
+) -> Result<Document, YamlError> {
     let start = origin.after(&text[..text.len() - text.trim_start_matches(is_blank).len()]);
     // A small text can become a large value, so the count comes first.
     let mut nodes = 1;
@@ -70,10 +85,28 @@ pub(super) fn json(text: &str, origin: Position, budget: &mut Budget) -> Result<
     }
     budget.spend(nodes, 0, start)?;
     let value = serde_json::from_str(text).map_err(|error| {
-        let at = origin.plus(Position { line: error.line() as u64, column: error.column().max(1) as u64 });
-        YamlError::new(at, error.to_string().split(" at line ").next().unwrap_or_default())
+        let at = origin.plus(Position {
+            line: error.line() as u64,
+            column: error.column().max(1) as u64,
+        });
+        YamlError::new(
+            at,
+            error
+                .to_string()
+                .split(" at line ")
+                .next()
+                .unwrap_or_default(),
+        )
     })?;
-    Ok(Document { value, duplicates: Vec::new(), source: Source { start, origin, text: text.into() } })
+    Ok(Document {
+        value,
+        duplicates: Vec::new(),
+        source: Source {
+            start,
+            origin,
+            text: text.into(),
+        },
+    })
 }
 
 /// Reads one YAML document. Its value is null if it is empty.
@@ -86,30 +119,59 @@ pub(super) fn yaml(
     let mut text = Cow::Borrowed(text);
     loop {
         let (anchors, duplicates) = Default::default();
-        let mut reader = Reader { parser: parser(&text), origin, policy, budget: *budget, anchors, duplicates };
+        let mut reader = Reader {
+            parser: parser(&text),
+            origin,
+            policy,
+            budget: *budget,
+            anchors,
+            duplicates,
+        };
         let outcome = reader.document();
-        let Reader { budget: spent, duplicates, .. } = { reader };
+        let Reader {
+            budget: spent,
+            duplicates,
+            ..
+        } = { reader };
         let error = match outcome {
             Ok((value, start)) => {
                 *budget = spent;
-                return Ok(Document { value, duplicates, source: Source { start, origin, text: (*text).into() } });
+                return Ok(Document {
+                    value,
+                    duplicates,
+                    source: Source {
+                        start,
+                        origin,
+                        text: (*text).into(),
+                    },
+                });
             }
             Err(Fault::Content(error)) => return Err(error),
             Err(Fault::Syntax(error)) => error,
         };
-        let Some((left, repaired)) = budget.repair_bytes_left.checked_sub(text.len()).zip(repair(&text, &error)) else {
-            return Err(YamlError::new(position(origin, error.marker()), error.info()));
+        let Some((left, repaired)) = budget
+            .repair_bytes_left
+            .checked_sub(text.len())
+            .zip(repair(&text, &error))
+        else {
+            return Err(YamlError::new(
+                position(origin, error.marker()),
+                error.info(),
+            ));
         };
         budget.repair_bytes_left = left;
         text = Cow::Owned(repaired);
     }
 }
 
-/// Rewrites a form that YAML 1.2 forbids and kubectl takes: `[cat, -]`, `"a"# comment` and `"it\'s"`.
+/// Rewrites a form that YAML 1.2 forbids and kubectl takes: `[cat, -]`, `"a"# comment` and
+/// `"it\'s"`.
 fn repair(text: &str, error: &ScanError) -> Option<String> {
     let (before, rest) = text.split_at(text.char_indices().nth(error.marker().index())?.0);
     match error.kind() {
-        ErrorKind::PlainScalarStartsWithDashFlowIndicator => Some(format!("{before}'-'{}", rest.strip_prefix('-')?)),
+        ErrorKind::PlainScalarStartsWithDashFlowIndicator => {
+            Some(format!("{before}'-'{}", rest.strip_prefix('-')?))
+        }
         ErrorKind::CommentNotSeparated if rest.starts_with('#') => Some(format!("{before} {rest}")),
         ErrorKind::UnknownQuotedScalarEscape => {
             let mut letters = rest.char_indices().skip(1);
@@ -132,7 +194,10 @@ pub(super) fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
 }
 
 pub(super) fn position(origin: Position, marker: &Marker) -> Position {
-    origin.plus(Position { line: marker.line() as u64, column: marker.col() as u64 + 1 })
+    origin.plus(Position {
+        line: marker.line() as u64,
+        column: marker.col() as u64 + 1,
+    })
 }
 
 enum Fault {
@@ -170,8 +235,16 @@ type Placed<'a> = (Event<'a>, Position);
 
 impl<'a> Reader<'a> {
     fn event(&mut self) -> Result<Placed<'a>, Fault> {
-        let next = self.parser.next_event().transpose().map_err(Fault::Syntax)?;
-        Ok(next.map_or((Event::StreamEnd, self.origin), |(event, span)| (event, position(self.origin, &span.start))))
+        let next = self
+            .parser
+            .next_event()
+            .transpose()
+            .map_err(Fault::Syntax)?;
+        Ok(
+            next.map_or((Event::StreamEnd, self.origin), |(event, span)| {
+                (event, position(self.origin, &span.start))
+            }),
+        )
     }
 
     fn document(&mut self) -> Result<(Value, Position), Fault> {
@@ -191,13 +264,16 @@ impl<'a> Reader<'a> {
         let too_deep = || fault(at, format!("the document has more than {DEPTH_MAX} levels"));
         let before = self.budget;
         let anchor = event.anchor_id();
-        self.budget.spend(1, event.scalar().map_or(0, |(text, _)| text.len()), at)?;
+        self.budget
+            .spend(1, event.scalar().map_or(0, |(text, _)| text.len()), at)?;
         let value = match event {
             Event::Scalar(text, style, _, tag) => {
                 scalar::value(text, style, tag.as_deref()).map_err(|why| YamlError::new(at, why))?
             }
             Event::Alias(id) => {
-                let Some(anchored) = self.anchors.get(&id) else { return fault(at, "an anchor contains itself") };
+                let Some(anchored) = self.anchors.get(&id) else {
+                    return fault(at, "an anchor contains itself");
+                };
                 self.budget.spend(anchored.nodes, anchored.bytes, at)?;
                 if crate::is_deeper_than(&anchored.value, DEPTH_MAX + 1 - depth) {
                     return too_deep();
@@ -221,7 +297,14 @@ impl<'a> Reader<'a> {
             let nodes = self.budget.nodes - before.nodes;
             let bytes = self.budget.bytes - before.bytes;
             self.budget.spend(nodes, bytes, at)?;
-            self.anchors.insert(id, Anchored { value: value.clone(), nodes, bytes });
+            self.anchors.insert(
+                id,
+                Anchored {
+                    value: value.clone(),
+                    nodes,
+                    bytes,
+                },
+            );
         }
         Ok(value)
     }
@@ -243,8 +326,16 @@ impl<'a> Reader<'a> {
             let next = self.event()?;
             let value = self.node(next, depth + 1)?;
             if is_merge {
-                // As in kubectl, `<<` replaces the keys above it, and the first of several sources wins.
-                for source in if let Value::Array(sources) = value { sources } else { vec![value] }.into_iter().rev() {
+                // As in kubectl, `<<` replaces the keys above it, and the first of several sources
+                // wins.
+                for source in if let Value::Array(sources) = value {
+                    sources
+                } else {
+                    vec![value]
+                }
+                .into_iter()
+                .rev()
+                {
                     let Value::Object(source) = source else {
                         return fault(at, "`<<` takes a mapping or a list of them");
                     };

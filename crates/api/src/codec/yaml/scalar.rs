@@ -8,8 +8,15 @@ use serde_json::Value;
 use serde_saphyr::granit_parser::{ScalarStyle, Tag};
 
 /// The value of a scalar. The error is a sentence.
-pub(super) fn value(text: Cow<'_, str>, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
-    let name = tag.map(|tag| tag.suffix_in_namespace("tag:yaml.org,2002:").unwrap_or_default());
+pub(super) fn value(
+    text: Cow<'_, str>,
+    style: ScalarStyle,
+    tag: Option<&Tag>,
+) -> Result<Value, String> {
+    let name = tag.map(|tag| {
+        tag.suffix_in_namespace("tag:yaml.org,2002:")
+            .unwrap_or_default()
+    });
     let fits: fn(&Value) -> bool = match name.as_deref() {
         None if style == ScalarStyle::Plain => |_| true,
         Some("null") => Value::is_null,
@@ -17,7 +24,9 @@ pub(super) fn value(text: Cow<'_, str>, style: ScalarStyle, tag: Option<&Tag>) -
         Some("int") => |value| value.is_i64() || value.is_u64(),
         Some("float") => Value::is_number,
         Some("binary") => {
-            let bytes = STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(|_| "the value is not valid base64")?;
+            let bytes = STANDARD
+                .decode(text.replace(['\r', '\n'], ""))
+                .map_err(|_| "the value is not valid base64")?;
             return Ok(String::from_utf8_lossy(&bytes).into());
         }
         _ => return Ok(text.into()),
@@ -26,7 +35,11 @@ pub(super) fn value(text: Cow<'_, str>, style: ScalarStyle, tag: Option<&Tag>) -
         return Err(format!("JSON has no number {text}; put it in quotes"));
     }
     let value = plain(&text).unwrap_or_else(|| text.into());
-    if fits(&value) { Ok(value) } else { Err(format!("the value is no !!{}", name.unwrap_or_default())) }
+    if fits(&value) {
+        Ok(value)
+    } else {
+        Err(format!("the value is no !!{}", name.unwrap_or_default()))
+    }
 }
 
 /// Whether a text means something else without quotes.
@@ -36,22 +49,34 @@ pub(super) fn needs_quotes(text: &str) -> bool {
 
 fn is_not_finite(text: &str) -> bool {
     matches!(text, ".nan" | ".NaN" | ".NAN")
-        || matches!(text.strip_prefix(['+', '-']).unwrap_or(text), ".inf" | ".Inf" | ".INF")
+        || matches!(
+            text.strip_prefix(['+', '-']).unwrap_or(text),
+            ".inf" | ".Inf" | ".INF"
+        )
 }
 
 /// The value of a scalar without quotes; `None` for a text.
 fn plain(text: &str) -> Option<Value> {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Some(Value::Null),
-        "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => Some(true.into()),
-        "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => Some(false.into()),
+        "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {
+            Some(true.into())
+        }
+        "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => {
+            Some(false.into())
+        }
         _ if text.starts_with('.') => {
             let is_digit = |part: Option<char>| part.is_some_and(|letter| letter.is_ascii_digit());
-            let between_digits =
-                |(at, _)| is_digit(text[..at].chars().next_back()) && is_digit(text[at + 1..].chars().next());
-            text.match_indices('_').all(between_digits).then(|| float(&text.replace('_', "")))?
+            let between_digits = |(at, _)| {
+                is_digit(text[..at].chars().next_back()) && is_digit(text[at + 1..].chars().next())
+            };
+            text.match_indices('_')
+                .all(between_digits)
+                .then(|| float(&text.replace('_', "")))?
         }
-        _ if text.starts_with(|first: char| first.is_ascii_digit() || first == '+' || first == '-') => {
+        _ if text
+            .starts_with(|first: char| first.is_ascii_digit() || first == '+' || first == '-') =>
+        {
             let digits = text.replace('_', "");
             integer(&digits).or_else(|| float(&digits))
         }
@@ -68,12 +93,26 @@ fn integer(text: &str) -> Option<Value> {
         [b'0', ..] => (8, unsigned),
         _ => (10, unsigned),
     };
-    let size = u64::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))?;
-    if text.starts_with('-') { 0_i64.checked_sub_unsigned(size).map(Value::from) } else { Some(size.into()) }
+    let size = u64::from_str_radix(digits, radix)
+        .ok()
+        .filter(|_| !digits.starts_with('+'))?;
+    if text.starts_with('-') {
+        0_i64.checked_sub_unsigned(size).map(Value::from)
+    } else {
+        Some(size.into())
+    }
 }
 
 /// kubectl sends JSON, where `1.0` and `1e3` are whole numbers.
 fn float(text: &str) -> Option<Value> {
-    let number = text.parse::<f64>().ok().filter(|number| number.is_finite())?;
-    Some(number.to_string().parse::<i64>().map_or_else(|_| number.into(), Value::from))
+    let number = text
+        .parse::<f64>()
+        .ok()
+        .filter(|number| number.is_finite())?;
+    Some(
+        number
+            .to_string()
+            .parse::<i64>()
+            .map_or_else(|_| number.into(), Value::from),
+    )
 }

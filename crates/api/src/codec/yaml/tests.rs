@@ -16,29 +16,53 @@ fn scalars_mean_what_kubectl_takes_them_for() {
 #[test]
 fn a_manifest_has_several_documents_and_empty_ones_do_not_count() {
     let text = "# a comment\n---\nkind: A\n---\n\n---\n# nothing\n---\nkind: B\n";
-    assert_eq!(parse_documents(text.as_bytes()).unwrap(), [json!({"kind": "A"}), json!({"kind": "B"})]);
+    assert_eq!(
+        parse_documents(text.as_bytes()).unwrap(),
+        [json!({"kind": "A"}), json!({"kind": "B"})]
+    );
     assert_eq!(parse_documents(b"").unwrap(), [] as [Value; 0]);
-    assert_eq!(parse_documents(b"{\"kind\":\"A\"}").unwrap(), [json!({"kind": "A"})]);
+    assert_eq!(
+        parse_documents(b"{\"kind\":\"A\"}").unwrap(),
+        [json!({"kind": "A"})]
+    );
 }
 
 #[test]
 fn anchors_and_merge_keys_are_resolved() {
     let text = "base: &base\n  a: 1\nmore:\n  <<: *base\n  b: 2\n";
-    assert_eq!(parse(text.as_bytes()).unwrap(), json!({"base": {"a": 1}, "more": {"a": 1, "b": 2}}));
+    assert_eq!(
+        parse(text.as_bytes()).unwrap(),
+        json!({"base": {"a": 1}, "more": {"a": 1, "b": 2}})
+    );
 }
 
 #[test]
 fn an_error_is_one_line_with_its_place() {
-    for text in ["kind: Pod\nspec:\n  - a\n b: 1\n", "a: [1, 2\n", "a: 1\na: 2\n", "a: \"x\n", "a: *nowhere\n"] {
+    for text in [
+        "kind: Pod\nspec:\n  - a\n b: 1\n",
+        "a: [1, 2\n",
+        "a: 1\na: 2\n",
+        "a: \"x\n",
+        "a: *nowhere\n",
+    ] {
         let error = parse(text.as_bytes()).unwrap_err();
         let shown = error.to_string();
-        assert!(error.line >= 1 && !shown.contains('\n') && shown.starts_with("yaml: line "), "{shown}");
-        assert!(!error.message.is_empty() && !error.message.contains(" at line "), "{shown}");
+        assert!(
+            error.line >= 1 && !shown.contains('\n') && shown.starts_with("yaml: line "),
+            "{shown}"
+        );
+        assert!(
+            !error.message.is_empty() && !error.message.contains(" at line "),
+            "{shown}"
+        );
     }
     let error = parse_documents(b"kind: A\n---\nkind: [B\n").unwrap_err();
     assert_eq!(error.line, 3, "{error}");
     let error = parse(b"a: 1\na: 2\n").unwrap_err();
-    assert_eq!(error.to_string(), "yaml: line 2, column 1: duplicate mapping key: a");
+    assert_eq!(
+        error.to_string(),
+        "yaml: line 2, column 1: duplicate mapping key: a"
+    );
     assert!(parse(b"\xff").is_err());
 }
 
@@ -55,43 +79,89 @@ fn an_alias_bomb_is_refused() {
 
 #[test]
 fn nesting_is_bounded_with_and_without_aliases() {
-    let nested = |levels: usize, inner: &str| format!("{}{inner}{}", "[".repeat(levels), "]".repeat(levels));
+    let nested =
+        |levels: usize, inner: &str| format!("{}{inner}{}", "[".repeat(levels), "]".repeat(levels));
     assert!(parse(nested(100, "x").as_bytes()).is_ok());
-    for text in [nested(101, "x"), format!("- &a {}\n- {}", nested(60, "x"), nested(60, "*a"))] {
-        assert_eq!(parse(text.as_bytes()).unwrap_err().message, "the document has more than 100 levels");
+    for text in [
+        nested(101, "x"),
+        format!("- &a {}\n- {}", nested(60, "x"), nested(60, "*a")),
+    ] {
+        assert_eq!(
+            parse(text.as_bytes()).unwrap_err().message,
+            "the document has more than 100 levels"
+        );
     }
-    assert_eq!(parse(b"&a [*a]").unwrap_err().message, "an anchor contains itself");
+    assert_eq!(
+        parse(b"&a [*a]").unwrap_err().message,
+        "an anchor contains itself"
+    );
 }
 
 #[test]
 fn sizes_and_counts_are_bounded() {
     let refusal = |text: String| documents(text.as_bytes()).unwrap_err().message;
-    assert_eq!(refusal("---\n".repeat(DOCUMENTS_MAX + 1)), "the text has more than 20000 documents");
-    assert_eq!(refusal("{}".repeat(DOCUMENTS_MAX + 1)), "the text has more than 20000 documents");
-    assert!(refusal(format!("{{\"a\": [{}1]}}", "1,".repeat(500_000))).contains("500000 keys and values"));
-    assert!(refusal(format!("- &a {}\n{}", "x".repeat(1 << 16), "- *a\n".repeat(300))).contains("bytes of keys"));
+    assert_eq!(
+        refusal("---\n".repeat(DOCUMENTS_MAX + 1)),
+        "the text has more than 20000 documents"
+    );
+    assert_eq!(
+        refusal("{}".repeat(DOCUMENTS_MAX + 1)),
+        "the text has more than 20000 documents"
+    );
+    assert!(
+        refusal(format!("{{\"a\": [{}1]}}", "1,".repeat(500_000)))
+            .contains("500000 keys and values")
+    );
+    assert!(
+        refusal(format!(
+            "- &a {}\n{}",
+            "x".repeat(1 << 16),
+            "- *a\n".repeat(300)
+        ))
+        .contains("bytes of keys")
+    );
     assert!(refusal(format!("[{}]", "-,".repeat(2_000))).contains("'-'"));
 }
 
 #[test]
 fn long_comments_many_aliases_many_documents_and_a_lone_dash_are_taken() {
     let commented = format!("containers:\n{}- name: b\n", "# - name: a\n".repeat(200));
-    assert_eq!(parse(commented.as_bytes()).unwrap(), json!({"containers": [{"name": "b"}]}));
-    assert_eq!(parse(format!("- &a x\n{}", "- *a\n".repeat(500)).as_bytes()).unwrap(), json!(vec!["x"; 501]));
-    assert_eq!(parse_documents("---\na: [cat, -]\n".repeat(2_000).as_bytes()).unwrap().len(), 2_000);
+    assert_eq!(
+        parse(commented.as_bytes()).unwrap(),
+        json!({"containers": [{"name": "b"}]})
+    );
+    assert_eq!(
+        parse(format!("- &a x\n{}", "- *a\n".repeat(500)).as_bytes()).unwrap(),
+        json!(vec!["x"; 501])
+    );
+    assert_eq!(
+        parse_documents("---\na: [cat, -]\n".repeat(2_000).as_bytes())
+            .unwrap()
+            .len(),
+        2_000
+    );
     assert_eq!(
         parse(b"[a:, ?a]").unwrap(),
         json!([{"a": null}, "?a"]),
         "docs/reference/apply.md lists this difference"
     );
-    assert_eq!(parse("é: [cat, -, {a: -}]".as_bytes()).unwrap(), json!({"é": ["cat", "-", {"a": "-"}]}));
+    assert_eq!(
+        parse("é: [cat, -, {a: -}]".as_bytes()).unwrap(),
+        json!({"é": ["cat", "-", {"a": "-"}]})
+    );
 }
 
 #[test]
 fn a_sequence_of_json_objects_and_utf_16_are_manifests() {
     let both = [json!({"a": "\u{1f980}"}), json!({"b": 2})];
-    assert_eq!(parse_documents(b"{\"a\": \"\\ud83e\\udd80\"}\n{\n\t\"b\": 2}\n").unwrap(), both);
-    let wide: Vec<u8> = "\u{feff}a: \u{1f980}\r\n---\r\nb: 2".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert_eq!(
+        parse_documents(b"{\"a\": \"\\ud83e\\udd80\"}\n{\n\t\"b\": 2}\n").unwrap(),
+        both
+    );
+    let wide: Vec<u8> = "\u{feff}a: \u{1f980}\r\n---\r\nb: 2"
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
     assert_eq!(parse_documents(&wide).unwrap(), both);
     assert_eq!(parse(b"%YAML 1.1\n---\nb: 2\n...\n---\n").unwrap(), both[1]);
 }
@@ -102,8 +172,14 @@ fn a_mistake_and_a_repeated_key_have_their_places() {
     assert_eq!((error.document, error.line, error.column), (2, 7, 6));
     let read = documents(b"a: 1\n---\nb: 1\nb: 2\n").unwrap();
     assert_eq!(read[1].value, json!({"b": 2}));
-    assert_eq!(read[1].duplicates, [("b".into(), Position { line: 4, column: 1 })]);
-    assert_eq!(parse(b"a: 1\n---\nb: 1\n").unwrap_err().message, YamlError::SEVERAL);
+    assert_eq!(
+        read[1].duplicates,
+        [("b".into(), Position { line: 4, column: 1 })]
+    );
+    assert_eq!(
+        parse(b"a: 1\n---\nb: 1\n").unwrap_err().message,
+        YamlError::SEVERAL
+    );
 }
 
 #[test]
@@ -112,13 +188,21 @@ fn a_path_of_the_api_server_leads_to_its_field() {
     let outline = documents(text.as_bytes()).unwrap()[1].source.outline();
     for (path, line, column) in [
         ("spec.ports[1].name", 6, 15),
-        (".spec.ports[port=2,protocol=\"TCP\"].name: expected string", 6, 15),
+        (
+            ".spec.ports[port=2,protocol=\"TCP\"].name: expected string",
+            6,
+            15,
+        ),
         ("spec.ports[0].absent", 5, 5),
         ("data[a.txt]", 9, 3),
         (".data.a.txt", 9, 3),
         ("absent", 3, 1),
     ] {
-        assert_eq!(outline.find(path).position, Position { line, column }, "{path}");
+        assert_eq!(
+            outline.find(path).position,
+            Position { line, column },
+            "{path}"
+        );
     }
 }
 

@@ -19,13 +19,16 @@ impl Serialize for Written<'_> {
         match self.0 {
             Value::String(text) if is_misread(text) => DoubleQuoted(text).serialize(serializer),
             Value::Array(items) => serializer.collect_seq(items.iter().map(Written)),
-            Value::Object(map) => serializer.collect_map(map.iter().map(|(key, value)| (key, Written(value)))),
+            Value::Object(map) => {
+                serializer.collect_map(map.iter().map(|(key, value)| (key, Written(value))))
+            }
             other => other.serialize(serializer),
         }
     }
 }
 
-/// Whether kubectl may misread the library's form of a text. It takes a tab at the start of a block for indentation.
+/// Whether kubectl may misread the library's form of a text. It takes a tab at the start of a block
+/// for indentation.
 fn is_misread(text: &str) -> bool {
     text.trim_start_matches('\n').starts_with('\t')
         || text.contains(['\u{85}', '\u{2028}', '\u{2029}'])

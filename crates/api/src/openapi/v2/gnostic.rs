@@ -1,4 +1,5 @@
-//! Writes an OpenAPI v2 document as protobuf. The field numbers are those of gnostic's `OpenAPIv2.proto`.
+//! Writes an OpenAPI v2 document as protobuf. The field numbers are those of gnostic's
+//! `OpenAPIv2.proto`.
 
 use serde_json::Value;
 
@@ -14,7 +15,9 @@ fn varint(mut number: u64, out: &mut Vec<u8>) {
 
 /// Appends `content` inside one message for each number, the outermost first.
 fn nest(numbers: &[u64], content: &[u8], out: &mut Vec<u8>) {
-    let Some((number, inner)) = numbers.split_first() else { return out.extend_from_slice(content) };
+    let Some((number, inner)) = numbers.split_first() else {
+        return out.extend_from_slice(content);
+    };
     let mut message = Vec::new();
     nest(inner, content, &mut message);
     varint(number << 3 | 2, out);
@@ -107,7 +110,8 @@ fn schema(value: &Value) -> Vec<u8> {
             "items" => nest(&[23, 1], &schema(inner), &mut out),
             "properties" => {
                 let mut properties = Vec::new();
-                entries(inner).for_each(|(name, property)| definition(name, property, &mut properties));
+                entries(inner)
+                    .for_each(|(name, property)| definition(name, property, &mut properties));
                 nest(&[25], &properties, &mut out);
             }
             _ => {}
@@ -119,7 +123,13 @@ fn schema(value: &Value) -> Vec<u8> {
 
 pub(super) fn path(name: &str, item: &Value, out: &mut Vec<u8>) {
     let mut message = Vec::new();
-    for (number, method) in [(2, "get"), (3, "put"), (4, "post"), (5, "delete"), (8, "patch")] {
+    for (number, method) in [
+        (2, "get"),
+        (3, "put"),
+        (4, "post"),
+        (5, "delete"),
+        (8, "patch"),
+    ] {
         if let Some(found) = item.get(method) {
             nest(&[number], &operation(found), &mut message);
         }
@@ -129,7 +139,10 @@ pub(super) fn path(name: &str, item: &Value, out: &mut Vec<u8>) {
 }
 
 fn operation(operation: &Value) -> Vec<u8> {
-    let mut out = scalars(operation, &[(5, "operationId"), (6, "produces"), (7, "consumes")]);
+    let mut out = scalars(
+        operation,
+        &[(5, "operationId"), (6, "produces"), (7, "consumes")],
+    );
     parameters(8, operation, &mut out);
     let mut responses = Vec::new();
     for (code, response) in entries(&operation["responses"]) {
@@ -151,7 +164,11 @@ fn parameters(number: u64, parent: &Value, out: &mut Vec<u8>) {
             nest(&[5], &schema(&parameter["schema"]), &mut body);
             nest(&[number, 1, 1], &body, out);
         } else {
-            let (variant, kind) = if parameter["in"] == "query" { (3, 6) } else { (4, 5) };
+            let (variant, kind) = if parameter["in"] == "query" {
+                (3, 6)
+            } else {
+                (4, 5)
+            };
             let fields = [(1, "required"), (2, "in"), (4, "name"), (kind, "type")];
             nest(&[number, 1, 2, variant], &scalars(parameter, &fields), out);
         }

@@ -1,4 +1,5 @@
-//! The order of a merged list: the patch's items in the patch's order, the server's own items where they stood before.
+//! The order of a merged list: the patch's items in the patch's order, the server's own items where
+//! they stood before.
 
 use serde_json::Value;
 
@@ -7,22 +8,34 @@ use crate::patch::{PatchError, go_print};
 
 /// Whether two lists hold maps (or scalars); `None` when both are empty.
 pub(super) fn hold_maps(left: &[Value], right: &[Value]) -> Result<Option<bool>, PatchError> {
-    let Some(first) = left.first().or(right.first()) else { return Ok(None) };
+    let Some(first) = left.first().or(right.first()) else {
+        return Ok(None);
+    };
     if first.is_array() {
         return Err(PatchError::ListOfLists);
     }
     let kind = std::mem::discriminant(first);
-    if left.iter().chain(right).any(|value| std::mem::discriminant(value) != kind) {
-        let both = Value::Array(vec![Value::Array(left.to_vec()), Value::Array(right.to_vec())]);
-        return Err(PatchError::MixedTypes { lists: go_print(&both) });
+    if left
+        .iter()
+        .chain(right)
+        .any(|value| std::mem::discriminant(value) != kind)
+    {
+        let both = Value::Array(vec![
+            Value::Array(left.to_vec()),
+            Value::Array(right.to_vec()),
+        ]);
+        return Err(PatchError::MixedTypes {
+            lists: go_print(&both),
+        });
     }
     Ok(Some(first.is_object()))
 }
 
-/// Puts merged items in order: those that `wanted` names in its order, the others in the order of `before`.
+/// Puts merged items in order: those that `wanted` names in its order, the others in the order of
+/// `before`.
 ///
-/// Where both kinds meet, an item stays in front of another only if it stood in front of it in `before`. Otherwise the items of
-/// `wanted` come first. `key` is the merge key, empty for scalars.
+/// Where both kinds meet, an item stays in front of another only if it stood in front of it in
+/// `before`. Otherwise the items of `wanted` come first. `key` is the merge key, empty for scalars.
 pub(super) fn arrange(
     merged: Vec<Value>,
     wanted: &[Value],
@@ -66,7 +79,8 @@ pub(super) fn arrange(
     Ok(out)
 }
 
-/// Checks that a patch's items stand in the order that `$setElementOrder` gives, which must name them all.
+/// Checks that a patch's items stand in the order that `$setElementOrder` gives, which must name
+/// them all.
 pub(super) fn check(patch: &[Value], wanted: &[Value], key: &str) -> Result<(), PatchError> {
     if patch.is_empty() || wanted.is_empty() {
         return Ok(());
@@ -78,17 +92,28 @@ pub(super) fn check(patch: &[Value], wanted: &[Value], key: &str) -> Result<(), 
         }
         if !rest.any(|other| same(other, item, key)) {
             let print = |list: &[Value]| go_print(&Value::Array(list.to_vec()));
-            return Err(PatchError::Order { list: print(patch), order: print(wanted) });
+            return Err(PatchError::Order {
+                list: print(patch),
+                order: print(wanted),
+            });
         }
     }
     Ok(())
 }
 
 fn same(left: &Value, right: &Value, key: &str) -> bool {
-    if key.is_empty() { left == right } else { left.get(key).is_some() && left.get(key) == right.get(key) }
+    if key.is_empty() {
+        left == right
+    } else {
+        left.get(key).is_some() && left.get(key) == right.get(key)
+    }
 }
 
 /// The Go type that a JSON value decodes to, as `%s` prints its `reflect.Type`.
 pub(super) fn go_type(value: &Value) -> &'static str {
-    if value.is_null() { "%!s(<nil>)" } else { crate::patch::go_type(value) }
+    if value.is_null() {
+        "%!s(<nil>)"
+    } else {
+        crate::patch::go_type(value)
+    }
 }

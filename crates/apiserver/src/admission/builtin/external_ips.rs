@@ -1,8 +1,10 @@
-//! Admission of a Service's external addresses. A Service takes the traffic of every address in its `externalIPs` and in its load
-//! balancer's status (CVE-2020-8554). So only a user with a permission for the whole cluster may add one.
+//! Admission of a Service's external addresses. A Service takes the traffic of every address in its
+//! `externalIPs` and in its load balancer's status (CVE-2020-8554). So only a user with a
+//! permission for the whole cluster may add one.
 //!
-//! Nodes ignore `loadBalancerIP`, so it needs no rule. A setting of the cluster refuses new `externalIPs` to every user, with the
-//! rule and the text of Kubernetes' admission plugin `DenyServiceExternalIPs`.
+//! Nodes ignore `loadBalancerIP`, so it needs no rule. A setting of the cluster refuses new
+//! `externalIPs` to every user, with the rule and the text of Kubernetes' admission plugin
+//! `DenyServiceExternalIPs`.
 
 use coracle_api::Status;
 use coracle_api::json::items;
@@ -10,15 +12,21 @@ use serde_json::Value;
 
 use crate::context::Context;
 
-/// The subresource of Services on which the verb `create` allows external addresses. It exists only in roles.
+/// The subresource of Services on which the verb `create` allows external addresses. It exists only
+/// in roles.
 const PERMISSION: &str = "externalips";
 
 /// Judges a write of a valid object.
 ///
 /// # Errors
 ///
-/// 403 for a Service that gains an external address, or a port at its `externalIPs`, from a user without the permission.
-pub(super) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+/// 403 for a Service that gains an external address, or a port at its `externalIPs`, from a user
+/// without the permission.
+pub(super) fn admit(
+    context: &mut Context<'_>,
+    object: &Value,
+    old: Option<&Value>,
+) -> Result<(), Status> {
     if !context.is_core("services") {
         return Ok(());
     }
@@ -27,9 +35,12 @@ pub(super) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
     let before = &old["spec"];
     let addresses = items(spec, "externalIPs");
     let gains_address = gains(addresses, items(before, "externalIPs"), |a, b| a == b);
-    let is_same_port = |a: &Value, b: &Value| a["port"] == b["port"] && a["protocol"] == b["protocol"];
-    let gains_port = !addresses.is_empty() && gains(items(spec, "ports"), items(before, "ports"), is_same_port);
-    let [balanced, balanced_before] = [object, old].map(|service| items(&service["status"]["loadBalancer"], "ingress"));
+    let is_same_port =
+        |a: &Value, b: &Value| a["port"] == b["port"] && a["protocol"] == b["protocol"];
+    let gains_port =
+        !addresses.is_empty() && gains(items(spec, "ports"), items(before, "ports"), is_same_port);
+    let [balanced, balanced_before] =
+        [object, old].map(|service| items(&service["status"]["loadBalancer"], "ingress"));
     let gains_balanced = gains(balanced, balanced_before, |a, b| a["ip"] == b["ip"]);
 
     let denied = |what: &str| {
@@ -43,16 +54,24 @@ pub(super) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
         "Use of external IPs is denied by admission control".to_owned()
     } else if (gains_address || gains_port) && !is_permitted() {
         denied("spec.externalIPs, or ports at them")
-    } else if gains_balanced && !context.may_cluster_wide(&["update", "patch"], "status") && !is_permitted() {
+    } else if gains_balanced
+        && !context.may_cluster_wide(&["update", "patch"], "status")
+        && !is_permitted()
+    {
         denied("addresses to status.loadBalancer")
     } else {
         return Ok(());
     };
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
-    Err(Status::forbidden(&context.resource.group_resource, name, why))
+    Err(Status::forbidden(
+        &context.resource.group_resource,
+        name,
+        why,
+    ))
 }
 
 /// Whether a list has an item that it lacked before.
 fn gains(list: &[Value], before: &[Value], is_same: impl Fn(&Value, &Value) -> bool) -> bool {
-    list.iter().any(|item| !before.iter().any(|old| is_same(item, old)))
+    list.iter()
+        .any(|item| !before.iter().any(|old| is_same(item, old)))
 }

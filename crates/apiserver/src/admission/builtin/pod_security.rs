@@ -1,7 +1,9 @@
-//! Pod Security admission: the labels `pod-security.kubernetes.io/*` of a namespace restrict its pods.
+//! Pod Security admission: the labels `pod-security.kubernetes.io/*` of a namespace restrict its
+//! pods.
 //!
-//! Pods that violate the level `enforce` are refused. Violations of `audit` go into the audit log, and those of `warn` to the client,
-//! also for objects that have a pod template. A setting of the cluster is the level to enforce in a namespace without that label.
+//! Pods that violate the level `enforce` are refused. Violations of `audit` go into the audit log,
+//! and those of `warn` to the client, also for objects that have a pod template. A setting of the
+//! cluster is the level to enforce in a namespace without that label.
 //!
 //! Source of rules and texts: `k8s.io/pod-security-admission` 0.36.
 
@@ -19,11 +21,20 @@ use self::policy::{Level, LevelVersion, Policy};
 use crate::context::Context;
 use crate::error;
 
-/// How many pods a namespace's new level is held against at most. Kubernetes stops at 3,000 pods or after a second; here the request
-/// holds its thread meanwhile, for some 20 microseconds a pod.
+/// How many pods a namespace's new level is held against at most. Kubernetes stops at 3,000 pods or
+/// after a second; here the request holds its thread meanwhile, for some 20 microseconds a pod.
 const PODS_MAX: usize = 1000;
 /// Subresources of pods that do not change a pod's privileges.
-const IGNORED: [&str; 8] = ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
+const IGNORED: [&str; 8] = [
+    "attach",
+    "binding",
+    "eviction",
+    "exec",
+    "log",
+    "portforward",
+    "proxy",
+    "status",
+];
 
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
 /// The policy reported for a pod in an unrestricted namespace, for any version in its labels.
@@ -35,26 +46,51 @@ const ERROR: &str = "pod-security.kubernetes.io/error";
 ///
 /// # Errors
 ///
-/// 403 for a pod that violates the level that its namespace enforces, 422 for a namespace whose labels name no level or version.
-/// 403 for a namespace whose level a user lowers without a role for the whole cluster.
-pub(super) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+/// 403 for a pod that violates the level that its namespace enforces, 422 for a namespace whose
+/// labels name no level or version. 403 for a namespace whose level a user lowers without a role
+/// for the whole cluster.
+pub(super) fn admit(
+    context: &mut Context<'_>,
+    object: &Value,
+    old: Option<&Value>,
+) -> Result<(), Status> {
     let subresource = context.path.subresource.as_str();
     if context.is_core("namespaces") {
         return admit_namespace(context, object, old);
     }
-    let Some(template) = context.strategy.pod_template.and_then(|at| object.pointer(at)) else { return Ok(()) };
+    let Some(template) = context
+        .strategy
+        .pod_template
+        .and_then(|at| object.pointer(at))
+    else {
+        return Ok(());
+    };
     let is_pod = context.is_core("pods");
-    let is_ignored = if is_pod { IGNORED.contains(&subresource) } else { !subresource.is_empty() };
+    let is_ignored = if is_pod {
+        IGNORED.contains(&subresource)
+    } else {
+        !subresource.is_empty()
+    };
     if is_ignored {
         return Ok(());
     }
-    let namespace = context.view.object(&ObjectKey::new(resources::NAMESPACES, "", &context.path.namespace));
-    let Some(namespace) = namespace else { return Ok(()) };
+    let namespace = context.view.object(&ObjectKey::new(
+        resources::NAMESPACES,
+        "",
+        &context.path.namespace,
+    ));
+    let Some(namespace) = namespace else {
+        return Ok(());
+    };
     let default = default_level(context, &context.path.namespace);
-    let (policy, wrong) = Policy::of(default, |label| namespace.metadata().labels.get(label).map(String::as_str));
+    let (policy, wrong) = Policy::of(default, |label| {
+        namespace.metadata().labels.get(label).map(String::as_str)
+    });
     if wrong.is_empty() && policy.asks_nothing(is_pod) {
         if is_pod {
-            context.annotations.push((ENFORCED.into(), NOTHING_ENFORCED.to_owned()));
+            context
+                .annotations
+                .push((ENFORCED.into(), NOTHING_ENFORCED.to_owned()));
         }
         return Ok(());
     }
@@ -62,54 +98,93 @@ pub(super) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
         return Ok(());
     }
     if !wrong.is_empty() {
-        context.annotations.push((ERROR.into(), format!("Failed to parse policy: {}", Cause::join(&wrong))));
+        context.annotations.push((
+            ERROR.into(),
+            format!("Failed to parse policy: {}", Cause::join(&wrong)),
+        ));
     }
     let pod = Pod::of(template);
     if is_pod {
-        context.annotations.push((ENFORCED.into(), policy.enforce.to_string()));
+        context
+            .annotations
+            .push((ENFORCED.into(), policy.enforce.to_string()));
     }
     let audited = checks::violations(policy.audit, &pod);
     if !audited.is_empty() {
-        let text = format!("would violate PodSecurity \"{}\": {}", policy.audit, checks::details(&audited));
+        let text = format!(
+            "would violate PodSecurity \"{}\": {}",
+            policy.audit,
+            checks::details(&audited)
+        );
         context.annotations.push((VIOLATIONS.into(), text));
     }
     if is_pod {
         let found = checks::violations(policy.enforce, &pod);
         if !found.is_empty() {
-            let why = format!("violates PodSecurity \"{}\": {}", policy.enforce, checks::details(&found));
+            let why = format!(
+                "violates PodSecurity \"{}\": {}",
+                policy.enforce,
+                checks::details(&found)
+            );
             let name = object["metadata"]["name"].as_str().unwrap_or_default();
-            return Err(Status::forbidden(&context.resource.group_resource, name, why));
+            return Err(Status::forbidden(
+                &context.resource.group_resource,
+                name,
+                why,
+            ));
         }
     }
     let warned = checks::violations(policy.warn, &pod);
     if !warned.is_empty() {
-        let text = format!("would violate PodSecurity \"{}\": {}", policy.warn, checks::details(&warned));
+        let text = format!(
+            "would violate PodSecurity \"{}\": {}",
+            policy.warn,
+            checks::details(&warned)
+        );
         context.warnings.push(text);
     }
     Ok(())
 }
 
-/// The level to enforce in a namespace without the label. The cluster's add-ons in `kube-system` often need the node.
+/// The level to enforce in a namespace without the label. The cluster's add-ons in `kube-system`
+/// often need the node.
 fn default_level(context: &Context<'_>, namespace: &str) -> Level {
-    if namespace == "kube-system" { Level::Privileged } else { context.view.settings().pod_security }
+    if namespace == "kube-system" {
+        Level::Privileged
+    } else {
+        context.view.settings().pod_security
+    }
 }
 
-/// Whether an update of a pod brings another image: of all that may change of a pod, only its images can matter.
+/// Whether an update of a pod brings another image: of all that may change of a pod, only its
+/// images can matter.
 fn changes_images(new: &Value, old: &Value) -> bool {
-    ["containers", "initContainers", "ephemeralContainers"].into_iter().any(|list| {
-        let new = items(new, list);
-        let old = items(old, list);
-        let is_known = |container: &Value| {
-            old.iter().any(|old| old["name"] == container["name"] && old["image"] == container["image"])
-        };
-        new.len() != old.len() || !new.iter().all(is_known)
-    })
+    ["containers", "initContainers", "ephemeralContainers"]
+        .into_iter()
+        .any(|list| {
+            let new = items(new, list);
+            let old = items(old, list);
+            let is_known = |container: &Value| {
+                old.iter().any(|old| {
+                    old["name"] == container["name"] && old["image"] == container["image"]
+                })
+            };
+            new.len() != old.len() || !new.iter().all(is_known)
+        })
 }
 
-fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+fn admit_namespace(
+    context: &mut Context<'_>,
+    object: &Value,
+    old: Option<&Value>,
+) -> Result<(), Status> {
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     let default = default_level(context, name);
-    let of = |object: &Value| Policy::of(default, |label| object["metadata"]["labels"][label].as_str());
+    let of = |object: &Value| {
+        Policy::of(default, |label| {
+            object["metadata"]["labels"][label].as_str()
+        })
+    };
     let (policy, wrong) = of(object);
     let before = old.map(of);
     // The subresources change labels, too.
@@ -124,7 +199,11 @@ fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value
             "User {user:?} cannot lower PodSecurity from \"{enforce}\" to \"{wanted}\": \
              that needs a ClusterRoleBinding to a role that may update namespaces"
         );
-        return Err(Status::forbidden(&context.resource.group_resource, name, why));
+        return Err(Status::forbidden(
+            &context.resource.group_resource,
+            name,
+            why,
+        ));
     }
     if !context.path.subresource.is_empty() {
         return Ok(());
@@ -133,22 +212,30 @@ fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value
     if !wrong.is_empty() && before.as_ref().is_none_or(|(_, before)| *before != wrong) {
         return Err(error::invalid(context.resource, name, wrong));
     }
-    let Some((before, _)) = before else { return Ok(()) };
-    let is_stricter = policy.enforce.version != before.enforce.version || policy.enforce.level > before.enforce.level;
-    if policy.enforce != before.enforce && policy.enforce.level != Level::Privileged && is_stricter {
+    let Some((before, _)) = before else {
+        return Ok(());
+    };
+    let is_stricter = policy.enforce.version != before.enforce.version
+        || policy.enforce.level > before.enforce.level;
+    if policy.enforce != before.enforce && policy.enforce.level != Level::Privileged && is_stricter
+    {
         let warnings = existing_pods(context, name, policy.enforce);
         context.warnings.extend(warnings);
     }
     Ok(())
 }
 
-/// The violations of a namespace's new level by its pods. One pod of each controller goes first, because its siblings are much the same.
+/// The violations of a namespace's new level by its pods. One pod of each controller goes first,
+/// because its siblings are much the same.
 fn existing_pods(context: &Context<'_>, namespace: &str, standard: LevelVersion) -> Vec<String> {
     let mut first = Vec::new();
     let mut others = Vec::new();
     let mut controllers = BTreeSet::new();
     for pod in context.view.list(&resources::PODS, Some(namespace)) {
-        let is_first = pod.metadata().controller().is_none_or(|owner| controllers.insert(&owner.uid));
+        let is_first = pod
+            .metadata()
+            .controller()
+            .is_none_or(|owner| controllers.insert(&owner.uid));
         let list = if is_first { &mut first } else { &mut others };
         list.push(pod);
     }
@@ -159,7 +246,10 @@ fn existing_pods(context: &Context<'_>, namespace: &str, standard: LevelVersion)
     for pod in &first {
         let violations = checks::violations(standard, &Pod::of(&pod.value(None)));
         if !violations.is_empty() {
-            found.entry(checks::reasons(&violations)).or_default().push(&pod.key().name);
+            found
+                .entry(checks::reasons(&violations))
+                .or_default()
+                .push(&pod.key().name);
         }
     }
     let mut warnings = Vec::new();
@@ -174,7 +264,10 @@ fn existing_pods(context: &Context<'_>, namespace: &str, standard: LevelVersion)
             "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{standard}\""
         ));
     }
-    let mut lines: Vec<String> = found.iter().map(|(reasons, pods)| line(reasons, pods)).collect();
+    let mut lines: Vec<String> = found
+        .iter()
+        .map(|(reasons, pods)| line(reasons, pods))
+        .collect();
     lines.sort();
     warnings.append(&mut lines);
     warnings

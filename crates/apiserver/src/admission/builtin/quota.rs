@@ -1,7 +1,8 @@
 //! Admission by ResourceQuotas.
 //!
-//! A write charges `status.used` of each quota in its own transaction, and the store checks the limit in log order. So concurrent
-//! writes never exceed a quota, and they do not conflict while it has room. The quota controller gives amounts back.
+//! A write charges `status.used` of each quota in its own transaction, and the store checks the
+//! limit in log order. So concurrent writes never exceed a quota, and they do not conflict while it
+//! has room. The quota controller gives amounts back.
 
 use coracle_api::cluster::quota::{Quota, Usage};
 use coracle_api::json::{entries, items, text};
@@ -16,54 +17,93 @@ use crate::context::Context;
 ///
 /// # Errors
 ///
-/// 403 where a quota has no room or no `status.used` yet, or a container does not state an amount that a quota limits.
-pub(super) fn charges(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Result<Vec<DeferredOp>, Status> {
+/// 403 where a quota has no room or no `status.used` yet, or a container does not state an amount
+/// that a quota limits.
+pub(super) fn charges(
+    context: &Context<'_>,
+    object: &Value,
+    old: Option<&Value>,
+) -> Result<Vec<DeferredOp>, Status> {
     let view = context.view;
     let resource = &context.resource.group_resource;
     let namespace = Some(&*context.path.namespace);
     let mut charges = Vec::new();
-    if view.count(&RESOURCE_QUOTAS, namespace) == 0 || !matches!(&*context.path.subresource, "" | "resize") {
+    if view.count(&RESOURCE_QUOTAS, namespace) == 0
+        || !matches!(&*context.path.subresource, "" | "resize")
+    {
         return Ok(charges);
     }
     let usage = Usage::of(resource, object);
     let before = old.map(|old| Usage::of(resource, old));
-    let forbidden = |why: String| Status::forbidden(resource, text(&object["metadata"], "name"), why);
+    let forbidden =
+        |why: String| Status::forbidden(resource, text(&object["metadata"], "name"), why);
     for stored in view.list(&RESOURCE_QUOTAS, namespace) {
-        let Some(quota) = view.decode::<Quota>(stored).filter(|quota| quota.covers(&usage)) else { continue };
-        let Some((names, value)) = quota.names.get(resource).zip(view.decode::<Value>(stored)) else { continue };
+        let Some(quota) = view
+            .decode::<Quota>(stored)
+            .filter(|quota| quota.covers(&usage))
+        else {
+            continue;
+        };
+        let Some((names, value)) = quota.names.get(resource).zip(view.decode::<Value>(stored))
+        else {
+            continue;
+        };
         let key = stored.key();
         let status = &value["status"];
         let names = names.iter().filter(|name| !status["hard"][name].is_null());
-        let unstated: Vec<_> =
-            names.clone().filter(|_| old.is_none()).filter_map(|name| unstated(&object["spec"], name)).collect();
+        let unstated: Vec<_> = names
+            .clone()
+            .filter(|_| old.is_none())
+            .filter_map(|name| unstated(&object["spec"], name))
+            .collect();
         if !unstated.is_empty() {
-            return Err(forbidden(format!("failed quota: {}: must specify {}", key.name, unstated.join("; "))));
+            return Err(forbidden(format!(
+                "failed quota: {}: must specify {}",
+                key.name,
+                unstated.join("; ")
+            )));
         }
         let before = before.as_ref().filter(|before| quota.covers(before));
         let growth = |name: &String| {
-            let had = before.and_then(|before| before.amounts.get(name)).copied().unwrap_or_default();
+            let had = before
+                .and_then(|before| before.amounts.get(name))
+                .copied()
+                .unwrap_or_default();
             let more = usage.amounts.get(name)?.minus(had);
             (more > Quantity::ZERO).then(|| (name.clone(), more))
         };
         let amounts: Vec<_> = names.filter_map(growth).collect();
         check_room(&key.name, status, &amounts).map_err(forbidden)?;
         if !amounts.is_empty() {
-            let amounts = amounts.into_iter().map(|(name, amount)| (name, amount.to_string())).collect();
-            charges.push(DeferredOp::Charge { key: key.clone(), amounts });
+            let amounts = amounts
+                .into_iter()
+                .map(|(name, amount)| (name, amount.to_string()))
+                .collect();
+            charges.push(DeferredOp::Charge {
+                key: key.clone(),
+                amounts,
+            });
         }
     }
     Ok(charges)
 }
 
-/// `limits.cpu for: a,b`, where containers would escape a limit on CPU or memory by stating nothing.
+/// `limits.cpu for: a,b`, where containers would escape a limit on CPU or memory by stating
+/// nothing.
 fn unstated(spec: &Value, name: &str) -> Option<String> {
     let (list, resource) = name.split_once('.').unwrap_or(("requests", name));
-    let states = |owner: &Value| entries(&owner["resources"], list).any(|(stated, _)| stated == resource);
+    let states =
+        |owner: &Value| entries(&owner["resources"], list).any(|(stated, _)| stated == resource);
     if !matches!((list, resource), ("requests" | "limits", "cpu" | "memory")) || states(spec) {
         return None;
     }
-    let containers = items(spec, "containers").iter().chain(items(spec, "initContainers"));
-    let mut names: Vec<&str> = containers.filter(|one| !states(one)).map(|one| text(one, "name")).collect();
+    let containers = items(spec, "containers")
+        .iter()
+        .chain(items(spec, "initContainers"));
+    let mut names: Vec<&str> = containers
+        .filter(|one| !states(one))
+        .map(|one| text(one, "name"))
+        .collect();
     names.sort_unstable();
     (!names.is_empty()).then(|| format!("{name} for: {}", names.join(",")))
 }
@@ -72,17 +112,30 @@ fn check_room(quota: &str, status: &Value, amounts: &[(String, Quantity)]) -> Re
     let mut exceeded = Vec::new();
     for (name, amount) in amounts {
         let hard = &status["hard"][name];
-        let Some((used, limit)) = Quantity::of(&status["used"][name]).zip(Quantity::of(hard)) else {
-            return Err(format!("status unknown for quota: {quota}, resources: {name}"));
+        let Some((used, limit)) = Quantity::of(&status["used"][name]).zip(Quantity::of(hard))
+        else {
+            return Err(format!(
+                "status unknown for quota: {quota}, resources: {name}"
+            ));
         };
         if used.plus(*amount) > limit {
-            exceeded.push([*amount, used, limit].map(|figure| format!("{name}={}", figure.written_like(hard))));
+            exceeded.push(
+                [*amount, used, limit]
+                    .map(|figure| format!("{name}={}", figure.written_like(hard))),
+            );
         }
     }
     if exceeded.is_empty() {
         return Ok(());
     }
-    let [requested, used, limited] =
-        [0, 1, 2].map(|at| exceeded.iter().map(|row| &*row[at]).collect::<Vec<_>>().join(","));
-    Err(format!("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}"))
+    let [requested, used, limited] = [0, 1, 2].map(|at| {
+        exceeded
+            .iter()
+            .map(|row| &*row[at])
+            .collect::<Vec<_>>()
+            .join(",")
+    });
+    Err(format!(
+        "exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}"
+    ))
 }

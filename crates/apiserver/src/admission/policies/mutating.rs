@@ -1,4 +1,5 @@
-//! MutatingAdmissionPolicies. Each mutation sees the object as the mutation before it left it, with defaults applied.
+//! MutatingAdmissionPolicies. Each mutation sees the object as the mutation before it left it, with
+//! defaults applied.
 
 use coracle_api::codec::decode::{Strictness, decode_value};
 use coracle_api::json::text;
@@ -11,7 +12,8 @@ use super::{Binding, Expression, INVOCATION_COST, Match, Misconfigured, Pass, de
 use crate::admission::{Attributes, Operation, Reinvocation};
 use crate::context::Context;
 
-/// The bytes of a mutated object at most, as of a request. Each mutation could double the object otherwise.
+/// The bytes of a mutated object at most, as of a request. Each mutation could double the object
+/// otherwise.
 const OBJECT_BYTES_MAX: usize = 3 << 20;
 
 #[derive(Debug)]
@@ -24,8 +26,18 @@ pub(super) struct Mutation {
 impl Mutation {
     pub(super) fn new(env: &Env, mutation: &Value) -> Self {
         let is_json_patch = mutation["patchType"] == "JSONPatch";
-        let source = text(&mutation[if is_json_patch { "jsonPatch" } else { "applyConfiguration" }], "expression");
-        Self { expression: Expression::new(env, source), is_json_patch }
+        let source = text(
+            &mutation[if is_json_patch {
+                "jsonPatch"
+            } else {
+                "applyConfiguration"
+            }],
+            "expression",
+        );
+        Self {
+            expression: Expression::new(env, source),
+            is_json_patch,
+        }
     }
 }
 
@@ -38,11 +50,21 @@ pub(in crate::admission) fn mutate(
     if attributes.operation == Operation::Delete {
         return Ok(());
     }
-    let pass = Pass::new(context, attributes, &MUTATING_ADMISSION_POLICIES, &MUTATING_ADMISSION_POLICY_BINDINGS)?;
-    for found @ Match { policy, binding, .. } in &pass.matches {
+    let pass = Pass::new(
+        context,
+        attributes,
+        &MUTATING_ADMISSION_POLICIES,
+        &MUTATING_ADMISSION_POLICY_BINDINGS,
+    )?;
+    for found @ Match {
+        policy, binding, ..
+    } in &pass.matches
+    {
         let params = found.params.as_ref().map_err(|problem| {
             let message = match problem {
-                Misconfigured::Policy(why) => format!("policy {:?} denied request: {why}", binding.policy),
+                Misconfigured::Policy(why) => {
+                    format!("policy {:?} denied request: {why}", binding.policy)
+                }
                 Misconfigured::Binding(why) => denied(binding, why),
             };
             refusal(context, attributes, message, Reason::Forbidden)
@@ -51,7 +73,13 @@ pub(in crate::admission) fn mutate(
             let id = format!("binding {} {index}", binding.name);
             if reinvocation.is_due(&id) {
                 let param = params::read(context, &policy.param_kind, param.as_ref())?;
-                if let Some(changed) = (Invocation { pass: &pass, found, param }).run(context, attributes)? {
+                if let Some(changed) = (Invocation {
+                    pass: &pass,
+                    found,
+                    param,
+                })
+                .run(context, attributes)?
+                {
                     reinvocation.ran(&id, changed, policy.is_reinvocable);
                 }
             }
@@ -61,11 +89,19 @@ pub(in crate::admission) fn mutate(
 }
 
 fn denied(binding: &Binding, why: &str) -> String {
-    format!("policy '{}' with binding '{}' denied request: {why}", binding.policy, binding.name)
+    format!(
+        "policy '{}' with binding '{}' denied request: {why}",
+        binding.policy, binding.name
+    )
 }
 
 /// The code is 403 with every reason, and the message does not name the object.
-fn refusal(context: &Context<'_>, attributes: &Attributes, message: String, reason: Reason) -> Status {
+fn refusal(
+    context: &Context<'_>,
+    attributes: &Attributes,
+    message: String,
+    reason: Reason,
+) -> Status {
     let mut status = denial(context, attributes, &message);
     status.message = message;
     status.reason = Some(reason);
@@ -81,10 +117,19 @@ struct Invocation<'a> {
 
 impl Invocation<'_> {
     /// Returns whether the object changed, or `None` if the match conditions do not hold.
-    fn run(&self, context: &mut Context<'_>, attributes: &mut Attributes) -> Result<Option<bool>, Status> {
-        let Match { policy, resource, .. } = self.found;
+    fn run(
+        &self,
+        context: &mut Context<'_>,
+        attributes: &mut Attributes,
+    ) -> Result<Option<bool>, Status> {
+        let Match {
+            policy, resource, ..
+        } = self.found;
         let versioned = attributes.versioned(context, resource)?;
-        let hold = self.pass.conditions_hold(policy, self.pass.variables(context, &versioned, &self.param))?;
+        let hold = self.pass.conditions_hold(
+            policy,
+            self.pass.variables(context, &versioned, &self.param),
+        )?;
         if self.unless_failed(context, attributes, hold)? != Some(true) {
             return Ok(None);
         }
@@ -105,9 +150,12 @@ impl Invocation<'_> {
         result: Result<T, String>,
     ) -> Result<Option<T>, Status> {
         match result {
-            Err(why) if !self.found.policy.ignores_failures => {
-                Err(refusal(context, attributes, denied(&self.found.binding, &why), Reason::Invalid))
-            }
+            Err(why) if !self.found.policy.ignores_failures => Err(refusal(
+                context,
+                attributes,
+                denied(&self.found.binding, &why),
+                Reason::Invalid,
+            )),
             result => Ok(result.ok()),
         }
     }
@@ -118,14 +166,25 @@ impl Invocation<'_> {
         attributes: &Attributes,
         mutation: &Mutation,
     ) -> Result<Option<Value>, Status> {
-        let Match { policy, binding, resource, .. } = self.found;
+        let Match {
+            policy,
+            binding,
+            resource,
+            ..
+        } = self.found;
         let versioned = attributes.versioned(context, resource)?;
         let schema = context.schema_of(resource);
         let type_id = attributes.type_id(context, resource).ok();
         let arena = Arena::default();
-        let inputs = self.pass.variables(context, &versioned, &self.param).inputs();
+        let inputs = self
+            .pass
+            .variables(context, &versioned, &self.param)
+            .inputs();
         let mut budget = BUDGET;
-        let change = mutation.expression.eval(&Activation::new(&arena, &inputs, &policy.variables), &mut budget);
+        let change = mutation.expression.eval(
+            &Activation::new(&arena, &inputs, &policy.variables),
+            &mut budget,
+        );
         let mutated = change.and_then(|change| match type_id {
             _ if mutation.is_json_patch => json_patch(&versioned.object, &change),
             Some(type_id) => apply::mutate(&schema, type_id, &versioned.object, &change)
@@ -133,18 +192,26 @@ impl Invocation<'_> {
             None => Err("the options of a connection take only a JSON patch".into()),
         });
         let bytes = canonical_json(mutated.as_ref().unwrap_or(&versioned.object)).len();
-        self.pass.spend(BUDGET - budget + INVOCATION_COST + bytes as u64)?;
+        self.pass
+            .spend(BUDGET - budget + INVOCATION_COST + bytes as u64)?;
         let mutated = mutated.and_then(|object| {
             let fits = bytes <= OBJECT_BYTES_MAX && !is_deeper_than(&object, DEPTH_MAX);
-            if fits { Ok(object) } else { Err("the mutated object is too large".into()) }
+            if fits {
+                Ok(object)
+            } else {
+                Err("the mutated object is too large".into())
+            }
         });
         let mutated = self.unless_failed(context, attributes, mutated)?;
         // Kubernetes decodes a patched built-in object strictly, under either failure policy.
-        if let Some((object, type_id)) =
-            mutated.as_ref().zip(type_id).filter(|_| mutation.is_json_patch && context.custom.is_none())
+        if let Some((object, type_id)) = mutated
+            .as_ref()
+            .zip(type_id)
+            .filter(|_| mutation.is_json_patch && context.custom.is_none())
         {
-            decode_value(&schema, type_id, object, Strictness::Strict)
-                .map_err(|why| Status::internal(format!("{why} (the patch of policy {:?})", binding.policy)))?;
+            decode_value(&schema, type_id, object, Strictness::Strict).map_err(|why| {
+                Status::internal(format!("{why} (the patch of policy {:?})", binding.policy))
+            })?;
         }
         Ok(mutated)
     }
@@ -155,9 +222,11 @@ fn json_patch(object: &Value, operations: &Value) -> Result<Value, String> {
     match patch::json_patch_traced(object, operations) {
         Ok(patched) => Ok(patched),
         Err((_, Some(operation))) if operation["op"] == "test" => Ok(object.clone()),
-        Err((_, Some(operation))) => {
-            Err(format!("JSON Patch: {} operation does not apply to path {}", text(operation, "op"), operation["path"]))
-        }
+        Err((_, Some(operation))) => Err(format!(
+            "JSON Patch: {} operation does not apply to path {}",
+            text(operation, "op"),
+            operation["path"]
+        )),
         Err((error, None)) => Err(format!("JSON Patch: {error}")),
     }
 }

@@ -1,4 +1,5 @@
-//! ValidatingAdmissionPolicies. All matching policies run, for their warnings and annotations; the client gets the first denial.
+//! ValidatingAdmissionPolicies. All matching policies run, for their warnings and annotations; the
+//! client gets the first denial.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use super::{Binding, Expression, Match, Misconfigured, Pass, Policy, denial, par
 use crate::admission::{ANNOTATIONS_MAX, Attributes, annotate, warn};
 use crate::context::Context;
 
-/// Kubernetes ignores a longer result of a `messageExpression`. The server also cuts the text of an error here.
+/// Kubernetes ignores a longer result of a `messageExpression`. The server also cuts the text of an
+/// error here.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 /// Kubernetes cuts the value of an audit annotation here.
 const VALUE_BYTES_MAX: usize = 10 << 10;
@@ -34,7 +36,9 @@ impl Validation {
         let source = text(validation, "expression");
         Self {
             expression: Expression::new(env, source),
-            message_expression: validation["messageExpression"].as_str().map(|source| Expression::new(env, source)),
+            message_expression: validation["messageExpression"]
+                .as_str()
+                .map(|source| Expression::new(env, source)),
             message: match text(validation, "message").trim() {
                 "" => format!("failed expression: {}", source.trim()),
                 message => message.to_owned(),
@@ -48,15 +52,26 @@ impl Validation {
     }
 
     fn message<'a>(&'a self, activation: &Activation<'a>, budget: &mut u64) -> String {
-        let computed = self.message_expression.as_ref().and_then(|expression| expression.eval(activation, budget).ok());
-        let is_usable = |text: &&str| (1..=MESSAGE_BYTES_MAX).contains(&text.len()) && !text.contains('\n');
-        computed.as_ref().and_then(Value::as_str).map(str::trim).filter(is_usable).unwrap_or(&self.message).to_owned()
+        let computed = self
+            .message_expression
+            .as_ref()
+            .and_then(|expression| expression.eval(activation, budget).ok());
+        let is_usable =
+            |text: &&str| (1..=MESSAGE_BYTES_MAX).contains(&text.len()) && !text.contains('\n');
+        computed
+            .as_ref()
+            .and_then(Value::as_str)
+            .map(str::trim)
+            .filter(is_usable)
+            .unwrap_or(&self.message)
+            .to_owned()
     }
 }
 
 /// A validation that is false, or an error under `failurePolicy: Fail`.
 struct Failure {
-    /// The position of the validation. `None` denies the request regardless of the binding's actions.
+    /// The position of the validation. `None` denies the request regardless of the binding's
+    /// actions.
     index: Option<usize>,
     message: String,
     reason: Reason,
@@ -76,23 +91,44 @@ impl Failure {
 type Annotations = BTreeMap<String, Vec<String>>;
 
 /// The link of the validating chain.
-pub(in crate::admission) fn validate(context: &mut Context<'_>, attributes: &Attributes) -> Result<(), Status> {
-    let pass = Pass::new(context, attributes, &VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS)?;
+pub(in crate::admission) fn validate(
+    context: &mut Context<'_>,
+    attributes: &Attributes,
+) -> Result<(), Status> {
+    let pass = Pass::new(
+        context,
+        attributes,
+        &VALIDATING_ADMISSION_POLICIES,
+        &VALIDATING_ADMISSION_POLICY_BINDINGS,
+    )?;
     let mut denied = None;
     let mut annotations = Annotations::new();
-    for Match { policy, binding, resource, params } in &pass.matches {
+    for Match {
+        policy,
+        binding,
+        resource,
+        params,
+    } in &pass.matches
+    {
         match params {
             Err(Misconfigured::Policy(why)) => {
-                let message = format!("ValidatingAdmissionPolicy '{}' denied request: {why}", binding.policy);
+                let message = format!(
+                    "ValidatingAdmissionPolicy '{}' denied request: {why}",
+                    binding.policy
+                );
                 denied = denied.or(Some((message, Reason::Invalid)));
             }
-            Err(Misconfigured::Binding(why)) => denied = denied.or(act(context, binding, Failure::error(None, why))),
+            Err(Misconfigured::Binding(why)) => {
+                denied = denied.or(act(context, binding, Failure::error(None, why)))
+            }
             Ok(params) => {
                 let versioned = attributes.versioned(context, resource)?;
                 for param in params {
                     let param = params::read(context, &policy.param_kind, param.as_ref())?;
                     let variables = pass.variables(context, &versioned, &param);
-                    for failure in evaluate(&pass, policy, &binding.policy, variables, &mut annotations)? {
+                    for failure in
+                        evaluate(&pass, policy, &binding.policy, variables, &mut annotations)?
+                    {
                         denied = denied.or(act(context, binding, failure));
                     }
                 }
@@ -102,7 +138,9 @@ pub(in crate::admission) fn validate(context: &mut Context<'_>, attributes: &Att
     for (key, values) in annotations {
         annotate(context, key, &values.join(", "));
     }
-    let Some((message, reason)) = denied else { return Ok(()) };
+    let Some((message, reason)) = denied else {
+        return Ok(());
+    };
     let mut status = denial(context, attributes, &message);
     status.code = match reason {
         Reason::Forbidden => 403,
@@ -121,7 +159,8 @@ fn evaluate(
     variables: Admission<'_>,
     annotations: &mut Annotations,
 ) -> Result<Vec<Failure>, Status> {
-    let error = |index, why: String| (!policy.ignores_failures).then(|| Failure::error(index, &why));
+    let error =
+        |index, why: String| (!policy.ignores_failures).then(|| Failure::error(index, &why));
     match pass.conditions_hold(policy, variables)? {
         Ok(true) => {}
         Ok(false) => return Ok(Vec::new()),
@@ -146,11 +185,16 @@ fn evaluate(
     }
     for (key, expression) in &policy.annotations {
         match expression.eval(&activation, &mut annotations_budget) {
-            Ok(value) => collect(annotations, format!("{name}/{key}"), value.as_str().unwrap_or_default().trim()),
+            Ok(value) => collect(
+                annotations,
+                format!("{name}/{key}"),
+                value.as_str().unwrap_or_default().trim(),
+            ),
             Err(why) => failures.extend(error(None, why)),
         }
     }
-    pass.spend(2 * BUDGET - budget - annotations_budget).and(Ok(failures))
+    pass.spend(2 * BUDGET - budget - annotations_budget)
+        .and(Ok(failures))
 }
 
 fn collect(annotations: &mut Annotations, key: String, value: &str) {
@@ -168,12 +212,22 @@ fn collect(annotations: &mut Annotations, key: String, value: &str) {
 fn act(
     context: &mut Context<'_>,
     binding: &Binding,
-    Failure { index, message, reason }: Failure,
+    Failure {
+        index,
+        message,
+        reason,
+    }: Failure,
 ) -> Option<(String, Reason)> {
-    let named = format!("ValidatingAdmissionPolicy '{}' with binding '{}'", binding.policy, binding.name);
+    let named = format!(
+        "ValidatingAdmissionPolicy '{}' with binding '{}'",
+        binding.policy, binding.name
+    );
     let has = |action: &str| index.is_some() && binding.actions.iter().any(|known| known == action);
     if has("Warn") {
-        warn(context, &format!("Validation failed for {named}: {message}"));
+        warn(
+            context,
+            &format!("Validation failed for {named}: {message}"),
+        );
     }
     if has("Audit") {
         let note = json!([{

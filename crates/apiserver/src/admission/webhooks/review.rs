@@ -1,4 +1,5 @@
-//! AdmissionReview of `admission.k8s.io`: the request that a webhook gets, and the checks of its response.
+//! AdmissionReview of `admission.k8s.io`: the request that a webhook gets, and the checks of its
+//! response.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -24,8 +25,7 @@ pub(super) enum Phase {
 
 /// The body of a call.
 pub(super) fn request(version: &str, uid: &str, versioned: &Versioned<'_>) -> Bytes {
-    let mut review =
-        json!({"kind": KIND, "apiVersion": format!("admission.k8s.io/{version}"), "request": versioned.request});
+    let mut review = json!({"kind": KIND, "apiVersion": format!("admission.k8s.io/{version}"), "request": versioned.request});
     review["request"]["uid"] = uid.into();
     review["request"]["object"] = versioned.object.as_ref().clone();
     review["request"]["oldObject"] = versioned.old_object.as_ref().clone();
@@ -43,22 +43,38 @@ pub(super) struct Verdict<'a> {
 impl<'a> Verdict<'a> {
     /// Reads a reply. An error counts as a failed call, which the failure policy decides about.
     pub(super) fn read(reply: &'a Reply, version: &str, phase: Phase) -> Result<Self, String> {
-        let review = reply.body.as_ref().map_err(|why| format!("failed to call webhook: {why}"))?;
-        check(review, &reply.uid, version, phase).map_err(|why| format!("received invalid webhook response: {why}"))?;
+        let review = reply
+            .body
+            .as_ref()
+            .map_err(|why| format!("failed to call webhook: {why}"))?;
+        check(review, &reply.uid, version, phase)
+            .map_err(|why| format!("received invalid webhook response: {why}"))?;
         let response = &review["response"];
         if phase == Phase::Validating || response["allowed"] != true || !has_patch(response) {
-            return Ok(Self { response, patch: None });
+            return Ok(Self {
+                response,
+                patch: None,
+            });
         }
         let operations = operations(&response["patch"]);
-        let operations = operations.map_err(|why| format!("received undecodable patch in webhook response: {why}"))?;
+        let operations = operations
+            .map_err(|why| format!("received undecodable patch in webhook response: {why}"))?;
         if version == "v1" && !operations.is_empty() && response["patchType"] != "JSONPatch" {
             return Err(format!("unsupported patch type {}", response["patchType"]));
         }
-        Ok(Self { response, patch: Some(operations).filter(|operations| !operations.is_empty()).map(Value::Array) })
+        Ok(Self {
+            response,
+            patch: Some(operations)
+                .filter(|operations| !operations.is_empty())
+                .map(Value::Array),
+        })
     }
 
     pub(super) fn warnings(&self) -> impl Iterator<Item = &str> {
-        items(self.response, "warnings").iter().take(NOTES_MAX).filter_map(Value::as_str)
+        items(self.response, "warnings")
+            .iter()
+            .take(NOTES_MAX)
+            .filter_map(Value::as_str)
     }
 
     pub(super) fn annotations(&self) -> impl Iterator<Item = (&String, &str)> {
@@ -67,18 +83,34 @@ impl<'a> Verdict<'a> {
             .filter_map(|(key, value)| Some((key, value.as_str()?)))
     }
 
-    /// The answer to the client, if the webhook denies the request. Without a code of failure it is 400.
+    /// The answer to the client, if the webhook denies the request. Without a code of failure it
+    /// is 400.
     pub(super) fn denial(&self, webhook: &str) -> Option<Status> {
         if self.response["allowed"] == true {
             return None;
         }
         let stated = &self.response["status"];
-        let why = [text(stated, "message"), text(stated, "reason")].into_iter().find(|why| !why.is_empty());
-        let why = why.map_or_else(|| " without explanation".to_owned(), |why| format!(": {why}"));
-        let code = stated["code"].as_u64().filter(|code| (400..1000).contains(code)).unwrap_or(400);
+        let why = [text(stated, "message"), text(stated, "reason")]
+            .into_iter()
+            .find(|why| !why.is_empty());
+        let why = why.map_or_else(
+            || " without explanation".to_owned(),
+            |why| format!(": {why}"),
+        );
+        let code = stated["code"]
+            .as_u64()
+            .filter(|code| (400..1000).contains(code))
+            .unwrap_or(400);
         let message = format!("admission webhook {webhook:?} denied the request{why}");
-        let status = Status::failure(code as u16, Reason::deserialize(&stated["reason"]).ok(), message);
-        Some(Status { details: StatusDetails::deserialize(&stated["details"]).ok(), ..status })
+        let status = Status::failure(
+            code as u16,
+            Reason::deserialize(&stated["reason"]).ok(),
+            message,
+        );
+        Some(Status {
+            details: StatusDetails::deserialize(&stated["details"]).ok(),
+            ..status
+        })
     }
 }
 
@@ -89,7 +121,9 @@ fn has_patch(response: &Value) -> bool {
 /// Go reads bytes from base64 and from a list of numbers; kube-rs writes the latter.
 fn operations(patch: &Value) -> Result<Vec<Value>, String> {
     let bytes = match patch {
-        Value::String(text) => STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(|error| error.to_string())?,
+        Value::String(text) => STANDARD
+            .decode(text.replace(['\r', '\n'], ""))
+            .map_err(|error| error.to_string())?,
         other => Vec::<u8>::deserialize(other).map_err(|error| error.to_string())?,
     };
     match serde_json::from_slice(&bytes).map_err(|error| error.to_string())? {
@@ -109,16 +143,25 @@ fn check(review: &Value, uid: &str, version: &str, phase: Phase) -> Result<(), S
         return Ok(());
     }
     if response["uid"] != uid {
-        return Err(format!("expected response.uid={uid:?}, got {:?}", text(response, "uid")));
+        return Err(format!(
+            "expected response.uid={uid:?}, got {:?}",
+            text(response, "uid")
+        ));
     }
     if review["apiVersion"] != V1 || review["kind"] != KIND {
         let version = review["apiVersion"].as_str().unwrap_or("/");
         let kind = text(review, "kind");
-        return Err(format!("expected webhook response of {V1}, Kind={KIND}, got {version}, Kind={kind}"));
+        return Err(format!(
+            "expected webhook response of {V1}, Kind={KIND}, got {version}, Kind={kind}"
+        ));
     }
     let why = match (phase, has_patch(response), !response["patchType"].is_null()) {
-        (Phase::Mutating, true, false) => "webhook returned response.patch but not response.patchType",
-        (Phase::Mutating, false, true) => "webhook returned response.patchType but not response.patch",
+        (Phase::Mutating, true, false) => {
+            "webhook returned response.patch but not response.patchType"
+        }
+        (Phase::Mutating, false, true) => {
+            "webhook returned response.patchType but not response.patch"
+        }
         (Phase::Validating, true, _) => "validating webhook may not return response.patch",
         (Phase::Validating, _, true) => "validating webhook may not return response.patchType",
         _ => return Ok(()),

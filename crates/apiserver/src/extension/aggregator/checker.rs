@@ -1,4 +1,5 @@
-//! Whether aggregated API servers are available: a machine that says which ones to ask and which conditions to write.
+//! Whether aggregated API servers are available: a machine that says which ones to ask and which
+//! conditions to write.
 //!
 //! The reasons and messages are those of Kubernetes' availability controller.
 
@@ -25,7 +26,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), PERIOD);
 /// How many failures in a row make an available server unavailable.
 const FAILURES_MAX: u32 = 3;
 
-/// A GET of a version's discovery document. After a success the controller also asks for [`Probe::OPENAPI`].
+/// A GET of a version's discovery document. After a success the controller also asks for
+/// [`Probe::OPENAPI`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
     name: String,
@@ -56,7 +58,8 @@ type Finding = (&'static str, String);
 #[derive(Debug)]
 struct Watched {
     backend: Backend,
-    /// When the last answer expires. A reconcile before then asks nothing, because every change of any Service causes one.
+    /// When the last answer expires. A reconcile before then asks nothing, because every change of
+    /// any Service causes one.
     due: Instant,
     backoff: Backoff,
     failures: u32,
@@ -74,7 +77,10 @@ pub struct Checker {
 impl Checker {
     /// A checker that keeps the discovery documents in `options`.
     pub fn new(options: Arc<ServerOptions>) -> Self {
-        Self { options, watched: BTreeMap::new() }
+        Self {
+            options,
+            watched: BTreeMap::new(),
+        }
     }
 
     /// The time until the next probe of an APIService; `None` while its Service leads nowhere.
@@ -82,52 +88,85 @@ impl Checker {
         Some(self.watched.get(name)?.due.saturating_since(now.mono))
     }
 
-    /// The probe that is due for an APIService, and the request that updates its condition. Only the leader makes the request.
+    /// The probe that is due for an APIService, and the request that updates its condition. Only
+    /// the leader makes the request.
     ///
-    /// The controller steps again after the probe, after [`Self::rest`], and after a change of the object or of its Service.
+    /// The controller steps again after the probe, after [`Self::rest`], and after a change of the
+    /// object or of its Service.
     pub fn step(&mut self, view: &View, name: &str, now: Now) -> (Option<Probe>, Option<Request>) {
         let known = self.watched.remove(name);
         let mut probe = None;
-        let write = view.typed::<ApiService>(&ObjectKey::new(API_SERVICES, "", name)).and_then(|service| {
-            let Some(backend) = &service.backend else {
-                return write(view, &service, (LOCAL_REASON, LOCAL_MESSAGE.to_owned()), now);
-            };
-            let finding = unreachable(view, &backend.endpoint).or_else(|| {
-                let new = || Watched {
-                    backend: backend.clone(),
-                    due: now.mono,
-                    backoff: BACKOFF,
-                    failures: 0,
-                    finding: None,
+        let write = view
+            .typed::<ApiService>(&ObjectKey::new(API_SERVICES, "", name))
+            .and_then(|service| {
+                let Some(backend) = &service.backend else {
+                    return write(
+                        view,
+                        &service,
+                        (LOCAL_REASON, LOCAL_MESSAGE.to_owned()),
+                        now,
+                    );
                 };
-                let known = known.filter(|known| known.backend == *backend).unwrap_or_else(new);
-                let watched = self.watched.entry(name.to_owned()).or_insert(known);
-                let path = format!("/apis/{}/{}", service.group, service.version);
-                probe = (watched.due <= now.mono).then(|| Probe { name: name.into(), backend: backend.clone(), path });
-                watched.finding.clone()
+                let finding = unreachable(view, &backend.endpoint).or_else(|| {
+                    let new = || Watched {
+                        backend: backend.clone(),
+                        due: now.mono,
+                        backoff: BACKOFF,
+                        failures: 0,
+                        finding: None,
+                    };
+                    let known = known
+                        .filter(|known| known.backend == *backend)
+                        .unwrap_or_else(new);
+                    let watched = self.watched.entry(name.to_owned()).or_insert(known);
+                    let path = format!("/apis/{}/{}", service.group, service.version);
+                    probe = (watched.due <= now.mono).then(|| Probe {
+                        name: name.into(),
+                        backend: backend.clone(),
+                        path,
+                    });
+                    watched.finding.clone()
+                });
+                write(view, &service, finding?, now)
             });
-            write(view, &service, finding?, now)
-        });
-        self.options.documents.retain(|name| self.watched.contains_key(name));
+        self.options
+            .documents
+            .retain(|name| self.watched.contains_key(name));
         (probe, write)
     }
 
     /// Takes the answer to [`Probe::OPENAPI`]. A server without OpenAPI is available all the same.
     pub fn described(&self, probe: &Probe, index: &Response) {
-        if self.watched.get(&probe.name).is_some_and(|watched| watched.backend == probe.backend) {
-            self.options.documents.insert_openapi(&probe.name, &index.value());
+        if self
+            .watched
+            .get(&probe.name)
+            .is_some_and(|watched| watched.backend == probe.backend)
+        {
+            self.options
+                .documents
+                .insert_openapi(&probe.name, &index.value());
         }
     }
 
     /// Takes the outcome of a probe.
     pub fn answered(&mut self, probe: &Probe, outcome: WebhookOutcome, now: Now) {
-        let Some(watched) = self.watched.get_mut(&probe.name).filter(|watched| watched.backend == probe.backend) else {
+        let Some(watched) = self
+            .watched
+            .get_mut(&probe.name)
+            .filter(|watched| watched.backend == probe.backend)
+        else {
             return;
         };
-        let url = format!("https://{}{}", probe.backend.endpoint.authority(), probe.path);
+        let url = format!(
+            "https://{}{}",
+            probe.backend.endpoint.authority(),
+            probe.path
+        );
         let why = match outcome {
             Ok(response) if response.is_success() => {
-                self.options.documents.insert(&probe.name, &response.value());
+                self.options
+                    .documents
+                    .insert(&probe.name, &response.value());
                 watched.finding = Some(("Passed", "all checks passed".into()));
                 watched.failures = 0;
                 watched.backoff = BACKOFF;
@@ -140,14 +179,24 @@ impl Checker {
         watched.due = now.mono + watched.backoff.next_wait();
         watched.failures = watched.failures.saturating_add(1);
         if watched.failures >= FAILURES_MAX {
-            watched.finding = Some(("FailedDiscoveryCheck", format!("failing or missing response from {url}: {why}")));
+            watched.finding = Some((
+                "FailedDiscoveryCheck",
+                format!("failing or missing response from {url}: {why}"),
+            ));
         }
     }
 }
 
 /// Why a Service leads nowhere, as far as the objects tell.
 fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
-    let Endpoint::Service { namespace, name, port } = endpoint else { return None };
+    let Endpoint::Service {
+        namespace,
+        name,
+        port,
+    } = endpoint
+    else {
+        return None;
+    };
     let named = format!("service/{name} in {namespace:?}");
     let Some(service) = view.typed::<Value>(&ObjectKey::new(SERVICES, namespace, name)) else {
         return Some(("ServiceNotFound", format!("{named} is not present")));
@@ -155,38 +204,77 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
     if service["spec"]["type"] == "ExternalName" {
         return None;
     }
-    let Some(port) = items(&service["spec"], "ports").iter().find(|found| found["port"] == *port) else {
-        return Some(("ServicePortError", format!("{named} is not listening on port {port}")));
+    let Some(port) = items(&service["spec"], "ports")
+        .iter()
+        .find(|found| found["port"] == *port)
+    else {
+        return Some((
+            "ServicePortError",
+            format!("{named} is not listening on port {port}"),
+        ));
     };
     let slices = view.list(&ENDPOINT_SLICES, Some(namespace));
-    let slices = slices.filter(|slice| slice.metadata().labels.get("kubernetes.io/service-name") == Some(name));
+    let slices = slices
+        .filter(|slice| slice.metadata().labels.get("kubernetes.io/service-name") == Some(name));
     let slices: Vec<Arc<Value>> = slices.filter_map(|slice| view.decode(slice)).collect();
     if slices.is_empty() {
-        return Some(("EndpointsNotFound", format!("cannot find endpointslices for {named}")));
+        return Some((
+            "EndpointsNotFound",
+            format!("cannot find endpointslices for {named}"),
+        ));
     }
     let port = text(port, "name");
     let serves = |slice: &Arc<Value>| {
-        items(slice, "ports").iter().any(|found| text(found, "name") == port)
-            && items(slice, "endpoints").iter().any(|endpoint| endpoint["conditions"]["ready"] != false)
+        items(slice, "ports")
+            .iter()
+            .any(|found| text(found, "name") == port)
+            && items(slice, "endpoints")
+                .iter()
+                .any(|endpoint| endpoint["conditions"]["ready"] != false)
     };
-    let missing =
-        || ("MissingEndpoints", format!("endpointslices for {named} have no addresses with port name {port:?}"));
+    let missing = || {
+        (
+            "MissingEndpoints",
+            format!("endpointslices for {named} have no addresses with port name {port:?}"),
+        )
+    };
     (!slices.iter().any(serves)).then(missing)
 }
 
 /// The request that sets the condition `Available`, where it differs. Other conditions stay.
-fn write(view: &View, service: &ApiService, (reason, message): Finding, now: Now) -> Option<Request> {
+fn write(
+    view: &View,
+    service: &ApiService,
+    (reason, message): Finding,
+    now: Now,
+) -> Option<Request> {
     let old = &service.condition;
-    let status = if matches!(reason, "Passed" | LOCAL_REASON) { "True" } else { "False" };
+    let status = if matches!(reason, "Passed" | LOCAL_REASON) {
+        "True"
+    } else {
+        "False"
+    };
     if old["status"] == status && old["reason"] == reason && old["message"] == message {
         return None;
     }
-    let since = if old["status"] == status { old["lastTransitionTime"].clone() } else { now.wall.rfc3339().into() };
+    let since = if old["status"] == status {
+        old["lastTransitionTime"].clone()
+    } else {
+        now.wall.rfc3339().into()
+    };
     let new = json!({"type": "Available", "status": status, "lastTransitionTime": since, "reason": reason, "message": message});
-    let mut object = view.object(&ObjectKey::new(API_SERVICES, "", &service.name))?.value(None);
-    let others = items(&object["status"], "conditions").iter().filter(|condition| condition["type"] != "Available");
-    object["status"] = json!({"conditions": std::iter::once(&new).chain(others).collect::<Vec<_>>()});
-    let path = format!("/apis/apiregistration.k8s.io/v1/apiservices/{}/status", service.name);
+    let mut object = view
+        .object(&ObjectKey::new(API_SERVICES, "", &service.name))?
+        .value(None);
+    let others = items(&object["status"], "conditions")
+        .iter()
+        .filter(|condition| condition["type"] != "Available");
+    object["status"] =
+        json!({"conditions": std::iter::once(&new).chain(others).collect::<Vec<_>>()});
+    let path = format!(
+        "/apis/apiregistration.k8s.io/v1/apiservices/{}/status",
+        service.name
+    );
     let request = Request::new(Method::Put, path, UserInfo::admin(crate::admission::SERVER));
     Some(request.query("fieldManager", "kube-apiserver").json(object))
 }

@@ -17,7 +17,8 @@ const RESOURCES_MAX: usize = 20_000;
 /// Kubernetes names a document by its SHA-512.
 const HASH_BYTES_MAX: usize = 128;
 
-/// The resources that aggregated API servers named when this member last asked, by the name of the APIService.
+/// The resources that aggregated API servers named when this member last asked, by the name of the
+/// APIService.
 #[derive(Debug, Default)]
 pub struct Documents(RwLock<BTreeMap<String, Document>>);
 
@@ -31,7 +32,13 @@ pub(super) struct Document {
 
 impl Documents {
     fn change(&self, name: &str, change: impl FnOnce(&mut Document)) {
-        change(self.0.write().unwrap_or_else(PoisonError::into_inner).entry(name.to_owned()).or_default());
+        change(
+            self.0
+                .write()
+                .unwrap_or_else(PoisonError::into_inner)
+                .entry(name.to_owned())
+                .or_default(),
+        );
     }
 
     pub(super) fn insert(&self, name: &str, list: &Value) {
@@ -44,50 +51,87 @@ impl Documents {
         let (version, group) = name.split_once('.').unwrap_or_default();
         let url = index["paths"][format!("apis/{group}/{version}")]["serverRelativeURL"].as_str();
         let hash = url.map(|url| url.split_once("hash=").unwrap_or_default().1);
-        let hash = hash.map(|hash| hash.chars().take_while(char::is_ascii_alphanumeric).take(HASH_BYTES_MAX).collect());
+        let hash = hash.map(|hash| {
+            hash.chars()
+                .take_while(char::is_ascii_alphanumeric)
+                .take(HASH_BYTES_MAX)
+                .collect()
+        });
         self.change(name, |document| document.openapi_hash = hash);
     }
 
     /// `None` while the server is unavailable, or has not answered this member.
     pub(super) fn of(&self, service: &ApiService) -> Option<Document> {
         let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        all.get(&service.name).filter(|_| service.is_available()).cloned()
+        all.get(&service.name)
+            .filter(|_| service.is_available())
+            .cloned()
     }
 
     pub(super) fn retain(&self, keep: impl Fn(&str) -> bool) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).retain(|name, _| keep(name));
+        self.0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .retain(|name, _| keep(name));
     }
 
     /// The APIVersionDiscovery of an APIService. Clients skip a stale one with a warning.
     fn version(&self, service: &ApiService) -> Value {
         match self.of(service) {
-            Some(found) => json!({"version": service.version, "resources": *found.resources, "freshness": "Current"}),
+            Some(found) => {
+                json!({"version": service.version, "resources": *found.resources, "freshness": "Current"})
+            }
             None => json!({"version": service.version, "freshness": "Stale"}),
         }
     }
 }
 
-/// The path below `/openapi/v3/` of each version that an aggregated server has, with the hash of its document, if any.
+/// The path below `/openapi/v3/` of each version that an aggregated server has, with the hash of
+/// its document, if any.
 pub(crate) fn openapi_hashes(documents: &Documents, view: &View) -> Vec<(String, Option<String>)> {
     let entry = |service: Arc<ApiService>| {
-        let hash = documents.of(&service).and_then(|document| document.openapi_hash);
+        let hash = documents
+            .of(&service)
+            .and_then(|document| document.openapi_hash);
         (format!("apis/{}/{}", service.group, service.version), hash)
     };
-    ApiService::all(view).filter(|service| service.serving().is_some()).map(entry).collect()
+    ApiService::all(view)
+        .filter(|service| service.serving().is_some())
+        .map(entry)
+        .collect()
 }
 
-/// An APIResourceList in the aggregated form. Only values of the right type carry over: one bad entry would break every client.
+/// An APIResourceList in the aggregated form. Only values of the right type carry over: one bad
+/// entry would break every client.
 fn resources(list: &Value) -> Vec<Value> {
     let own = GroupVersion::parse(text(list, "groupVersion"));
-    let (group, version) = own.as_ref().map_or(("", ""), |own| (&*own.group, &*own.version));
+    let (group, version) = own
+        .as_ref()
+        .map_or(("", ""), |own| (&*own.group, &*own.version));
     let mut found: BTreeMap<&str, Value> = BTreeMap::new();
     for entry in items(list, "resources").iter().take(RESOURCES_MAX) {
-        let texts =
-            |field: &str| items(entry, field).iter().filter(|item| item.is_string()).cloned().collect::<Value>();
-        let or = |field: &str, own| entry[field].as_str().filter(|stated| !stated.is_empty()).unwrap_or(own);
+        let texts = |field: &str| {
+            items(entry, field)
+                .iter()
+                .filter(|item| item.is_string())
+                .cloned()
+                .collect::<Value>()
+        };
+        let or = |field: &str, own| {
+            entry[field]
+                .as_str()
+                .filter(|stated| !stated.is_empty())
+                .unwrap_or(own)
+        };
         let kind = json!({"group": or("group", group), "version": or("version", version), "kind": text(entry, "kind")});
-        let (name, subresource) = text(entry, "name").split_once('/').unwrap_or((text(entry, "name"), ""));
-        let scope = if entry["namespaced"] == true { "Namespaced" } else { "Cluster" };
+        let (name, subresource) = text(entry, "name")
+            .split_once('/')
+            .unwrap_or((text(entry, "name"), ""));
+        let scope = if entry["namespaced"] == true {
+            "Namespaced"
+        } else {
+            "Cluster"
+        };
         let resource = found.entry(name).or_insert_with(|| {
             let none = json!({"group": "", "version": "", "kind": ""});
             json!({"resource": name, "responseKind": none, "scope": scope, "singularResource": "", "verbs": []})
@@ -95,7 +139,10 @@ fn resources(list: &Value) -> Vec<Value> {
         if subresource.is_empty() {
             resource["responseKind"] = kind;
             resource["singularResource"] = text(entry, "singularName").into();
-            for field in ["verbs", "shortNames", "categories"].into_iter().filter(|field| entry[field].is_array()) {
+            for field in ["verbs", "shortNames", "categories"]
+                .into_iter()
+                .filter(|field| entry[field].is_array())
+            {
                 resource[field] = texts(field);
             }
         } else {
@@ -127,7 +174,10 @@ pub(crate) fn merged(
     let mut remote: BTreeMap<String, Vec<Arc<ApiService>>> = BTreeMap::new();
     for service in ApiService::all(view) {
         if asked.is_none_or(|group| group == service.group) && service.serving().is_some() {
-            remote.entry(service.group.clone()).or_default().push(service);
+            remote
+                .entry(service.group.clone())
+                .or_default()
+                .push(service);
         }
     }
     if remote.is_empty() {
@@ -135,18 +185,35 @@ pub(crate) fn merged(
     }
     // One group is cut out of the older form of the whole list.
     let accept = request.accept.clone().filter(|_| asked.is_none());
-    let mut response = own(&Request { path: "/apis".into(), accept, headers: Vec::new(), ..request.clone() })?;
+    let mut response = own(&Request {
+        path: "/apis".into(),
+        accept,
+        headers: Vec::new(),
+        ..request.clone()
+    })?;
     let mut list = response.value();
     let documents = (list["kind"] == "APIGroupDiscoveryList").then_some(documents);
-    let field = if documents.is_some() { "items" } else { "groups" };
+    let field = if documents.is_some() {
+        "items"
+    } else {
+        "groups"
+    };
     let name_of = |group: &Value| text(group.get("metadata").unwrap_or(group), "name").to_owned();
-    let mut groups: Vec<_> =
-        take_list(&mut list[field]).into_iter().map(|group| (local::priorities(&name_of(&group)).0, group)).collect();
+    let mut groups: Vec<_> = take_list(&mut list[field])
+        .into_iter()
+        .map(|group| (local::priorities(&name_of(&group)).0, group))
+        .collect();
     for (name, services) in &remote {
         let known = groups.iter().position(|(_, group)| name_of(group) == *name);
         let (priority, mut known) = known.map(|index| groups.remove(index)).unwrap_or_default();
-        let priority = services.iter().map(|service| service.group_priority).fold(priority, i64::max);
-        groups.push((priority, group(name, take_list(&mut known["versions"]), services, documents)));
+        let priority = services
+            .iter()
+            .map(|service| service.group_priority)
+            .fold(priority, i64::max);
+        groups.push((
+            priority,
+            group(name, take_list(&mut known["versions"]), services, documents),
+        ));
     }
     if asked.is_some() {
         list = groups.pop().unwrap_or_default().1;
@@ -157,25 +224,51 @@ pub(crate) fn merged(
         list[field] = groups.into_iter().map(|(_, group)| group).collect();
     }
     let body = list.to_string();
-    if let Some((_, etag)) = response.headers.iter_mut().find(|(name, _)| *name == "etag") {
+    if let Some((_, etag)) = response
+        .headers
+        .iter_mut()
+        .find(|(name, _)| *name == "etag")
+    {
         *etag = format!("\"{}\"", openapi::hash(body.as_bytes()));
         if request.header("if-none-match") == Some(etag) {
-            return Ok(Response { status: 304, body: Vec::new(), ..response });
+            return Ok(Response {
+                status: 304,
+                body: Vec::new(),
+                ..response
+            });
         }
     }
-    Ok(Response { body: vec![body.into()], ..response })
+    Ok(Response {
+        body: vec![body.into()],
+        ..response
+    })
 }
 
-/// A group with its own versions and those of `services`: in the aggregated form where `documents` are given.
-fn group(name: &str, mut own: Vec<Value>, services: &[Arc<ApiService>], documents: Option<&Documents>) -> Value {
-    own.retain(|version| services.iter().all(|service| version["version"] != service.version));
+/// A group with its own versions and those of `services`: in the aggregated form where `documents`
+/// are given.
+fn group(
+    name: &str,
+    mut own: Vec<Value>,
+    services: &[Arc<ApiService>],
+    documents: Option<&Documents>,
+) -> Value {
+    own.retain(|version| {
+        services
+            .iter()
+            .all(|service| version["version"] != service.version)
+    });
     let remote = services.iter().map(|service| {
         let older = || json!({"groupVersion": format!("{name}/{}", service.version), "version": service.version});
         (service.version_priority, documents.map_or_else(older, |documents| documents.version(service)))
     });
-    let mut versions: Vec<_> =
-        own.into_iter().map(|version| (local::priorities(name).1, version)).chain(remote).collect();
-    versions.sort_by(|a, b| version_priority(text(&a.1, "version")).cmp(&version_priority(text(&b.1, "version"))));
+    let mut versions: Vec<_> = own
+        .into_iter()
+        .map(|version| (local::priorities(name).1, version))
+        .chain(remote)
+        .collect();
+    versions.sort_by(|a, b| {
+        version_priority(text(&a.1, "version")).cmp(&version_priority(text(&b.1, "version")))
+    });
     versions.sort_by_key(|(priority, _)| Reverse(*priority));
     let versions: Value = versions.into_iter().map(|(_, version)| version).collect();
     match documents {

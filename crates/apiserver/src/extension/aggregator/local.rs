@@ -1,7 +1,8 @@
 //! The APIServices of the versions that this server serves itself.
 //!
-//! The server makes them up for GET and LIST, like the Leases of nodes, so that a start and a definition write nothing for them.
-//! The metrics have none: the chart of another metrics server must be able to create that name.
+//! The server makes them up for GET and LIST, like the Leases of nodes, so that a start and a
+//! definition write nothing for them. The metrics have none: the chart of another metrics server
+//! must be able to create that name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,16 +46,24 @@ const CUSTOM: (i64, i64) = (1000, 100);
 /// The priorities of a group that this server serves, and of its versions.
 pub(super) fn priorities(group: &str) -> (i64, i64) {
     let of_version = if group.is_empty() { 1 } else { 15 };
-    PRIORITIES.iter().find(|(name, _)| *name == group).map_or(CUSTOM, |(_, priority)| (*priority, of_version))
+    PRIORITIES
+        .iter()
+        .find(|(name, _)| *name == group)
+        .map_or(CUSTOM, |(_, priority)| (*priority, of_version))
 }
 
 /// The entries that no stored APIService replaces.
 pub(crate) fn entries(view: &View) -> Vec<Arc<Object>> {
     // Local APIServices are as old as the cluster.
-    let Some(origin) = view.object(&ObjectKey::new(NAMESPACES, "", "kube-system")) else { return Vec::new() };
+    let Some(origin) = view.object(&ObjectKey::new(NAMESPACES, "", "kube-system")) else {
+        return Vec::new();
+    };
     let created = origin.metadata().creation_timestamp.unwrap_or_default();
     let registry = view.registry();
-    let versions: BTreeSet<_> = registry.resources().map(|resource| &resource.gvk.group_version).collect();
+    let versions: BTreeSet<_> = registry
+        .resources()
+        .map(|resource| &resource.gvk.group_version)
+        .collect();
     let entry = |GroupVersion { group, version }: &GroupVersion| {
         let name = format!("{version}.{group}");
         let key = ObjectKey::new(API_SERVICES, "", &name);
@@ -73,7 +82,12 @@ pub(crate) fn entries(view: &View) -> Vec<Arc<Object>> {
         if !group.is_empty() {
             value["spec"]["group"] = json!(group);
         }
-        Some(Arc::new(Object::new(key, origin.revision(), value, Attributes::new())))
+        Some(Arc::new(Object::new(
+            key,
+            origin.revision(),
+            value,
+            Attributes::new(),
+        )))
     };
     versions.into_iter().filter_map(entry).collect()
 }

@@ -1,7 +1,8 @@
 //! Garbage collection and the deletion of namespaces for the objects of aggregated API servers.
 //!
-//! One sweep lists the metadata of those objects, then makes the requests that the controllers would make for stored objects.
-//! The lists are no snapshot. So an owner counts as gone only after a GET of it, and every write has preconditions.
+//! One sweep lists the metadata of those objects, then makes the requests that the controllers
+//! would make for stored objects. The lists are no snapshot. So an owner counts as gone only after
+//! a GET of it, and every write has preconditions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +11,8 @@ use coracle_api::cluster::aggregation::CONTENT_REMAINING;
 use coracle_api::json::{items, text};
 use coracle_api::resources::NAMESPACES;
 use coracle_api::{
-    FOREGROUND, Metadata, Method, ORPHAN, Object, OwnerReference, Request, Resource, Response, Uid, UserInfo,
+    FOREGROUND, Metadata, Method, ORPHAN, Object, OwnerReference, Request, Resource, Response, Uid,
+    UserInfo,
 };
 use coracle_base::Timestamp;
 use coracle_kinds::validation::name::path_segment_name;
@@ -36,14 +38,26 @@ struct Collection {
 impl Collection {
     fn of(resource: &Resource) -> Self {
         let plural = resource.group_resource.resource.to_string();
-        Self { api_version: resource.gvk.api_version(), plural, namespaced: resource.namespaced }
+        Self {
+            api_version: resource.gvk.api_version(),
+            plural,
+            namespaced: resource.namespaced,
+        }
     }
 
     /// `None` for a name that would lead to another object, or to the whole collection.
     fn path(&self, namespace: &str, name: &str) -> Option<String> {
         let is_name = |name: &str| !name.is_empty() && path_segment_name(name).is_empty();
-        let root = if self.api_version.contains('/') { "apis" } else { "api" };
-        let scope = if self.namespaced { format!("namespaces/{namespace}/") } else { String::new() };
+        let root = if self.api_version.contains('/') {
+            "apis"
+        } else {
+            "api"
+        };
+        let scope = if self.namespaced {
+            format!("namespaces/{namespace}/")
+        } else {
+            String::new()
+        };
         (is_name(name) && (!self.namespaced || is_name(namespace)))
             .then(|| format!("/{root}/{}/{scope}{}/{name}", self.api_version, self.plural))
     }
@@ -81,12 +95,18 @@ impl Item {
 }
 
 fn request(method: Method, path: &str) -> Request {
-    Request::new(method, path, UserInfo::controller("generic-garbage-collector"))
+    Request::new(
+        method,
+        path,
+        UserInfo::controller("generic-garbage-collector"),
+    )
 }
 
 /// The finalizer that says how a deletion treats the dependents.
 fn cascade(metadata: &Metadata) -> Option<&'static str> {
-    [ORPHAN, FOREGROUND].into_iter().find(|name| metadata.has_finalizer(name))
+    [ORPHAN, FOREGROUND]
+        .into_iter()
+        .find(|name| metadata.has_finalizer(name))
 }
 
 /// The same for an object that is being deleted.
@@ -95,7 +115,15 @@ fn waits(metadata: &Metadata) -> Option<&'static str> {
 }
 
 fn kind_of(owner: &OwnerReference) -> (String, String) {
-    (owner.api_version.split_once('/').unwrap_or_default().0.to_owned(), owner.kind.clone())
+    (
+        owner
+            .api_version
+            .split_once('/')
+            .unwrap_or_default()
+            .0
+            .to_owned(),
+        owner.kind.clone(),
+    )
 }
 
 #[derive(Debug)]
@@ -124,13 +152,15 @@ pub struct Sweep {
     tasks: Vec<Task>,
     /// The kinds of aggregated servers, by group and kind.
     kinds: BTreeMap<(String, String), Collection>,
-    /// The listed objects that have owners, wait for dependents, or are in a terminating namespace; and the stored items.
+    /// The listed objects that have owners, wait for dependents, or are in a terminating namespace;
+    /// and the stored items.
     items: Vec<Item>,
     /// All listed objects, each with the finalizer that waits for its dependents.
     listed: BTreeMap<Uid, Option<&'static str>>,
     /// The paths and uids of the owners that a GET did not find.
     gone: BTreeSet<(String, Uid)>,
-    /// The terminating namespaces that wait for a sweep, each with the number of its listed objects.
+    /// The terminating namespaces that wait for a sweep, each with the number of its listed
+    /// objects.
     terminating: BTreeMap<String, usize>,
     pages: usize,
     bytes: usize,
@@ -150,7 +180,9 @@ impl Sweep {
 
     /// `None` where no aggregated server may store objects.
     pub fn new(options: &ServerOptions, view: View, now: Timestamp) -> Option<Self> {
-        let mut services: Vec<_> = ApiService::all(&view).filter(|service| service.may_store).collect();
+        let mut services: Vec<_> = ApiService::all(&view)
+            .filter(|service| service.may_store)
+            .collect();
         if services.is_empty() {
             return None;
         }
@@ -161,7 +193,10 @@ impl Sweep {
         let mut failure = None;
         for service in services {
             let Some(document) = options.documents.of(&service) else {
-                failure = Some(format!("APIService {:?} is not available; mend it or delete it", service.name));
+                failure = Some(format!(
+                    "APIService {:?} is not available; mend it or delete it",
+                    service.name
+                ));
                 continue;
             };
             for resource in document.resources.iter() {
@@ -172,23 +207,36 @@ impl Sweep {
                     namespaced: resource["scope"] == "Namespaced",
                 };
                 if has("list") && has("delete") {
-                    lists.insert((service.group.clone(), collection.plural.clone()), collection.clone());
+                    lists.insert(
+                        (service.group.clone(), collection.plural.clone()),
+                        collection.clone(),
+                    );
                 }
                 if has("get") {
                     kinds.insert(
-                        (service.group.clone(), text(&resource["responseKind"], "kind").to_owned()),
+                        (
+                            service.group.clone(),
+                            text(&resource["responseKind"], "kind").to_owned(),
+                        ),
                         collection,
                     );
                 }
             }
         }
-        let terminating = view.list(&NAMESPACES, None).filter(|one| one.metadata().deletion_timestamp.is_some());
+        let terminating = view
+            .list(&NAMESPACES, None)
+            .filter(|one| one.metadata().deletion_timestamp.is_some());
         Some(Self {
-            terminating: terminating.map(|one| (one.key().name.to_string(), 0)).collect(),
+            terminating: terminating
+                .map(|one| (one.key().name.to_string(), 0))
+                .collect(),
             view,
             now,
             phase: Phase::Listing,
-            tasks: lists.into_values().map(|collection| Task::List(collection, String::new())).collect(),
+            tasks: lists
+                .into_values()
+                .map(|collection| Task::List(collection, String::new()))
+                .collect(),
             kinds,
             items: Vec::new(),
             listed: BTreeMap::new(),
@@ -202,10 +250,15 @@ impl Sweep {
 
     /// The time from the end of this sweep to the next one. A write may have freed more objects.
     pub fn rest(&self) -> Duration {
-        if self.has_written { Self::PAUSE } else { Self::PERIOD }
+        if self.has_written {
+            Self::PAUSE
+        } else {
+            Self::PERIOD
+        }
     }
 
-    /// The next request to this server, which passes some on; `None` at the end. The controller then calls [`Self::answered`].
+    /// The next request to this server, which passes some on; `None` at the end. The controller
+    /// then calls [`Self::answered`].
     pub fn request(&mut self) -> Option<Request> {
         while self.tasks.is_empty() {
             (self.phase, self.tasks) = match self.phase {
@@ -234,7 +287,9 @@ impl Sweep {
             Some(Task::List(collection, _)) => self.read_page(collection, response),
             Some(Task::Find(path, uid)) => {
                 let body = response.value();
-                let is_replaced = body["metadata"]["uid"].as_str().is_some_and(|found| found != uid.as_str());
+                let is_replaced = body["metadata"]["uid"]
+                    .as_str()
+                    .is_some_and(|found| found != uid.as_str());
                 // A 404 for an unknown path names no object, and says nothing about the owner.
                 if is_replaced || (response.status == 404 && body["details"]["name"].is_string()) {
                     self.gone.insert((path, uid));
@@ -255,23 +310,40 @@ impl Sweep {
         let status = response.status;
         // As in Kubernetes, 404 and 405 mean that the resource has no list.
         if !(response.is_success() && page.is_object() || matches!(status, 404 | 405)) {
-            let Collection { api_version, plural, .. } = collection;
-            self.failure = Some(format!("the list of {plural:.253} in {api_version} failed with {status}"));
+            let Collection {
+                api_version,
+                plural,
+                ..
+            } = collection;
+            self.failure = Some(format!(
+                "the list of {plural:.253} in {api_version} failed with {status}"
+            ));
             return;
         }
         for object in items(&page, "items") {
-            let [namespace, name, version] =
-                ["namespace", "name", "resourceVersion"].map(|field| text(&object["metadata"], field));
-            let Some(path) = collection.path(namespace, name) else { continue };
+            let [namespace, name, version] = ["namespace", "name", "resourceVersion"]
+                .map(|field| text(&object["metadata"], field));
+            let Some(path) = collection.path(namespace, name) else {
+                continue;
+            };
             let namespace = if collection.namespaced { namespace } else { "" };
-            let metadata = Metadata { labels: BTreeMap::new(), ..Metadata::of(object) };
-            self.listed.extend(metadata.uid.clone().map(|uid| (uid, waits(&metadata))));
+            let metadata = Metadata {
+                labels: BTreeMap::new(),
+                ..Metadata::of(object)
+            };
+            self.listed
+                .extend(metadata.uid.clone().map(|uid| (uid, waits(&metadata))));
             if let Some(count) = self.terminating.get_mut(namespace) {
                 *count += 1;
             } else if metadata.owner_references.is_empty() && waits(&metadata).is_none() {
                 continue;
             }
-            self.items.push(Item { path, namespace: namespace.into(), resource_version: version.into(), metadata });
+            self.items.push(Item {
+                path,
+                namespace: namespace.into(),
+                resource_version: version.into(),
+                metadata,
+            });
         }
         match text(&page["metadata"], "continue") {
             "" => {}
@@ -282,50 +354,94 @@ impl Sweep {
     /// Adds the stored items, and returns the GETs of all missing owners.
     fn searches(&mut self) -> Vec<Task> {
         let registry = self.view.registry();
-        for resource in self.view.resources().iter().filter_map(|resource| registry.by_group_resource(resource)) {
+        for resource in self
+            .view
+            .resources()
+            .iter()
+            .filter_map(|resource| registry.by_group_resource(resource))
+        {
             let is_remote = |owner: &OwnerReference| self.kinds.contains_key(&kind_of(owner));
             for object in self.view.list(&resource.group_resource, None) {
                 let key = object.key();
                 let metadata = object.metadata();
-                if (waits(metadata) == Some(ORPHAN) || metadata.owner_references.iter().any(is_remote))
+                if (waits(metadata) == Some(ORPHAN)
+                    || metadata.owner_references.iter().any(is_remote))
                     && let Some(path) = Collection::of(resource).path(&key.namespace, &key.name)
                 {
                     let namespace = key.namespace.to_string();
                     let resource_version = object.revision().to_string();
-                    self.items.push(Item { path, namespace, resource_version, metadata: metadata.clone() });
+                    self.items.push(Item {
+                        path,
+                        namespace,
+                        resource_version,
+                        metadata: metadata.clone(),
+                    });
                 }
             }
         }
         let mut missing = BTreeSet::new();
         for item in &self.items {
-            let is_missing = |uid| !self.listed.contains_key(uid) && self.view.by_uid(uid).is_none();
-            let owners = item.metadata.owner_references.iter().filter(|owner| is_missing(&owner.uid));
+            let is_missing =
+                |uid| !self.listed.contains_key(uid) && self.view.by_uid(uid).is_none();
+            let owners = item
+                .metadata
+                .owner_references
+                .iter()
+                .filter(|owner| is_missing(&owner.uid));
             missing.extend(owners.filter_map(|owner| self.place_of(item, owner)));
         }
-        missing.into_iter().map(|(path, uid)| Task::Find(path, uid)).collect()
+        missing
+            .into_iter()
+            .map(|(path, uid)| Task::Find(path, uid))
+            .collect()
     }
 
-    /// `None` for an unknown kind, and for a namespaced owner of a cluster-scoped item. The item stays then, as in Kubernetes.
+    /// `None` for an unknown kind, and for a namespaced owner of a cluster-scoped item. The item
+    /// stays then, as in Kubernetes.
     fn place_of(&self, item: &Item, owner: &OwnerReference) -> Option<(String, Uid)> {
         let kind = kind_of(owner);
         let registry = self.view.registry();
-        let stored = || registry.resources_of(&kind.0).find(|one| one.gvk.kind == kind.1).map(Collection::of);
-        let path = self.kinds.get(&kind).cloned().or_else(stored)?.path(&item.namespace, &owner.name)?;
+        let stored = || {
+            registry
+                .resources_of(&kind.0)
+                .find(|one| one.gvk.kind == kind.1)
+                .map(Collection::of)
+        };
+        let path = self
+            .kinds
+            .get(&kind)
+            .cloned()
+            .or_else(stored)?
+            .path(&item.namespace, &owner.name)?;
         Some((path, owner.uid.clone()))
     }
 
     fn writes(&self) -> Vec<Task> {
         // For each owner, whether an item blocks its foreground deletion.
         let mut owners: BTreeMap<&Uid, bool> = BTreeMap::new();
-        for owner in self.items.iter().flat_map(|item| &item.metadata.owner_references) {
+        for owner in self
+            .items
+            .iter()
+            .flat_map(|item| &item.metadata.owner_references)
+        {
             *owners.entry(&owner.uid).or_default() |= owner.block_owner_deletion == Some(true);
         }
-        let conditions = self.view.list(&NAMESPACES, None).filter_map(|namespace| self.report(namespace));
-        let changes = self.items.iter().filter_map(|item| self.collect(item).or_else(|| self.release(item, &owners)));
-        conditions.chain(changes).map(|request| Task::Write(Box::new(request))).collect()
+        let conditions = self
+            .view
+            .list(&NAMESPACES, None)
+            .filter_map(|namespace| self.report(namespace));
+        let changes = self
+            .items
+            .iter()
+            .filter_map(|item| self.collect(item).or_else(|| self.release(item, &owners)));
+        conditions
+            .chain(changes)
+            .map(|request| Task::Write(Box::new(request)))
+            .collect()
     }
 
-    /// Deletes an item that has lost its namespace or all its owners, or removes the references to the lost owners.
+    /// Deletes an item that has lost its namespace or all its owners, or removes the references to
+    /// the lost owners.
     fn collect(&self, item: &Item) -> Option<Request> {
         let references = &item.metadata.owner_references;
         let is_deleted = item.metadata.deletion_timestamp.is_some();
@@ -336,20 +452,28 @@ impl Sweep {
             match self.listed.get(&owner.uid).copied().unwrap_or_else(stored) {
                 Some(ORPHAN) => is_orphan = true,
                 _ if is_deleted => kept.push(owner),
-                None if self.place_of(item, owner).is_none_or(|place| !self.gone.contains(&place)) => kept.push(owner),
+                None if self
+                    .place_of(item, owner)
+                    .is_none_or(|place| !self.gone.contains(&place)) =>
+                {
+                    kept.push(owner)
+                }
                 Some(_) if self.place_of(item, owner).is_none() => kept.push(owner),
                 _ => {}
             }
         }
         let has_lost = kept.len() < references.len();
-        if !is_deleted && (self.terminating.contains_key(&item.namespace) || has_lost && kept.is_empty() && !is_orphan)
+        if !is_deleted
+            && (self.terminating.contains_key(&item.namespace)
+                || has_lost && kept.is_empty() && !is_orphan)
         {
             return Some(item.delete());
         }
         has_lost.then(|| item.patch("ownerReferences", json!(kept)))
     }
 
-    /// Removes the finalizer of an owner whose dependents are deleted or orphaned. That takes complete lists.
+    /// Removes the finalizer of an owner whose dependents are deleted or orphaned. That takes
+    /// complete lists.
     fn release(&self, item: &Item, owners: &BTreeMap<&Uid, bool>) -> Option<Request> {
         let finalizer = waits(&item.metadata)?;
         let uid = item.metadata.uid.as_ref()?;
@@ -358,7 +482,12 @@ impl Sweep {
             // The garbage collector ends the foreground deletion of a stored object.
             _ => owners.get(uid) == Some(&true) || self.view.by_uid(uid).is_some(),
         };
-        let kept = item.metadata.finalizers.iter().filter(|name| *name != finalizer).cloned();
+        let kept = item
+            .metadata
+            .finalizers
+            .iter()
+            .filter(|name| *name != finalizer)
+            .cloned();
         (!is_held && self.failure.is_none()).then(|| item.patch("finalizers", kept.collect()))
     }
 
@@ -367,13 +496,23 @@ impl Sweep {
         let name = &namespace.key().name;
         let (status, reason, message) = match (&self.failure, self.terminating.get(&**name)?) {
             (Some(why), _) => ("Unknown", "DiscoveryFailed", why.clone()),
-            (None, 0) => ("False", "ContentRemoved", "Aggregated API servers have no objects here".to_owned()),
-            (None, count) => {
-                ("True", "SomeResourcesRemain", format!("Aggregated API servers have {count} resource instances"))
-            }
+            (None, 0) => (
+                "False",
+                "ContentRemoved",
+                "Aggregated API servers have no objects here".to_owned(),
+            ),
+            (None, count) => (
+                "True",
+                "SomeResourcesRemain",
+                format!("Aggregated API servers have {count} resource instances"),
+            ),
         };
-        let is_current = |one: &Value| one["type"] == CONTENT_REMAINING && one["message"] == message;
-        if items(&namespace.value(None)["status"], "conditions").iter().any(is_current) {
+        let is_current =
+            |one: &Value| one["type"] == CONTENT_REMAINING && one["message"] == message;
+        if items(&namespace.value(None)["status"], "conditions")
+            .iter()
+            .any(is_current)
+        {
             return None;
         }
         let condition = json!({
@@ -381,6 +520,10 @@ impl Sweep {
         });
         let patch = json!({"metadata": {"uid": namespace.metadata().uid}, "status": {"conditions": [condition]}});
         let request = request(Method::Patch, &format!("/api/v1/namespaces/{name}/status"));
-        Some(request.content_type("application/strategic-merge-patch+json").json(patch))
+        Some(
+            request
+                .content_type("application/strategic-merge-patch+json")
+                .json(patch),
+        )
     }
 }

@@ -1,6 +1,8 @@
-//! Conversion of custom objects between versions: by strategy `None`, which only prunes, or by a webhook.
+//! Conversion of custom objects between versions: by strategy `None`, which only prunes, or by a
+//! webhook.
 //!
-//! The server rewrites no object when a definition changes. It prunes and defaults an older object each time a request reads it.
+//! The server rewrites no object when a definition changes. It prunes and defaults an older object
+//! each time a request reads it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,10 +39,18 @@ pub(crate) struct Webhook {
 }
 
 impl Custom {
-    /// Replaces each stored object by its form in this version. An object that was written under the current schema stays as it is.
-    pub(crate) fn present(&self, calls: &mut Calls, objects: &mut [&mut Arc<Object>]) -> Result<(), Status> {
+    /// Replaces each stored object by its form in this version. An object that was written under
+    /// the current schema stays as it is.
+    pub(crate) fn present(
+        &self,
+        calls: &mut Calls,
+        objects: &mut [&mut Arc<Object>],
+    ) -> Result<(), Status> {
         let version = self.version();
-        let mut outdated = objects.iter_mut().filter(|object| object.attribute(STAMP) != version.stamp).peekable();
+        let mut outdated = objects
+            .iter_mut()
+            .filter(|object| object.attribute(STAMP) != version.stamp)
+            .peekable();
         let mut growth = 0;
         while outdated.peek().is_some() {
             let mut batch = Vec::new();
@@ -62,13 +72,19 @@ impl Custom {
             self.convert(calls, &mut values)?;
             for (object, value) in batch.into_iter().zip(values) {
                 let attributes = version.rules.attributes(&value);
-                **object = Arc::new(Object::new(object.key().clone(), object.revision(), value, attributes));
+                **object = Arc::new(Object::new(
+                    object.key().clone(),
+                    object.revision(),
+                    value,
+                    attributes,
+                ));
             }
         }
         Ok(())
     }
 
-    /// An object in the version in which it is stored, pruned and defaulted by that version's current schema.
+    /// An object in the version in which it is stored, pruned and defaulted by that version's
+    /// current schema.
     fn read(&self, object: &Object) -> Result<Value, Status> {
         let name = object.attribute(STORED_VERSION);
         let mut value = object.value(Some(&self.resource().gvk));
@@ -76,36 +92,69 @@ impl Custom {
             value = stored.pruned(&value)?;
             stored.version().rules.default(&mut value);
         } else {
-            // The definition dropped the version before its objects were migrated. Conversion may still know it.
+            // The definition dropped the version before its objects were migrated. Conversion may
+            // still know it.
             value["apiVersion"] = format!("{}/{name}", self.definition.group_resource.group).into();
         }
         Ok(value)
     }
 
-    /// Converts the object that a proposal writes to the storage version, and prepares the answer in this version.
-    pub(crate) fn store(&self, calls: &mut Calls, view: &View, proposal: &mut Proposal) -> Result<(), Status> {
-        let Finish::Written { code, shape, .. } = proposal.finish else { return Ok(()) };
+    /// Converts the object that a proposal writes to the storage version, and prepares the answer
+    /// in this version.
+    pub(crate) fn store(
+        &self,
+        calls: &mut Calls,
+        view: &View,
+        proposal: &mut Proposal,
+    ) -> Result<(), Status> {
+        let Finish::Written { code, shape, .. } = proposal.finish else {
+            return Ok(());
+        };
         let key = &proposal.key;
         let writes = &mut proposal.transaction.writes;
         let written = |writes: &[Write]| match writes {
-            [Write::Put { body, attributes, .. }] => {
+            [
+                Write::Put {
+                    body, attributes, ..
+                },
+            ] => {
                 let revision = view.object(key).map_or(Revision(0), |old| old.revision());
-                Object::from_body(key.clone(), revision, body.clone(), attributes.clone()).map_err(Status::internal)
+                Object::from_body(key.clone(), revision, body.clone(), attributes.clone())
+                    .map_err(Status::internal)
             }
             _ => Err(Status::internal("the write left no object")),
         };
-        if let Some(index) = self.definition.versions.iter().position(|one| one.storage).filter(|_| !self.is_storage())
+        if let Some(index) = self
+            .definition
+            .versions
+            .iter()
+            .position(|one| one.storage)
+            .filter(|_| !self.is_storage())
         {
-            let storage = Self { index, ..self.clone() };
+            let storage = Self {
+                index,
+                ..self.clone()
+            };
             let mut value = written(writes)?.value(Some(&self.resource().gvk));
             storage.convert(calls, std::slice::from_mut(&mut value))?;
             *writes = put(&storage.version().rules, key, value)?.writes;
             let mut object = Arc::new(written(writes)?);
             self.present(calls, &mut [&mut object])?;
-            proposal.finish = Finish::Converted { code, object, shape };
+            proposal.finish = Finish::Converted {
+                code,
+                object,
+                shape,
+            };
         }
         // A new stamp alone is no change: the object keeps its revision, and watchers hear nothing.
-        if let ([Write::Put { body, attributes, .. }], Some(old)) = (writes.as_mut_slice(), view.object(key))
+        if let (
+            [
+                Write::Put {
+                    body, attributes, ..
+                },
+            ],
+            Some(old),
+        ) = (writes.as_mut_slice(), view.object(key))
             && body == old.body()
             && attributes.get(STORED_VERSION) == old.attributes().get(STORED_VERSION)
         {
@@ -131,11 +180,18 @@ impl Custom {
         objects: &'a mut [Value],
     ) -> Result<Vec<&'a mut Value>, Status> {
         let wanted = self.resource().gvk.api_version();
-        let mut others: Vec<&mut Value> = objects.iter_mut().filter(|object| object["apiVersion"] != wanted).collect();
+        let mut others: Vec<&mut Value> = objects
+            .iter_mut()
+            .filter(|object| object["apiVersion"] != wanted)
+            .collect();
         if let Some(first) = others.first()
             && let Some(webhook) = self.webhook()
         {
-            let subject = format!("{}, Kind={}", text(first, "apiVersion"), text(first, "kind"));
+            let subject = format!(
+                "{}, Kind={}",
+                text(first, "apiVersion"),
+                text(first, "kind")
+            );
             let reply = calls.call(|uid| {
                 let request = json!({"uid": uid, "desiredAPIVersion": wanted, "objects": others});
                 let review =
@@ -148,14 +204,25 @@ impl Custom {
                     answer_bytes_max: ANSWER_BYTES_MAX,
                 }
             })?;
-            let failed = |why: String| Status::failure(500, None, format!("conversion webhook for {subject} {why}"));
-            let converted = webhook.objects_of(&reply).map_err(|why| failed(format!("failed: {why}")))?;
+            let failed = |why: String| {
+                Status::failure(500, None, format!("conversion webhook for {subject} {why}"))
+            };
+            let converted = webhook
+                .objects_of(&reply)
+                .map_err(|why| failed(format!("failed: {why}")))?;
             if converted.len() != others.len() {
-                return Err(failed(format!("returned {} objects, expected {}", converted.len(), others.len())));
+                return Err(failed(format!(
+                    "returned {} objects, expected {}",
+                    converted.len(),
+                    others.len()
+                )));
             }
             for (index, (object, converted)) in others.iter_mut().zip(converted).enumerate() {
-                **object = accepted(object, converted, &wanted)
-                    .map_err(|why| failed(format!("returned invalid converted object at index {index}: {why}")))?;
+                **object = accepted(object, converted, &wanted).map_err(|why| {
+                    failed(format!(
+                        "returned invalid converted object at index {index}: {why}"
+                    ))
+                })?;
             }
         }
         for object in &mut others {
@@ -166,12 +233,20 @@ impl Custom {
 
     pub(crate) fn webhook(&self) -> Option<&Webhook> {
         let read = || {
-            let stored = self.definition.object.fields(Only(&[("spec", Only(&[("conversion", All)]))]));
+            let stored = self
+                .definition
+                .object
+                .fields(Only(&[("spec", Only(&[("conversion", All)]))]));
             let webhook = &stored["spec"]["conversion"]["webhook"];
-            let mut versions = items(webhook, "conversionReviewVersions").iter().filter_map(Value::as_str);
+            let mut versions = items(webhook, "conversionReviewVersions")
+                .iter()
+                .filter_map(Value::as_str);
             let version = versions.find(|version| matches!(*version, "v1" | "v1beta1"))?;
             let client = Arc::new(ClientConfig::read(&webhook["clientConfig"]));
-            Some(Webhook { client, review_version: format!("apiextensions.k8s.io/{version}") })
+            Some(Webhook {
+                client,
+                review_version: format!("apiextensions.k8s.io/{version}"),
+            })
         };
         self.compiled.webhook.get_or_init(read).as_ref()
     }
@@ -195,34 +270,62 @@ impl Webhook {
             return Err("no response provided".to_owned());
         }
         if is_strict && response["uid"] != reply.uid {
-            return Err(format!("expected response.uid={:?}, got {:?}", reply.uid, text(response, "uid")));
+            return Err(format!(
+                "expected response.uid={:?}, got {:?}",
+                reply.uid,
+                text(response, "uid")
+            ));
         }
-        match (text(&response["result"], "status"), text(&response["result"], "message")) {
+        match (
+            text(&response["result"], "status"),
+            text(&response["result"], "message"),
+        ) {
             ("Success", _) => Ok(items(response, "convertedObjects")),
-            (status, "") => Err(format!("response.result.status was '{status}', not 'Success'")),
+            (status, "") => Err(format!(
+                "response.result.status was '{status}', not 'Success'"
+            )),
             (_, message) => Err(message.to_owned()),
         }
     }
 }
 
-/// The webhook's object with the original's metadata. A webhook may change only the labels and annotations there.
+/// The webhook's object with the original's metadata. A webhook may change only the labels and
+/// annotations there.
 fn accepted(original: &Value, converted: &Value, wanted: &str) -> Result<Value, String> {
     if converted["apiVersion"] != wanted {
-        return Err(format!("invalid groupVersion (expected {wanted}, received {})", text(converted, "apiVersion")));
+        return Err(format!(
+            "invalid groupVersion (expected {wanted}, received {})",
+            text(converted, "apiVersion")
+        ));
     }
-    let identity =
-        [("kind", "/kind"), ("name", "/metadata/name"), ("namespace", "/metadata/namespace"), ("UID", "/metadata/uid")];
+    let identity = [
+        ("kind", "/kind"),
+        ("name", "/metadata/name"),
+        ("namespace", "/metadata/namespace"),
+        ("UID", "/metadata/uid"),
+    ];
     for (name, pointer) in identity {
-        let [was, is] =
-            [original, converted].map(|one| one.pointer(pointer).and_then(Value::as_str).unwrap_or_default());
+        let [was, is] = [original, converted].map(|one| {
+            one.pointer(pointer)
+                .and_then(Value::as_str)
+                .unwrap_or_default()
+        });
         if was != is {
             return Err(format!("must have the same {name}: {was} != {is}"));
         }
     }
     let metadata = &converted["metadata"];
     let mut causes = Causes::new();
-    label::check_labels(&metadata["labels"], &FieldPath::new("metadata.labels"), &mut causes);
-    meta::check_annotations(&metadata["annotations"], &FieldPath::new("metadata.annotations"), &mut causes);
+    label::check_labels(
+        &metadata["labels"],
+        &FieldPath::new("metadata.labels"),
+        &mut causes,
+    );
+    meta::check_annotations(
+        &metadata["annotations"],
+        &FieldPath::new("metadata.annotations"),
+        &mut causes,
+    );
     if !causes.is_empty() {
         return Err(Cause::join(&causes.into_vec()));
     }

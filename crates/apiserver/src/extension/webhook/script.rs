@@ -20,17 +20,24 @@ pub struct WebhookScript {
 
 impl fmt::Debug for WebhookScript {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WebhookScript").field("delay", &self.delay).finish_non_exhaustive()
+        f.debug_struct("WebhookScript")
+            .field("delay", &self.delay)
+            .finish_non_exhaustive()
     }
 }
 
 impl WebhookScript {
-    /// Answers a whole AdmissionReview or ConversionReview with an HTTP response, or fails like a connection.
+    /// Answers a whole AdmissionReview or ConversionReview with an HTTP response, or fails like a
+    /// connection.
     pub fn http(answer: impl Fn(&Value) -> WebhookOutcome + Send + Sync + 'static) -> Self {
-        Self { answer: Arc::new(answer), delay: Duration::ZERO }
+        Self {
+            answer: Arc::new(answer),
+            delay: Duration::ZERO,
+        }
     }
 
-    /// Maps the `request` of a review to its `response`, such as `{"allowed": true}`. The script adds the uid and the envelope.
+    /// Maps the `request` of a review to its `response`, such as `{"allowed": true}`. The script
+    /// adds the uid and the envelope.
     pub fn respond(answer: impl Fn(&Value) -> Value + Send + Sync + 'static) -> Self {
         Self::http(move |review| {
             let mut response = answer(&review["request"]);
@@ -63,7 +70,8 @@ impl WebhookScript {
         Self::http(|_| Err("connect: connection refused".into()))
     }
 
-    /// The answer takes this long on the cluster's clock. A call with a shorter timeout fails at its timeout.
+    /// The answer takes this long on the cluster's clock. A call with a shorter timeout fails at
+    /// its timeout.
     #[must_use]
     pub fn after(self, delay: Duration) -> Self {
         Self { delay, ..self }

@@ -15,20 +15,30 @@ use serde_json::Value;
 use crate::error::{budget_busy, budget_violation};
 use crate::proposal::put;
 
-/// The precondition and the write that must join the pod's deletion, so that no two evictions spend the same disruption.
+/// The precondition and the write that must join the pod's deletion, so that no two evictions spend
+/// the same disruption.
 ///
 /// # Errors
 ///
 /// 429 where the budget allows no disruption now; 500 where several budgets select the pod.
 pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
-    let is_idle = matches!(pod.attribute("status.phase"), "Pending" | "Succeeded" | "Failed");
+    let is_idle = matches!(
+        pod.attribute("status.phase"),
+        "Pending" | "Succeeded" | "Failed"
+    );
     let selects = |budget: &&Arc<Object>| {
-        let selector =
-            view.decode::<Value>(budget).and_then(|value| LabelSelector::from_value(&value["spec"]["selector"]).ok());
+        let selector = view
+            .decode::<Value>(budget)
+            .and_then(|value| LabelSelector::from_value(&value["spec"]["selector"]).ok());
         selector.is_some_and(|selector| selector.matches(&pod.metadata().labels))
     };
-    let mut budgets = view.list(&POD_DISRUPTION_BUDGETS, Some(&pod.key().namespace)).filter(selects);
-    let Some(stored) = budgets.next().filter(|_| !is_idle && pod.metadata().deletion_timestamp.is_none()) else {
+    let mut budgets = view
+        .list(&POD_DISRUPTION_BUDGETS, Some(&pod.key().namespace))
+        .filter(selects);
+    let Some(stored) = budgets
+        .next()
+        .filter(|_| !is_idle && pod.metadata().deletion_timestamp.is_none())
+    else {
         return Ok(Transaction::default());
     };
     if budgets.next().is_some() {
@@ -37,18 +47,32 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
     }
     let key = stored.key();
     let mut budget = stored.value(None);
-    let [observed, allowed, healthy, desired] =
-        ["observedGeneration", "disruptionsAllowed", "currentHealthy", "desiredHealthy"]
-            .map(|name| budget["status"][name].as_i64().unwrap_or(0));
+    let [observed, allowed, healthy, desired] = [
+        "observedGeneration",
+        "disruptionsAllowed",
+        "currentHealthy",
+        "desiredHealthy",
+    ]
+    .map(|name| budget["status"][name].as_i64().unwrap_or(0));
     let preconditions = vec![Precondition::At(key.clone(), stored.revision())];
     let is_ready = Pod(&pod.value(None)).is_ready();
     if !is_ready
-        && (budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow" || (healthy >= desired && desired > 0))
+        && (budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
+            || (healthy >= desired && desired > 0))
     {
-        return Ok(Transaction { preconditions, ..Transaction::default() });
+        return Ok(Transaction {
+            preconditions,
+            ..Transaction::default()
+        });
     }
-    if let Some(failed) = items(&budget["status"], "conditions").iter().find(|one| one["reason"] == "SyncFailed") {
-        let why = format!("does not allow evicting pods currently because it failed sync: {}", text(failed, "message"));
+    if let Some(failed) = items(&budget["status"], "conditions")
+        .iter()
+        .find(|one| one["reason"] == "SyncFailed")
+    {
+        let why = format!(
+            "does not allow evicting pods currently because it failed sync: {}",
+            text(failed, "message")
+        );
         return Err(budget_violation(&key.name, &why, 0));
     }
     if observed < stored.metadata().generation {
@@ -63,5 +87,8 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
     }
     budget["status"]["disruptionsAllowed"] = (allowed - 1).into();
     budget["status"]["currentHealthy"] = (healthy - i64::from(is_ready)).max(0).into();
-    Ok(Transaction { preconditions, ..put(rules_of(&key.resource), key, budget)? })
+    Ok(Transaction {
+        preconditions,
+        ..put(rules_of(&key.resource), key, budget)?
+    })
 }

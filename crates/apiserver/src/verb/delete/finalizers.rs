@@ -6,15 +6,23 @@ use serde_json::Value;
 
 use crate::request::options::{DeleteOptions, Propagation};
 
-/// Sets or removes the collector's finalizers as the options ask; gives whether any finalizer holds the object.
-pub(super) fn for_collection(value: &mut Value, options: &DeleteOptions, orphans_by_default: bool) -> bool {
+/// Sets or removes the collector's finalizers as the options ask; gives whether any finalizer holds
+/// the object.
+pub(super) fn for_collection(
+    value: &mut Value,
+    options: &DeleteOptions,
+    orphans_by_default: bool,
+) -> bool {
     let mut list = strings(&value["metadata"], "finalizers");
     let has = |list: &[String], name: &str| list.iter().any(|one| one == name);
     let (orphan, foreground) = match options.propagation {
         Some(Propagation::Orphan) => (true, false),
         Some(Propagation::Foreground) => (false, true),
         Some(Propagation::Background) => (false, false),
-        None => (has(&list, ORPHAN) || (orphans_by_default && !has(&list, FOREGROUND)), has(&list, FOREGROUND)),
+        None => (
+            has(&list, ORPHAN) || (orphans_by_default && !has(&list, FOREGROUND)),
+            has(&list, FOREGROUND),
+        ),
     };
     if (orphan, foreground) != (has(&list, ORPHAN), has(&list, FOREGROUND)) {
         list.retain(|name| name != ORPHAN && name != FOREGROUND);

@@ -1,4 +1,5 @@
-//! How long an object that is deleted stays: pods stop gracefully, namespaces are emptied first, everything else goes at once.
+//! How long an object that is deleted stays: pods stop gracefully, namespaces are emptied first,
+//! everything else goes at once.
 
 use std::time::Duration;
 
@@ -35,7 +36,10 @@ pub(super) fn begin(now: Now, value: &mut Value, options: &DeleteOptions, gracef
         if period == 0 {
             return Grace::None;
         }
-        let Some(asked) = options.grace_period.map(|asked| if asked < 0 { 1 } else { asked }) else {
+        let Some(asked) = options
+            .grace_period
+            .map(|asked| if asked < 0 { 1 } else { asked })
+        else {
             return Grace::Pending;
         };
         if asked >= period {
@@ -44,19 +48,29 @@ pub(super) fn begin(now: Now, value: &mut Value, options: &DeleteOptions, gracef
         let deadline = Timestamp::parse(deadline).unwrap_or(now.wall);
         let shorter = deadline - seconds(period) + seconds(asked);
         set(value, shorter, asked);
-        return if asked == 0 { Grace::Over } else { Grace::Running };
+        return if asked == 0 {
+            Grace::Over
+        } else {
+            Grace::Running
+        };
     }
     if !graceful {
         return Grace::None;
     }
     let period = pod_period(value, options);
     mark(now, value, period);
-    if period == 0 { Grace::Over } else { Grace::Running }
+    if period == 0 {
+        Grace::Over
+    } else {
+        Grace::Running
+    }
 }
 
 /// A pod that no node has, or that has ended, needs no grace.
 fn pod_period(pod: &Value, options: &DeleteOptions) -> i64 {
-    let scheduled = pod["spec"]["nodeName"].as_str().is_some_and(|node| !node.is_empty());
+    let scheduled = pod["spec"]["nodeName"]
+        .as_str()
+        .is_some_and(|node| !node.is_empty());
     let ended = Pod(pod).is_terminal();
     if !scheduled || ended {
         return 0;
@@ -66,14 +80,17 @@ fn pod_period(pod: &Value, options: &DeleteOptions) -> i64 {
     if period < 0 { 1 } else { period }
 }
 
-/// Begins a Namespace's end; when it has begun, nothing changes until its `spec.finalizers` are empty.
+/// Begins a Namespace's end; when it has begun, nothing changes until its `spec.finalizers` are
+/// empty.
 pub(super) fn of_namespace(now: Now, value: &mut Value) -> Grace {
     if value["metadata"]["deletionTimestamp"].is_null() {
         metadata_of(value).insert("deletionTimestamp".into(), now.wall.rfc3339().into());
         value["status"]["phase"] = "Terminating".into();
         return Grace::Namespace;
     }
-    let held = value["spec"]["finalizers"].as_array().is_some_and(|list| !list.is_empty());
+    let held = value["spec"]["finalizers"]
+        .as_array()
+        .is_some_and(|list| !list.is_empty());
     if held { Grace::Pending } else { Grace::None }
 }
 
@@ -115,22 +132,43 @@ mod tests {
     fn a_running_pod_gets_its_grace_and_a_second_delete_may_only_shorten_it() {
         let now = Now::default();
         let mut value = pod("Running", "n1");
-        assert_eq!(begin(now, &mut value, &DeleteOptions::default(), true), Grace::Running);
-        assert_eq!(value["metadata"]["deletionTimestamp"], "1970-01-01T00:00:40Z");
+        assert_eq!(
+            begin(now, &mut value, &DeleteOptions::default(), true),
+            Grace::Running
+        );
+        assert_eq!(
+            value["metadata"]["deletionTimestamp"],
+            "1970-01-01T00:00:40Z"
+        );
         assert_eq!(value["metadata"]["generation"], 2);
-        let longer = DeleteOptions { grace_period: Some(60), ..DeleteOptions::default() };
+        let longer = DeleteOptions {
+            grace_period: Some(60),
+            ..DeleteOptions::default()
+        };
         assert_eq!(begin(now, &mut value, &longer, true), Grace::Pending);
-        let shorter = DeleteOptions { grace_period: Some(5), ..DeleteOptions::default() };
+        let shorter = DeleteOptions {
+            grace_period: Some(5),
+            ..DeleteOptions::default()
+        };
         assert_eq!(begin(now, &mut value, &shorter, true), Grace::Running);
-        assert_eq!(value["metadata"]["deletionTimestamp"], "1970-01-01T00:00:05Z");
-        let now_gone = DeleteOptions { grace_period: Some(0), ..DeleteOptions::default() };
+        assert_eq!(
+            value["metadata"]["deletionTimestamp"],
+            "1970-01-01T00:00:05Z"
+        );
+        let now_gone = DeleteOptions {
+            grace_period: Some(0),
+            ..DeleteOptions::default()
+        };
         assert_eq!(begin(now, &mut value, &now_gone, true), Grace::Over);
     }
 
     #[test]
     fn a_pod_without_a_node_or_after_its_end_goes_at_once() {
         for mut value in [pod("Pending", ""), pod("Succeeded", "n1")] {
-            assert_eq!(begin(Now::default(), &mut value, &DeleteOptions::default(), true), Grace::Over);
+            assert_eq!(
+                begin(Now::default(), &mut value, &DeleteOptions::default(), true),
+                Grace::Over
+            );
             assert_eq!(value["metadata"]["deletionGracePeriodSeconds"], 0);
         }
     }

@@ -1,4 +1,5 @@
-//! The `continue` token of a page: the revision of the first page, and the last object that was shown.
+//! The `continue` token of a page: the revision of the first page, and the last object that was
+//! shown.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,15 +19,27 @@ pub(super) struct Token {
 
 impl Token {
     /// The token behind an object; within one namespace only the name is told.
-    pub(super) fn encode(revision: Revision, within: Option<&str>, namespace: &str, name: &str) -> String {
-        let scope = if within.is_some() || namespace.is_empty() { String::new() } else { format!("/{namespace}") };
+    pub(super) fn encode(
+        revision: Revision,
+        within: Option<&str>,
+        namespace: &str,
+        name: &str,
+    ) -> String {
+        let scope = if within.is_some() || namespace.is_empty() {
+            String::new()
+        } else {
+            format!("/{namespace}")
+        };
         let number = i64::try_from(revision.0).unwrap_or(i64::MAX);
         Self::encode_start(number, &format!("{scope}/{name}\0"))
     }
 
     fn encode_start(revision: i64, start: &str) -> String {
         // The keys stand in Kubernetes' order, which a `Value` would not keep.
-        let text = format!(r#"{{"v":"meta.k8s.io/v1","rv":{revision},"start":{}}}"#, Value::from(start));
+        let text = format!(
+            r#"{{"v":"meta.k8s.io/v1","rv":{revision},"start":{}}}"#,
+            Value::from(start)
+        );
         URL_SAFE_NO_PAD.encode(text)
     }
 
@@ -37,12 +50,19 @@ impl Token {
         }
         let value = value_of(token)?;
         if value["v"] != "meta.k8s.io/v1" {
-            return Err(invalid(format!("server does not recognize this encoded version {}", value["v"])));
+            return Err(invalid(format!(
+                "server does not recognize this encoded version {}",
+                value["v"]
+            )));
         }
         let revision = match value["rv"].as_i64() {
             Some(-1) => None,
             Some(number) if number > 0 => Some(Revision(number.cast_unsigned())),
-            _ => return Err(invalid("incorrect encoded start resourceVersion (version meta.k8s.io/v1)".into())),
+            _ => {
+                return Err(invalid(
+                    "incorrect encoded start resourceVersion (version meta.k8s.io/v1)".into(),
+                ));
+            }
         };
         let start = value["start"].as_str().unwrap_or_default();
         let start = start.strip_prefix('/').unwrap_or(start);
@@ -51,38 +71,55 @@ impl Token {
             (Some(namespace), None) => (namespace, start),
             (None, Some((namespace, name))) => (namespace, name),
             (None, None) => ("", start),
-            (Some(_), Some(_)) => return Err(invalid("start key is outside of the requested namespace".into())),
+            (Some(_), Some(_)) => {
+                return Err(invalid(
+                    "start key is outside of the requested namespace".into(),
+                ));
+            }
         };
         if name.is_empty() {
-            return Err(invalid("encoded start key empty (version meta.k8s.io/v1)".into()));
+            return Err(invalid(
+                "encoded start key empty (version meta.k8s.io/v1)".into(),
+            ));
         }
-        Ok(Some(Self { revision, namespace: namespace.to_owned(), name: name.to_owned() }))
+        Ok(Some(Self {
+            revision,
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        }))
     }
 }
 
 fn value_of(token: &str) -> Result<Value, Status> {
     let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|error| {
         let position = match error {
-            base64::DecodeError::InvalidByte(position, _) | base64::DecodeError::InvalidLastSymbol(position, _) => {
-                position
-            }
+            base64::DecodeError::InvalidByte(position, _)
+            | base64::DecodeError::InvalidLastSymbol(position, _) => position,
             _ => token.len(),
         };
         invalid(format!("illegal base64 data at input byte {position}"))
     })?;
     serde_json::from_slice(&bytes).map_err(|_| {
         let first = bytes.first().copied().map_or(' ', char::from);
-        invalid(format!("invalid character '{first}' looking for beginning of value"))
+        invalid(format!(
+            "invalid character '{first}' looking for beginning of value"
+        ))
     })
 }
 
 fn invalid(why: String) -> Status {
-    Status::bad_request(format!("invalid continue token: continue key is not valid: {why}"))
+    Status::bad_request(format!(
+        "invalid continue token: continue key is not valid: {why}"
+    ))
 }
 
-/// 410 for a token whose revision is no longer kept, with one in its metadata that goes on at the current revision.
+/// 410 for a token whose revision is no longer kept, with one in its metadata that goes on at the
+/// current revision.
 pub(super) fn expired(token: &str) -> Response {
-    let start = value_of(token).ok().and_then(|value| value["start"].as_str().map(str::to_owned)).unwrap_or_default();
+    let start = value_of(token)
+        .ok()
+        .and_then(|value| value["start"].as_str().map(str::to_owned))
+        .unwrap_or_default();
     let message = "The provided continue parameter is too old to display a consistent list result. You can start a new list \
         without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. \
         Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted \
@@ -110,7 +147,13 @@ mod tests {
             (Some(Revision(306)), "default", "kube-root-ca.crt")
         );
         let within = Token::encode(Revision(1), Some("a"), "a", "x");
-        assert_eq!(Token::decode(&within, Some("a")).unwrap().unwrap().namespace, "a");
+        assert_eq!(
+            Token::decode(&within, Some("a"))
+                .unwrap()
+                .unwrap()
+                .namespace,
+            "a"
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The short path for a patch of nothing but a pod's status, the most frequent write of a cluster.
 //!
-//! It decodes the status, and copies the text of spec and metadata. It never answers: refusals and warnings come from the general path.
+//! It decodes the status, and copies the text of spec and metadata. It never answers: refusals and
+//! warnings come from the general path.
 
 use coracle_api::apply::{UpdateOptions, track_status};
 use coracle_api::codec::decode::decode_owned;
@@ -27,7 +28,9 @@ pub(super) fn propose(
     if !applies(context, old, options) {
         return None;
     }
-    let patch = body(context.request).ok().filter(|patch| changes_only_status(patch, old))?;
+    let patch = body(context.request)
+        .ok()
+        .filter(|patch| changes_only_status(patch, old))?;
     let schema = context.registry.schema();
     let type_id = context.resource.type_id;
     let rules = context.strategy;
@@ -48,15 +51,25 @@ pub(super) fn propose(
         status_subresource: true,
     };
     let mut metadata = pod.child("metadata");
-    let record = track_status(schema, type_id, metadata.text("managedFields")?, (&before, &value), &update)?;
+    let record = track_status(
+        schema,
+        type_id,
+        metadata.text("managedFields")?,
+        (&before, &value),
+        &update,
+    )?;
     metadata.set_text("managedFields", record);
     let metadata = metadata.into_text();
 
-    rules.prepare_update(&mut context.for_strategy(), &mut value, &before).ok()?;
+    rules
+        .prepare_update(&mut context.for_strategy(), &mut value, &before)
+        .ok()?;
     if status_check_reads_spec(&before) {
         before["spec"] = pod.value("spec");
     }
-    if value["status"] == before["status"] || !rules.validate(&value, Some(&before), "status").is_empty() {
+    if value["status"] == before["status"]
+        || !rules.validate(&value, Some(&before), "status").is_empty()
+    {
         return None;
     }
     check_storable(&value).ok()?;
@@ -66,7 +79,14 @@ pub(super) fn propose(
     pod.set_text("metadata", metadata);
     pod.set("status", &value["status"]);
     let transaction = put_body(old.key(), pod.into_text().into(), attributes).ok()?;
-    Some(Proposal::of_change(old, transaction, Finish::Written { code: 200, shape: Shape::Object }))
+    Some(Proposal::of_change(
+        old,
+        transaction,
+        Finish::Written {
+            code: 200,
+            shape: Shape::Object,
+        },
+    ))
 }
 
 /// Whether no step of the request needs the whole pod.
@@ -81,14 +101,22 @@ fn applies(context: &Context<'_>, old: &Object, options: &WriteOptions) -> bool 
 
 /// Beside the status a node sends the pod's uid, as a precondition.
 fn changes_only_status(patch: &Value, old: &Object) -> bool {
-    let (Some(fields), Some(uid)) = (patch.as_object(), &old.metadata().uid) else { return false };
-    fields.iter().all(|(name, value)| match (name.as_str(), value) {
-        ("status", _) => true,
-        ("metadata", Value::Object(metadata)) => metadata.len() == 1 && value["uid"] == uid.as_str(),
-        _ => false,
-    })
+    let (Some(fields), Some(uid)) = (patch.as_object(), &old.metadata().uid) else {
+        return false;
+    };
+    fields
+        .iter()
+        .all(|(name, value)| match (name.as_str(), value) {
+            ("status", _) => true,
+            ("metadata", Value::Object(metadata)) => {
+                metadata.len() == 1 && value["uid"] == uid.as_str()
+            }
+            _ => false,
+        })
 }
 
 fn with_status(status: Value) -> Option<Value> {
-    status.is_object().then(|| Value::Object(Map::from_iter([("status".to_owned(), status)])))
+    status
+        .is_object()
+        .then(|| Value::Object(Map::from_iter([("status".to_owned(), status)])))
 }

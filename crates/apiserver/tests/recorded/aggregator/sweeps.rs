@@ -1,4 +1,5 @@
-//! Owners and namespaces across two servers. The aggregated one is a second server with a custom resource.
+//! Owners and namespaces across two servers. The aggregated one is a second server with a custom
+//! resource.
 
 use coracle_api::Method::{Delete, Get, Post};
 use coracle_apiserver::extension::aggregator::Sweep;
@@ -21,10 +22,18 @@ impl Pair {
         let definition = json!({"metadata": {"name": "fish.sea.example.com"}, "spec": {
             "group": "sea.example.com", "scope": "Namespaced", "names": {"kind": "Fish", "plural": "fish"},
             "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
-        let definition = sea.ok(Post, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition);
+        let definition = sea.ok(
+            Post,
+            "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+            definition,
+        );
         sea.establish(&definition);
         deploy(&mut own);
-        check(&mut own, &mut checker, Ok(sea.send(Get, "/apis/sea.example.com/v1", Value::Null)));
+        check(
+            &mut own,
+            &mut checker,
+            Ok(sea.send(Get, "/apis/sea.example.com/v1", Value::Null)),
+        );
         Self { own, sea }
     }
 
@@ -37,7 +46,8 @@ impl Pair {
     }
 
     fn map(&mut self, name: &str, owners: &[&Value]) -> Value {
-        self.own.ok(Post, MAPS, json!({"metadata": metadata(name, owners)}))
+        self.own
+            .ok(Post, MAPS, json!({"metadata": metadata(name, owners)}))
     }
 
     fn begin(&self) -> Sweep {
@@ -55,7 +65,11 @@ impl Pair {
         if sweep.rest() == Sweep::PAUSE {
             return self.sweep();
         }
-        [names(&self.own.get(MAPS)), names(&self.sea.get("/apis/sea.example.com/v1/fish"))].concat()
+        [
+            names(&self.own.get(MAPS)),
+            names(&self.sea.get("/apis/sea.example.com/v1/fish")),
+        ]
+        .concat()
     }
 
     fn sweep(&mut self) -> Vec<String> {
@@ -80,7 +94,11 @@ fn dependents_follow_their_last_owner_from_one_server_to_the_other() {
     let child = pair.fish("child", &[&root]);
     pair.map("leaf", &[&child]);
     pair.fish("shared", &[&root, &other]);
-    assert_eq!(pair.finish(early).len(), 5, "an owner that is newer than the sweep is not gone");
+    assert_eq!(
+        pair.finish(early).len(),
+        5,
+        "an owner that is newer than the sweep is not gone"
+    );
     pair.own.ok(Delete, &format!("{MAPS}/root"), Value::Null);
     assert_eq!(pair.sweep(), ["other", "shared"]);
 }
@@ -94,9 +112,21 @@ fn orphans_stay_and_a_foreground_deletion_ends() {
     pair.fish("of-map", &[&map]);
     pair.map("of-fish", &[&fish]);
     pair.map("of-first", &[&first]);
-    pair.own.ok(Delete, &format!("{MAPS}/map?propagationPolicy=Orphan"), Value::Null);
-    pair.sea.ok(Delete, &format!("{FISH}/fish?propagationPolicy=Orphan"), Value::Null);
-    pair.sea.ok(Delete, &format!("{FISH}/first?propagationPolicy=Foreground"), Value::Null);
+    pair.own.ok(
+        Delete,
+        &format!("{MAPS}/map?propagationPolicy=Orphan"),
+        Value::Null,
+    );
+    pair.sea.ok(
+        Delete,
+        &format!("{FISH}/fish?propagationPolicy=Orphan"),
+        Value::Null,
+    );
+    pair.sea.ok(
+        Delete,
+        &format!("{FISH}/first?propagationPolicy=Foreground"),
+        Value::Null,
+    );
     assert_eq!(pair.sweep(), ["of-fish", "of-map"]);
 }
 
@@ -105,7 +135,11 @@ fn a_terminating_namespace_loses_its_objects_and_names_a_server_that_does_not_an
     const POND: &str = "/api/v1/namespaces/pond";
     let mut pair = Pair::new();
     for server in [&mut pair.own, &mut pair.sea] {
-        server.ok(Post, "/api/v1/namespaces", json!({"metadata": {"name": "pond"}}));
+        server.ok(
+            Post,
+            "/api/v1/namespaces",
+            json!({"metadata": {"name": "pond"}}),
+        );
     }
     let mut fish = pair.fish("stays", &[]);
     fish["metadata"] = json!({"name": "goes"});
@@ -113,11 +147,17 @@ fn a_terminating_namespace_loses_its_objects_and_names_a_server_that_does_not_an
     pair.own.ok(Delete, POND, Value::Null);
     register(&mut pair.own, "custom.metrics.k8s.io", "v1");
     assert_eq!(pair.sweep(), ["stays"]);
-    assert_eq!(pair.own.get(POND)["status"]["conditions"][0]["status"], "False");
+    assert_eq!(
+        pair.own.get(POND)["status"]["conditions"][0]["status"],
+        "False"
+    );
     register(&mut pair.own, "lake.example.com", "v1");
     pair.sweep();
     let why = r#"APIService "v1.lake.example.com" is not available; mend it or delete it"#;
-    assert_eq!(pair.own.get(POND)["status"]["conditions"][0]["message"], why);
+    assert_eq!(
+        pair.own.get(POND)["status"]["conditions"][0]["message"],
+        why
+    );
 }
 
 #[test]
@@ -125,8 +165,16 @@ fn a_cluster_scoped_dependent_outlives_the_foreground_deletion_of_a_namespaced_o
     const CLASSES: &str = "/apis/scheduling.k8s.io/v1/priorityclasses";
     let mut pair = Pair::new();
     let fish = pair.fish("fish", &[]);
-    pair.own.ok(Post, CLASSES, json!({"metadata": metadata("of-fish", &[&fish]), "value": 1}));
-    pair.sea.ok(Delete, &format!("{FISH}/fish?propagationPolicy=Foreground"), Value::Null);
+    pair.own.ok(
+        Post,
+        CLASSES,
+        json!({"metadata": metadata("of-fish", &[&fish]), "value": 1}),
+    );
+    pair.sea.ok(
+        Delete,
+        &format!("{FISH}/fish?propagationPolicy=Foreground"),
+        Value::Null,
+    );
     pair.sweep();
     assert_eq!(names(&pair.own.get(CLASSES)), ["of-fish"]);
 }

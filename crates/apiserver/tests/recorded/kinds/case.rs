@@ -1,4 +1,5 @@
-//! The files of `tests/data/kinds`: a head with the rich object and its answer, then a block a case.
+//! The files of `tests/data/kinds`: a head with the rich object and its answer, then a block a
+//! case.
 //!
 //! ```text
 //! path /apis/coordination.k8s.io/v1/namespaces/$NS/leases
@@ -11,8 +12,8 @@
 //! spec.leaseDurationSeconds<tab>Invalid value: 0: must be greater than 0
 //! ```
 //!
-//! Without a line `> METHOD PATH [type] [form]` it is a dry run of a POST; a path that begins with a dot begins with the kind's. Answers that are like
-//! another case's have a line `like CASE`.
+//! Without a line `> METHOD PATH [type] [form]` it is a dry run of a POST; a path that begins with
+//! a dot begins with the kind's. Answers that are like another case's have a line `like CASE`.
 
 use std::fmt::Write as _;
 
@@ -62,15 +63,27 @@ impl Kind {
     /// Reads a file.
     pub(super) fn parse(name: &str, text: &str) -> Self {
         let mut blocks = text.split("\n>>> ");
-        let mut head = blocks.next().unwrap().lines().filter(|line| !line.starts_with('#'));
+        let mut head = blocks
+            .next()
+            .unwrap()
+            .lines()
+            .filter(|line| !line.starts_with('#'));
         let mut field = |name: &str| {
             let line = head.next().unwrap_or_default();
-            line.strip_prefix(name).unwrap_or_else(|| panic!("{name} is missing: {line}")).to_owned()
+            line.strip_prefix(name)
+                .unwrap_or_else(|| panic!("{name} is missing: {line}"))
+                .to_owned()
         };
         let path = field("path ");
         let body = serde_json::from_str(&field("body ")).unwrap();
         let answer = serde_json::from_str(&field("answer ")).unwrap();
-        let mut kind = Self { name: name.into(), path, body, answer, cases: Vec::new() };
+        let mut kind = Self {
+            name: name.into(),
+            path,
+            body,
+            answer,
+            cases: Vec::new(),
+        };
         for block in blocks {
             let case = kind.parse_case(block);
             kind.cases.push(case);
@@ -81,11 +94,15 @@ impl Kind {
     fn parse_case(&self, block: &str) -> Case {
         let mut lines = block.trim_end_matches('\n').lines().peekable();
         let name = lines.next().unwrap().to_owned();
-        let head = lines.next_if(|line| line.starts_with("> ")).unwrap_or(USUAL);
+        let head = lines
+            .next_if(|line| line.starts_with("> "))
+            .unwrap_or(USUAL);
         let mut words = head[2..].split(' ');
         let method = words.next().unwrap().to_owned();
         let path = words.next().unwrap();
-        let path = path.strip_prefix('.').map_or_else(|| path.to_owned(), |rest| format!("{}{rest}", self.path));
+        let path = path
+            .strip_prefix('.')
+            .map_or_else(|| path.to_owned(), |rest| format!("{}{rest}", self.path));
         let mut content_type = "application/json".to_owned();
         let mut accept = "application/json";
         let mut managers = false;
@@ -103,7 +120,10 @@ impl Kind {
         }
         let has_body = !sent.is_empty() || !matches!(method.as_str(), "GET" | "DELETE");
         let body = has_body.then(|| edited(&self.body, sent.into_iter()));
-        let status = lines.next().and_then(|line| line[2..].parse().ok()).unwrap();
+        let status = lines
+            .next()
+            .and_then(|line| line[2..].parse().ok())
+            .unwrap();
         let mut warnings = Vec::new();
         while let Some(line) = lines.next_if(|line| line.starts_with("! ")) {
             warnings.push(line[2..].replace(BREAK, "\n"));
@@ -117,9 +137,16 @@ impl Kind {
             accept: accept.into(),
             body,
             managers,
-            answer: Answer { status, warnings, body: Value::Null },
+            answer: Answer {
+                status,
+                warnings,
+                body: Value::Null,
+            },
         };
-        case.answer.body = if rest.first().is_some_and(|line| line.contains('\t') && !line.starts_with(['{', '/'])) {
+        case.answer.body = if rest
+            .first()
+            .is_some_and(|line| line.contains('\t') && !line.starts_with(['{', '/']))
+        {
             let causes = rest.iter().map(|line| {
                 let (field, message) = line.split_once('\t').unwrap();
                 cause(&field.replace(BREAK, "\n"), &message.replace(BREAK, "\n"))
@@ -150,20 +177,35 @@ impl Kind {
         );
         for (index, case) in self.cases.iter().enumerate() {
             writeln!(out, "\n>>> {}", case.name).unwrap();
-            let path = case.path.strip_prefix(&self.path).map_or_else(|| case.path.clone(), |rest| format!(".{rest}"));
+            let path = case
+                .path
+                .strip_prefix(&self.path)
+                .map_or_else(|| case.path.clone(), |rest| format!(".{rest}"));
             let mut head = format!("> {} {path}", case.method);
-            let patch = case.content_type.strip_prefix("application/").filter(|kind| *kind != "json");
-            let form =
-                [(TABLE, "table"), (METADATA, "metadata")].into_iter().find(|(accept, _)| *accept == case.accept);
-            for word in patch.into_iter().chain(form.map(|(_, word)| word)).chain(case.managers.then_some("managers")) {
+            let patch = case
+                .content_type
+                .strip_prefix("application/")
+                .filter(|kind| *kind != "json");
+            let form = [(TABLE, "table"), (METADATA, "metadata")]
+                .into_iter()
+                .find(|(accept, _)| *accept == case.accept);
+            for word in patch
+                .into_iter()
+                .chain(form.map(|(_, word)| word))
+                .chain(case.managers.then_some("managers"))
+            {
                 write!(head, " {word}").unwrap();
             }
             if head != USUAL {
                 writeln!(out, "{head}").unwrap();
             }
-            for line in
-                case.body.iter().flat_map(|body| if *body == self.body { Vec::new() } else { edits(&self.body, body) })
-            {
+            for line in case.body.iter().flat_map(|body| {
+                if *body == self.body {
+                    Vec::new()
+                } else {
+                    edits(&self.body, body)
+                }
+            }) {
                 writeln!(out, "{line}").unwrap();
             }
             writeln!(out, "= {}", case.answer.status).unwrap();
@@ -180,10 +222,15 @@ impl Kind {
     /// The answer as causes, or as changes of the answer that it is most like.
     fn answer_lines(&self, case: &Case, before: &[Case]) -> Vec<String> {
         let body = &case.answer.body;
-        let causes: Vec<Cause> = serde_json::from_value(at(body, "/details/causes").clone()).unwrap_or_default();
-        let told = causes.iter().map(|told| cause(&told.field, &told.message)).collect();
+        let causes: Vec<Cause> =
+            serde_json::from_value(at(body, "/details/causes").clone()).unwrap_or_default();
+        let told = causes
+            .iter()
+            .map(|told| cause(&told.field, &told.message))
+            .collect();
         if !causes.is_empty() && self.invalid(case, told) == *body {
-            let line = |cause: &Cause| format!("{}\t{}", cause.field, cause.message).replace('\n', BREAK);
+            let line =
+                |cause: &Cause| format!("{}\t{}", cause.field, cause.message).replace('\n', BREAK);
             return causes.iter().map(line).collect();
         }
         let mut best = edits(&self.answer, body);
@@ -202,9 +249,26 @@ impl Kind {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let version = text(&self.answer["apiVersion"]);
         let group = version.split_once('/').map_or("", |(group, _)| group);
-        let name = case.body.as_ref().map(|body| text(at(body, "/metadata/name"))).filter(|name| !name.is_empty());
-        let in_path = case.path.split('?').next().unwrap_or_default().rsplit('/').next().unwrap_or_default();
-        let name = name.unwrap_or_else(|| if case.method == "POST" { String::new() } else { in_path.into() });
+        let name = case
+            .body
+            .as_ref()
+            .map(|body| text(at(body, "/metadata/name")))
+            .filter(|name| !name.is_empty());
+        let in_path = case
+            .path
+            .split('?')
+            .next()
+            .unwrap_or_default()
+            .rsplit('/')
+            .next()
+            .unwrap_or_default();
+        let name = name.unwrap_or_else(|| {
+            if case.method == "POST" {
+                String::new()
+            } else {
+                in_path.into()
+            }
+        });
         let status = Status::invalid(group, &text(&self.answer["kind"]), &name, causes);
         serde_json::from_slice(&status.to_json()).unwrap()
     }
@@ -224,6 +288,13 @@ fn cause(field: &str, message: &str) -> Cause {
         ("Internal error", "InternalError"),
         ("conflict with", "FieldManagerConflict"),
     ];
-    let reason = reasons.into_iter().find(|(start, _)| message.starts_with(start)).map_or("", |(_, reason)| reason);
-    Cause { reason: reason.into(), message: message.into(), field: field.into() }
+    let reason = reasons
+        .into_iter()
+        .find(|(start, _)| message.starts_with(start))
+        .map_or("", |(_, reason)| reason);
+    Cause {
+        reason: reason.into(),
+        message: message.into(),
+        field: field.into(),
+    }
 }

@@ -10,7 +10,11 @@ pub(super) fn edits(base: &Value, value: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     collect(base, value, "", &mut lines);
     let whole = value.to_string();
-    if length(&lines) < whole.len() { lines } else { vec![whole] }
+    if length(&lines) < whole.len() {
+        lines
+    } else {
+        vec![whole]
+    }
 }
 
 /// The length of lines as they are written.
@@ -68,7 +72,9 @@ pub(super) fn edited<'a>(base: &Value, lines: impl Iterator<Item = &'a str>) -> 
         let (pointer, to) = split(line);
         let (parent, key) = pointer.rsplit_once('/').unwrap();
         let key = key.replace("~2", " ").replace("~1", "/").replace("~0", "~");
-        let parent = value.pointer_mut(&parent.replace("~2", " ")).unwrap_or_else(|| panic!("nothing is at {parent}"));
+        let parent = value
+            .pointer_mut(&parent.replace("~2", " "))
+            .unwrap_or_else(|| panic!("nothing is at {parent}"));
         let to: Option<Value> = (to != GONE).then(|| serde_json::from_str(to).unwrap());
         match (parent, to) {
             (Value::Object(map), Some(to)) => {
@@ -93,7 +99,8 @@ pub(super) fn edited<'a>(base: &Value, lines: impl Iterator<Item = &'a str>) -> 
 }
 
 fn split(line: &str) -> (&str, &str) {
-    line.split_once(' ').unwrap_or_else(|| panic!("no value: {line}"))
+    line.split_once(' ')
+        .unwrap_or_else(|| panic!("no value: {line}"))
 }
 
 /// A key in a pointer; blanks are escaped, too, because one ends the pointer.

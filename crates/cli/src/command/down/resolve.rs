@@ -1,6 +1,8 @@
-//! The cluster that `coracle down` stops. [`resolve`] decides it once, from files alone, and every later step uses only its result.
+//! The cluster that `coracle down` stops. [`resolve`] decides it once, from files alone, and every
+//! later step uses only its result.
 //!
-//! The target always belongs to this machine. A context's `server` never counts: it may lead to another machine, also through a tunnel.
+//! The target always belongs to this machine. A context's `server` never counts: it may lead to
+//! another machine, also through a tunnel.
 
 use std::path::{
     Path, PathBuf, {self},
@@ -26,23 +28,30 @@ pub(super) struct Target {
     pub(super) context: Option<String>,
 }
 
-/// Finds the target. `--data-dir` and `--context` name it. Otherwise it is the only running cluster of the kubeconfig and, unless the user
-/// named that file, of the default directory.
+/// Finds the target. `--data-dir` and `--context` name it. Otherwise it is the only running cluster
+/// of the kubeconfig and, unless the user named that file, of the default directory.
 ///
 /// # Errors
 ///
-/// When the arguments fit several clusters, name one of another machine, or would delete a directory that they do not name.
+/// When the arguments fit several clusters, name one of another machine, or would delete a
+/// directory that they do not name.
 pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<Target> {
     let contexts = kubeconfig::contexts(kubeconfig);
     if let Some(directory) = &down.which.data_dir {
-        let contexts = contexts.inspect_err(|error| note(&format!("The kubeconfig stays as it is: {error:#}.")));
+        let contexts = contexts
+            .inspect_err(|error| note(&format!("The kubeconfig stays as it is: {error:#}.")));
         return of_directory(directory, &contexts.unwrap_or_default());
     }
     let contexts = contexts?;
     let is_named = down.which.kubeconfig.is_some() || down.context.is_some();
     let target = if let Some(name) = &down.context {
         let context = contexts.iter().find(|context| context.name == *name);
-        of_context(context.with_context(|| format!("{} has no context {name:?} of Coracle", kubeconfig.display()))?)?
+        of_context(context.with_context(|| {
+            format!(
+                "{} has no context {name:?} of Coracle",
+                kubeconfig.display()
+            )
+        })?)?
     } else {
         let first = match contexts.first() {
             _ if !is_named => of_directory(default, &contexts)?,
@@ -56,7 +65,9 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
         Some(directory) if is_same(directory, default) => {}
         Some(other) => {
             let other = other.display();
-            bail!("the cluster has its data in {other}: name it with --data-dir, and use sudo if sudo started it");
+            bail!(
+                "the cluster has its data in {other}: name it with --data-dir, and use sudo if sudo started it"
+            );
         }
         None if !is_named && default.exists() => {
             let default = default.display();
@@ -72,14 +83,31 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
 /// The one running cluster among `first` and the contexts; `first` if none runs.
 fn only_running(first: Target, contexts: &[Context], kubeconfig: &Path) -> Result<Target> {
     // The error of a context says that its cluster is not on this machine.
-    let others = contexts.iter().filter_map(|context| of_context(context).ok());
+    let others = contexts
+        .iter()
+        .filter_map(|context| of_context(context).ok());
     let others = others.filter(|other| other.context != first.context);
-    let running: Vec<Target> = others.chain([first.clone()]).filter(|target| target.running.is_some()).collect();
+    let running: Vec<Target> = others
+        .chain([first.clone()])
+        .filter(|target| target.running.is_some())
+        .collect();
     if running.len() > 1 {
-        let command =
-            |target: &Target| command(target.data_dir.as_deref(), target.context.as_deref(), Some(kubeconfig));
-        let commands: Vec<String> = running.iter().map(|target| format!("`{}`", command(target))).collect();
-        bail!("{} clusters run on this machine, so nothing was done; run {}", running.len(), commands.join(" or "));
+        let command = |target: &Target| {
+            command(
+                target.data_dir.as_deref(),
+                target.context.as_deref(),
+                Some(kubeconfig),
+            )
+        };
+        let commands: Vec<String> = running
+            .iter()
+            .map(|target| format!("`{}`", command(target)))
+            .collect();
+        bail!(
+            "{} clusters run on this machine, so nothing was done; run {}",
+            running.len(),
+            commands.join(" or ")
+        );
     }
     Ok(running.into_iter().next().unwrap_or(first))
 }
@@ -89,26 +117,42 @@ fn of_directory(directory: &Path, contexts: &[Context]) -> Result<Target> {
     let context = contexts.iter().find(|context| keeps(directory, context));
     let recorded = context.and_then(Context::running_here);
     let running = match server_file::is_held(directory) {
-        Ok(true) => Some(connection::entry_of(directory)?.or(recorded).with_context(|| {
-            let file = server_file::path(directory);
-            format!("{} is damaged while its process runs; end that process with SIGTERM", file.display())
-        })?),
+        Ok(true) => Some(
+            connection::entry_of(directory)?
+                .or(recorded)
+                .with_context(|| {
+                    let file = server_file::path(directory);
+                    format!(
+                        "{} is damaged while its process runs; end that process with SIGTERM",
+                        file.display()
+                    )
+                })?,
+        ),
         Ok(false) if directory.exists() => None,
         // The directory is another user's, or it was deleted under its process.
         _ => recorded,
     };
-    Ok(Target { data_dir: Some(directory.to_owned()), running, context: context.map(|context| context.name.clone()) })
+    Ok(Target {
+        data_dir: Some(directory.to_owned()),
+        running,
+        context: context.map(|context| context.name.clone()),
+    })
 }
 
 /// The cluster that wrote a context. It is an error if that was not on this machine.
 fn of_context(context: &Context) -> Result<Target> {
     match &context.owner {
         Some(Owner::Process(_)) if context.is_from_here() => {
-            return Ok(Target { data_dir: None, running: context.running_here(), context: Some(context.name.clone()) });
+            return Ok(Target {
+                data_dir: None,
+                running: context.running_here(),
+                context: Some(context.name.clone()),
+            });
         }
         Some(Owner::DataDir(directory)) if keeps(directory, context) => {
             let target = of_directory(directory, std::slice::from_ref(context))?;
-            // Members share their credentials and often their path. A running member here would have written its own context.
+            // Members share their credentials and often their path. A running member here would
+            // have written its own context.
             if target.running.is_none() || context.is_from_here() {
                 return Ok(target);
             }
@@ -122,7 +166,8 @@ fn of_context(context: &Context) -> Result<Target> {
     )
 }
 
-/// Whether a directory keeps the cluster of a context. A copied context may name the same path on another machine.
+/// Whether a directory keeps the cluster of a context. A copied context may name the same path on
+/// another machine.
 fn keeps(directory: &Path, context: &Context) -> bool {
     matches!(&context.owner, Some(Owner::DataDir(own)) if is_same(own, directory))
         && match std::fs::read_to_string(directory.join("ca.crt")) {
@@ -133,21 +178,41 @@ fn keeps(directory: &Path, context: &Context) -> bool {
 
 /// Whether two paths lead to the same directory.
 fn is_same(one: &Path, other: &Path) -> bool {
-    let real = |path: &Path| std::fs::canonicalize(path).or_else(|_| path::absolute(path)).ok();
+    let real = |path: &Path| {
+        std::fs::canonicalize(path)
+            .or_else(|_| path::absolute(path))
+            .ok()
+    };
     real(one).is_some_and(|one| Some(one) == real(other))
 }
 
 /// The command that stops exactly one cluster: that of a data directory, or else that of a context.
-pub(in crate::command) fn command(data_dir: Option<&Path>, context: Option<&str>, kubeconfig: Option<&Path>) -> String {
-    let text = |path: &Path| path::absolute(path).as_deref().unwrap_or(path).to_string_lossy().into_owned();
+pub(in crate::command) fn command(
+    data_dir: Option<&Path>,
+    context: Option<&str>,
+    kubeconfig: Option<&Path>,
+) -> String {
+    let text = |path: &Path| {
+        path::absolute(path)
+            .as_deref()
+            .unwrap_or(path)
+            .to_string_lossy()
+            .into_owned()
+    };
     let cluster = match data_dir {
         Some(directory) => Some(("--data-dir", text(directory))),
         None => context.map(|context| ("--context", context.to_owned())),
     };
-    // The user may paste the command under another `$KUBECONFIG`, where this context is another cluster.
-    let options = cluster.into_iter().chain(kubeconfig.map(|file| ("--kubeconfig", text(file))));
+    // The user may paste the command under another `$KUBECONFIG`, where this context is another
+    // cluster.
+    let options = cluster
+        .into_iter()
+        .chain(kubeconfig.map(|file| ("--kubeconfig", text(file))));
     options.fold("coracle down".to_owned(), |command, (name, value)| {
-        format!("{command} {name} {}", coracle::program::shell_word(value.as_ref()))
+        format!(
+            "{command} {name} {}",
+            coracle::program::shell_word(value.as_ref())
+        )
     })
 }
 

@@ -1,4 +1,5 @@
-//! The stand-in for kube-apiserver: a cluster in memory, configured by that server's flags. `docs/reference/envtest.md` lists them.
+//! The stand-in for kube-apiserver: a cluster in memory, configured by that server's flags.
+//! `docs/reference/envtest.md` lists them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,8 @@ use super::{Options, etcd};
 use crate::descriptions;
 use crate::terminal::interrupted;
 
-/// The flags about logs, tuning, and the way to etcd. The public key of tokens follows from the private one.
+/// The flags about logs, tuning, and the way to etcd. The public key of tokens follows from the
+/// private one.
 const HARMLESS: &[&str] = &[
     "advertise-address",
     "alsologtostderr",
@@ -84,19 +86,39 @@ pub(super) async fn run(mut flags: Flags, options: &Options) -> Result<()> {
     failure.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))
 }
 
-fn configure(mut flags: Flags, options: &Options, read: impl Fn(&Path) -> Result<String>) -> Result<ClusterBuilder> {
-    let address: Option<IpAddr> = flags.read("bind-address", "an IP address", |text| text.parse().ok())?;
-    let port = flags.read("secure-port", "a port above 0", |text| text.parse().ok().filter(|port| *port > 0))?;
-    let listen = SocketAddr::new(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port.unwrap_or(6443));
-    let mut builder = Cluster::builder().nodes(0).fake_nodes(options.fake_nodes.unwrap_or(0)).listen(listen);
+fn configure(
+    mut flags: Flags,
+    options: &Options,
+    read: impl Fn(&Path) -> Result<String>,
+) -> Result<ClusterBuilder> {
+    let address: Option<IpAddr> =
+        flags.read("bind-address", "an IP address", |text| text.parse().ok())?;
+    let port = flags.read("secure-port", "a port above 0", |text| {
+        text.parse().ok().filter(|port| *port > 0)
+    })?;
+    let listen = SocketAddr::new(
+        address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+        port.unwrap_or(6443),
+    );
+    let mut builder = Cluster::builder()
+        .nodes(0)
+        .fake_nodes(options.fake_nodes.unwrap_or(0))
+        .listen(listen);
     check_fixed(&mut flags)?;
 
-    let mut components = Components { controllers: options.controllers, service_account_admission: true };
+    let mut components = Components {
+        controllers: options.controllers,
+        service_account_admission: true,
+    };
     for plugin in flags.list("enable-admission-plugins") {
         if plugin == "DenyServiceExternalIPs" {
             builder = builder.deny_service_external_ips(true);
         } else if plugin != "ServiceAccount" && !PLUGINS.contains(&plugin.as_str()) {
-            return Err(refusal("enable-admission-plugins", &plugin, "Coracle lacks this plugin"));
+            return Err(refusal(
+                "enable-admission-plugins",
+                &plugin,
+                "Coracle lacks this plugin",
+            ));
         }
     }
     for plugin in flags.list("disable-admission-plugins") {
@@ -123,7 +145,10 @@ fn configure(mut flags: Flags, options: &Options, read: impl Fn(&Path) -> Result
 
     let folder = flags.one("cert-dir").map(PathBuf::from);
     let mut file = |flag: &str, usual: Option<&str>| {
-        let path = flags.one(flag).map(PathBuf::from).or_else(|| Some(folder.as_ref()?.join(usual?)));
+        let path = flags
+            .one(flag)
+            .map(PathBuf::from)
+            .or_else(|| Some(folder.as_ref()?.join(usual?)));
         path.map(|path| read(&path)).transpose()
     };
     let missing = "the server needs a certificate: give --cert-dir, or --tls-cert-file and --tls-private-key-file";
@@ -134,8 +159,16 @@ fn configure(mut flags: Flags, options: &Options, read: impl Fn(&Path) -> Result
         token_key: file("service-account-signing-key-file", None)?,
         // The first issuer signs, and further ones only verify.
         issuer: flags.all("service-account-issuer").into_iter().next(),
-        service_range: flags.read("service-cluster-ip-range", "one IPv4 range of /12 to /27", service_range)?,
-        node_ports: flags.read("service-node-port-range", "a range such as 30000-32767", node_ports)?,
+        service_range: flags.read(
+            "service-cluster-ip-range",
+            "one IPv4 range of /12 to /27",
+            service_range,
+        )?,
+        node_ports: flags.read(
+            "service-node-port-range",
+            "a range such as 30000-32767",
+            node_ports,
+        )?,
         components,
     };
     flags.finish(HARMLESS)?;
@@ -144,20 +177,39 @@ fn configure(mut flags: Flags, options: &Options, read: impl Fn(&Path) -> Result
 
 /// Takes the flags of which Coracle follows only some values.
 fn check_fixed(flags: &mut Flags) -> Result<()> {
-    for (name, value) in [("allow-privileged", "true"), ("anonymous-auth", "true"), ("insecure-port", "0")] {
+    for (name, value) in [
+        ("allow-privileged", "true"),
+        ("anonymous-auth", "true"),
+        ("insecure-port", "0"),
+    ] {
         flags.read(name, value, |text| (text == value).then_some(()))?;
     }
     let modes = flags.list("authorization-mode");
     if !modes.is_empty() && !modes.iter().filter(|mode| *mode != "Node").eq(["RBAC"]) {
-        return Err(refusal("authorization-mode", &modes.join(","), "Coracle needs RBAC or Node,RBAC"));
+        return Err(refusal(
+            "authorization-mode",
+            &modes.join(","),
+            "Coracle needs RBAC or Node,RBAC",
+        ));
     }
     for setting in flags.list("runtime-config") {
         let (name, value) = setting.split_once('=').unwrap_or((&setting, "true"));
-        let is_served = Registry::builtin().group_versions().into_iter().any(|version| version.to_string() == name);
+        let is_served = Registry::builtin()
+            .group_versions()
+            .into_iter()
+            .any(|version| version.to_string() == name);
         // A name such as `api/all` or a single resource is no version.
-        let is_version = name.rsplit('/').next().is_some_and(|last| last.starts_with('v')) && !name.starts_with("api/");
+        let is_version = name
+            .rsplit('/')
+            .next()
+            .is_some_and(|last| last.starts_with('v'))
+            && !name.starts_with("api/");
         if !is_version || value.parse() != Ok(is_served) {
-            return Err(refusal("runtime-config", &setting, "Coracle serves a fixed set of API versions"));
+            return Err(refusal(
+                "runtime-config",
+                &setting,
+                "Coracle serves a fixed set of API versions",
+            ));
         }
     }
     Ok(())
@@ -165,8 +217,14 @@ fn check_fixed(flags: &mut Flags) -> Result<()> {
 
 fn service_range(text: &str) -> Option<(Ipv4Addr, u8)> {
     let (address, prefix) = text.split_once('/')?;
-    let prefix = prefix.parse().ok().filter(|prefix| (12..=27).contains(prefix))?;
-    Some((address.parse::<Ipv4Addr>().ok()? & Ipv4Addr::from(u32::MAX << (32 - prefix)), prefix))
+    let prefix = prefix
+        .parse()
+        .ok()
+        .filter(|prefix| (12..=27).contains(prefix))?;
+    Some((
+        address.parse::<Ipv4Addr>().ok()? & Ipv4Addr::from(u32::MAX << (32 - prefix)),
+        prefix,
+    ))
 }
 
 fn node_ports(text: &str) -> Option<(u16, u16)> {
@@ -180,7 +238,11 @@ mod tests {
     use super::*;
 
     fn configured(line: &str) -> Result<ClusterBuilder> {
-        configure(flags(&format!("--cert-dir=. {line}")), &Options::default(), |_| Ok(String::new()))
+        configure(
+            flags(&format!("--cert-dir=. {line}")),
+            &Options::default(),
+            |_| Ok(String::new()),
+        )
     }
 
     #[test]
@@ -211,7 +273,10 @@ mod tests {
             "--service-node-port-range=9-1",
         ] {
             let error = configured(line).unwrap_err().to_string();
-            assert!(error.starts_with(&format!("{line} is not supported")), "{error}");
+            assert!(
+                error.starts_with(&format!("{line} is not supported")),
+                "{error}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The stand-in for etcd. It stores nothing: it answers envtest's health check, and lets one API server start.
+//! The stand-in for etcd. It stores nothing: it answers envtest's health check, and lets one API
+//! server start.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -37,13 +38,26 @@ const HARMLESS: &[&str] = &[
 ];
 
 pub(super) async fn run(mut flags: Flags) -> Result<()> {
-    let address = flags.read("listen-client-urls", "one URL such as http://127.0.0.1:2379", address_of)?;
+    let address = flags.read(
+        "listen-client-urls",
+        "one URL such as http://127.0.0.1:2379",
+        address_of,
+    )?;
     let address = address.unwrap_or_else(|| "127.0.0.1:2379".into());
-    if let Some(folder) = flags.one("data-dir").filter(|folder| Path::new(folder).join("member").exists()) {
-        return Err(refusal("data-dir", &folder, "Coracle cannot read etcd's data"));
+    if let Some(folder) = flags
+        .one("data-dir")
+        .filter(|folder| Path::new(folder).join("member").exists())
+    {
+        return Err(refusal(
+            "data-dir",
+            &folder,
+            "Coracle cannot read etcd's data",
+        ));
     }
     flags.finish(HARMLESS)?;
-    let listener = TcpListener::bind(&address).await.with_context(|| format!("cannot listen on {address}"))?;
+    let listener = TcpListener::bind(&address)
+        .await
+        .with_context(|| format!("cannot listen on {address}"))?;
     let is_claimed = Arc::new(AtomicBool::new(false));
     let mut interrupt = std::pin::pin!(interrupted());
     loop {
@@ -53,10 +67,17 @@ pub(super) async fn run(mut flags: Flags) -> Result<()> {
         };
         let is_claimed = Arc::clone(&is_claimed);
         let service = hyper::service::service_fn(move |request| {
-            std::future::ready(Ok::<_, Infallible>(answer(request.uri().path(), &is_claimed)))
+            std::future::ready(Ok::<_, Infallible>(answer(
+                request.uri().path(),
+                &is_claimed,
+            )))
         });
         let mut server = hyper::server::conn::http1::Builder::new();
-        tokio::spawn(server.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service));
+        tokio::spawn(
+            server
+                .timer(TokioTimer::new())
+                .serve_connection(TokioIo::new(stream), service),
+        );
     }
 }
 
@@ -65,7 +86,10 @@ fn answer(path: &str, is_claimed: &AtomicBool) -> Response<Full<Bytes>> {
         "/health" => (StatusCode::OK, r#"{"health":"true"}"#),
         CLAIM if is_claimed.swap(true, Ordering::Relaxed) => (StatusCode::CONFLICT, ""),
         CLAIM => (StatusCode::NO_CONTENT, ""),
-        _ => (StatusCode::NOT_IMPLEMENTED, "Coracle stands in for this etcd, and stores nothing in it.\n"),
+        _ => (
+            StatusCode::NOT_IMPLEMENTED,
+            "Coracle stands in for this etcd, and stores nothing in it.\n",
+        ),
     };
     let mut response = Response::new(Full::from(text));
     *response.status_mut() = status;
@@ -74,17 +98,24 @@ fn answer(path: &str, is_claimed: &AtomicBool) -> Response<Full<Bytes>> {
 
 /// The host and the port of a URL without TLS.
 fn address_of(url: &str) -> Option<String> {
-    let url = url.parse::<Uri>().ok().filter(|url| url.scheme_str() == Some("http") && url.path() == "/")?;
+    let url = url
+        .parse::<Uri>()
+        .ok()
+        .filter(|url| url.scheme_str() == Some("http") && url.path() == "/")?;
     Some(format!("{}:{}", url.host()?, url.port_u16()?))
 }
 
-/// Refuses a second API server on one etcd. The suite expects the first one's objects there, and would silently find none.
+/// Refuses a second API server on one etcd. The suite expects the first one's objects there, and
+/// would silently find none.
 pub(super) async fn claim(url: &str) -> Result<()> {
     let ask = async {
         let stream = TokioIo::new(TcpStream::connect(address_of(url)?).await.ok()?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.ok()?;
         tokio::spawn(connection);
-        let request = Request::post(CLAIM).header("host", "etcd").body(Empty::<Bytes>::new()).ok()?;
+        let request = Request::post(CLAIM)
+            .header("host", "etcd")
+            .body(Empty::<Bytes>::new())
+            .ok()?;
         Some(sender.send_request(request).await.ok()?.status())
     };
     match tokio::time::timeout(CLAIM_WAIT, ask).await.ok().flatten() {
@@ -92,7 +123,9 @@ pub(super) async fn claim(url: &str) -> Result<()> {
         Some(StatusCode::CONFLICT) => bail!(
             "a second kube-apiserver on one etcd is not supported: the objects are in the first one's memory, so restart both programs"
         ),
-        _ => note(&format!("Coracle keeps the objects in memory, and does not use the etcd at {url}.")),
+        _ => note(&format!(
+            "Coracle keeps the objects in memory, and does not use the etcd at {url}."
+        )),
     }
     Ok(())
 }

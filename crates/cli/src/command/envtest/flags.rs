@@ -7,7 +7,8 @@ use anyhow::{Result, anyhow, bail};
 pub(super) struct Flags(Vec<(String, String)>);
 
 impl Flags {
-    /// Reads `--name=value`, `--name value` and `--name`, which means true. Drops the flags that the user wants ignored.
+    /// Reads `--name=value`, `--name value` and `--name`, which means true. Drops the flags that
+    /// the user wants ignored.
     pub(super) fn parse(words: Vec<String>, ignored: &[String]) -> Result<Self> {
         let mut flags = Vec::new();
         let mut words = words.into_iter().filter(|word| !word.is_empty()).peekable();
@@ -17,10 +18,18 @@ impl Flags {
             }
             let (name, value) = match word.split_once('=') {
                 Some((name, value)) => (name, value.to_owned()),
-                None => (word.as_str(), words.next_if(|next| !next.starts_with('-')).unwrap_or_else(|| "true".into())),
+                None => (
+                    word.as_str(),
+                    words
+                        .next_if(|next| !next.starts_with('-'))
+                        .unwrap_or_else(|| "true".into()),
+                ),
             };
             let name = name.trim_start_matches('-');
-            if ignored.iter().all(|other| other.trim_start_matches('-') != name) {
+            if ignored
+                .iter()
+                .all(|other| other.trim_start_matches('-') != name)
+            {
                 flags.push((name.to_owned(), value));
             }
         }
@@ -29,7 +38,10 @@ impl Flags {
 
     /// Takes all values of a flag that may be repeated.
     pub(super) fn all(&mut self, name: &str) -> Vec<String> {
-        let values = self.0.extract_if(.., |(other, _)| other == name).map(|(_, value)| value);
+        let values = self
+            .0
+            .extract_if(.., |(other, _)| other == name)
+            .map(|(_, value)| value);
         values.filter(|value| !value.is_empty()).collect()
     }
 
@@ -39,26 +51,49 @@ impl Flags {
     }
 
     /// Takes a flag, and reads its value. `wanted` describes the values that `read` accepts.
-    pub(super) fn read<T>(&mut self, name: &str, wanted: &str, read: impl Fn(&str) -> Option<T>) -> Result<Option<T>> {
-        let read =
-            |value: String| read(&value).ok_or_else(|| refusal(name, &value, &format!("Coracle needs {wanted}")));
+    pub(super) fn read<T>(
+        &mut self,
+        name: &str,
+        wanted: &str,
+        read: impl Fn(&str) -> Option<T>,
+    ) -> Result<Option<T>> {
+        let read = |value: String| {
+            read(&value).ok_or_else(|| refusal(name, &value, &format!("Coracle needs {wanted}")))
+        };
         self.one(name).map(read).transpose()
     }
 
     /// Takes the items of a flag with commas.
     pub(super) fn list(&mut self, name: &str) -> Vec<String> {
         let values = self.all(name);
-        let items = values.iter().flat_map(|value| value.split(',')).map(str::trim);
-        items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
+        let items = values
+            .iter()
+            .flat_map(|value| value.split(','))
+            .map(str::trim);
+        items
+            .filter(|item| !item.is_empty())
+            .map(str::to_owned)
+            .collect()
     }
 
-    /// Refuses the first flag that is left and not harmless. A harmless name that ends in `-` is a prefix.
+    /// Refuses the first flag that is left and not harmless. A harmless name that ends in `-` is a
+    /// prefix.
     pub(super) fn finish(self, harmless: &[&str]) -> Result<()> {
         let is_harmless = |name: &str| {
-            harmless.iter().any(|known| name == *known || (known.ends_with('-') && name.starts_with(known)))
+            harmless
+                .iter()
+                .any(|known| name == *known || (known.ends_with('-') && name.starts_with(known)))
         };
-        match self.0.iter().find(|(name, value)| !is_harmless(name) && !value.is_empty()) {
-            Some((name, value)) => Err(refusal(name, value, "Coracle lacks this flag, and it may change the results")),
+        match self
+            .0
+            .iter()
+            .find(|(name, value)| !is_harmless(name) && !value.is_empty())
+        {
+            Some((name, value)) => Err(refusal(
+                name,
+                value,
+                "Coracle lacks this flag, and it may change the results",
+            )),
             None => Ok(()),
         }
     }
@@ -76,20 +111,30 @@ pub(super) mod tests {
     use super::*;
 
     pub(in super::super) fn flags(line: &str) -> Flags {
-        Flags::parse(line.split(' ').map(str::to_owned).collect(), &["--mine".into()]).unwrap()
+        Flags::parse(
+            line.split(' ').map(str::to_owned).collect(),
+            &["--mine".into()],
+        )
+        .unwrap()
     }
 
     #[test]
     fn flags_are_read_in_all_of_gos_forms() {
         let mut flags = flags("--a=1,2 --on --a 3 -v=4 --mine=5 --b=x=y --b=z=w --log-dir=/");
         assert_eq!(flags.list("a"), ["1", "2", "3"]);
-        assert_eq!([flags.one("on").unwrap(), flags.one("b").unwrap()], ["true", "z=w"]);
+        assert_eq!(
+            [flags.one("on").unwrap(), flags.one("b").unwrap()],
+            ["true", "z=w"]
+        );
         flags.finish(&["v", "log-"]).unwrap();
     }
 
     #[test]
     fn a_flag_that_nothing_took_is_refused_with_the_remedy() {
         let error = flags("--verbose").finish(&["v"]).unwrap_err().to_string();
-        assert!(error.starts_with("--verbose=true is not") && error.ends_with("--ignore-flag verbose"), "{error}");
+        assert!(
+            error.starts_with("--verbose=true is not") && error.ends_with("--ignore-flag verbose"),
+            "{error}"
+        );
     }
 }

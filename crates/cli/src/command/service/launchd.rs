@@ -18,16 +18,26 @@ pub(super) enum Manager {
     User,
 }
 
-#[expect(clippy::unused_self, clippy::unnecessary_wraps, reason = "all managers have the same methods")]
+#[expect(
+    clippy::unused_self,
+    clippy::unnecessary_wraps,
+    reason = "all managers have the same methods"
+)]
 impl Manager {
     pub(super) fn own() -> Self {
-        if rustix::process::geteuid().is_root() { Self::System } else { Self::User }
+        if rustix::process::geteuid().is_root() {
+            Self::System
+        } else {
+            Self::User
+        }
     }
 
     pub(super) fn path(self) -> Result<PathBuf> {
         let folder = match self {
             Self::System => PathBuf::from("/Library/LaunchDaemons"),
-            Self::User => dirs::home_dir().context("this user has no home")?.join("Library/LaunchAgents"),
+            Self::User => dirs::home_dir()
+                .context("this user has no home")?
+                .join("Library/LaunchAgents"),
         };
         Ok(folder.join(format!("{LABEL}.plist")))
     }
@@ -41,7 +51,8 @@ impl Manager {
             "RunAtLoad": true,
             "KeepAlive": {"SuccessfulExit": false},
             "ExitTimeOut": 90,
-            // launchd throttles the processor and the disk of other types, which would delay heartbeats.
+            // launchd throttles the processor and the disk of other types, which would delay
+            // heartbeats.
             "ProcessType": "Interactive",
             "StandardOutPath": log,
             "StandardErrorPath": log,
@@ -60,20 +71,32 @@ impl Manager {
     }
 
     pub(super) fn state(self) -> Result<String> {
-        Ok(self.property("state").unwrap_or_else(|| "not loaded".into()))
+        Ok(self
+            .property("state")
+            .unwrap_or_else(|| "not loaded".into()))
     }
 
     pub(super) fn log(self, data_dir: &Path) -> String {
-        background::output_path(data_dir).unwrap_or_default().display().to_string()
+        background::output_path(data_dir)
+            .unwrap_or_default()
+            .display()
+            .to_string()
     }
 
     pub(super) fn restart(self, data_dir: &Path) -> Result<()> {
         // launchd would create the file for every user to read.
-        background::open(&background::output_path(data_dir)?).context("cannot create the service's log")?;
+        background::open(&background::output_path(data_dir)?)
+            .context("cannot create the service's log")?;
         self.unload()?;
         output("launchctl", &["enable", &self.target()])?;
-        output("launchctl", &["bootstrap", &self.domain(), &self.path()?.to_string_lossy()])?;
-        let has_ended = || self.property("last exit code").is_some_and(|code| code.starts_with(char::is_numeric));
+        output(
+            "launchctl",
+            &["bootstrap", &self.domain(), &self.path()?.to_string_lossy()],
+        )?;
+        let has_ended = || {
+            self.property("last exit code")
+                .is_some_and(|code| code.starts_with(char::is_numeric))
+        };
         until("start", || Ok(self.state()? == "running" || has_ended()))
     }
 
@@ -83,13 +106,19 @@ impl Manager {
     }
 
     fn unload(self) -> Result<()> {
-        // The command also fails for a job that is not loaded or still stops, so only the state counts.
+        // The command also fails for a job that is not loaded or still stops, so only the state
+        // counts.
         let asked = output("launchctl", &["bootout", &self.target()]);
-        until("stop", || Ok(self.property("state").is_none())).map_err(|late| asked.err().unwrap_or(late))
+        until("stop", || Ok(self.property("state").is_none()))
+            .map_err(|late| asked.err().unwrap_or(late))
     }
 
     fn domain(self) -> String {
-        if self == Self::System { "system".into() } else { format!("gui/{}", rustix::process::geteuid().as_raw()) }
+        if self == Self::System {
+            "system".into()
+        } else {
+            format!("gui/{}", rustix::process::geteuid().as_raw())
+        }
     }
 
     fn target(self) -> String {
@@ -98,6 +127,8 @@ impl Manager {
 
     fn property(self, name: &str) -> Option<String> {
         let text = output("launchctl", &["print", &self.target()]).ok()?;
-        text.lines().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix(" = ")).map(str::to_owned)
+        text.lines()
+            .find_map(|line| line.trim().strip_prefix(name)?.strip_prefix(" = "))
+            .map(str::to_owned)
     }
 }

@@ -19,56 +19,92 @@ pub(super) enum Manager {
 
 impl Manager {
     pub(super) fn own() -> Self {
-        if rustix::process::geteuid().is_root() { Self::System } else { Self::User }
+        if rustix::process::geteuid().is_root() {
+            Self::System
+        } else {
+            Self::User
+        }
     }
 
     pub(super) fn path(self) -> Result<PathBuf> {
         Ok(match self {
             Self::System => Path::new("/etc/systemd/system").join(NAME),
-            Self::User => {
-                dirs::config_dir().context("this user has no configuration directory")?.join("systemd/user").join(NAME)
-            }
+            Self::User => dirs::config_dir()
+                .context("this user has no configuration directory")?
+                .join("systemd/user")
+                .join(NAME),
         })
     }
 
     pub(super) fn text(self, launch: &Launch) -> Result<String> {
-        let (program, arguments) = launch.program_arguments.split_first().context("the service has no program")?;
+        let (program, arguments) = launch
+            .program_arguments
+            .split_first()
+            .context("the service has no program")?;
         // systemd expands no variable in the program's own path.
         let mut words = vec![quoted(program)];
         words.extend(arguments.iter().map(|word| quoted(word).replace('$', "$$")));
-        let variables = launch.environment_variables.iter().map(|(name, value)| quoted(&format!("{name}={value}")));
-        Ok(text(self, &words.join(" "), &variables.collect::<Vec<_>>().join(" ")))
+        let variables = launch
+            .environment_variables
+            .iter()
+            .map(|(name, value)| quoted(&format!("{name}={value}")));
+        Ok(text(
+            self,
+            &words.join(" "),
+            &variables.collect::<Vec<_>>().join(" "),
+        ))
     }
 
     pub(super) fn parse(unit: &str) -> Option<Launch> {
         let words = |key: &str| {
-            let values: Vec<&str> = unit.lines().filter_map(|line| line.strip_prefix(key)).collect();
+            let values: Vec<&str> = unit
+                .lines()
+                .filter_map(|line| line.strip_prefix(key))
+                .collect();
             shlex::split(&values.join(" ").replace("%%", "%"))
         };
-        let variable = |word: &String| word.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let variable = |word: &String| {
+            word.split_once('=')
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        };
         Some(Launch {
-            program_arguments: words("ExecStart=")?.iter().map(|word| word.replace("$$", "$")).collect(),
+            program_arguments: words("ExecStart=")?
+                .iter()
+                .map(|word| word.replace("$$", "$"))
+                .collect(),
             environment_variables: words("Environment=")?.iter().filter_map(variable).collect(),
         })
     }
 
     pub(super) fn process(self) -> Result<String> {
-        self.property("MainPID").context("systemd cannot be used (`coracle up -d` needs none)")
+        self.property("MainPID")
+            .context("systemd cannot be used (`coracle up -d` needs none)")
     }
 
     pub(super) fn state(self) -> Result<String> {
-        Ok(format!("{}, {}", self.property("SubState")?, self.property("UnitFileState")?))
+        Ok(format!(
+            "{}, {}",
+            self.property("SubState")?,
+            self.property("UnitFileState")?
+        ))
     }
 
     pub(super) fn log(self, _data_dir: &Path) -> String {
-        (if self == Self::User { "journalctl --user -u coracle" } else { "journalctl -u coracle" }).into()
+        (if self == Self::User {
+            "journalctl --user -u coracle"
+        } else {
+            "journalctl -u coracle"
+        })
+        .into()
     }
 
     pub(super) fn restart(self, _data_dir: &Path) -> Result<()> {
         self.ask(&["daemon-reload"])?;
         self.ask(&["enable", NAME])?;
         // Without lingering a user's services run only during a login.
-        if self == Manager::User && output("loginctl", &["--no-ask-password", "enable-linger"]).is_err() {
+        if self == Manager::User
+            && output("loginctl", &["--no-ask-password", "enable-linger"]).is_err()
+        {
             note(
                 "The service runs only while you are logged in. To start it at boot: sudo loginctl enable-linger $USER",
             );
@@ -83,7 +119,18 @@ impl Manager {
     }
 
     fn ask(self, arguments: &[&str]) -> Result<String> {
-        output("systemctl", &[&[if self == Self::User { "--user" } else { "--system" }], arguments].concat())
+        output(
+            "systemctl",
+            &[
+                &[if self == Self::User {
+                    "--user"
+                } else {
+                    "--system"
+                }],
+                arguments,
+            ]
+            .concat(),
+        )
     }
 
     fn property(self, name: &str) -> Result<String> {
@@ -92,11 +139,14 @@ impl Manager {
 }
 
 fn text(manager: Manager, command: &str, variables: &str) -> String {
-    // `After` also orders the stop: the member ends while the network and Docker Engine are still there. `User` sets HOME.
+    // `After` also orders the stop: the member ends while the network and Docker Engine are still
+    // there. `User` sets HOME.
     let (order, user, target) = match manager {
-        Manager::System => {
-            ("Wants=network-online.target\nAfter=network-online.target docker.service\n", "User=root\n", "multi-user")
-        }
+        Manager::System => (
+            "Wants=network-online.target\nAfter=network-online.target docker.service\n",
+            "User=root\n",
+            "multi-user",
+        ),
         Manager::User => ("", "", "default"),
     };
     format!(
@@ -122,10 +172,18 @@ WantedBy={target}.target
 
 /// One word of a unit.
 fn quoted(text: &str) -> String {
-    if text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=,".contains(c)) {
+    if text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_./:=,".contains(c))
+    {
         return text.to_owned();
     }
-    format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%"))
+    format!(
+        "\"{}\"",
+        text.replace('\\', "\\\\")
+            .replace('"', "\\\"")
+            .replace('%', "%%")
+    )
 }
 
 #[cfg(test)]
@@ -136,15 +194,32 @@ mod tests {
     use super::*;
 
     fn unit(options: &[&str]) -> Result<String> {
-        Ok(Unit::new(Manager::User, &options.iter().map(ToString::to_string).collect::<Vec<_>>(), "")?.text)
+        Ok(Unit::new(
+            Manager::User,
+            &options.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "",
+        )?
+        .text)
     }
 
     #[test]
     fn a_unit_has_its_options_with_absolute_paths_and_gives_them_back() {
-        let text =
-            unit(&["--data-dir", "/a \"b\" 5% $c", "--lan", "--listen", "7443", "--registries", "r.yaml"]).unwrap();
+        let text = unit(&[
+            "--data-dir",
+            "/a \"b\" 5% $c",
+            "--lan",
+            "--listen",
+            "7443",
+            "--registries",
+            "r.yaml",
+        ])
+        .unwrap();
         let registries = format!("--registries={}", absolute("r.yaml").unwrap().display());
-        for part in [r#" "--data-dir=/a \"b\" 5%% $$c" "#, " --listen=7443 --lan ", &registries] {
+        for part in [
+            r#" "--data-dir=/a \"b\" 5%% $$c" "#,
+            " --listen=7443 --lan ",
+            &registries,
+        ] {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert_eq!(Unit::new(Manager::User, &[], &text).unwrap().text, text);
@@ -152,7 +227,12 @@ mod tests {
 
     #[test]
     fn options_that_would_fail_or_undo_changes_at_each_boot_are_refused() {
-        for options in [&["--lisen", "1"][..], &["--memory"], &["-f", "a.yaml"], &["--name", "a\nExecStop=b"]] {
+        for options in [
+            &["--lisen", "1"][..],
+            &["--memory"],
+            &["-f", "a.yaml"],
+            &["--name", "a\nExecStop=b"],
+        ] {
             assert!(unit(options).is_err(), "{options:?}");
         }
     }
@@ -160,10 +240,23 @@ mod tests {
     #[test]
     fn an_installed_unit_keeps_its_options_and_environment_until_new_options_come() {
         let mut launch = Manager::parse(&unit(&["--listen", "7443"]).unwrap()).unwrap();
-        launch.environment_variables.insert("DOCKER_CONFIG".into(), "/kept 5% $$".into());
+        launch
+            .environment_variables
+            .insert("DOCKER_CONFIG".into(), "/kept 5% $$".into());
         let installed = Manager::User.text(&launch).unwrap();
-        assert!(installed.contains(r#""DOCKER_CONFIG=/kept 5%% $$""#), "{installed}");
-        assert_eq!(Unit::new(Manager::User, &[], &installed).unwrap().text, installed);
-        assert_eq!(Unit::new(Manager::User, &["--lan".into()], &installed).unwrap().text, unit(&["--lan"]).unwrap());
+        assert!(
+            installed.contains(r#""DOCKER_CONFIG=/kept 5%% $$""#),
+            "{installed}"
+        );
+        assert_eq!(
+            Unit::new(Manager::User, &[], &installed).unwrap().text,
+            installed
+        );
+        assert_eq!(
+            Unit::new(Manager::User, &["--lan".into()], &installed)
+                .unwrap()
+                .text,
+            unit(&["--lan"]).unwrap()
+        );
     }
 }

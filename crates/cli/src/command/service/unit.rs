@@ -14,7 +14,12 @@ use crate::args::Up;
 use crate::{connection, kubeconfig};
 
 /// The variables that change where a member finds its keys, Docker Engine and registry logins.
-const VARIABLES: [&str; 4] = ["XDG_CONFIG_HOME", "DOCKER_HOST", "DOCKER_CONFIG", "RUST_LOG"];
+const VARIABLES: [&str; 4] = [
+    "XDG_CONFIG_HOME",
+    "DOCKER_HOST",
+    "DOCKER_CONFIG",
+    "RUST_LOG",
+];
 
 /// A program with its arguments and its environment. The names are launchd's.
 #[derive(Debug, Deserialize, Serialize)]
@@ -35,25 +40,39 @@ pub(super) struct Unit {
 impl Launch {
     /// The data directory among the arguments.
     pub(super) fn data_dir(&self) -> PathBuf {
-        self.program_arguments.iter().find_map(|word| word.strip_prefix("--data-dir=")).unwrap_or_default().into()
+        self.program_arguments
+            .iter()
+            .find_map(|word| word.strip_prefix("--data-dir="))
+            .unwrap_or_default()
+            .into()
     }
 }
 
 impl Unit {
-    /// The unit for these options of `up`. Every path in it is absolute, because the manager starts the program elsewhere.
+    /// The unit for these options of `up`. Every path in it is absolute, because the manager starts
+    /// the program elsewhere.
     ///
-    /// Without options it keeps the options and the environment of the `installed` unit, whose text may be empty.
+    /// Without options it keeps the options and the environment of the `installed` unit, whose text
+    /// may be empty.
     pub(super) fn new(manager: Manager, options: &[String], installed: &str) -> Result<Self> {
         let kept = options.is_empty() && !installed.is_empty();
         let damaged = "the installed service is damaged; name its options again";
-        let kept = kept.then(|| Manager::parse(installed).context(damaged)).transpose()?;
-        let options = kept.as_ref().and_then(|kept| kept.program_arguments.get(2..)).unwrap_or(options);
+        let kept = kept
+            .then(|| Manager::parse(installed).context(damaged))
+            .transpose()?;
+        let options = kept
+            .as_ref()
+            .and_then(|kept| kept.program_arguments.get(2..))
+            .unwrap_or(options);
         let mut command = Up::augment_args(clap::Command::new("up")).no_binary_name(true);
         let matches = command.try_get_matches_from_mut(options).map_err(|error| {
             let text = error.to_string();
             anyhow!(
                 "{}; `coracle up --help` lists the options",
-                text.lines().next().unwrap_or_default().trim_start_matches("error: ")
+                text.lines()
+                    .next()
+                    .unwrap_or_default()
+                    .trim_start_matches("error: ")
             )
         })?;
         let up = Up::from_arg_matches(&matches)?;
@@ -62,11 +81,22 @@ impl Unit {
                 "a service takes no --memory, -d or -f: it keeps its state, and `coracle up -f` applies manifests to it once"
             );
         }
-        let data_dir = absolute(up.which.data_dir.map_or_else(connection::default_data_dir, Ok)?)?;
+        let data_dir = absolute(
+            up.which
+                .data_dir
+                .map_or_else(connection::default_data_dir, Ok)?,
+        )?;
         let kubeconfig = absolute(kubeconfig::path(up.which.kubeconfig.as_deref())?)?;
-        let mut words = vec![word(std::env::current_exe()?.as_os_str())?, "up".into(), "--unattended".into()];
+        let mut words = vec![
+            word(std::env::current_exe()?.as_os_str())?,
+            "up".into(),
+            "--unattended".into(),
+        ];
         let option = |name: &str, value: &OsStr| anyhow::Ok(format!("--{name}={}", word(value)?));
-        words.extend([option("data-dir", data_dir.as_os_str())?, option("kubeconfig", kubeconfig.as_os_str())?]);
+        words.extend([
+            option("data-dir", data_dir.as_os_str())?,
+            option("kubeconfig", kubeconfig.as_os_str())?,
+        ]);
         for argument in command.get_arguments() {
             let id = argument.get_id().as_str();
             let name = argument.get_long().unwrap_or_default();
@@ -83,16 +113,29 @@ impl Unit {
                 });
             }
         }
-        let own = VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+        let own = VARIABLES
+            .iter()
+            .filter_map(|name| Some((name, std::env::var_os(name)?)));
         let environment_variables = match kept {
             Some(kept) => kept.environment_variables,
-            None => own.map(|(name, value)| Ok(((*name).to_owned(), word(&value)?))).collect::<Result<_>>()?,
+            None => own
+                .map(|(name, value)| Ok(((*name).to_owned(), word(&value)?)))
+                .collect::<Result<_>>()?,
         };
-        Ok(Self { text: manager.text(&Launch { program_arguments: words, environment_variables })?, data_dir })
+        Ok(Self {
+            text: manager.text(&Launch {
+                program_arguments: words,
+                environment_variables,
+            })?,
+            data_dir,
+        })
     }
 }
 
 fn word(value: &OsStr) -> Result<String> {
-    let text = value.to_str().filter(|text| !text.contains(char::is_control));
-    text.map(str::to_owned).with_context(|| format!("a unit cannot hold the value {}", value.display()))
+    let text = value
+        .to_str()
+        .filter(|text| !text.contains(char::is_control));
+    text.map(str::to_owned)
+        .with_context(|| format!("a unit cannot hold the value {}", value.display()))
 }

@@ -1,7 +1,9 @@
-//! The service on Windows: at the user's login, Windows starts a supervisor, which restarts a failed member.
+//! The service on Windows: at the user's login, Windows starts a supervisor, which restarts a
+//! failed member.
 //!
-//! A service of the system would need the user's password, or would run guests and the user's files with the system's rights.
-//! Source: <https://learn.microsoft.com/en-us/windows/win32/setupapi/run-and-runonce-registry-keys>.
+//! A service of the system would need the user's password, or would run guests and the user's files
+//! with the system's rights. Source:
+//! <https://learn.microsoft.com/en-us/windows/win32/setupapi/run-and-runonce-registry-keys>.
 
 use std::fs::{
     File, {self},
@@ -28,7 +30,8 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 const STOP_WAIT: Duration = Duration::from_secs(90);
 
-/// The supervisor of this user. Beside the unit it locks one file, and writes the member's id into another.
+/// The supervisor of this user. Beside the unit it locks one file, and writes the member's id into
+/// another.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Manager;
 
@@ -39,7 +42,9 @@ impl Manager {
     }
 
     pub(super) fn path(self) -> Result<PathBuf> {
-        Ok(connection::default_data_dir()?.with_file_name("coracle-service").join("service.json"))
+        Ok(connection::default_data_dir()?
+            .with_file_name("coracle-service")
+            .join("service.json"))
     }
 
     pub(super) fn text(self, launch: &Launch) -> Result<String> {
@@ -63,38 +68,62 @@ impl Manager {
             Ok(_) => "restarting",
             Err(_) => "stopped",
         };
-        Ok(format!("{state}, {}", if is_registered() { "enabled" } else { "disabled" }))
+        Ok(format!(
+            "{state}, {}",
+            if is_registered() {
+                "enabled"
+            } else {
+                "disabled"
+            }
+        ))
     }
 
     pub(super) fn log(self, data_dir: &Path) -> String {
-        background::output_path(data_dir).unwrap_or_default().display().to_string()
+        background::output_path(data_dir)
+            .unwrap_or_default()
+            .display()
+            .to_string()
     }
 
     pub(super) fn restart(self, _data_dir: &Path) -> Result<()> {
         let program = std::env::current_exe()?;
         // The registry's command may have only 260 characters, so the options are in the unit.
         let line = format!("\"{}\" service supervise", program.display());
-        CURRENT_USER.create(RUN).and_then(|key| key.set_string(NAME, line)).context("cannot write the registry")?;
+        CURRENT_USER
+            .create(RUN)
+            .and_then(|key| key.set_string(NAME, line))
+            .context("cannot write the registry")?;
         until("stop", || Ok(!self.is_supervised()?))?;
         let pid_file = self.path()?.with_extension("pid");
         fs::write(&pid_file, "")?;
         let mut command = Command::new(program);
         // Windows deletes no folder in which a process works, so the supervisor leaves the user's.
-        command.args(["service", "supervise"]).current_dir(pid_file.with_file_name(""));
-        spawn_detached(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))?;
+        command
+            .args(["service", "supervise"])
+            .current_dir(pid_file.with_file_name(""));
+        spawn_detached(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null()),
+        )?;
         until("start", || Ok(pid_file.metadata()?.len() > 0))
     }
 
     pub(super) fn uninstall(self) -> Result<()> {
         if is_registered() {
-            CURRENT_USER.create(RUN).and_then(|key| key.remove_value(NAME)).context("cannot write the registry")?;
+            CURRENT_USER
+                .create(RUN)
+                .and_then(|key| key.remove_value(NAME))
+                .context("cannot write the registry")?;
         }
         remove_unit(&self.path()?)?;
         until("stop", || Ok(!self.is_supervised()?))
     }
 
     fn is_supervised(self) -> Result<bool> {
-        Ok(File::open(self.path()?.with_extension("lock")).is_ok_and(|file| file.try_lock_shared().is_err()))
+        Ok(File::open(self.path()?.with_extension("lock"))
+            .is_ok_and(|file| file.try_lock_shared().is_err()))
     }
 
     /// Runs the member until it ends without a failure, or until its unit is replaced or removed.
@@ -102,9 +131,14 @@ impl Manager {
         let path = self.path()?;
         let written = || path.metadata().and_then(|found| found.modified()).ok();
         let version = written();
-        let launch = Self::parse(&fs::read_to_string(&path)?).context("the installed service is damaged")?;
-        let (program, arguments) = launch.program_arguments.split_first().context("the service has no program")?;
-        let lock = coracle_os::private::open(File::options().write(true), &path.with_extension("lock"))?;
+        let launch =
+            Self::parse(&fs::read_to_string(&path)?).context("the installed service is damaged")?;
+        let (program, arguments) = launch
+            .program_arguments
+            .split_first()
+            .context("the service has no program")?;
+        let lock =
+            coracle_os::private::open(File::options().write(true), &path.with_extension("lock"))?;
         lock.try_lock().context("the service runs already")?;
         // This closes the window that Windows opens at login.
         leave_terminal()?;
@@ -113,7 +147,12 @@ impl Manager {
             let (output, _) = background::open(&background::output_path(&data_dir)?)?;
             let mut command = Command::new(program);
             command.args(arguments).envs(&launch.environment_variables);
-            let mut member = spawn_detached(command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output))?;
+            let mut member = spawn_detached(
+                command
+                    .stdin(Stdio::null())
+                    .stdout(output.try_clone()?)
+                    .stderr(output),
+            )?;
             // Only `service` reads the id, so a full disk must not end the supervision.
             let _ = fs::write(path.with_extension("pid"), member.id().to_string());
             while member.try_wait()?.is_none() && written() == version {
@@ -125,7 +164,9 @@ impl Manager {
                 None => {
                     // Windows has no SIGTERM, so the supervisor asks through the API first.
                     if let Ok(Some(entry)) = connection::entry_of(&data_dir) {
-                        let _ = tokio::time::timeout(STOP_WAIT, down::stop(&entry, Some(&data_dir))).await;
+                        let _ =
+                            tokio::time::timeout(STOP_WAIT, down::stop(&entry, Some(&data_dir)))
+                                .await;
                     }
                     member.kill()?;
                     member.wait()?;
@@ -137,5 +178,8 @@ impl Manager {
 }
 
 fn is_registered() -> bool {
-    CURRENT_USER.open(RUN).and_then(|key| key.get_string(NAME)).is_ok()
+    CURRENT_USER
+        .open(RUN)
+        .and_then(|key| key.get_string(NAME))
+        .is_ok()
 }

@@ -14,7 +14,8 @@ use crate::object::value_of;
 use crate::pod::PodEntry;
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-/// The taints below `node.kubernetes.io/` that every daemon tolerates: a node may need its daemons to recover.
+/// The taints below `node.kubernetes.io/` that every daemon tolerates: a node may need its daemons
+/// to recover.
 const TOLERATED: [(&str, &str); 6] = [
     ("not-ready", "NoExecute"),
     ("unreachable", "NoExecute"),
@@ -56,18 +57,29 @@ impl<'a> Placement<'a> {
         let network = (spec.host_network()).then_some(("network-unavailable", "NoSchedule"));
         for (name, effect) in TOLERATED.into_iter().chain(network) {
             let added = json!({"key": format!("node.kubernetes.io/{name}"), "operator": "Exists", "effect": effect});
-            values.retain(|own| ["key", "operator", "effect"].into_iter().any(|field| own[field] != added[field]));
+            values.retain(|own| {
+                ["key", "operator", "effect"]
+                    .into_iter()
+                    .any(|field| own[field] != added[field])
+            });
             values.push(added);
         }
         let parsed = values.iter().map(Toleration::from_json).collect();
-        Self { node_name: spec.node_name(), required: RequiredNodes::of(spec), tolerations: (values, parsed) }
+        Self {
+            node_name: spec.node_name(),
+            required: RequiredNodes::of(spec),
+            tolerations: (values, parsed),
+        }
     }
 
     pub(super) fn fit(&self, view: &View, node: &Arc<Object>) -> Fit {
         let name = &*node.key().name;
         let labels = &node.metadata().labels;
-        let is_selected = ["", name].contains(&self.node_name) && self.required.matches(name, labels);
-        let Some(node) = view.decode::<Node>(node) else { return Fit::Stays };
+        let is_selected =
+            ["", name].contains(&self.node_name) && self.required.matches(name, labels);
+        let Some(node) = view.decode::<Node>(node) else {
+            return Fit::Stays;
+        };
         let repels = |effect: &str| {
             NodeSpec(&node.spec)
                 .taints()
@@ -84,7 +96,8 @@ impl<'a> Placement<'a> {
 
     /// Completes the spec of the pod for a node.
     pub(super) fn pin(&self, spec: &mut Value, node: &str) {
-        let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
+        let term =
+            json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
         spec["affinity"]["nodeAffinity"][REQUIRED] = json!({"nodeSelectorTerms": [term]});
         spec["tolerations"] = self.tolerations.0.clone().into();
     }
@@ -96,7 +109,17 @@ pub(super) fn node_of(view: &View, entry: &PodEntry) -> String {
         return entry.pod.spec.node_name.clone();
     }
     let pod = value_of(view, &entry.object).unwrap_or_default();
-    let terms = Pod(&pod).spec().affinity().node_affinity().required().node_selector_terms();
-    let field = terms.flat_map(NodeSelectorTerm::match_fields).find(|field| field.operator() == "In");
-    field.and_then(|field| field.values().next()).unwrap_or_default().to_owned()
+    let terms = Pod(&pod)
+        .spec()
+        .affinity()
+        .node_affinity()
+        .required()
+        .node_selector_terms();
+    let field = terms
+        .flat_map(NodeSelectorTerm::match_fields)
+        .find(|field| field.operator() == "In");
+    field
+        .and_then(|field| field.values().next())
+        .unwrap_or_default()
+        .to_owned()
 }

@@ -1,4 +1,5 @@
-//! Revisions: which set has which template, the annotations that `kubectl rollout history` and `undo` read, and how long old sets stay.
+//! Revisions: which set has which template, the annotations that `kubectl rollout history` and
+//! `undo` read, and how long old sets stay.
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::{REPLICA_SET, REPLICA_SETS};
@@ -38,29 +39,39 @@ pub(super) fn same_template(set: &Value, deployment: &Value) -> bool {
     plain_template(set) == plain_template(deployment)
 }
 
-/// A template without the hash, and without empty metadata, which is the same whether it is written or not.
+/// A template without the hash, and without empty metadata, which is the same whether it is written
+/// or not.
 fn plain_template(workload: &Value) -> Value {
     let mut template = Workload(workload).spec().template().json().clone();
     if let Some(labels) = template["metadata"]["labels"].as_object_mut() {
         labels.remove(HASH_LABEL);
     }
     if let Some(metadata) = template["metadata"].as_object_mut() {
-        metadata.retain(|_, value| !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty()));
+        metadata.retain(|_, value| {
+            !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty())
+        });
     }
     template
 }
 
 impl ReplicaSet {
     fn revision(&self) -> i64 {
-        self.annotation(REVISION).and_then(|text| text.parse().ok()).unwrap_or(0)
+        self.annotation(REVISION)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0)
     }
 }
 
 impl Rollout<'_> {
-    /// Keeps the new set's annotations and the deployment's revision right. Without a new set, makes it if `create` is asked for;
-    /// whether there was a set already.
+    /// Keeps the new set's annotations and the deployment's revision right. Without a new set,
+    /// makes it if `create` is asked for; whether there was a set already.
     pub(super) fn keep_revisions(&mut self, create: bool) -> bool {
-        let revision = self.old().map(|index| self.sets[index].revision()).max().unwrap_or(0).saturating_add(1);
+        let revision = self
+            .old()
+            .map(|index| self.sets[index].revision())
+            .max()
+            .unwrap_or(0)
+            .saturating_add(1);
         let Some(index) = self.new else {
             if create {
                 self.create_set(revision);
@@ -99,26 +110,37 @@ impl Rollout<'_> {
         if Workload(self.value).metadata().annotations().get(REVISION) != Some(text.as_str()) {
             let body = json!({"metadata": {"annotations": {REVISION: text}}});
             let key = self.object.key().clone();
-            // It goes out behind the status, and without a precondition: the status has one. As a write of the status it
-            // does not raise the generation, which an annotation of the Deployment itself would.
-            let patch =
-                Action::Patch { key: key.clone(), subresource: Some("status"), patch: crate::Patch::Merge(body) };
+            // It goes out behind the status, and without a precondition: the status has one. As a
+            // write of the status it does not raise the generation, which an annotation of the
+            // Deployment itself would.
+            let patch = Action::Patch {
+                key: key.clone(),
+                subresource: Some("status"),
+                patch: crate::Patch::Merge(body),
+            };
             self.numbering = Some(patch.after([key, set]));
         }
     }
 
     fn annotations_to_copy(&self) -> Map<String, Value> {
         let own = Workload(self.value).metadata().annotations().entries();
-        own.filter(|(name, _)| !NOT_COPIED.contains(name)).map(|(name, value)| (name.into(), value.into())).collect()
+        own.filter(|(name, _)| !NOT_COPIED.contains(name))
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect()
     }
 
     fn create_set(&mut self, revision: i64) {
         let collisions = Workload(self.value).status().collision_count().unwrap_or(0);
         let hash = template_hash(self.spec().template().json(), collisions);
         let namespace = &self.object.key().namespace;
-        let key = ObjectKey::new(REPLICA_SETS, namespace, &format!("{}-{hash}", self.object.key().name));
+        let key = ObjectKey::new(
+            REPLICA_SETS,
+            namespace,
+            &format!("{}-{hash}", self.object.key().name),
+        );
         if self.context.view.object(&key).is_some() {
-            // The name belongs to a set of another owner or template: the next hash has another number in it.
+            // The name belongs to a set of another owner or template: the next hash has another
+            // number in it.
             let body = json!({"status": {"collisionCount": collisions + 1}});
             self.actions.push(patch(self.object, Some("status"), body));
             return;
@@ -130,7 +152,12 @@ impl Rollout<'_> {
         selector["matchLabels"][HASH_LABEL] = hash.as_str().into();
         let mut annotations = self.annotations_to_copy();
         annotations.insert(REVISION.into(), revision.to_string().into());
-        annotations.extend(self.size_annotations().as_object().cloned().unwrap_or_default());
+        annotations.extend(
+            self.size_annotations()
+                .as_object()
+                .cloned()
+                .unwrap_or_default(),
+        );
         let mut spec = json!({"replicas": replicas, "selector": selector, "template": template});
         let min_ready = count(self.spec().min_ready_seconds());
         if !min_ready.is_null() {
@@ -148,7 +175,10 @@ impl Rollout<'_> {
             },
             "spec": spec,
         });
-        self.actions.push(Action::Create { key: key.clone(), object });
+        self.actions.push(Action::Create {
+            key: key.clone(),
+            object,
+        });
         if replicas > 0 {
             self.actions.push(self.scaling_event(&key, 0, replicas));
         }
@@ -156,12 +186,22 @@ impl Rollout<'_> {
         self.number_deployment(revision, key);
     }
 
-    /// Deletes the old sets that are more than `revisionHistoryLimit`, of the lowest revisions, if nothing runs in them.
+    /// Deletes the old sets that are more than `revisionHistoryLimit`, of the lowest revisions, if
+    /// nothing runs in them.
     pub(super) fn clean_up(&mut self) {
-        let limit = self.spec().revision_history_limit().unwrap_or(HISTORY_DEFAULT);
+        let limit = self
+            .spec()
+            .revision_history_limit()
+            .unwrap_or(HISTORY_DEFAULT);
         let alive = |set: &ReplicaSet| !set.object.is_terminating();
-        let mut old: Vec<&ReplicaSet> = self.old().map(|index| &self.sets[index]).filter(|set| alive(set)).collect();
-        let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
+        let mut old: Vec<&ReplicaSet> = self
+            .old()
+            .map(|index| &self.sets[index])
+            .filter(|set| alive(set))
+            .collect();
+        let surplus = old
+            .len()
+            .saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
         old.sort_by_key(|set| (set.revision(), set.object.metadata().creation_timestamp));
         let idle = |set: &&ReplicaSet| {
             set.replicas == 0
@@ -169,8 +209,12 @@ impl Rollout<'_> {
                 && set.status().replicas() == 0
                 && set.status().observed_generation() >= set.object.metadata().generation
         };
-        let deletions: Vec<Action> =
-            old.into_iter().take(surplus).filter(idle).map(|set| delete(&set.object, None)).collect();
+        let deletions: Vec<Action> = old
+            .into_iter()
+            .take(surplus)
+            .filter(idle)
+            .map(|set| delete(&set.object, None))
+            .collect();
         self.actions.extend(deletions);
     }
 }
@@ -178,12 +222,17 @@ impl Rollout<'_> {
 /// The earlier revisions of a set that becomes the newest again.
 fn history_with(set: &ReplicaSet) -> Option<String> {
     let last = set.annotation(REVISION)?;
-    let Some(before) = set.annotation(REVISION_HISTORY).filter(|text| !text.is_empty()) else {
+    let Some(before) = set
+        .annotation(REVISION_HISTORY)
+        .filter(|text| !text.is_empty())
+    else {
         return Some(last.to_owned());
     };
     let mut history = format!("{before},{last}");
     while history.len() > HISTORY_BYTES_MAX {
-        let Some((_, rest)) = history.split_once(',') else { break };
+        let Some((_, rest)) = history.split_once(',') else {
+            break;
+        };
         history = rest.to_owned();
     }
     Some(history)
@@ -191,5 +240,9 @@ fn history_with(set: &ReplicaSet) -> Option<String> {
 
 /// Whether any pod of the old sets may still run. `Recreate` waits for those.
 pub(super) fn runs(context: Context<'_>, set: &ReplicaSet) -> bool {
-    context.pods.controlled_by(&set.object).iter().any(|(_, cohort)| cohort.active + cohort.terminating > 0)
+    context
+        .pods
+        .controlled_by(&set.object)
+        .iter()
+        .any(|(_, cohort)| cohort.active + cohort.terminating > 0)
 }

@@ -6,18 +6,25 @@ use serde_json::Value;
 use super::{Rollout, recreates, revision};
 use crate::workload::share;
 
-/// `maxSurge` and `maxUnavailable` as numbers of pods. A percentage rounds up for the first and down for the second.
-/// Without surge, at least one pod may be unavailable.
+/// `maxSurge` and `maxUnavailable` as numbers of pods. A percentage rounds up for the first and
+/// down for the second. Without surge, at least one pod may be unavailable.
 pub(super) fn surge_and_unavailable(deployment: &Value, replicas: i64) -> (i64, i64) {
     if recreates(deployment) {
         return (0, 0);
     }
     let rolling = Workload(deployment).spec().strategy().rolling_update();
-    let pods =
-        |limit: &Value, up| share(limit, replicas, up).or_else(|| share(&"25%".into(), replicas, up)).unwrap_or(0);
+    let pods = |limit: &Value, up| {
+        share(limit, replicas, up)
+            .or_else(|| share(&"25%".into(), replicas, up))
+            .unwrap_or(0)
+    };
     let surge = pods(rolling.max_surge(), true);
     let unavailable = pods(rolling.max_unavailable(), false);
-    if surge == 0 && unavailable == 0 { (0, 1) } else { (surge, unavailable) }
+    if surge == 0 && unavailable == 0 {
+        (0, 1)
+    } else {
+        (surge, unavailable)
+    }
 }
 
 impl Rollout<'_> {
@@ -26,13 +33,21 @@ impl Rollout<'_> {
         if recreates(self.value) {
             return self.replicas;
         }
-        // An old set may still have pods above its size. Kubernetes ignores them, and so exceeds `maxSurge` for a moment.
-        let surplus = |index: usize| (self.sets[index].status().replicas() - self.sets[index].target).max(0);
-        let room = self.replicas + self.max_surge - self.total() - self.old().map(surplus).sum::<i64>();
-        if room <= 0 { current } else { current + room.min(self.replicas - current).max(0) }
+        // An old set may still have pods above its size. Kubernetes ignores them, and so exceeds
+        // `maxSurge` for a moment.
+        let surplus =
+            |index: usize| (self.sets[index].status().replicas() - self.sets[index].target).max(0);
+        let room =
+            self.replicas + self.max_surge - self.total() - self.old().map(surplus).sum::<i64>();
+        if room <= 0 {
+            current
+        } else {
+            current + room.min(self.replicas - current).max(0)
+        }
     }
 
-    /// A rolling update: up with the new set if there is room, else down with the old ones as far as availability allows.
+    /// A rolling update: up with the new set if there is room, else down with the old ones as far
+    /// as availability allows.
     pub(super) fn roll(&mut self) {
         let existed = self.keep_revisions(true);
         if existed && self.actions.is_empty() && !self.grow() {
@@ -51,7 +66,10 @@ impl Rollout<'_> {
             }
             return self.finish(true);
         }
-        if self.old().any(|index| revision::runs(self.context, &self.sets[index])) {
+        if self
+            .old()
+            .any(|index| revision::runs(self.context, &self.sets[index]))
+        {
             return self.finish(true);
         }
         let existed = self.keep_revisions(true);
@@ -73,16 +91,22 @@ impl Rollout<'_> {
     fn grow(&mut self) -> bool {
         let Some(index) = self.new else { return false };
         let current = self.sets[index].replicas;
-        let target = if current > self.replicas { self.replicas } else { self.size_of_new_set(current) };
+        let target = if current > self.replicas {
+            self.replicas
+        } else {
+            self.size_of_new_set(current)
+        };
         self.sets[index].target = target;
         target != current
     }
 
-    /// Takes replicas off the old sets, the ones that do not work first, and keeps enough available.
+    /// Takes replicas off the old sets, the ones that do not work first, and keeps enough
+    /// available.
     fn shrink(&mut self) {
         let minimum = self.replicas - self.max_unavailable;
-        let (new_size, new_available) =
-            self.new.map_or((0, 0), |index| (self.sets[index].replicas, self.sets[index].available()));
+        let (new_size, new_available) = self.new.map_or((0, 0), |index| {
+            (self.sets[index].replicas, self.sets[index].available())
+        });
         let mut may_go = self.total() - minimum - (new_size - new_available);
         if may_go <= 0 {
             return;
@@ -105,7 +129,9 @@ impl Rollout<'_> {
 
     /// Whether the rollout has arrived, going by the sets as they are.
     pub(super) fn is_complete(&self) -> bool {
-        self.has_arrived() && Workload(self.value).status().observed_generation() >= self.object.metadata().generation
+        self.has_arrived()
+            && Workload(self.value).status().observed_generation()
+                >= self.object.metadata().generation
     }
 }
 
@@ -113,8 +139,12 @@ impl Rollout<'_> {
 mod tests {
     #[test]
     fn a_surge_of_any_percentage_is_a_count_of_replicas() {
-        let rolling = serde_json::json!({"maxSurge": format!("{}%", i64::MAX), "maxUnavailable": 0});
+        let rolling =
+            serde_json::json!({"maxSurge": format!("{}%", i64::MAX), "maxUnavailable": 0});
         let deployment = serde_json::json!({"spec": {"strategy": {"rollingUpdate": rolling}}});
-        assert_eq!(super::surge_and_unavailable(&deployment, 2), (i32::MAX.into(), 0));
+        assert_eq!(
+            super::surge_and_unavailable(&deployment, 2),
+            (i32::MAX.into(), 0)
+        );
     }
 }

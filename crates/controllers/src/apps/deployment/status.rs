@@ -16,7 +16,10 @@ pub(super) const CREATE_ERROR: &str = "ReplicaSetCreateError";
 
 /// The message about a set that the API server refused.
 pub(super) fn create_error(failure: &Failure) -> String {
-    format!("Failed to create new replica set {:?}: {}", failure.target.name, failure.status.message)
+    format!(
+        "Failed to create new replica set {:?}: {}",
+        failure.target.name, failure.status.message
+    )
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +34,12 @@ impl Counts {
     fn reported(status: WorkloadStatus<'_>) -> Self {
         let replicas = status.replicas();
         let updated = status.updated_replicas();
-        Self { replicas, updated, ready: status.ready_replicas(), available: status.available_replicas() }
+        Self {
+            replicas,
+            updated,
+            ready: status.ready_replicas(),
+            available: status.available_replicas(),
+        }
     }
 
     fn is_ahead_of(self, before: Self) -> bool {
@@ -46,7 +54,9 @@ impl Rollout<'_> {
     fn counts(&self) -> Counts {
         Counts {
             replicas: self.sum(WorkloadStatus::replicas),
-            updated: self.new.map_or(0, |index| self.sets[index].status().replicas()),
+            updated: self
+                .new
+                .map_or(0, |index| self.sets[index].status().replicas()),
             ready: self.sum(WorkloadStatus::ready_replicas),
             available: self.sum(WorkloadStatus::available_replicas),
         }
@@ -62,11 +72,20 @@ impl Rollout<'_> {
     /// The counts and the condition `Available`, without a word on progress.
     pub(super) fn report(&mut self) {
         let counts = self.counts();
-        let (status, reason, message) = if counts.available >= self.replicas - self.max_unavailable.min(self.replicas) {
-            ("True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
-        } else {
-            ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
-        };
+        let (status, reason, message) =
+            if counts.available >= self.replicas - self.max_unavailable.min(self.replicas) {
+                (
+                    "True",
+                    "MinimumReplicasAvailable",
+                    "Deployment has minimum availability.",
+                )
+            } else {
+                (
+                    "False",
+                    "MinimumReplicasUnavailable",
+                    "Deployment does not have minimum availability.",
+                )
+            };
         self.set_condition("Available", status, reason, message);
 
         let wanted = json!({
@@ -79,10 +98,16 @@ impl Rollout<'_> {
             "terminatingReplicas": self.sum(|set| set.terminating_replicas().unwrap_or(0)),
             "conditions": if self.conditions.is_empty() { Value::Null } else { self.conditions.clone().into() },
         });
-        // A collision was written to the status already: the revision that was read is gone by then.
-        if !self.actions.iter().any(|action| action.target() == self.object.key() && action.verb() == Verb::Patch) {
+        // A collision was written to the status already: the revision that was read is gone by
+        // then.
+        if !self
+            .actions
+            .iter()
+            .any(|action| action.target() == self.object.key() && action.verb() == Verb::Patch)
+        {
             let status = patch_status(self.object, self.value, wanted);
-            self.actions.extend(status.map(|status| status.after(self.announced.take())));
+            self.actions
+                .extend(status.map(|status| status.after(self.announced.take())));
         }
     }
 
@@ -114,12 +139,22 @@ impl Rollout<'_> {
                 );
             } else if counts.is_ahead_of(before) {
                 remove_condition(&mut self.conditions, PROGRESSING);
-                self.set_condition(PROGRESSING, "True", "ReplicaSetUpdated", &format!("{subject} is progressing."));
+                self.set_condition(
+                    PROGRESSING,
+                    "True",
+                    "ReplicaSetUpdated",
+                    &format!("{subject} is progressing."),
+                );
                 if let Some(new) = self.conditions.last_mut().filter(|_| current.is_true()) {
                     new["lastTransitionTime"] = stored["lastTransitionTime"].clone();
                 }
             } else if reason == TIMED_OUT || (overdue && reason != NEW_SET_AVAILABLE) {
-                self.set_condition(PROGRESSING, "False", TIMED_OUT, &format!("{subject} has timed out progressing."));
+                self.set_condition(
+                    PROGRESSING,
+                    "False",
+                    TIMED_OUT,
+                    &format!("{subject} has timed out progressing."),
+                );
             } else if let Some(last) = last_progress.filter(|_| !overdue) {
                 self.outcome.requeue_after = Some((last + deadline).saturating_since(now));
             }
@@ -127,12 +162,20 @@ impl Rollout<'_> {
         self.report();
     }
 
-    /// A set is being created for the template. After a refusal the status reports that, until the set exists.
+    /// A set is being created for the template. After a refusal the status reports that, until the
+    /// set exists.
     pub(super) fn note_new_set(&mut self, set: &ObjectKey) {
-        let refusal = self.context.refusals.last().iter().find(|one| one.target == *set && one.is_lasting());
+        let refusal = self
+            .context
+            .refusals
+            .last()
+            .iter()
+            .find(|one| one.target == *set && one.is_lasting());
         match refusal {
             _ if self.deadline().is_none() => {}
-            Some(failure) => self.set_condition(PROGRESSING, "False", CREATE_ERROR, &create_error(failure)),
+            Some(failure) => {
+                self.set_condition(PROGRESSING, "False", CREATE_ERROR, &create_error(failure))
+            }
             None => {
                 let message = format!("Created new replica set {:?}", set.name);
                 self.set_condition(PROGRESSING, "True", "NewReplicaSetCreated", &message);
@@ -145,9 +188,14 @@ impl Rollout<'_> {
     pub(super) fn note_found_set(&mut self) {
         if let Some(index) = self.new
             && self.deadline().is_some()
-            && condition(&self.conditions, PROGRESSING).present().is_none_or(|old| old.reason() == CREATE_ERROR)
+            && condition(&self.conditions, PROGRESSING)
+                .present()
+                .is_none_or(|old| old.reason() == CREATE_ERROR)
         {
-            let message = format!("Found new replica set {:?}", self.sets[index].object.key().name);
+            let message = format!(
+                "Found new replica set {:?}",
+                self.sets[index].object.key().name
+            );
             self.set_condition(PROGRESSING, "True", "FoundNewReplicaSet", &message);
         }
     }
@@ -164,33 +212,46 @@ impl Rollout<'_> {
         if self.is_paused() && reason != PAUSED {
             self.set_condition(PROGRESSING, "Unknown", PAUSED, "Deployment is paused");
         } else if !self.is_paused() && reason == PAUSED {
-            self.set_condition(PROGRESSING, "Unknown", "DeploymentResumed", "Deployment is resumed");
+            self.set_condition(
+                PROGRESSING,
+                "Unknown",
+                "DeploymentResumed",
+                "Deployment is resumed",
+            );
         }
     }
 
     /// `ReplicaFailure` is the newest set's, or else any set's.
     fn copy_failure(&mut self) {
         let newest = self.new.map(|index| &self.sets[index]);
-        let mut failures =
-            newest.into_iter().chain(&self.sets).map(|set| set.status().conditions().of_type("ReplicaFailure"));
+        let mut failures = newest
+            .into_iter()
+            .chain(&self.sets)
+            .map(|set| set.status().conditions().of_type("ReplicaFailure"));
         match failures
             .find(|one| one.exists())
             .map(|one| [one.status(), one.reason(), one.message()].map(str::to_owned))
         {
-            Some([status, reason, message]) => self.set_condition("ReplicaFailure", &status, &reason, &message),
+            Some([status, reason, message]) => {
+                self.set_condition("ReplicaFailure", &status, &reason, &message)
+            }
             None => remove_condition(&mut self.conditions, "ReplicaFailure"),
         }
     }
 
-    /// Sets a condition unless its status and reason are so already; deployments' conditions have a time of update, too.
+    /// Sets a condition unless its status and reason are so already; deployments' conditions have a
+    /// time of update, too.
     fn set_condition(&mut self, r#type: &str, status: &str, reason: &str, message: &str) {
         let now = self.context.now.wall.rfc3339();
         let old = condition(&self.conditions, r#type);
         if old.status() == status && old.reason() == reason {
             return;
         }
-        let transition =
-            if old.status() == status { old.json()["lastTransitionTime"].clone() } else { now.as_str().into() };
+        let transition = if old.status() == status {
+            old.json()["lastTransitionTime"].clone()
+        } else {
+            now.as_str().into()
+        };
         remove_condition(&mut self.conditions, r#type);
         self.conditions.push(json!({
             "type": r#type, "status": status, "reason": reason, "message": message,

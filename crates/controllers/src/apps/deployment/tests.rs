@@ -9,15 +9,22 @@ use crate::testing::Harness;
 
 fn harness(fixture: &str) -> Harness {
     let sets = ReplicaSetController::new(Rng::seeded(1));
-    Harness::new(vec![Box::new(DeploymentController), Box::new(sets)], fixture)
+    Harness::new(
+        vec![Box::new(DeploymentController), Box::new(sets)],
+        fixture,
+    )
 }
 
 /// `<replicas of each set>`, oldest first.
 fn sizes(h: &Harness) -> Vec<i64> {
     let view = h.world.view();
     let mut sets: Vec<_> = view.list(&REPLICA_SETS, None).collect();
-    sets.sort_by_key(|set| set.value(None)["metadata"]["annotations"]["deployment.kubernetes.io/revision"].to_string());
-    sets.iter().map(|set| set.value(None)["spec"]["replicas"].as_i64().unwrap()).collect()
+    sets.sort_by_key(|set| {
+        set.value(None)["metadata"]["annotations"]["deployment.kubernetes.io/revision"].to_string()
+    });
+    sets.iter()
+        .map(|set| set.value(None)["spec"]["replicas"].as_i64().unwrap())
+        .collect()
 }
 
 fn run_to_the_end(h: &mut Harness) {
@@ -42,10 +49,26 @@ fn a_new_deployment_gets_its_pods_and_says_that_it_is_available() {
         h.world.conditions("deployment/web"),
         "Available=True MinimumReplicasAvailable, Progressing=True NewReplicaSetAvailable"
     );
-    assert_eq!(h.world.field("deployment/web", "status.availableReplicas"), "3");
-    assert_eq!(h.world.field("deployment/web", "status.observedGeneration"), "1");
-    assert_eq!(h.world.field("deployment/web", "metadata.annotations").matches("revision\":\"1\"").count(), 1);
-    assert!(h.world.log.contains("Normal ScalingReplicaSet Scaled up replica set web-"));
+    assert_eq!(
+        h.world.field("deployment/web", "status.availableReplicas"),
+        "3"
+    );
+    assert_eq!(
+        h.world.field("deployment/web", "status.observedGeneration"),
+        "1"
+    );
+    assert_eq!(
+        h.world
+            .field("deployment/web", "metadata.annotations")
+            .matches("revision\":\"1\"")
+            .count(),
+        1
+    );
+    assert!(
+        h.world
+            .log
+            .contains("Normal ScalingReplicaSet Scaled up replica set web-")
+    );
 }
 
 #[test]
@@ -60,8 +83,15 @@ fn a_rolling_update_never_has_too_few_available_or_too_many_pods() {
         h.run_pods();
     }
     assert_eq!(sizes(&h), [0, 4]);
-    assert_eq!(h.world.field("deployment/web", "status.updatedReplicas"), "4");
-    assert!(h.world.conditions("deployment/web").contains("Progressing=True NewReplicaSetAvailable"));
+    assert_eq!(
+        h.world.field("deployment/web", "status.updatedReplicas"),
+        "4"
+    );
+    assert!(
+        h.world
+            .conditions("deployment/web")
+            .contains("Progressing=True NewReplicaSetAvailable")
+    );
 }
 
 #[test]
@@ -109,11 +139,17 @@ fn undo_takes_the_earlier_set_again_with_a_new_revision() {
     run_to_the_end(&mut h);
     assert_eq!(sizes(&h), [0, 1]);
     let annotations = h.world.field("deployment/web", "metadata.annotations");
-    assert!(annotations.contains("\"deployment.kubernetes.io/revision\":\"3\""), "{annotations}");
+    assert!(
+        annotations.contains("\"deployment.kubernetes.io/revision\":\"3\""),
+        "{annotations}"
+    );
     let view = h.world.view();
     let history: Vec<String> = view
         .list(&REPLICA_SETS, None)
-        .map(|set| set.value(None)["metadata"]["annotations"]["deployment.kubernetes.io/revision-history"].to_string())
+        .map(|set| {
+            set.value(None)["metadata"]["annotations"]["deployment.kubernetes.io/revision-history"]
+                .to_string()
+        })
         .collect();
     assert!(history.contains(&"\"1\"".to_owned()), "{history:?}");
 }
@@ -123,9 +159,17 @@ fn a_stalled_rollout_is_reported_at_its_deadline_and_not_before() {
     let mut h = harness("deployment/web replicas=1 spec.progressDeadlineSeconds=600");
     h.run_until_idle();
     h.advance(Duration::from_secs(599));
-    assert!(h.world.conditions("deployment/web").ends_with("Progressing=True ReplicaSetUpdated"));
+    assert!(
+        h.world
+            .conditions("deployment/web")
+            .ends_with("Progressing=True ReplicaSetUpdated")
+    );
     h.advance(Duration::from_secs(1));
-    assert!(h.world.conditions("deployment/web").ends_with("Progressing=False ProgressDeadlineExceeded"));
+    assert!(
+        h.world
+            .conditions("deployment/web")
+            .ends_with("Progressing=False ProgressDeadlineExceeded")
+    );
 }
 
 #[test]
@@ -151,7 +195,11 @@ fn a_paused_deployment_scales_but_does_not_roll() {
     h.apply("deployment/web spec.paused=true image=v2 replicas=3");
     run_to_the_end(&mut h);
     assert_eq!(sizes(&h), [3]);
-    assert!(h.world.conditions("deployment/web").contains("Progressing=Unknown DeploymentPaused"));
+    assert!(
+        h.world
+            .conditions("deployment/web")
+            .contains("Progressing=Unknown DeploymentPaused")
+    );
     h.apply("deployment/web spec.paused=false");
     run_to_the_end(&mut h);
     assert_eq!(sizes(&h), [0, 3]);
@@ -185,11 +233,19 @@ fn old_sets_beyond_the_history_limit_go() {
 #[test]
 fn a_name_that_is_taken_is_counted_as_a_collision() {
     let mut h = harness("deployment/web replicas=1");
-    let template = h.world.view().object(&crate::testing::key_of("deployment/web")).unwrap().value(None);
+    let template = h
+        .world
+        .view()
+        .object(&crate::testing::key_of("deployment/web"))
+        .unwrap()
+        .value(None);
     let hash = crate::workload::template_hash(&template["spec"]["template"], 0);
     h.apply(&format!("rs/web-{hash} replicas=0"));
     h.advance(Duration::from_secs(1));
-    assert_eq!(h.world.field("deployment/web", "status.collisionCount"), "1");
+    assert_eq!(
+        h.world.field("deployment/web", "status.collisionCount"),
+        "1"
+    );
     assert_eq!(h.world.names(&REPLICA_SETS).len(), 2);
 }
 
@@ -203,7 +259,11 @@ fn a_stray_set_is_adopted_and_one_that_no_longer_matches_is_let_go() {
         ",
     );
     h.advance(Duration::from_secs(1));
-    assert!(h.world.field("rs/stray", "metadata.ownerReferences").contains("\"kind\":\"Deployment\""));
+    assert!(
+        h.world
+            .field("rs/stray", "metadata.ownerReferences")
+            .contains("\"kind\":\"Deployment\"")
+    );
     assert_eq!(h.world.field("rs/lost", "metadata.ownerReferences"), "null");
 }
 
@@ -226,7 +286,8 @@ fn a_rollout_goes_on_from_the_highest_revision() {
     run_to_the_end(&mut h);
     let view = h.world.view();
     let set = view.list(&REPLICA_SETS, None).next().unwrap();
-    let annotations = serde_json::json!({"deployment.kubernetes.io/revision": i64::MAX.to_string()});
+    let annotations =
+        serde_json::json!({"deployment.kubernetes.io/revision": i64::MAX.to_string()});
     let body = serde_json::json!({"metadata": {"annotations": annotations}});
     h.world.act(&crate::object::patch(set, None, body)).unwrap();
     h.apply("deployment/web image=v2");

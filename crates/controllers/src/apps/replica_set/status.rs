@@ -7,7 +7,9 @@ use coracle_api::typed::Workload;
 use coracle_api::{LabelSelector, Object};
 use serde_json::{Value, json};
 
-use crate::object::{condition, conditions_of, count, patch_status, remove_condition, set_condition};
+use crate::object::{
+    condition, conditions_of, count, patch_status, remove_condition, set_condition,
+};
 use crate::workload::min_ready;
 use crate::{Action, Context, Failure};
 
@@ -27,14 +29,19 @@ pub(super) struct Counts {
 impl Counts {
     /// Sums the set's cohorts, and reads no pod.
     pub(super) fn of(context: Context<'_>, object: &Object, value: &Value) -> Self {
-        let template = LabelSelector::from_map(Workload(value).spec().template().metadata().labels().json());
+        let template =
+            LabelSelector::from_map(Workload(value).spec().template().metadata().labels().json());
         let mut counts = Self::default();
         for (labels, cohort) in context.pods.controlled_by(object) {
             let (available, next) = cohort.available(min_ready(value), context.now.wall);
             counts.all += cohort.pods().len();
             counts.active += cohort.active;
             counts.available += available;
-            counts.labelled += if template.matches(labels) { cohort.active } else { 0 };
+            counts.labelled += if template.matches(labels) {
+                cohort.active
+            } else {
+                0
+            };
             counts.ready += cohort.ready;
             counts.terminating += cohort.terminating;
             counts.next = counts.next.into_iter().chain(next).min();
@@ -44,15 +51,32 @@ impl Counts {
 }
 
 /// The patch of the status, where it differs.
-pub(super) fn of(context: Context<'_>, object: &Object, value: &Value, counts: &Counts) -> Option<Action> {
+pub(super) fn of(
+    context: Context<'_>,
+    object: &Object,
+    value: &Value,
+    counts: &Counts,
+) -> Option<Action> {
     let now = context.now.wall;
     let mut conditions = conditions_of(value);
     let is_off = counts.active as i64 != Workload(value).spec().replicas().unwrap_or(1);
-    let failure = context.refusals.last().iter().find(|one| is_off && one.changes_pod_count() && one.is_lasting());
+    let failure = context
+        .refusals
+        .last()
+        .iter()
+        .find(|one| is_off && one.changes_pod_count() && one.is_lasting());
     match failure.map(Failure::describe) {
-        // Each attempt names another pod. The first message stays, or each attempt would write the status and wake the set.
+        // Each attempt names another pod. The first message stays, or each attempt would write the
+        // status and wake the set.
         Some((reason, _)) if condition(&conditions, "ReplicaFailure").reason() == reason => {}
-        Some((reason, message)) => set_condition(&mut conditions, "ReplicaFailure", "True", reason, &message, now),
+        Some((reason, message)) => set_condition(
+            &mut conditions,
+            "ReplicaFailure",
+            "True",
+            reason,
+            &message,
+            now,
+        ),
         None => remove_condition(&mut conditions, "ReplicaFailure"),
     }
     let wanted = json!({

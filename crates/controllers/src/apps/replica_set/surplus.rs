@@ -25,7 +25,8 @@ pub(super) struct Ranking {
 }
 
 impl Ranking {
-    /// The next batch of the `surplus` pods; all of them after a refusal, so that the batch can pass over the refused ones.
+    /// The next batch of the `surplus` pods; all of them after a refusal, so that the batch can
+    /// pass over the refused ones.
     pub(super) fn take(
         &mut self,
         context: Context<'_>,
@@ -33,17 +34,32 @@ impl Ranking {
         counts: &Counts,
         surplus: usize,
     ) -> Vec<PodEntry> {
-        let size = if context.refusals.is_empty() { surplus.min(BATCH_MAX) } else { surplus };
+        let size = if context.refusals.is_empty() {
+            surplus.min(BATCH_MAX)
+        } else {
+            surplus
+        };
         let min_ready = min_ready(set.value);
         let now = context.now;
         if now.mono < self.until && self.next.len() >= size {
-            let pods = self.next.drain(..size).filter_map(|key| context.pods.pod(&key));
-            let batch: Vec<PodEntry> =
-                pods.filter(|entry| entry.is_active() && set.controls(&entry.object)).cloned().collect();
+            let pods = self
+                .next
+                .drain(..size)
+                .filter_map(|key| context.pods.pod(&key));
+            let batch: Vec<PodEntry> = pods
+                .filter(|entry| entry.is_active() && set.controls(&entry.object))
+                .cloned()
+                .collect();
             // A rolling update relies on unavailable pods going first.
-            let unavailable =
-                batch.iter().filter(|entry| entry.pod.available_at(min_ready).is_none_or(|at| at > now.wall));
-            if !batch.is_empty() && unavailable.count() == batch.len().min(counts.active - counts.available) {
+            let unavailable = batch.iter().filter(|entry| {
+                entry
+                    .pod
+                    .available_at(min_ready)
+                    .is_none_or(|at| at > now.wall)
+            });
+            if !batch.is_empty()
+                && unavailable.count() == batch.len().min(counts.active - counts.available)
+            {
                 return batch;
             }
         }
@@ -55,9 +71,17 @@ impl Ranking {
             set.object,
             min_ready,
             &active,
-            if share > BATCH_MAX { share.max(size) } else { size },
+            if share > BATCH_MAX {
+                share.max(size)
+            } else {
+                size
+            },
         );
-        self.next = ranked.iter().skip(size).map(|entry| entry.object.key().clone()).collect();
+        self.next = ranked
+            .iter()
+            .skip(size)
+            .map(|entry| entry.object.key().clone())
+            .collect();
         self.until = now.mono + RANKING_LIFE;
         ranked.truncate(size);
         ranked

@@ -98,13 +98,26 @@ fn a_pod_is_available_after_min_ready_seconds() {
 #[test]
 fn a_refused_create_is_reported_and_retried_with_back_off() {
     let mut h = Harness::new(vec![Box::new(controller())], "rs/web replicas=2");
-    h.world.refuse = Some(("create Pod".into(), "pods \"web\" is forbidden: exceeded quota"));
+    h.world.refuse = Some((
+        "create Pod".into(),
+        "pods \"web\" is forbidden: exceeded quota",
+    ));
     h.advance(Duration::from_millis(40));
-    assert_eq!(h.world.conditions("rs/web"), "ReplicaFailure=True FailedCreate");
-    let creates = h.world.log.lines().filter(|line| line.starts_with("create")).count();
+    assert_eq!(
+        h.world.conditions("rs/web"),
+        "ReplicaFailure=True FailedCreate"
+    );
+    let creates = h
+        .world
+        .log
+        .lines()
+        .filter(|line| line.starts_with("create"))
+        .count();
     // At once, and after 5, 10, 20 ms.
     assert_eq!(creates, 4);
-    assert!(h.world.log.contains("Warning FailedCreate Error creating: pods \"web\" is forbidden: exceeded quota"));
+    assert!(h.world.log.contains(
+        "Warning FailedCreate Error creating: pods \"web\" is forbidden: exceeded quota"
+    ));
     h.world.refuse = None;
     h.advance(Duration::from_secs(1));
     assert_eq!(h.world.names(&PODS).len(), 2);
@@ -123,8 +136,13 @@ fn a_thousand_pods_take_few_rounds() {
 /// Lets every pod that is there fail, as a node does that has no place for it; how many there were.
 fn refuse_pods(h: &mut Harness) -> usize {
     let view = h.world.view();
-    let is_new = |pod: &&std::sync::Arc<coracle_api::Object>| pod.value(None)["status"]["phase"].is_null();
-    let new: Vec<String> = view.list(&PODS, None).filter(is_new).map(|pod| pod.key().name.to_string()).collect();
+    let is_new =
+        |pod: &&std::sync::Arc<coracle_api::Object>| pod.value(None)["status"]["phase"].is_null();
+    let new: Vec<String> = view
+        .list(&PODS, None)
+        .filter(is_new)
+        .map(|pod| pod.key().name.to_string())
+        .collect();
     for name in &new {
         h.apply(&format!("pod/{name} phase=Failed"));
     }
@@ -143,7 +161,13 @@ fn pods_that_fail_at_once_are_replaced_with_a_back_off() {
         h.advance(Duration::from_millis(50));
     }
     assert_eq!(created, [0, 0, 1, 3, 7, 15, 31, 63]);
-    assert!(h.world.log.contains("Warning BackOff Back-off 64s creating pods: pod web-"), "{}", h.world.log);
+    assert!(
+        h.world
+            .log
+            .contains("Warning BackOff Back-off 64s creating pods: pod web-"),
+        "{}",
+        h.world.log
+    );
     // Another template is tried at once.
     h.apply("rs/web image=v2");
     h.run_until_idle();
@@ -173,7 +197,8 @@ fn a_pod_that_is_not_available_yet_goes_before_one_that_is() {
         ",
     );
     h.advance(Duration::from_secs(20));
-    // Alone on its node, and ready for a moment: by the other rules one of the two neighbours would go.
+    // Alone on its node, and ready for a moment: by the other rules one of the two neighbours would
+    // go.
     h.apply("pod/web-2 ready=true");
     h.apply("rs/web replicas=2");
     h.run_until_idle();
@@ -199,7 +224,14 @@ fn large_pods_are_created_one_at_a_time() {
             },
             &key,
         );
-        assert_eq!(outcome.actions.iter().filter(|action| action.verb() == crate::Verb::Create).count(), 1);
+        assert_eq!(
+            outcome
+                .actions
+                .iter()
+                .filter(|action| action.verb() == crate::Verb::Create)
+                .count(),
+            1
+        );
     }
 }
 
@@ -217,15 +249,23 @@ fn the_status_follows_while_full_batches_are_created() {
 
 #[test]
 fn a_name_that_is_taken_is_drawn_again() {
-    let mut h = Harness::new(vec![Box::new(controller())], "rs/web replicas=1\npod/web-wsj4b");
+    let mut h = Harness::new(
+        vec![Box::new(controller())],
+        "rs/web replicas=1\npod/web-wsj4b",
+    );
     h.run_until_idle();
     assert_eq!(h.world.names(&PODS), ["web-425vg", "web-wsj4b"]);
     assert!(!h.world.log.contains("create Pod/web-wsj4b"));
 }
 
 fn large_set() -> Harness {
-    let pods: Vec<String> = (0..600).map(|n| format!("pod/web-{n} owner=rs/web ready=true node=n1")).collect();
-    let mut h = Harness::new(vec![Box::new(controller())], &format!("rs/web replicas=600\n{}", pods.join("\n")));
+    let pods: Vec<String> = (0..600)
+        .map(|n| format!("pod/web-{n} owner=rs/web ready=true node=n1"))
+        .collect();
+    let mut h = Harness::new(
+        vec![Box::new(controller())],
+        &format!("rs/web replicas=600\n{}", pods.join("\n")),
+    );
     h.advance(STATUS_LAG_MAX);
     h
 }
@@ -240,7 +280,11 @@ fn a_new_leader_reads_all_pods_before_it_creates_any() {
 #[test]
 fn a_pod_that_turns_unready_after_the_ranking_of_a_large_set_still_goes_first() {
     let mut h = large_set();
-    for lines in ["rs/web replicas=599", "rs/web replicas=598", "pod/web-500 ready=false\nrs/web replicas=597"] {
+    for lines in [
+        "rs/web replicas=599",
+        "rs/web replicas=598",
+        "pod/web-500 ready=false\nrs/web replicas=597",
+    ] {
         h.change(lines);
         h.advance(STATUS_LAG_MAX);
     }

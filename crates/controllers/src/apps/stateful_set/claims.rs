@@ -1,8 +1,11 @@
 //! The claims of a StatefulSet, named `TEMPLATE-SET-ORDINAL`.
 //!
-//! The controller never deletes a claim. It sets the claim's owner by the retention policy, and the garbage collector deletes.
+//! The controller never deletes a claim. It sets the claim's owner by the retention policy, and the
+//! garbage collector deletes.
 
-use coracle_api::resources::{PERSISTENT_VOLUME_CLAIM, PERSISTENT_VOLUME_CLAIMS, POD, STATEFUL_SET};
+use coracle_api::resources::{
+    PERSISTENT_VOLUME_CLAIM, PERSISTENT_VOLUME_CLAIMS, POD, STATEFUL_SET,
+};
 use coracle_api::typed::{List, PersistentVolumeClaim, StringMap, Volume};
 use coracle_api::{Gvk, Object, ObjectKey, OwnerReference};
 use coracle_store::View;
@@ -15,8 +18,12 @@ use crate::object::{controller_reference, from_template, owner_references, patch
 
 /// The sets that a claim may belong to. The names of templates and of sets may both contain dashes.
 pub(super) fn sets_of(view: &View, claim: &Object) -> Vec<ObjectKey> {
-    let Some((stem, _)) = split(claim.key()) else { return Vec::new() };
-    stem.match_indices('-').filter_map(|(at, _)| set_named(view, &claim.key().namespace, &stem[at + 1..])).collect()
+    let Some((stem, _)) = split(claim.key()) else {
+        return Vec::new();
+    };
+    stem.match_indices('-')
+        .filter_map(|(at, _)| set_named(view, &claim.key().namespace, &stem[at + 1..]))
+        .collect()
 }
 
 impl Ordinals<'_> {
@@ -25,15 +32,22 @@ impl Ordinals<'_> {
     }
 
     fn has_template(&self, name: &str) -> bool {
-        self.templates().any(|template| template.metadata().name() == name)
+        self.templates()
+            .any(|template| template.metadata().name() == name)
     }
 
     /// Each template with the key of its claim.
-    pub(super) fn claims(&self, ordinal: i64) -> impl Iterator<Item = (PersistentVolumeClaim<'_>, ObjectKey)> {
+    pub(super) fn claims(
+        &self,
+        ordinal: i64,
+    ) -> impl Iterator<Item = (PersistentVolumeClaim<'_>, ObjectKey)> {
         let set = self.round.set.object.key();
         self.templates().map(move |template| {
             let name = format!("{}-{}-{ordinal}", template.metadata().name(), set.name);
-            (template, ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &set.namespace, &name))
+            (
+                template,
+                ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, &set.namespace, &name),
+            )
         })
     }
 
@@ -43,11 +57,15 @@ impl Ordinals<'_> {
             json!({"name": template.metadata().name(), "persistentVolumeClaim": {"claimName": &*key.name}})
         });
         let others = of_template.filter(|volume| !self.has_template(volume.name()));
-        claimed.chain(others.map(|volume| volume.json().clone())).collect()
+        claimed
+            .chain(others.map(|volume| volume.json().clone()))
+            .collect()
     }
 
     pub(super) fn missing_claims(&self, ordinal: i64) -> impl Iterator<Item = Action> {
-        let missing = self.claims(ordinal).filter(|(_, key)| self.round.context.view.object(key).is_none());
+        let missing = self
+            .claims(ordinal)
+            .filter(|(_, key)| self.round.context.view.object(key).is_none());
         missing.map(move |(template, key)| {
             let mut object = from_template(template.json(), &PERSISTENT_VOLUME_CLAIM, &key.name);
             for (name, value) in StringMap(&self.spec.selector()["matchLabels"]).entries() {
@@ -60,12 +78,14 @@ impl Ordinals<'_> {
         })
     }
 
-    /// A claim that is being deleted, or has lost its owners. A new pod would write to a volume that is about to go.
+    /// A claim that is being deleted, or has lost its owners. A new pod would write to a volume
+    /// that is about to go.
     pub(super) fn doomed_claim(&self, ordinal: i64) -> Option<ObjectKey> {
         let view = self.round.context.view;
-        self.claims(ordinal)
-            .map(|(_, key)| key)
-            .find(|key| view.object(key).is_some_and(|claim| claim.is_terminating() || is_garbage(view, claim)))
+        self.claims(ordinal).map(|(_, key)| key).find(|key| {
+            view.object(key)
+                .is_some_and(|claim| claim.is_terminating() || is_garbage(view, claim))
+        })
     }
 
     /// The object whose deletion takes the claims of an ordinal along.
@@ -75,40 +95,63 @@ impl Ordinals<'_> {
             Some(entry) if policy.when_scaled() == "Delete" && !self.wanted.contains(&ordinal) => {
                 Some((&*entry.object, POD))
             }
-            _ => (policy.when_deleted() == "Delete").then_some((self.round.set.object, STATEFUL_SET)),
+            _ => {
+                (policy.when_deleted() == "Delete").then_some((self.round.set.object, STATEFUL_SET))
+            }
         }
     }
 
     /// Brings the owners of the claims in line with the retention policy.
     pub(super) fn retain_claims(&self) -> impl Iterator<Item = Action> {
         let namespace = &self.round.set.object.key().namespace;
-        let claims = self.round.context.view.list(&PERSISTENT_VOLUME_CLAIMS, Some(namespace));
-        claims.take_while(|_| !self.templates().is_empty()).filter_map(|claim| self.retain(claim))
+        let claims = self
+            .round
+            .context
+            .view
+            .list(&PERSISTENT_VOLUME_CLAIMS, Some(namespace));
+        claims
+            .take_while(|_| !self.templates().is_empty())
+            .filter_map(|claim| self.retain(claim))
     }
 
     /// Whether the claims of an ordinal have the owners that the retention policy asks for.
     pub(super) fn has_right_owners(&self, ordinal: i64) -> bool {
         let view = self.round.context.view;
-        self.claims(ordinal).filter_map(|(_, key)| view.object(&key)).all(|claim| self.retain(claim).is_none())
+        self.claims(ordinal)
+            .filter_map(|(_, key)| view.object(&key))
+            .all(|claim| self.retain(claim).is_none())
     }
 
     fn retain(&self, claim: &Object) -> Option<Action> {
         let set = self.round.set.object;
         let (stem, ordinal) = split(claim.key())?;
-        stem.strip_suffix(&*set.key().name)?.strip_suffix('-').filter(|name| self.has_template(name))?;
+        stem.strip_suffix(&*set.key().name)?
+            .strip_suffix('-')
+            .filter(|name| self.has_template(name))?;
         let pod = self.pods.get(&ordinal);
-        let own = [set.metadata().uid.as_ref(), pod.and_then(|entry| entry.uid())];
+        let own = [
+            set.metadata().uid.as_ref(),
+            pod.and_then(|entry| entry.uid()),
+        ];
         let is_own = |reference: &OwnerReference| own.contains(&Some(&reference.uid));
         let present = claim.metadata().controller();
         let wanted = self.owner(ordinal);
-        // A claim of another controller stays as it is. So does a free claim that no pod of the set uses.
+        // A claim of another controller stays as it is. So does a free claim that no pod of the set
+        // uses.
         if !present.map_or(pod.is_some(), is_own)
-            || present.map(|owner| &owner.uid) == wanted.as_ref().and_then(|(owner, _)| owner.metadata().uid.as_ref())
+            || present.map(|owner| &owner.uid)
+                == wanted
+                    .as_ref()
+                    .and_then(|(owner, _)| owner.metadata().uid.as_ref())
         {
             return None;
         }
         let wanted = wanted.map(|(owner, gvk)| controller_reference(owner, &gvk));
         let references = owner_references(claim, |reference| !is_own(reference), wanted);
-        Some(patch(claim, None, json!({"metadata": {"ownerReferences": references}})))
+        Some(patch(
+            claim,
+            None,
+            json!({"metadata": {"ownerReferences": references}}),
+        ))
     }
 }

@@ -10,8 +10,13 @@ const PARTITION: &str = "spec.updateStrategy.rollingUpdate.partition";
 const RETENTION: &str = "spec.persistentVolumeClaimRetentionPolicy";
 
 fn set(fields: &str) -> Harness {
-    let mut h =
-        Harness::new(vec![Box::new(StatefulSetController::default()), Box::new(GarbageCollector::default())], "");
+    let mut h = Harness::new(
+        vec![
+            Box::new(StatefulSetController::default()),
+            Box::new(GarbageCollector::default()),
+        ],
+        "",
+    );
     h.change(&format!("sts/db replicas=3 {fields}"));
     h
 }
@@ -24,21 +29,36 @@ fn running(fields: &str) -> Harness {
 
 /// `ORDINAL:IMAGE` of each pod.
 fn pods(h: &Harness) -> String {
-    h.show(&PODS, |pod| format!("{}:{}", pod["metadata"]["labels"][INDEX_LABEL], pod["spec"]["containers"][0]["image"]))
+    h.show(&PODS, |pod| {
+        format!(
+            "{}:{}",
+            pod["metadata"]["labels"][INDEX_LABEL], pod["spec"]["containers"][0]["image"]
+        )
+    })
 }
 
 fn revisions(h: &Harness) -> String {
     h.show(&CONTROLLER_REVISIONS, |one| {
-        format!("{}:{}", one["revision"], one["data"]["spec"]["template"]["spec"]["containers"][0]["image"])
+        format!(
+            "{}:{}",
+            one["revision"], one["data"]["spec"]["template"]["spec"]["containers"][0]["image"]
+        )
     })
 }
 
 fn claims(h: &Harness) -> String {
-    h.world.names(&PERSISTENT_VOLUME_CLAIMS).join(" ").replace("my-data-db-", "")
+    h.world
+        .names(&PERSISTENT_VOLUME_CLAIMS)
+        .join(" ")
+        .replace("my-data-db-", "")
 }
 
 fn deletions(h: &Harness) -> String {
-    h.world.log.lines().filter_map(|line| line.strip_prefix("delete Pod/db-")).collect()
+    h.world
+        .log
+        .lines()
+        .filter_map(|line| line.strip_prefix("delete Pod/db-"))
+        .collect()
 }
 
 fn is_rolled_out(h: &Harness) -> bool {
@@ -49,7 +69,10 @@ fn is_rolled_out(h: &Harness) -> bool {
 fn a_pod_is_created_when_the_one_before_it_is_available() {
     let mut h = set("spec.minReadySeconds=10");
     h.change("pod/db-0 ready=true");
-    assert_eq!(h.status("sts/db", "replicas readyReplicas availableReplicas"), "1 1 0");
+    assert_eq!(
+        h.status("sts/db", "replicas readyReplicas availableReplicas"),
+        "1 1 0"
+    );
     h.advance(Duration::from_secs(10));
     assert_eq!(pods(&h), "0:v1 1:v1");
 }
@@ -88,10 +111,16 @@ fn pods_below_the_partition_keep_their_revision_also_when_they_are_replaced() {
     h.world.remove("pod/db-5");
     h.world.remove("pod/db-6");
     h.roll_out();
-    assert_eq!((pods(&h).as_str(), is_rolled_out(&h)), ("5:v1 6:v1 7:v2", false));
+    assert_eq!(
+        (pods(&h).as_str(), is_rolled_out(&h)),
+        ("5:v1 6:v1 7:v2", false)
+    );
     h.change(&format!("sts/db {PARTITION}=0"));
     h.roll_out();
-    assert_eq!((pods(&h).as_str(), is_rolled_out(&h)), ("5:v2 6:v2 7:v2", true));
+    assert_eq!(
+        (pods(&h).as_str(), is_rolled_out(&h)),
+        ("5:v2 6:v2 7:v2", true)
+    );
     assert_eq!(revisions(&h), "2:v2");
 }
 
@@ -129,7 +158,10 @@ fn a_set_that_is_created_again_adopts_its_pods_and_revisions_without_a_restart()
     h.world.delete(&key_of("sts/db"), Some("Orphan")).unwrap();
     h.change("pod/db-3 label=app:db phase=Failed \n pod/db-01 label=app:db");
     h.change("sts/db replicas=3");
-    assert_eq!((deletions(&h).as_str(), revisions(&h).as_str()), ("3", "1:v1"));
+    assert_eq!(
+        (deletions(&h).as_str(), revisions(&h).as_str()),
+        ("3", "1:v1")
+    );
     assert_eq!(h.status("sts/db", "replicas updatedReplicas"), "3 3");
 }
 
@@ -155,13 +187,25 @@ fn a_pod_that_fails_again_and_again_backs_off_alone() {
 
 #[test]
 fn a_pod_is_created_after_its_claim_which_replaces_the_volume_of_its_name() {
-    let mut h = set(&format!(r#"{CLAIMS} spec.template.spec.volumes=[{{"name":"my-data"}},{{"name":"tmp"}}]"#));
-    assert!(h.world.log.contains("create PersistentVolumeClaim/my-data-db-0\ncreate Pod/db-0"));
+    let mut h = set(&format!(
+        r#"{CLAIMS} spec.template.spec.volumes=[{{"name":"my-data"}},{{"name":"tmp"}}]"#
+    ));
+    assert!(
+        h.world
+            .log
+            .contains("create PersistentVolumeClaim/my-data-db-0\ncreate Pod/db-0")
+    );
     let volumes = json!([{"name": "my-data", "persistentVolumeClaim": {"claimName": "my-data-db-0"}}, {"name": "tmp"}]);
-    assert_eq!(h.world.field("pod/db-0", "spec.volumes"), volumes.to_string());
+    assert_eq!(
+        h.world.field("pod/db-0", "spec.volumes"),
+        volumes.to_string()
+    );
     h.world.remove("pvc/my-data-db-0");
     h.change("");
-    assert_eq!(h.world.field("pvc/my-data-db-0", "metadata.labels.app"), "db");
+    assert_eq!(
+        h.world.field("pvc/my-data-db-0", "metadata.labels.app"),
+        "db"
+    );
 }
 
 #[test]
@@ -173,9 +217,14 @@ fn the_retention_policy_says_which_claims_outlive_scaling_and_deletion() {
         ("Delete", "Delete", "0", ""),
     ] {
         let mut h = running(CLAIMS);
-        h.change(&format!("sts/db {RETENTION}.whenScaled={scaled} {RETENTION}.whenDeleted={deleted} image=v2"));
+        h.change(&format!(
+            "sts/db {RETENTION}.whenScaled={scaled} {RETENTION}.whenDeleted={deleted} image=v2"
+        ));
         h.roll_out();
-        assert!(!h.world.log.contains("delete PersistentVolumeClaim"), "an update keeps the data");
+        assert!(
+            !h.world.log.contains("delete PersistentVolumeClaim"),
+            "an update keeps the data"
+        );
         h.change("sts/db replicas=1");
         assert_eq!(claims(&h), after_scaling);
         h.world.remove("sts/db");
@@ -207,17 +256,26 @@ fn a_pod_waits_until_its_terminating_claim_is_gone() {
 fn two_billion_replicas_that_are_refused_cost_one_request_at_a_time() {
     let mut h = set(&format!("{PARALLEL} replicas=0"));
     h.world.refuse = Some(("create Pod".into(), "exceeded quota"));
-    h.change(&format!("sts/db replicas={0} spec.ordinals.start={0}", i32::MAX));
-    assert!(
-        h.world.log.contains("FailedCreate create Pod db-2147483647 in StatefulSet db failed error: exceeded quota")
-    );
+    h.change(&format!(
+        "sts/db replicas={0} spec.ordinals.start={0}",
+        i32::MAX
+    ));
+    assert!(h.world.log.contains(
+        "FailedCreate create Pod db-2147483647 in StatefulSet db failed error: exceeded quota"
+    ));
     assert!(!h.world.log.contains("db-2147483648"));
 }
 
 #[test]
 fn a_pod_uses_a_restored_claim_whose_owner_is_of_an_unknown_kind() {
     let owner = r#"{"apiVersion":"example.com/v1","kind":"Database","name":"db","uid":"d"}"#;
-    let h = set(&format!("{CLAIMS} \n pvc/my-data-db-0 metadata.ownerReferences=[{owner}]"));
+    let h = set(&format!(
+        "{CLAIMS} \n pvc/my-data-db-0 metadata.ownerReferences=[{owner}]"
+    ));
     assert_eq!(pods(&h), "0:v1");
-    assert!(!h.world.log.contains("PersistentVolumeClaim"), "{}", h.world.log);
+    assert!(
+        !h.world.log.contains("PersistentVolumeClaim"),
+        "{}",
+        h.world.log
+    );
 }

@@ -4,7 +4,9 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use coracle_api::typed::{HPAScalingRules, HorizontalPodAutoscalerBehavior, HorizontalPodAutoscalerSpec};
+use coracle_api::typed::{
+    HPAScalingRules, HorizontalPodAutoscalerBehavior, HorizontalPodAutoscalerSpec,
+};
 use coracle_base::Instant;
 
 /// The entries of each list. The longest window has 240 rounds; each change of the spec adds one.
@@ -28,7 +30,11 @@ impl Series {
 
     fn within(&self, seconds: i64, now: Instant) -> impl Iterator<Item = i64> {
         let window = Duration::from_secs(seconds.unsigned_abs());
-        self.0.iter().rev().take_while(move |(at, _)| now.saturating_since(*at) < window).map(|(_, number)| *number)
+        self.0
+            .iter()
+            .rev()
+            .take_while(move |(at, _)| now.saturating_since(*at) < window)
+            .map(|(_, number)| *number)
     }
 }
 
@@ -60,10 +66,12 @@ impl History {
             self.proposals.push(current, now);
         }
         let recent = |rules: HPAScalingRules<'_>, default| {
-            self.proposals.within(rules.stabilization_window_seconds().unwrap_or(default), now)
+            self.proposals
+                .within(rules.stabilization_window_seconds().unwrap_or(default), now)
         };
         let lowest = recent(behavior.scale_up(), 0).fold(proposal, i64::min);
-        let highest = recent(behavior.scale_down(), SCALE_DOWN_WINDOW_SECONDS).fold(proposal, i64::max);
+        let highest =
+            recent(behavior.scale_down(), SCALE_DOWN_WINDOW_SECONDS).fold(proposal, i64::max);
         self.proposals.push(proposal, now);
         let stable = current.clamp(lowest, highest);
         let verdict = match stable.cmp(&proposal) {
@@ -91,28 +99,73 @@ impl History {
         let least = spec.min_replicas().unwrap_or(1);
         let most = spec.max_replicas();
         // Without a behavior Kubernetes doubles at most, but always allows four.
-        let ceiling = self.reach(spec.behavior().scale_up(), 1, current, now).unwrap_or((2 * current).max(4));
-        let floor = self.reach(spec.behavior().scale_down(), -1, current, now).unwrap_or(0);
+        let ceiling = self
+            .reach(spec.behavior().scale_up(), 1, current, now)
+            .unwrap_or((2 * current).max(4));
+        let floor = self
+            .reach(spec.behavior().scale_down(), -1, current, now)
+            .unwrap_or(0);
         if wanted > ceiling && ceiling < most {
-            (ceiling, ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate"))
+            (
+                ceiling,
+                (
+                    "ScaleUpLimit",
+                    "the desired replica count is increasing faster than the maximum scale rate",
+                ),
+            )
         } else if wanted > most {
-            (most, ("TooManyReplicas", "the desired replica count is more than the maximum replica count"))
+            (
+                most,
+                (
+                    "TooManyReplicas",
+                    "the desired replica count is more than the maximum replica count",
+                ),
+            )
         } else if wanted < floor && floor > least {
-            (floor, ("ScaleDownLimit", "the desired replica count is decreasing faster than the maximum scale rate"))
+            (
+                floor,
+                (
+                    "ScaleDownLimit",
+                    "the desired replica count is decreasing faster than the maximum scale rate",
+                ),
+            )
         } else if wanted < least {
-            (least, ("TooFewReplicas", "the desired replica count is less than the minimum replica count"))
+            (
+                least,
+                (
+                    "TooFewReplicas",
+                    "the desired replica count is less than the minimum replica count",
+                ),
+            )
         } else {
-            (wanted, ("DesiredWithinRange", "the desired count is within the acceptable range"))
+            (
+                wanted,
+                (
+                    "DesiredWithinRange",
+                    "the desired count is within the acceptable range",
+                ),
+            )
         }
     }
 
-    /// The farthest size that the policies allow, upward for a `sign` of 1 and downward for -1. `None` without policies.
-    fn reach(&self, rules: HPAScalingRules<'_>, sign: i64, current: i64, now: Instant) -> Option<i64> {
+    /// The farthest size that the policies allow, upward for a `sign` of 1 and downward for -1.
+    /// `None` without policies.
+    fn reach(
+        &self,
+        rules: HPAScalingRules<'_>,
+        sign: i64,
+        current: i64,
+        now: Instant,
+    ) -> Option<i64> {
         let distances = rules.policies().map(|policy| {
             let changed: i64 = self.changes.within(policy.period_seconds(), now).sum();
             let start = (current - changed).clamp(0, i32::MAX.into());
             let value = policy.value();
-            let step = if policy.r#type() == "Percent" { (start * value + 99) / 100 } else { value };
+            let step = if policy.r#type() == "Percent" {
+                (start * value + 99) / 100
+            } else {
+                value
+            };
             (step - sign * (current - start)).max(0)
         });
         let distance = match rules.select_policy().unwrap_or_default() {

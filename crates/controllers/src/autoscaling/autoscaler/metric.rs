@@ -1,4 +1,5 @@
-//! An item of `spec.metrics`: the request for its values, its name in messages, and its item of the status.
+//! An item of `spec.metrics`: the request for its values, its name in messages, and its item of the
+//! status.
 
 use coracle_api::resources::API_SERVICES;
 use coracle_api::typed::{MetricSource, MetricSpec};
@@ -28,24 +29,62 @@ impl<'a> Metric<'a> {
             "External" => ("external", "FailedGetExternalMetric"),
             _ => ("resource", "FailedGetResourceMetric"),
         };
-        Self { kind, field, source: MetricSource(&metric.json()[field]), failure_reason }
+        Self {
+            kind,
+            field,
+            source: MetricSource(&metric.json()[field]),
+            failure_reason,
+        }
     }
 
-    /// The read of the metrics API that has this metric. Adapters serve the custom and the external API as APIServices.
-    pub(super) fn request(&self, view: &View, autoscaler: &ObjectKey, pods: &LabelSelector) -> Action {
+    /// The read of the metrics API that has this metric. Adapters serve the custom and the external
+    /// API as APIServices.
+    pub(super) fn request(
+        &self,
+        view: &View,
+        autoscaler: &ObjectKey,
+        pods: &LabelSelector,
+    ) -> Action {
         let name = self.source.metric().name();
-        let series = LabelSelector::from_value(self.source.metric().selector()).unwrap_or_default().to_string();
-        let has_newer = view.object(&ObjectKey::new(API_SERVICES, "", "v1beta2.custom.metrics.k8s.io")).is_some();
-        let custom = if has_newer { "custom.metrics.k8s.io/v1beta2" } else { "custom.metrics.k8s.io/v1beta1" };
+        let series = LabelSelector::from_value(self.source.metric().selector())
+            .unwrap_or_default()
+            .to_string();
+        let has_newer = view
+            .object(&ObjectKey::new(
+                API_SERVICES,
+                "",
+                "v1beta2.custom.metrics.k8s.io",
+            ))
+            .is_some();
+        let custom = if has_newer {
+            "custom.metrics.k8s.io/v1beta2"
+        } else {
+            "custom.metrics.k8s.io/v1beta1"
+        };
         let (api, rest, mut query) = match self.kind {
-            "External" => ("external.metrics.k8s.io/v1beta1", name.to_owned(), vec![("labelSelector", series)]),
-            "Object" => (custom, format!("{}/{name}", self.described(view)), vec![("metricLabelSelector", series)]),
+            "External" => (
+                "external.metrics.k8s.io/v1beta1",
+                name.to_owned(),
+                vec![("labelSelector", series)],
+            ),
+            "Object" => (
+                custom,
+                format!("{}/{name}", self.described(view)),
+                vec![("metricLabelSelector", series)],
+            ),
             "Pods" => (
                 custom,
                 format!("pods/*/{name}"),
-                vec![("labelSelector", pods.to_string()), ("metricLabelSelector", series)],
+                vec![
+                    ("labelSelector", pods.to_string()),
+                    ("metricLabelSelector", series),
+                ],
             ),
-            _ => ("metrics.k8s.io/v1beta1", "pods".to_owned(), vec![("labelSelector", pods.to_string())]),
+            _ => (
+                "metrics.k8s.io/v1beta1",
+                "pods".to_owned(),
+                vec![("labelSelector", pods.to_string())],
+            ),
         };
         query.retain(|(_, value)| !value.is_empty());
         Action::Get {
@@ -63,7 +102,10 @@ impl<'a> Metric<'a> {
         let name = object.name();
         let registry = view.registry();
         let group = version.split_once('/').map_or("", |(group, _)| group);
-        match registry.resources_of(group).find(|resource| resource.gvk.kind == kind) {
+        match registry
+            .resources_of(group)
+            .find(|resource| resource.gvk.kind == kind)
+        {
             _ if group.is_empty() && kind == "Namespace" => "metrics".to_owned(),
             Some(resource) => format!("{}/{name}", resource.published()),
             // The adapter's refusal names the unknown kind.
@@ -76,7 +118,11 @@ impl<'a> Metric<'a> {
         if resource.is_empty() {
             return format!("{} metric {}", self.field, self.source.metric().name());
         }
-        let whose = if self.kind == "Resource" { "" } else { " container" };
+        let whose = if self.kind == "Resource" {
+            ""
+        } else {
+            " container"
+        };
         let how = if self.source.target().average_utilization().is_none() {
             ""
         } else {

@@ -1,6 +1,7 @@
 //! From the values of one metric to the number of replicas that would meet its target.
 //!
-//! Amounts are thousandths in floats: they are whole numbers in practice, and no value of an adapter can overflow them.
+//! Amounts are thousandths in floats: they are whole numbers in practice, and no value of an
+//! adapter can overflow them.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -8,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::typed::{
-    Container, FromJson, HPAScalingRules, HorizontalPodAutoscalerSpec, MetricSource, MetricTarget, ObjectReference,
-    Pod, PodStatus, ResourceRequirements,
+    Container, FromJson, HPAScalingRules, HorizontalPodAutoscalerSpec, MetricSource, MetricTarget,
+    ObjectReference, Pod, PodStatus, ResourceRequirements,
 };
 use coracle_api::{LabelSelector, Quantity, Response, json};
 use coracle_base::Timestamp;
@@ -22,7 +23,8 @@ use crate::object::value_of;
 
 /// A ratio this close to 1 changes nothing, unless the behavior has a tolerance of its own.
 const TOLERANCE: f64 = 0.1;
-/// For so long after its start, a pod's CPU counts only if the pod was ready during the whole measurement.
+/// For so long after its start, a pod's CPU counts only if the pod was ready during the whole
+/// measurement.
 const CPU_INITIALIZATION: Duration = Duration::from_mins(5);
 /// A pod whose readiness last changed so soon after its start was never ready.
 const INITIAL_READINESS: Duration = Duration::from_secs(30);
@@ -37,7 +39,8 @@ pub(super) struct Target<'a> {
     now: Timestamp,
 }
 
-/// Sums over some pods. A pod's weight is its request for a target utilization, and 1 for a target value.
+/// Sums over some pods. A pod's weight is its request for a target utilization, and 1 for a target
+/// value.
 #[derive(Clone, Copy, Default)]
 struct Group {
     pods: u32,
@@ -46,20 +49,37 @@ struct Group {
 
 impl<'a> Target<'a> {
     pub(super) fn of(
-        Context { view, pods, now, .. }: Context<'_>,
+        Context {
+            view, pods, now, ..
+        }: Context<'_>,
         scale: &'a Scale,
         selector: &LabelSelector,
         spec: HorizontalPodAutoscalerSpec<'_>,
     ) -> Self {
         let pods = pods.selected(&scale.object.key().namespace, selector);
-        let pods = pods.into_iter().filter(|entry| !entry.is_going() && entry.pod.status.phase != "Failed");
-        let tolerance = |rules: HPAScalingRules<'_>| rules.tolerance().map_or(TOLERANCE, Quantity::as_f64);
-        let tolerated = 1.0 - tolerance(spec.behavior().scale_down())..=1.0 + tolerance(spec.behavior().scale_up());
-        Self { scale, pods: pods.filter_map(|entry| value_of(view, &entry.object)).collect(), tolerated, now: now.wall }
+        let pods = pods
+            .into_iter()
+            .filter(|entry| !entry.is_going() && entry.pod.status.phase != "Failed");
+        let tolerance =
+            |rules: HPAScalingRules<'_>| rules.tolerance().map_or(TOLERANCE, Quantity::as_f64);
+        let tolerated = 1.0 - tolerance(spec.behavior().scale_down())
+            ..=1.0 + tolerance(spec.behavior().scale_up());
+        Self {
+            scale,
+            pods: pods
+                .filter_map(|entry| value_of(view, &entry.object))
+                .collect(),
+            tolerated,
+            now: now.wall,
+        }
     }
 
     /// The replicas that a metric asks for, and its `current` for the status.
-    pub(super) fn propose(&self, metric: &Metric<'_>, answer: &Response) -> Result<(i64, Value), String> {
+    pub(super) fn propose(
+        &self,
+        metric: &Metric<'_>,
+        answer: &Response,
+    ) -> Result<(i64, Value), String> {
         let body: Value = serde_json::from_slice(&answer.bytes()).unwrap_or_default();
         if !answer.is_success() {
             let why = json::text(&body, "message");
@@ -90,17 +110,31 @@ impl<'a> Target<'a> {
             ));
         }
         let ready = self.pods.iter().filter(|pod| Pod(pod).is_ready()).count();
-        let target = millis(target.value()).filter(|_| ready > 0).ok_or("no pod of the target is ready")?;
-        Ok((self.replicas(total / target, ready as f64), json!({"value": written(total)})))
+        let target = millis(target.value())
+            .filter(|_| ready > 0)
+            .ok_or("no pod of the target is ready")?;
+        Ok((
+            self.replicas(total / target, ready as f64),
+            json!({"value": written(total)}),
+        ))
     }
 
     fn of_pods(&self, source: MetricSource<'_>, items: &[Value]) -> Result<(i64, Value), String> {
         let samples: BTreeMap<&str, &Value> = items
             .iter()
-            .map(|item| (ObjectReference(item.get("describedObject").unwrap_or(&item["metadata"])).name(), item))
+            .map(|item| {
+                (
+                    ObjectReference(item.get("describedObject").unwrap_or(&item["metadata"]))
+                        .name(),
+                    item,
+                )
+            })
             .collect();
-        let percent =
-            source.target().average_utilization().filter(|_| !source.name().is_empty()).map(|percent| percent as f64);
+        let percent = source
+            .target()
+            .average_utilization()
+            .filter(|_| !source.name().is_empty())
+            .map(|percent| percent as f64);
         let [mut measured, mut missing, mut starting] = [Group::default(); 3];
         let mut used = 0.0;
         for pod in self.pods.iter().map(|pod| Pod(pod)) {
@@ -108,25 +142,36 @@ impl<'a> Target<'a> {
             let group = match sample.and_then(|sample| Some((sample, usage(source, sample)?))) {
                 _ if pod.status().phase() == "Pending" => &mut starting,
                 None => &mut missing,
-                Some((sample, _)) if source.name() == "cpu" && self.is_starting(pod.status(), sample) => &mut starting,
+                Some((sample, _))
+                    if source.name() == "cpu" && self.is_starting(pod.status(), sample) =>
+                {
+                    &mut starting
+                }
                 Some((_, amount)) => {
                     used += amount;
                     &mut measured
                 }
             };
             group.pods += 1;
-            group.weight += if percent.is_some() { request(source, pod)? / 100.0 } else { 1.0 };
+            group.weight += if percent.is_some() {
+                request(source, pod)? / 100.0
+            } else {
+                1.0
+            };
         }
         if measured.weight <= 0.0 {
             return Err("did not receive metrics for targeted pods (pods might be unready)".into());
         }
-        let target = percent.or_else(|| millis(source.target().average_value())).ok_or("the metric has no target")?;
+        let target = percent
+            .or_else(|| millis(source.target().average_value()))
+            .ok_or("the metric has no target")?;
         let level = (used / measured.weight).floor();
         let mut current = json!({"averageValue": written(used / f64::from(measured.pods))});
         if percent.is_some() {
             current["averageUtilization"] = (level as i32).into();
         }
-        // Pods without a value count against the change: as idle on the way up, and as fully used on the way down.
+        // Pods without a value count against the change: as idle on the way up, and as fully used
+        // on the way down.
         let is_up = level > target;
         if !is_up {
             starting = Group::default();
@@ -134,8 +179,8 @@ impl<'a> Target<'a> {
         }
         let ratio = (used / (measured.weight + missing.weight + starting.weight)).floor() / target;
         let replicas = self.replicas(ratio, (measured.pods + missing.pods + starting.pods).into());
-        let turns =
-            missing.pods + starting.pods > 0 && (is_up != (ratio > 1.0) || is_up != (replicas > self.scale.desired));
+        let turns = missing.pods + starting.pods > 0
+            && (is_up != (ratio > 1.0) || is_up != (replicas > self.scale.desired));
         Ok((if turns { self.scale.desired } else { replicas }, current))
     }
 
@@ -159,7 +204,10 @@ impl<'a> Target<'a> {
         if self.now.saturating_since(started) >= CPU_INITIALIZATION {
             return is_unready && since.saturating_since(started) < INITIAL_READINESS;
         }
-        let window: f64 = json::text(sample, "window").trim_end_matches('s').parse().unwrap_or(60.0);
+        let window: f64 = json::text(sample, "window")
+            .trim_end_matches('s')
+            .parse()
+            .unwrap_or(60.0);
         is_unready
             || <Option<Timestamp>>::from_json(&sample["timestamp"])
                 .is_none_or(|at| at.saturating_since(since).as_secs_f64() < window)
@@ -184,9 +232,13 @@ fn usage(source: MetricSource<'_>, sample: &Value) -> Option<f64> {
         return millis(Quantity::of(&sample["value"]));
     }
     let containers = json::items(sample, "containers").iter();
-    let mut containers = containers.filter(|one| is_counted(source, Container(one).name())).peekable();
+    let mut containers = containers
+        .filter(|one| is_counted(source, Container(one).name()))
+        .peekable();
     containers.peek()?;
-    containers.map(|container| millis(Quantity::of(&container["usage"][resource]))).sum()
+    containers
+        .map(|container| millis(Quantity::of(&container["usage"][resource])))
+        .sum()
 }
 
 fn request(source: MetricSource<'_>, pod: Pod<'_>) -> Result<f64, String> {
@@ -196,8 +248,16 @@ fn request(source: MetricSource<'_>, pod: Pod<'_>) -> Result<f64, String> {
     if let Some(whole) = of(spec.resources()).filter(|_| source.container().is_empty()) {
         return Ok(whole);
     }
-    let containers = spec.main_and_sidecar_containers().filter(|one| is_counted(source, one.name()));
-    let lacking =
-        |name: &str| format!("missing request for {resource} in container {name} of Pod {}", pod.metadata().name());
-    containers.map(|one| of(one.resources()).ok_or_else(|| lacking(one.name()))).sum()
+    let containers = spec
+        .main_and_sidecar_containers()
+        .filter(|one| is_counted(source, one.name()));
+    let lacking = |name: &str| {
+        format!(
+            "missing request for {resource} in container {name} of Pod {}",
+            pod.metadata().name()
+        )
+    };
+    containers
+        .map(|one| of(one.resources()).ok_or_else(|| lacking(one.name())))
+        .sum()
 }

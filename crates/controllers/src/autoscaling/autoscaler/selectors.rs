@@ -1,4 +1,5 @@
-//! The pod selector of each autoscaler's target, as of its last round. Two autoscalers of one pod would scale by each other's load.
+//! The pod selector of each autoscaler's target, as of its last round. Two autoscalers of one pod
+//! would scale by each other's load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,8 @@ type Label = (Arc<str>, String, String);
 #[derive(Debug, Default)]
 pub(super) struct Selectors {
     of: BTreeMap<ObjectKey, LabelSelector>,
-    /// Each autoscaler is under one label that its selector needs, so that a round does not try all selectors of a namespace.
+    /// Each autoscaler is under one label that its selector needs, so that a round does not try all
+    /// selectors of a namespace.
     by_label: BTreeMap<Label, BTreeSet<ObjectKey>>,
     filed_under: BTreeMap<ObjectKey, Label>,
 }
@@ -27,18 +29,33 @@ impl Selectors {
         }
         self.of.remove(autoscaler);
         if let Some(label) = self.filed_under.remove(autoscaler)
-            && self.by_label.get_mut(&label).is_some_and(|filed| filed.remove(autoscaler) && filed.is_empty())
+            && self
+                .by_label
+                .get_mut(&label)
+                .is_some_and(|filed| filed.remove(autoscaler) && filed.is_empty())
         {
             self.by_label.remove(&label);
         }
         let Some(selector) = selector else { return };
-        let label = |key: &str, value: &str| (Arc::clone(&autoscaler.namespace), key.to_owned(), value.to_owned());
-        let needed = selector.requirements.iter().filter(|one| one.operator == Operator::In && one.values.len() == 1);
+        let label = |key: &str, value: &str| {
+            (
+                Arc::clone(&autoscaler.namespace),
+                key.to_owned(),
+                value.to_owned(),
+            )
+        };
+        let needed = selector
+            .requirements
+            .iter()
+            .filter(|one| one.operator == Operator::In && one.values.len() == 1);
         let rarest = needed
             .map(|one| label(&one.key, &one.values[0]))
             .min_by_key(|label| self.by_label.get(label).map_or(0, BTreeSet::len))
             .unwrap_or_else(|| label("", ""));
-        self.by_label.entry(rarest.clone()).or_default().insert(autoscaler.clone());
+        self.by_label
+            .entry(rarest.clone())
+            .or_default()
+            .insert(autoscaler.clone());
         self.filed_under.insert(autoscaler.clone(), rarest);
         self.of.insert(autoscaler.clone(), selector.clone());
     }
@@ -46,12 +63,18 @@ impl Selectors {
     /// Another autoscaler that selects one of this one's pods.
     pub(super) fn rival(&self, pods: &PodIndex, autoscaler: &ObjectKey) -> Option<&ObjectKey> {
         let namespace = &autoscaler.namespace;
-        pods.label_sets(namespace, self.of.get(autoscaler)?).find_map(|labels| {
-            let pairs =
-                labels.iter().map(|(key, value)| (key.clone(), value.clone())).chain([(String::new(), String::new())]);
-            let mut others =
-                pairs.filter_map(|(key, value)| self.by_label.get(&(Arc::clone(namespace), key, value))).flatten();
-            others.find(|other| *other != autoscaler && self.of[*other].matches(labels))
-        })
+        pods.label_sets(namespace, self.of.get(autoscaler)?)
+            .find_map(|labels| {
+                let pairs = labels
+                    .iter()
+                    .map(|(key, value)| (key.clone(), value.clone()))
+                    .chain([(String::new(), String::new())]);
+                let mut others = pairs
+                    .filter_map(|(key, value)| {
+                        self.by_label.get(&(Arc::clone(namespace), key, value))
+                    })
+                    .flatten();
+                others.find(|other| *other != autoscaler && self.of[*other].matches(labels))
+            })
     }
 }

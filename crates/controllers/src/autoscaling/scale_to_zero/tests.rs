@@ -8,8 +8,14 @@ use crate::testing::Harness;
 /// Deployments that stop after a minute, each behind a Service of its name.
 fn harness(names: &[&str]) -> Harness {
     let annotation = r#"metadata.annotations={"coracle.dev/scale-to-zero":"1m"}"#;
-    let lines: Vec<_> = names.iter().map(|name| format!("deployment/{name} {annotation}\nservice/{name}")).collect();
-    let mut h = Harness::new(vec![Box::new(ScaleToZeroController::default())], &lines.join("\n"));
+    let lines: Vec<_> = names
+        .iter()
+        .map(|name| format!("deployment/{name} {annotation}\nservice/{name}"))
+        .collect();
+    let mut h = Harness::new(
+        vec![Box::new(ScaleToZeroController::default())],
+        &lines.join("\n"),
+    );
     h.advance(Duration::from_secs(59));
     h
 }
@@ -17,7 +23,11 @@ fn harness(names: &[&str]) -> Harness {
 /// Lets the timers end, and answers the leader's only question.
 fn answer(h: &mut Harness, response: &Response) {
     h.world.now = h.world.now.after(Duration::from_secs(1));
-    let [work] = h.manager.next(&h.world.view(), h.world.now, 64).try_into().unwrap();
+    let [work] = h
+        .manager
+        .next(&h.world.view(), h.world.now, 64)
+        .try_into()
+        .unwrap();
     assert_eq!(work.actions[0].verb(), Verb::Get);
     h.manager.answered(work.id, 0, response);
     h.manager.finished(h.world.now, work.id, vec![Some(Ok(()))]);
@@ -25,13 +35,21 @@ fn answer(h: &mut Harness, response: &Response) {
 }
 
 fn replicas(h: &Harness) -> String {
-    h.show(&DEPLOYMENTS, |one| format!("{}={}", one["metadata"]["name"], one["spec"]["replicas"]))
+    h.show(&DEPLOYMENTS, |one| {
+        format!("{}={}", one["metadata"]["name"], one["spec"]["replicas"])
+    })
 }
 
 #[test]
 fn one_answer_stops_all_idle_deployments_and_a_recent_call_delays_the_stop() {
     let mut h = harness(&["a", "b", "c"]);
-    answer(&mut h, &Response::json(200, json!({"default": {"b": Duration::from_secs(20)}}).to_string()));
+    answer(
+        &mut h,
+        &Response::json(
+            200,
+            json!({"default": {"b": Duration::from_secs(20)}}).to_string(),
+        ),
+    );
     assert_eq!(replicas(&h), "a=0 b=1 c=0");
     h.advance(Duration::from_secs(39));
     assert_eq!(replicas(&h), "a=0 b=1 c=0");
@@ -42,7 +60,10 @@ fn one_answer_stops_all_idle_deployments_and_a_recent_call_delays_the_stop() {
 #[test]
 fn a_missing_answer_keeps_a_deployment_running_for_another_idle_time() {
     let mut h = harness(&["a"]);
-    answer(&mut h, &Status::failure(503, None, "a member did not answer").into());
+    answer(
+        &mut h,
+        &Status::failure(503, None, "a member did not answer").into(),
+    );
     h.advance(Duration::from_secs(59));
     assert_eq!(replicas(&h), "a=1");
     h.advance(Duration::from_secs(1));

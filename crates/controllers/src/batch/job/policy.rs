@@ -1,7 +1,9 @@
 //! The end of one pod of a Job: its time, and the rule of `spec.podFailurePolicy` that it matches.
 
 use coracle_api::Fields;
-use coracle_api::typed::{JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, PodStatus, seconds};
+use coracle_api::typed::{
+    JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, PodStatus, seconds,
+};
 use coracle_base::Timestamp;
 use serde_json::Value;
 
@@ -17,14 +19,21 @@ pub(super) enum Treatment {
     FailJob(String),
 }
 
-/// The pod's whole status. The narrow view that controllers cache for every pod leaves these details out.
+/// The pod's whole status. The narrow view that controllers cache for every pod leaves these
+/// details out.
 fn status_of(entry: &PodEntry) -> Value {
-    entry.object.fields(Fields::Only(&[("status", Fields::All)]))["status"].take()
+    entry
+        .object
+        .fields(Fields::Only(&[("status", Fields::All)]))["status"]
+        .take()
 }
 
 /// The restarts of all containers of the pod.
 pub(super) fn restarts(entry: &PodEntry) -> i64 {
-    PodStatus(&status_of(entry)).init_and_main_statuses().map(coracle_api::typed::ContainerStatus::restart_count).sum()
+    PodStatus(&status_of(entry))
+        .init_and_main_statuses()
+        .map(coracle_api::typed::ContainerStatus::restart_count)
+        .sum()
 }
 
 /// When the pod was deleted, or else when its last container ended, or else when it was created.
@@ -37,7 +46,10 @@ pub(super) fn ended_at(entry: &PodEntry) -> Timestamp {
         .filter_map(|container| container.state().terminated().finished_at())
         .max();
     let deleted = metadata.deletion_timestamp.map(|at| at - grace);
-    deleted.or(exited).max(metadata.creation_timestamp).unwrap_or(Timestamp::EPOCH)
+    deleted
+        .or(exited)
+        .max(metadata.creation_timestamp)
+        .unwrap_or(Timestamp::EPOCH)
 }
 
 /// The action of the first rule that a failed pod matches.
@@ -58,7 +70,9 @@ pub(super) fn treatment(spec: JobSpec<'_>, entry: &PodEntry) -> Treatment {
         return match rule.action() {
             "Ignore" => Treatment::Ignore,
             "FailIndex" => Treatment::FailIndex,
-            "FailJob" => Treatment::FailJob(format!("{found} matching FailJob rule at index {index}")),
+            "FailJob" => {
+                Treatment::FailJob(format!("{found} matching FailJob rule at index {index}"))
+            }
             _ => Treatment::Count,
         };
     }
@@ -74,14 +88,21 @@ fn matching_exit(
     status.init_and_main_statuses().find_map(|container| {
         let name = container.name();
         let code = Some(container.state().terminated().exit_code()).filter(|code| *code != 0)?;
-        let is_meant = requirement.container_name().is_none_or(|meant| meant == name);
+        let is_meant = requirement
+            .container_name()
+            .is_none_or(|meant| meant == name);
         (is_meant && requirement.values().any(|value| value == code) == wants_listed)
             .then(|| format!("Container {name} for pod {pod} failed with exit code {code}"))
     })
 }
 
-fn matching_condition(rule: PodFailurePolicyRule<'_>, status: PodStatus<'_>, pod: &str) -> Option<String> {
+fn matching_condition(
+    rule: PodFailurePolicyRule<'_>,
+    status: PodStatus<'_>,
+    pod: &str,
+) -> Option<String> {
     let mut patterns = rule.on_pod_conditions();
-    let pattern = patterns.find(|one| one.status() == status.conditions().of_type(one.r#type()).status())?;
+    let pattern =
+        patterns.find(|one| one.status() == status.conditions().of_type(one.r#type()).status())?;
     Some(format!("Pod {pod} has condition {}", pattern.r#type()))
 }

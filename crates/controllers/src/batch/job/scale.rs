@@ -33,7 +33,8 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    /// Notes ended pods, which may repeat from call to call. Returns the earliest time for a new pod.
+    /// Notes ended pods, which may repeat from call to call. Returns the earliest time for a new
+    /// pod.
     fn note(&mut self, ended: &[&PodEntry], now: Timestamp) -> Option<Timestamp> {
         for entry in ended {
             let at = ended_at(entry).min(now);
@@ -62,21 +63,33 @@ pub(super) fn scale(
 ) -> Option<Timestamp> {
     let spec = Job(job.value).spec();
     let now = context.now.wall;
-    let not_before =
-        if spec.backoff_limit_per_index().is_none() { progress.backoff.note(&tally.ended, now) } else { None };
+    let not_before = if spec.backoff_limit_per_index().is_none() {
+        progress.backoff.note(&tally.ended, now)
+    } else {
+        None
+    };
     let wanted = wanted(spec, tally);
     let surplus = surplus(context, job, tally, wanted);
     if !surplus.is_empty() {
         // The finalizer goes first, or the deleted pod would count as failed.
-        let (tracked, free): (Vec<_>, Vec<_>) = surplus.into_iter().partition(|entry| is_tracked(&entry.object));
+        let (tracked, free): (Vec<_>, Vec<_>) = surplus
+            .into_iter()
+            .partition(|entry| is_tracked(&entry.object));
         progress.batches.delete(&free, context.refusals, actions);
         actions.extend(set_tracked(context, tracked.iter(), false));
         return None;
     }
     // The Job was resumed or grew between those two steps.
-    let spared = tally.active.iter().filter(|entry| !is_tracked(&entry.object));
+    let spared = tally
+        .active
+        .iter()
+        .filter(|entry| !is_tracked(&entry.object));
     actions.extend(set_tracked(context, spared, true));
-    let terminating = if waits_for_termination(spec) { &tally.terminating[..] } else { &[] };
+    let terminating = if waits_for_termination(spec) {
+        &tally.terminating[..]
+    } else {
+        &[]
+    };
     let missing = wanted.saturating_sub(tally.active.len() + terminating.len());
     if missing == 0 {
         progress.batches.start_over();
@@ -86,20 +99,38 @@ pub(super) fn scale(
         return not_before;
     }
     if !is_indexed(spec) {
-        progress.batches.create(job.object, job.new_pods(context.view, rng).take(missing), actions);
+        progress.batches.create(
+            job.object,
+            job.new_pods(context.view, rng).take(missing),
+            actions,
+        );
         return None;
     }
-    let running = tally.active.iter().chain(terminating.iter().copied()).filter_map(|entry| index_of(spec, entry));
-    let taken = tally.completed_indexes.union(&tally.failed_indexes).with(running);
+    let running = tally
+        .active
+        .iter()
+        .chain(terminating.iter().copied())
+        .filter_map(|entry| index_of(spec, entry));
+    let taken = tally
+        .completed_indexes
+        .union(&tally.failed_indexes)
+        .with(running);
     let mut waits = Vec::new();
-    let pods = taken.missing(spec.completions().unwrap_or(0)).take(missing).filter_map(|index| {
-        let retry = tally.retries.get(&index);
-        let due = retry.map(|retry| ended_at(retry.pod) + delay((retry.failures + retry.ignored) as usize));
-        let wait = due.filter(|at| *at > now);
-        waits.extend(wait);
-        wait.is_none().then(|| indexed_pod(job, index, retry, rng))
-    });
-    progress.batches.create(job.object, job.selected(pods), actions);
+    let pods = taken
+        .missing(spec.completions().unwrap_or(0))
+        .take(missing)
+        .filter_map(|index| {
+            let retry = tally.retries.get(&index);
+            let due = retry.map(|retry| {
+                ended_at(retry.pod) + delay((retry.failures + retry.ignored) as usize)
+            });
+            let wait = due.filter(|at| *at > now);
+            waits.extend(wait);
+            wait.is_none().then(|| indexed_pod(job, index, retry, rng))
+        });
+    progress
+        .batches
+        .create(job.object, job.selected(pods), actions);
     waits.into_iter().min()
 }
 
@@ -109,21 +140,28 @@ fn wanted(spec: JobSpec<'_>, tally: &Tally<'_>) -> usize {
     match spec.completions() {
         _ if spec.suspend() == Some(true) => 0,
         Some(completions) => parallelism.min(completions - succeeded).max(0) as usize,
-        // In a work queue the first success says that the queue is empty. The other pods finish their items.
+        // In a work queue the first success says that the queue is empty. The other pods finish
+        // their items.
         None if succeeded > 0 => tally.active.len(),
         None => parallelism.max(0) as usize,
     }
 }
 
 /// The active pods to delete: pods without an open index of their own, then the lowest in rank.
-fn surplus(context: Context<'_>, job: &Owner<'_>, tally: &Tally<'_>, wanted: usize) -> Vec<PodEntry> {
+fn surplus(
+    context: Context<'_>,
+    job: &Owner<'_>,
+    tally: &Tally<'_>,
+    wanted: usize,
+) -> Vec<PodEntry> {
     let spec = Job(job.value).spec();
     let beyond = |best_first: &[PodEntry]| -> Vec<PodEntry> {
         let mut indexes = BTreeSet::new();
         let mut kept = 0;
         let goes = |entry: &&PodEntry| {
             let has_work = !is_indexed(spec)
-                || index_of(spec, entry).is_some_and(|index| !tally.is_decided(index) && indexes.insert(index));
+                || index_of(spec, entry)
+                    .is_some_and(|index| !tally.is_decided(index) && indexes.insert(index));
             kept += usize::from(has_work);
             !has_work || kept > wanted
         };
@@ -133,13 +171,24 @@ fn surplus(context: Context<'_>, job: &Owner<'_>, tally: &Tally<'_>, wanted: usi
     if beyond(&tally.active).is_empty() {
         return Vec::new();
     }
-    let mut ranked = first_to_go(context, job.object, Duration::ZERO, &tally.active, tally.active.len());
+    let mut ranked = first_to_go(
+        context,
+        job.object,
+        Duration::ZERO,
+        &tally.active,
+        tally.active.len(),
+    );
     ranked.sort_by_key(|entry| is_tracked(&entry.object));
     ranked.reverse();
     beyond(&ranked)
 }
 
-fn indexed_pod(job: &Owner<'_>, index: i64, retry: Option<&Retry<'_>>, rng: &mut Rng) -> (ObjectKey, Value) {
+fn indexed_pod(
+    job: &Owner<'_>,
+    index: i64,
+    retry: Option<&Retry<'_>>,
+    rng: &mut Rng,
+) -> (ObjectKey, Value) {
     let name = &job.object.key().name;
     let end = format!("-{index}-");
     let start: String = name.chars().take(PREFIX_MAX - end.len()).collect();
@@ -157,9 +206,17 @@ fn indexed_pod(job: &Owner<'_>, index: i64, retry: Option<&Retry<'_>>, rng: &mut
     let source = json!({"fieldRef": {"fieldPath": format!("metadata.labels['{INDEX}']")}});
     let variable = json!({"name": "JOB_COMPLETION_INDEX", "valueFrom": source});
     for field in ["initContainers", "containers"] {
-        for container in pod["spec"].get_mut(field).and_then(Value::as_array_mut).into_iter().flatten() {
+        for container in pod["spec"]
+            .get_mut(field)
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+        {
             let env = Container(container).env().json();
-            if !env.iter().any(|other| EnvVar(other).name() == EnvVar(&variable).name()) {
+            if !env
+                .iter()
+                .any(|other| EnvVar(other).name() == EnvVar(&variable).name())
+            {
                 container["env"] = env.iter().chain([&variable]).cloned().collect();
             }
         }

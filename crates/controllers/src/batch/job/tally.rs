@@ -1,7 +1,8 @@
 //! Counts each ended pod of a Job exactly once, in three writes.
 //!
-//! First the status lists the pod's uid in `uncountedTerminatedPods`. Then the pod loses its finalizer. Then the status drops the uid
-//! and raises the counter. An Indexed Job records a success in `completedIndexes` instead, which needs no third write.
+//! First the status lists the pod's uid in `uncountedTerminatedPods`. Then the pod loses its
+//! finalizer. Then the status drops the uid and raises the counter. An Indexed Job records a
+//! success in `completedIndexes` instead, which needs no third write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +34,11 @@ pub(super) struct Counter<'a> {
 impl<'a> Counter<'a> {
     fn of(counted: i64, uids: List<'a, &'a str>, tracked: &BTreeSet<&str>) -> Self {
         let listed: BTreeSet<&str> = uids.clone().filter(|uid| tracked.contains(uid)).collect();
-        Self { counted: counted + (uids.len() - listed.len()) as i64, listed, new: Vec::new() }
+        Self {
+            counted: counted + (uids.len() - listed.len()) as i64,
+            listed,
+            new: Vec::new(),
+        }
     }
 
     pub(super) fn total(&self) -> i64 {
@@ -42,12 +47,22 @@ impl<'a> Counter<'a> {
 
     fn uncounted(&self) -> Value {
         let room = UNCOUNTED_MAX.saturating_sub(self.listed.len());
-        let uids: BTreeSet<&str> = self.listed.iter().chain(self.new.iter().take(room)).copied().collect();
-        if uids.is_empty() { Value::Null } else { uids.into_iter().collect() }
+        let uids: BTreeSet<&str> = self
+            .listed
+            .iter()
+            .chain(self.new.iter().take(room))
+            .copied()
+            .collect();
+        if uids.is_empty() {
+            Value::Null
+        } else {
+            uids.into_iter().collect()
+        }
     }
 }
 
-/// The last failed pod of an index that runs again. It keeps its finalizer until its replacement carries these numbers.
+/// The last failed pod of an index that runs again. It keeps its finalizer until its replacement
+/// carries these numbers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retry<'a> {
     pub(super) pod: &'a PodEntry,
@@ -87,7 +102,10 @@ pub(super) fn waits_for_termination(spec: JobSpec<'_>) -> bool {
 
 /// The pod's index, where it is one of the Job's.
 pub(super) fn index_of(spec: JobSpec<'_>, entry: &PodEntry) -> Option<i64> {
-    entry.pod.annotated_number(INDEX).filter(|index| is_indexed(spec) && *index < spec.completions().unwrap_or(0))
+    entry
+        .pod
+        .annotated_number(INDEX)
+        .filter(|index| is_indexed(spec) && *index < spec.completions().unwrap_or(0))
 }
 
 fn uid(entry: &PodEntry) -> &str {
@@ -102,12 +120,31 @@ impl<'a> Tally<'a> {
         let tracked = || pods.iter().filter(|entry| is_tracked(&entry.object));
         let uids = tracked().map(uid).collect();
         // An elastic Job may have shrunk since the status was written.
-        let stored = |text| Indexes::parse(text, i64::MAX).unwrap_or_default().below(spec.completions().unwrap_or(0));
+        let stored = |text| {
+            Indexes::parse(text, i64::MAX)
+                .unwrap_or_default()
+                .below(spec.completions().unwrap_or(0))
+        };
         let mut tally = Self {
-            active: pods.iter().filter(|entry| entry.is_active()).cloned().collect(),
-            terminating: pods.iter().filter(|entry| entry.is_going() && !entry.pod.is_terminal()).collect(),
-            succeeded: Counter::of(status.succeeded(), status.uncounted_terminated_pods().succeeded(), &uids),
-            failed: Counter::of(status.failed(), status.uncounted_terminated_pods().failed(), &uids),
+            active: pods
+                .iter()
+                .filter(|entry| entry.is_active())
+                .cloned()
+                .collect(),
+            terminating: pods
+                .iter()
+                .filter(|entry| entry.is_going() && !entry.pod.is_terminal())
+                .collect(),
+            succeeded: Counter::of(
+                status.succeeded(),
+                status.uncounted_terminated_pods().succeeded(),
+                &uids,
+            ),
+            failed: Counter::of(
+                status.failed(),
+                status.uncounted_terminated_pods().failed(),
+                &uids,
+            ),
             completed_indexes: stored(status.completed_indexes()),
             failed_indexes: stored(status.failed_indexes().unwrap_or_default()),
             is_all_counted: uids.is_empty() && pods.iter().all(|entry| entry.pod.is_terminal()),
@@ -117,9 +154,11 @@ impl<'a> Tally<'a> {
         let mut failures = Vec::new();
         for entry in tracked() {
             let index = index_of(spec, entry);
-            let is_listed = tally.succeeded.listed.contains(uid(entry)) || tally.failed.listed.contains(uid(entry));
+            let is_listed = tally.succeeded.listed.contains(uid(entry))
+                || tally.failed.listed.contains(uid(entry));
             let is_stray = is_indexed(spec) && index.is_none() && !entry.is_active();
-            let has_failed = entry.pod.status.phase == "Failed" || (entry.is_going() && !waits_for_termination(spec));
+            let has_failed = entry.pod.status.phase == "Failed"
+                || (entry.is_going() && !waits_for_termination(spec));
             if is_listed || is_stray {
                 tally.counted.push(entry);
             } else if entry.pod.status.phase == "Succeeded" {
@@ -129,7 +168,9 @@ impl<'a> Tally<'a> {
                     Some(index) => completed.push(index),
                     None => tally.succeeded.new.push(uid(entry)),
                 }
-            } else if verdict.is_some_and(|verdict| verdict.succeeded) && (entry.is_going() || !has_failed) {
+            } else if verdict.is_some_and(|verdict| verdict.succeeded)
+                && (entry.is_going() || !has_failed)
+            {
                 // The controller ends this pod because the Job has succeeded, which is no failure.
                 tally.counted.push(entry);
             } else if has_failed || verdict.is_some() {
@@ -143,14 +184,16 @@ impl<'a> Tally<'a> {
         if is_indexed(spec) {
             tally.succeeded.counted = tally.completed_indexes.count();
         }
-        if let Some(limit) =
-            spec.backoff_limit_per_index().filter(|_| verdict.is_none() && !job.object.is_terminating())
+        if let Some(limit) = spec
+            .backoff_limit_per_index()
+            .filter(|_| verdict.is_none() && !job.object.is_terminating())
         {
             tally.judge_indexes(spec, limit, &failures);
         }
         for (entry, index, treatment) in failures {
-            let is_kept =
-                index.and_then(|index| tally.retries.get(&index)).is_some_and(|retry| uid(retry.pod) == uid(entry));
+            let is_kept = index
+                .and_then(|index| tally.retries.get(&index))
+                .is_some_and(|retry| uid(retry.pod) == uid(entry));
             match treatment {
                 Treatment::FailJob(message) => {
                     tally.fatal.get_or_insert(message);
@@ -170,14 +213,25 @@ impl<'a> Tally<'a> {
     }
 
     /// Finds the indexes that have failed for good, and the ones that run again.
-    fn judge_indexes(&mut self, spec: JobSpec<'_>, limit: i64, failures: &[(&'a PodEntry, Option<i64>, Treatment)]) {
+    fn judge_indexes(
+        &mut self,
+        spec: JobSpec<'_>,
+        limit: i64,
+        failures: &[(&'a PodEntry, Option<i64>, Treatment)],
+    ) {
         let mut failed = Vec::new();
         for (pod, index, treatment) in failures {
-            let Some(index) = index.filter(|index| !self.is_decided(*index)) else { continue };
-            let after = |name, adds: bool| pod.pod.annotated_number(name).unwrap_or(0) + i64::from(adds);
+            let Some(index) = index.filter(|index| !self.is_decided(*index)) else {
+                continue;
+            };
+            let after =
+                |name, adds: bool| pod.pod.annotated_number(name).unwrap_or(0) + i64::from(adds);
             let is_ignored = *treatment == Treatment::Ignore;
-            let retry =
-                Retry { pod, failures: after(FAILURES, !is_ignored), ignored: after(IGNORED_FAILURES, is_ignored) };
+            let retry = Retry {
+                pod,
+                failures: after(FAILURES, !is_ignored),
+                ignored: after(IGNORED_FAILURES, is_ignored),
+            };
             if *treatment == Treatment::FailIndex || retry.failures > limit {
                 failed.push(index);
             }
@@ -186,15 +240,23 @@ impl<'a> Tally<'a> {
                 *last = retry;
             }
         }
-        for index in self.active.iter().filter_map(|entry| index_of(spec, entry)).chain(failed.iter().copied()) {
+        for index in self
+            .active
+            .iter()
+            .filter_map(|entry| index_of(spec, entry))
+            .chain(failed.iter().copied())
+        {
             self.retries.remove(&index);
         }
         self.failed_indexes = self.failed_indexes.with(failed);
     }
 
-    /// The failures that count against `backoffLimit`, with the pods that wait for their replacement.
+    /// The failures that count against `backoffLimit`, with the pods that wait for their
+    /// replacement.
     pub(super) fn failures(&self) -> i64 {
-        let counts = |retry: &&Retry<'_>| retry.failures > retry.pod.pod.annotated_number(FAILURES).unwrap_or(0);
+        let counts = |retry: &&Retry<'_>| {
+            retry.failures > retry.pod.pod.annotated_number(FAILURES).unwrap_or(0)
+        };
         self.failed.total() + self.retries.values().filter(counts).count() as i64
     }
 
@@ -207,7 +269,9 @@ impl<'a> Tally<'a> {
         if stored.is_null() || stored["succeeded"] != succeeded || stored["failed"] != failed {
             status["uncountedTerminatedPods"] = json!({"succeeded": succeeded, "failed": failed});
         }
-        status["completedIndexes"] = Some(self.completed_indexes.to_string()).filter(|text| !text.is_empty()).into();
+        status["completedIndexes"] = Some(self.completed_indexes.to_string())
+            .filter(|text| !text.is_empty())
+            .into();
         if job.spec().backoff_limit_per_index().is_some() {
             status["failedIndexes"] = self.failed_indexes.to_string().into();
         }

@@ -1,4 +1,5 @@
-//! Whether a Job has succeeded or failed. The status keeps the first verdict, as `SuccessCriteriaMet` or `FailureTarget`.
+//! Whether a Job has succeeded or failed. The status keeps the first verdict, as
+//! `SuccessCriteriaMet` or `FailureTarget`.
 
 use coracle_api::typed::{Job, SuccessPolicyRule, seconds};
 use coracle_api::workload::indexes::Indexes;
@@ -16,18 +17,27 @@ pub(super) struct Verdict {
 
 impl Verdict {
     fn new(succeeded: bool, reason: &str, message: &str) -> Self {
-        Self { succeeded, reason: reason.to_owned(), message: message.to_owned() }
+        Self {
+            succeeded,
+            reason: reason.to_owned(),
+            message: message.to_owned(),
+        }
     }
 
     /// The verdict in the Job's status.
     pub(super) fn stored(job: Job<'_>) -> Option<Self> {
-        [("SuccessCriteriaMet", true), ("FailureTarget", false)].into_iter().find_map(|(name, succeeded)| {
-            let found = job.status().conditions().of_type(name);
-            found.is_true().then(|| Self::new(succeeded, found.reason(), found.message()))
-        })
+        [("SuccessCriteriaMet", true), ("FailureTarget", false)]
+            .into_iter()
+            .find_map(|(name, succeeded)| {
+                let found = job.status().conditions().of_type(name);
+                found
+                    .is_true()
+                    .then(|| Self::new(succeeded, found.reason(), found.message()))
+            })
     }
 
-    /// The verdict that the pods and the time call for. A reason to fail wins over a reason to succeed.
+    /// The verdict that the pods and the time call for. A reason to fail wins over a reason to
+    /// succeed.
     pub(super) fn reach(job: Job<'_>, tally: &Tally<'_>, now: Timestamp) -> Option<Self> {
         let spec = job.spec();
         let limit = spec.backoff_limit().unwrap_or(6);
@@ -40,37 +50,69 @@ impl Verdict {
         } else if tally.failures() > limit
             || (restarts_in_place && tally.active.iter().map(restarts).sum::<i64>() >= limit.max(1))
         {
-            Self::new(false, "BackoffLimitExceeded", "Job has reached the specified backoff limit")
+            Self::new(
+                false,
+                "BackoffLimitExceeded",
+                "Job has reached the specified backoff limit",
+            )
         } else if deadline(job).is_some_and(|at| at <= now) {
-            Self::new(false, "DeadlineExceeded", "Job was active longer than specified deadline")
+            Self::new(
+                false,
+                "DeadlineExceeded",
+                "Job was active longer than specified deadline",
+            )
         } else if failed_indexes > spec.max_failed_indexes().unwrap_or(i64::MAX) {
             Self::new(
                 false,
                 "MaxFailedIndexesExceeded",
                 "Job has exceeded the specified maximal number of failed indexes",
             )
-        } else if failed_indexes > 0 && failed_indexes + tally.completed_indexes.count() >= completions {
+        } else if failed_indexes > 0
+            && failed_indexes + tally.completed_indexes.count() >= completions
+        {
             Self::new(false, "FailedIndexes", "Job has failed indexes")
-        } else if let Some(index) = success_rules.position(|rule| is_met(rule, &tally.completed_indexes)) {
-            Self::new(true, "SuccessPolicy", &format!("Matched rules at index {index}"))
+        } else if let Some(index) =
+            success_rules.position(|rule| is_met(rule, &tally.completed_indexes))
+        {
+            Self::new(
+                true,
+                "SuccessPolicy",
+                &format!("Matched rules at index {index}"),
+            )
         } else if tally.succeeded.total() >= completions && tally.active.is_empty() {
-            Self::new(true, "CompletionsReached", "Reached expected number of succeeded pods")
+            Self::new(
+                true,
+                "CompletionsReached",
+                "Reached expected number of succeeded pods",
+            )
         } else {
             return None;
         })
     }
 }
 
-/// The reason of a failed Job's Event. A client may have written the condition with a reason of its own.
+/// The reason of a failed Job's Event. A client may have written the condition with a reason of its
+/// own.
 pub(super) fn event_reason(reason: &str) -> &'static str {
-    let known =
-        ["PodFailurePolicy", "BackoffLimitExceeded", "DeadlineExceeded", "MaxFailedIndexesExceeded", "FailedIndexes"];
-    known.into_iter().find(|known| *known == reason).unwrap_or("Failed")
+    let known = [
+        "PodFailurePolicy",
+        "BackoffLimitExceeded",
+        "DeadlineExceeded",
+        "MaxFailedIndexesExceeded",
+        "FailedIndexes",
+    ];
+    known
+        .into_iter()
+        .find(|known| *known == reason)
+        .unwrap_or("Failed")
 }
 
 /// When `activeDeadlineSeconds` runs out. A suspended Job has no deadline.
 pub(super) fn deadline(job: Job<'_>) -> Option<Timestamp> {
-    let limit = job.spec().active_deadline_seconds().filter(|_| job.spec().suspend() != Some(true))?;
+    let limit = job
+        .spec()
+        .active_deadline_seconds()
+        .filter(|_| job.spec().suspend() != Some(true))?;
     Some(job.status().start_time()? + seconds(limit))
 }
 

@@ -1,4 +1,6 @@
-use coracle_api::resources::{CLUSTER_ROLES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS};
+use coracle_api::resources::{
+    CLUSTER_ROLES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS,
+};
 use expect_test::expect;
 use serde_json::json;
 
@@ -22,7 +24,9 @@ fn dependents_follow_an_owner_that_is_gone() {
     let mut h = harness();
     h.run_until_idle();
     assert_eq!(h.world.log, "");
-    h.world.delete(&key_of("deployment/web"), Some("Background")).unwrap();
+    h.world
+        .delete(&key_of("deployment/web"), Some("Background"))
+        .unwrap();
     h.run_until_idle();
     assert!(h.world.names(&REPLICA_SETS).is_empty());
     assert_eq!(h.world.names(&PODS), ["other"]);
@@ -31,7 +35,9 @@ fn dependents_follow_an_owner_that_is_gone() {
 #[test]
 fn a_foreground_deletion_takes_the_leaves_first() {
     let mut h = harness();
-    h.world.delete(&key_of("deployment/web"), Some("Foreground")).unwrap();
+    h.world
+        .delete(&key_of("deployment/web"), Some("Foreground"))
+        .unwrap();
     h.run_until_idle();
     expect![[r#"
         delete ReplicaSet/web-1
@@ -47,24 +53,46 @@ fn a_foreground_deletion_takes_the_leaves_first() {
 #[test]
 fn an_orphaning_deletion_leaves_the_dependents_without_owner() {
     let mut h = harness();
-    h.world.delete(&key_of("deployment/web"), Some("Orphan")).unwrap();
+    h.world
+        .delete(&key_of("deployment/web"), Some("Orphan"))
+        .unwrap();
     h.run_until_idle();
     assert!(h.world.view().object(&key_of("deployment/web")).is_none());
     assert_eq!(h.world.names(&REPLICA_SETS), ["web-1"]);
-    assert_eq!(h.world.field("rs/web-1", "metadata.ownerReferences"), "null");
+    assert_eq!(
+        h.world.field("rs/web-1", "metadata.ownerReferences"),
+        "null"
+    );
     assert_eq!(h.world.names(&PODS).len(), 3);
 }
 
 #[test]
 fn one_owner_that_stays_is_enough_and_references_to_the_others_go() {
     let dangling = r#"{"apiVersion":"v1","kind":"ConfigMap","name":"gone","uid":"no-such-uid"}"#;
-    let mut world = check(GarbageCollector::default(), "pod/p", "cm/owner\npod/p owner=cm/owner", expect![[""]]);
+    let mut world = check(
+        GarbageCollector::default(),
+        "pod/p",
+        "cm/owner\npod/p owner=cm/owner",
+        expect![[""]],
+    );
     let view = world.view();
-    let solid = view.object(&key_of("pod/p")).unwrap().value(None)["metadata"]["ownerReferences"][0].to_string();
-    world.apply_line(&format!("pod/p metadata.ownerReferences=[{solid},{dangling}]"));
+    let solid = view.object(&key_of("pod/p")).unwrap().value(None)["metadata"]["ownerReferences"]
+        [0]
+    .to_string();
+    world.apply_line(&format!(
+        "pod/p metadata.ownerReferences=[{solid},{dangling}]"
+    ));
     crate::testing::run(&mut GarbageCollector::default(), "pod/p", &mut world);
-    assert!(world.field("pod/p", "metadata.ownerReferences").contains("owner"));
-    assert!(!world.field("pod/p", "metadata.ownerReferences").contains("gone"));
+    assert!(
+        world
+            .field("pod/p", "metadata.ownerReferences")
+            .contains("owner")
+    );
+    assert!(
+        !world
+            .field("pod/p", "metadata.ownerReferences")
+            .contains("gone")
+    );
 }
 
 #[test]
@@ -88,7 +116,10 @@ fn an_owner_in_another_namespace_is_none() {
 /// Pods that each own the next, the last one the first; with the uids that the world gives them.
 fn circle(size: usize) -> Harness {
     let names: Vec<String> = (1..=size).map(|n| format!("pod/p{n}")).collect();
-    let mut h = Harness::new(vec![Box::new(GarbageCollector::default())], &names.join("\n"));
+    let mut h = Harness::new(
+        vec![Box::new(GarbageCollector::default())],
+        &names.join("\n"),
+    );
     for n in 1..=size {
         let owner = if n == 1 { size } else { n - 1 };
         let reference = json!([{"apiVersion": "v1", "kind": "Pod", "name": format!("p{owner}"), "uid": format!("uid-{owner}"), "blockOwnerDeletion": true}]);
@@ -103,9 +134,16 @@ fn circle(size: usize) -> Harness {
 fn objects_that_own_each_other_in_a_circle_go_when_one_is_deleted_in_the_foreground() {
     for size in [1, 2, 3, 5] {
         let mut h = circle(size);
-        h.world.delete(&key_of("pod/p1"), Some("Foreground")).unwrap();
+        h.world
+            .delete(&key_of("pod/p1"), Some("Foreground"))
+            .unwrap();
         h.run_until_idle();
-        assert_eq!(h.world.names(&PODS), [] as [&str; 0], "a circle of {size}:\n{}", h.world.log);
+        assert_eq!(
+            h.world.names(&PODS),
+            [] as [&str; 0],
+            "a circle of {size}:\n{}",
+            h.world.log
+        );
     }
 }
 
@@ -123,9 +161,14 @@ fn objects_that_own_each_other_in_a_circle_go_when_all_are_deleted_in_the_foregr
 fn a_waiting_owner_wakes_no_dependent_that_already_terminates() {
     let mut h = harness();
     h.apply("pod/web-a going=true");
-    h.world.delete(&key_of("rs/web-1"), Some("Foreground")).unwrap();
+    h.world
+        .delete(&key_of("rs/web-1"), Some("Foreground"))
+        .unwrap();
     let view = h.world.view();
-    assert_eq!(concerned(&view, view.object(&key_of("rs/web-1")).unwrap()), ["rs/web-1", "pod/web-b"].map(key_of));
+    assert_eq!(
+        concerned(&view, view.object(&key_of("rs/web-1")).unwrap()),
+        ["rs/web-1", "pod/web-b"].map(key_of)
+    );
 }
 
 const WIDGET: &str = r#"{"apiVersion":"example.com/v1","kind":"Widget","name":"a","uid":"w"}"#;
@@ -133,8 +176,7 @@ const WIDGET: &str = r#"{"apiVersion":"example.com/v1","kind":"Widget","name":"a
 /// The fixture of an established definition of widgets, in one version.
 fn widgets(version: &str) -> String {
     let spec = json!({"scope": "Namespaced", "versions": [{"name": version, "served": true, "storage": true}]});
-    let status =
-        json!({"acceptedNames": {"kind": "Widget"}, "conditions": [{"type": "Established", "status": "True"}]});
+    let status = json!({"acceptedNames": {"kind": "Widget"}, "conditions": [{"type": "Established", "status": "True"}]});
     format!("crd/widgets.example.com spec={spec} status={status}")
 }
 
@@ -156,7 +198,9 @@ fn a_dependent_of_a_kind_that_is_not_served_stays_until_the_collector_can_look_f
 fn an_owner_that_is_gone_does_not_take_a_dependent_with_an_owner_of_an_unknown_kind() {
     let gone = r#"{"apiVersion":"v1","kind":"ConfigMap","name":"gone","uid":"g"}"#;
     let mut h = harness();
-    h.change(&format!("pvc/data metadata.ownerReferences=[{gone},{WIDGET}]"));
+    h.change(&format!(
+        "pvc/data metadata.ownerReferences=[{gone},{WIDGET}]"
+    ));
     assert_eq!(h.world.names(&PERSISTENT_VOLUME_CLAIMS), ["data"]);
 }
 
@@ -166,9 +210,11 @@ fn a_cluster_scoped_dependent_of_a_namespaced_owner_gets_a_warning_and_outlives_
     h.change("cm/owner \n clusterrole/role owner=cm/owner \n namespace/shop owner=cm/owner");
     h.world.remove("cm/owner");
     h.advance(DISCOVERY_PERIOD * 2);
-    assert_eq!([h.world.names(&CLUSTER_ROLES), h.world.names(&NAMESPACES)], [["role"], ["shop"]]);
-    let warning =
-        "event ClusterRole/role Warning OwnerRefInvalidNamespace ownerRef [v1/ConfigMap, namespace: , name: owner";
+    assert_eq!(
+        [h.world.names(&CLUSTER_ROLES), h.world.names(&NAMESPACES)],
+        [["role"], ["shop"]]
+    );
+    let warning = "event ClusterRole/role Warning OwnerRefInvalidNamespace ownerRef [v1/ConfigMap, namespace: , name: owner";
     assert!(h.world.log.contains(warning), "{}", h.world.log);
 }
 

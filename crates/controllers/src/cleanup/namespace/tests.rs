@@ -13,11 +13,17 @@ fn harness(fixture: &str) -> Harness {
 
 #[test]
 fn a_new_namespace_gets_what_pods_need_and_an_empty_one_goes_at_once() {
-    let controllers: Vec<Box<dyn Controller>> =
-        vec![Box::new(NamespaceController), Box::new(ServiceAccountController), Box::new(RootCaPublisher::new("PEM"))];
+    let controllers: Vec<Box<dyn Controller>> = vec![
+        Box::new(NamespaceController),
+        Box::new(ServiceAccountController),
+        Box::new(RootCaPublisher::new("PEM")),
+    ];
     let mut h = Harness::new(controllers, "namespace/test");
     h.run_until_idle();
-    assert_eq!(h.world.field("cm/test/kube-root-ca.crt", "data"), r#"{"ca.crt":"PEM"}"#);
+    assert_eq!(
+        h.world.field("cm/test/kube-root-ca.crt", "data"),
+        r#"{"ca.crt":"PEM"}"#
+    );
     assert!(h.world.view().object(&key_of("sa/test/default")).is_some());
     h.world.delete(&key_of("namespace/test"), None).unwrap();
     let before: Now = h.world.now;
@@ -40,7 +46,10 @@ fn pods_go_before_everything_else_and_what_remains_is_said() {
     h.advance(Duration::from_secs(1));
     assert_eq!(h.world.names(&CONFIG_MAPS), ["config"]);
     let conditions = h.world.field("namespace/test", "status.conditions");
-    assert!(conditions.contains("Some resources are remaining: pods. has 1 resource instances"), "{conditions}");
+    assert!(
+        conditions.contains("Some resources are remaining: pods. has 1 resource instances"),
+        "{conditions}"
+    );
     assert!(
         conditions.contains(
             "Some content in the namespace has finalizers remaining: example.com/wait in 1 resource instances"
@@ -58,5 +67,8 @@ fn a_namespace_with_another_finalizer_stays_until_that_is_gone() {
     let mut h = harness("namespace/test spec.finalizers=[\"kubernetes\",\"example.com/hold\"]");
     h.world.delete(&key_of("namespace/test"), None).unwrap();
     h.advance(Duration::from_secs(1));
-    assert_eq!(h.world.field("namespace/test", "spec.finalizers"), r#"["example.com/hold"]"#);
+    assert_eq!(
+        h.world.field("namespace/test", "spec.finalizers"),
+        r#"["example.com/hold"]"#
+    );
 }

@@ -16,7 +16,10 @@ fn pods_of_a_node_that_is_gone_fail_and_go_after_a_while() {
 
 #[test]
 fn a_node_that_comes_back_keeps_its_pods() {
-    let mut h = Harness::new(vec![Box::new(PodGarbageCollector::default())], "pod/p node=a phase=Running");
+    let mut h = Harness::new(
+        vec![Box::new(PodGarbageCollector::default())],
+        "pod/p node=a phase=Running",
+    );
     h.advance(Duration::from_secs(30));
     h.apply("node/a");
     h.advance(Duration::from_secs(1000));

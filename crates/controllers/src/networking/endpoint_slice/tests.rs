@@ -18,7 +18,12 @@ fn endpoints(world: &crate::testing::World) -> Vec<String> {
         )
     };
     view.list(&ENDPOINT_SLICES, None)
-        .flat_map(|slice| list(&slice.value(None)["endpoints"]).iter().map(one).collect::<Vec<_>>())
+        .flat_map(|slice| {
+            list(&slice.value(None)["endpoints"])
+                .iter()
+                .map(one)
+                .collect::<Vec<_>>()
+        })
         .collect()
 }
 
@@ -34,7 +39,10 @@ fn a_service_without_pods_has_an_empty_slice() {
     "#]],
     );
     assert_eq!(
-        world.field("slice/web-wsj4b", "metadata.labels").matches("\"kubernetes.io/service-name\":\"web\"").count(),
+        world
+            .field("slice/web-wsj4b", "metadata.labels")
+            .matches("\"kubernetes.io/service-name\":\"web\"")
+            .count(),
         1
     );
 }
@@ -66,16 +74,27 @@ fn pods_with_an_address_are_endpoints_and_only_ready_ones_count_as_ready() {
             "10.42.0.5 ready=false terminating=true",
         ]
     );
-    assert_eq!(world.field("slice/web-wsj4b", "ports"), r#"[{"name":"","port":8080,"protocol":"TCP"}]"#);
+    assert_eq!(
+        world.field("slice/web-wsj4b", "ports"),
+        r#"[{"name":"","port":8080,"protocol":"TCP"}]"#
+    );
     world.apply_line("pod/b ready=true");
     world.remove("pod/a");
     run(&mut controller(), "service/web", &mut world);
-    assert_eq!(endpoints(&world), ["10.42.0.2 ready=true terminating=false", "10.42.0.5 ready=false terminating=true"]);
+    assert_eq!(
+        endpoints(&world),
+        [
+            "10.42.0.2 ready=true terminating=false",
+            "10.42.0.5 ready=false terminating=true"
+        ]
+    );
 }
 
 #[test]
 fn slices_hold_a_hundred_and_a_change_rewrites_one() {
-    let pods: Vec<String> = (0..150).map(|n| format!("pod/p{n:03} label=app:web ip=10.42.1.{n} ready=true")).collect();
+    let pods: Vec<String> = (0..150)
+        .map(|n| format!("pod/p{n:03} label=app:web ip=10.42.1.{n} ready=true"))
+        .collect();
     let pods = pods.join("\n");
     let mut world = check(
         controller(),
@@ -113,16 +132,34 @@ fn a_service_has_one_slice_at_every_moment_whether_it_has_pods_or_not() {
     ];
     for step in steps {
         world.apply_line(step);
-        run(&mut EndpointSliceController::new(Rng::seeded(2)), "service/web", &mut world);
-        assert_eq!(world.names(&ENDPOINT_SLICES), ["web-wsj4b"], "{}", world.log);
+        run(
+            &mut EndpointSliceController::new(Rng::seeded(2)),
+            "service/web",
+            &mut world,
+        );
+        assert_eq!(
+            world.names(&ENDPOINT_SLICES),
+            ["web-wsj4b"],
+            "{}",
+            world.log
+        );
     }
-    assert!(!world.log.contains("create") && !world.log.contains("delete"), "{}", world.log);
+    assert!(
+        !world.log.contains("create") && !world.log.contains("delete"),
+        "{}",
+        world.log
+    );
     assert_eq!(endpoints(&world), [] as [&str; 0]);
 }
 
 #[test]
 fn a_service_without_a_selector_is_its_users() {
-    check(controller(), "service/web", "service/web spec.selector=null", expect![[""]]);
+    check(
+        controller(),
+        "service/web",
+        "service/web spec.selector=null",
+        expect![[""]],
+    );
 }
 
 #[test]
@@ -136,8 +173,16 @@ fn endpoints_say_for_whom_they_are_where_the_service_asks_for_it() {
     let mut world = crate::testing::World::new(fixture);
     run(&mut controller(), "service/web", &mut world);
     let hints = |world: &crate::testing::World| -> Vec<String> {
-        let slice = world.view().list(&ENDPOINT_SLICES, None).next().unwrap().value(None);
-        list(&slice["endpoints"]).iter().map(|endpoint| endpoint["hints"].to_string()).collect()
+        let slice = world
+            .view()
+            .list(&ENDPOINT_SLICES, None)
+            .next()
+            .unwrap()
+            .value(None);
+        list(&slice["endpoints"])
+            .iter()
+            .map(|endpoint| endpoint["hints"].to_string())
+            .collect()
     };
     let both = r#"{"forNodes":[{"name":"n1"}],"forZones":[{"name":"east"}]}"#;
     assert_eq!(hints(&world), [both, "null"]);
@@ -148,7 +193,9 @@ fn endpoints_say_for_whom_they_are_where_the_service_asks_for_it() {
 
 #[test]
 fn a_controller_that_remembers_full_slices_decides_as_a_new_one_does() {
-    let pods: Vec<String> = (0..200).map(|n| format!("pod/p{n} label=app:web ready=true ip=10.42.0.{n}")).collect();
+    let pods: Vec<String> = (0..200)
+        .map(|n| format!("pod/p{n} label=app:web ready=true ip=10.42.0.{n}"))
+        .collect();
     let mut world = crate::testing::World::new(&format!("service/web\n{}", pods.join("\n")));
     let mut old = EndpointSliceController::new(Rng::seeded(1));
     let key = crate::testing::key_of("service/web");
@@ -171,20 +218,31 @@ fn a_controller_that_remembers_full_slices_decides_as_a_new_one_does() {
             now: world.now,
             refusals: &crate::Refusals::default(),
         };
-        assert_eq!(old.reconcile(context, &key), new.reconcile(context, &key), "{line}");
+        assert_eq!(
+            old.reconcile(context, &key),
+            new.reconcile(context, &key),
+            "{line}"
+        );
     }
 }
 
 #[test]
 fn a_full_slice_follows_the_zone_of_a_node() {
-    let pods: Vec<String> =
-        (0..SLICE_MAX).map(|n| format!("pod/p{n} label=app:web ready=true ip=10.42.0.{n} node=n1")).collect();
+    let pods: Vec<String> = (0..SLICE_MAX)
+        .map(|n| format!("pod/p{n} label=app:web ready=true ip=10.42.0.{n} node=n1"))
+        .collect();
     let fixture = format!("node/n1\nservice/web\n{}", pods.join("\n"));
     let mut h = crate::testing::Harness::new(vec![Box::new(controller())], &fixture);
     h.advance(Duration::from_secs(1));
     for name in ["east", "west"] {
         h.apply(&format!("node/n1 label=topology.kubernetes.io/zone:{name}"));
         h.advance(Duration::from_secs(1));
-        assert_eq!(h.world.field("slice/web-wsj4b", "endpoints").matches(name).count(), SLICE_MAX);
+        assert_eq!(
+            h.world
+                .field("slice/web-wsj4b", "endpoints")
+                .matches(name)
+                .count(),
+            SLICE_MAX
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! The full slices of a Service that were right at the last look. They stay right until they, their pods, a node's zone or the Service change.
+//! The full slices of a Service that were right at the last look. They stay right until they, their
+//! pods, a node's zone or the Service change.
 //!
-//! A plan leaves them and their pods out, so it builds endpoints only for the slices that may change.
+//! A plan leaves them and their pods out, so it builds endpoints only for the slices that may
+//! change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,18 +31,28 @@ pub(super) struct UnchangedSlices {
 impl UnchangedSlices {
     /// Forgets the slices that a change affects, and takes the pods of the others out of `pods`.
     pub(super) fn subtract(&mut self, view: &View, service: &Object, pods: &mut Vec<PodEntry>) {
-        let moved = |change: &Change| change.old.as_deref().and_then(zone) != change.new.as_deref().and_then(zone);
-        let zones_changed = self.nodes.advance(view, &NODES).is_none_or(|changes| changes.iter().any(moved));
-        if std::mem::replace(&mut self.service, service.revision()) != service.revision() || zones_changed {
+        let moved = |change: &Change| {
+            change.old.as_deref().and_then(zone) != change.new.as_deref().and_then(zone)
+        };
+        let zones_changed = self
+            .nodes
+            .advance(view, &NODES)
+            .is_none_or(|changes| changes.iter().any(moved));
+        if std::mem::replace(&mut self.service, service.revision()) != service.revision()
+            || zones_changed
+        {
             self.slices.clear();
         }
         if self.is_empty() {
             return;
         }
-        let mut open: BTreeMap<Version, PodEntry> =
-            pods.drain(..).map(|entry| (version(&entry.object), entry)).collect();
+        let mut open: BTreeMap<Version, PodEntry> = pods
+            .drain(..)
+            .map(|entry| (version(&entry.object), entry))
+            .collect();
         self.slices.retain(|key, (revision, versions)| {
-            view.object(key).is_some_and(|slice| slice.revision() == *revision)
+            view.object(key)
+                .is_some_and(|slice| slice.revision() == *revision)
                 && versions.iter().all(|one| open.contains_key(one))
         });
         for one in self.slices.values().flat_map(|(_, versions)| versions) {
@@ -52,7 +64,8 @@ impl UnchangedSlices {
 
     /// Remembers a slice that a plan left alone, if it is full.
     pub(super) fn note(&mut self, view: &View, slice: &Arc<Object>) {
-        let Some(value) = value_of(view, slice).filter(|value| EndpointSlice(value).endpoints().len() >= SLICE_MAX)
+        let Some(value) = value_of(view, slice)
+            .filter(|value| EndpointSlice(value).endpoints().len() >= SLICE_MAX)
         else {
             return;
         };
@@ -61,7 +74,8 @@ impl UnchangedSlices {
             let pod = view.object(&key)?;
             Some(version(pod))
         });
-        self.slices.insert(slice.key().clone(), (slice.revision(), versions.collect()));
+        self.slices
+            .insert(slice.key().clone(), (slice.revision(), versions.collect()));
     }
 
     pub(super) fn contains(&self, slice: &ObjectKey) -> bool {

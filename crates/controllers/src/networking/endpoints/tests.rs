@@ -23,7 +23,10 @@ fn ready_and_unready_addresses_stand_apart() {
     assert_eq!(subsets[0]["addresses"][0]["ip"], "10.42.0.1");
     assert_eq!(subsets[0]["addresses"][0]["nodeName"], "n1");
     assert_eq!(subsets[0]["notReadyAddresses"][0]["ip"], "10.42.0.2");
-    assert_eq!(subsets[0]["ports"], json!([{"port": 8080, "protocol": "TCP"}]));
+    assert_eq!(
+        subsets[0]["ports"],
+        json!([{"port": 8080, "protocol": "TCP"}])
+    );
     assert_eq!(subsets[0]["notReadyAddresses"].as_array().unwrap().len(), 1);
     world.remove("service/web");
     run(&mut EndpointsController, "service/web", &mut world);
@@ -32,12 +35,19 @@ fn ready_and_unready_addresses_stand_apart() {
 
 #[test]
 fn what_a_user_wrote_stays() {
-    check(EndpointsController, "service/mine", "endpoints/mine subsets=[]", expect![[""]]);
+    check(
+        EndpointsController,
+        "service/mine",
+        "endpoints/mine subsets=[]",
+        expect![[""]],
+    );
 }
 
 #[test]
 fn a_large_service_writes_many_changes_at_once() {
-    let pods: Vec<String> = (0..200).map(|n| format!("pod/p{n} label=app:web ip=10.42.0.{n}")).collect();
+    let pods: Vec<String> = (0..200)
+        .map(|n| format!("pod/p{n} label=app:web ip=10.42.0.{n}"))
+        .collect();
     let fixture = format!("service/web\n{}", pods.join("\n"));
     let mut h = crate::testing::Harness::new(vec![Box::new(EndpointsController)], &fixture);
     h.run_until_idle();

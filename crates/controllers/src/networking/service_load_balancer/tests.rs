@@ -14,13 +14,21 @@ fn ingress(world: &mut World, service: &str) -> Vec<String> {
     run(&mut ServiceLoadBalancerController, service, world);
     let text = world.field(service, "status.loadBalancer");
     let balancer: Value = serde_json::from_str(&text).unwrap_or_default();
-    list(&balancer["ingress"]).iter().map(|ingress| ingress["ip"].as_str().unwrap().to_owned()).collect()
+    list(&balancer["ingress"])
+        .iter()
+        .map(|ingress| ingress["ip"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 #[test]
 fn the_nodes_that_are_ready_are_the_load_balancer() {
-    let mut world = World::new(&format!("{NODES_OF_TWO}\nservice/web spec.type=LoadBalancer"));
-    assert_eq!(ingress(&mut world, "service/web"), ["192.0.2.1", "192.0.2.2"]);
+    let mut world = World::new(&format!(
+        "{NODES_OF_TWO}\nservice/web spec.type=LoadBalancer"
+    ));
+    assert_eq!(
+        ingress(&mut world, "service/web"),
+        ["192.0.2.1", "192.0.2.2"]
+    );
     world.apply_line("node/n1 Ready=False");
     assert_eq!(ingress(&mut world, "service/web"), ["192.0.2.2"]);
     world.apply_line("node/n2 Ready=False");
@@ -30,8 +38,9 @@ fn the_nodes_that_are_ready_are_the_load_balancer() {
 #[test]
 fn addresses_outside_are_told_rather_than_those_inside() {
     let outside = r#"status.addresses=[{"type":"InternalIP","address":"192.0.2.9"},{"type":"ExternalIP","address":"198.51.100.1"}]"#;
-    let mut world =
-        World::new(&format!("{NODES_OF_TWO}\nnode/n4 Ready=True {outside}\nservice/web spec.type=LoadBalancer"));
+    let mut world = World::new(&format!(
+        "{NODES_OF_TWO}\nnode/n4 Ready=True {outside}\nservice/web spec.type=LoadBalancer"
+    ));
     assert_eq!(ingress(&mut world, "service/web"), ["198.51.100.1"]);
 }
 
@@ -39,8 +48,13 @@ const WORKER: &str = r#"node/w Ready=True metadata.labels={"node-role.kubernetes
 
 #[test]
 fn the_addresses_of_a_worker_count_only_while_no_full_member_is_ready() {
-    let mut world = World::new(&format!("{NODES_OF_TWO}\n{WORKER}\nservice/web spec.type=LoadBalancer"));
-    assert_eq!(ingress(&mut world, "service/web"), ["192.0.2.1", "192.0.2.2"]);
+    let mut world = World::new(&format!(
+        "{NODES_OF_TWO}\n{WORKER}\nservice/web spec.type=LoadBalancer"
+    ));
+    assert_eq!(
+        ingress(&mut world, "service/web"),
+        ["192.0.2.1", "192.0.2.2"]
+    );
     world.apply_line("node/n1 Ready=False");
     world.apply_line("node/n2 Ready=False");
     assert_eq!(ingress(&mut world, "service/web"), ["198.51.100.1"]);
@@ -51,7 +65,10 @@ fn a_worker_with_a_local_endpoint_adds_its_address_and_displaces_none() {
     let slice = r#"slice/web-1 label=kubernetes.io/service-name:web endpoints=[{"nodeName":"n2","conditions":{"ready":true}},{"nodeName":"w","conditions":{"ready":true}}]"#;
     let service = "service/web spec.type=LoadBalancer spec.externalTrafficPolicy=Local";
     let mut world = World::new(&format!("{NODES_OF_TWO}\n{WORKER}\n{service}\n{slice}"));
-    assert_eq!(ingress(&mut world, "service/web"), ["192.0.2.2", "198.51.100.1"]);
+    assert_eq!(
+        ingress(&mut world, "service/web"),
+        ["192.0.2.2", "198.51.100.1"]
+    );
 }
 
 #[test]
@@ -64,8 +81,9 @@ fn a_service_that_stays_local_is_told_of_the_nodes_that_have_it() {
 
 #[test]
 fn of_two_that_want_a_port_the_older_has_it_and_the_other_when_it_is_free() {
-    let mut world =
-        World::new(&format!("{NODES_OF_TWO}\nservice/a spec.type=LoadBalancer\nservice/b spec.type=LoadBalancer"));
+    let mut world = World::new(&format!(
+        "{NODES_OF_TWO}\nservice/a spec.type=LoadBalancer\nservice/b spec.type=LoadBalancer"
+    ));
     assert_eq!(ingress(&mut world, "service/a").len(), 2);
     assert_eq!(ingress(&mut world, "service/b").len(), 0);
     world.remove("service/a");

@@ -3,7 +3,8 @@ use std::time::Duration;
 use super::*;
 use crate::testing::Harness;
 
-const TAINT: &str = r#"spec.taints=[{"key":"k","effect":"NoExecute","timeAdded":"2026-11-22T10:00:00Z"}]"#;
+const TAINT: &str =
+    r#"spec.taints=[{"key":"k","effect":"NoExecute","timeAdded":"2026-11-22T10:00:00Z"}]"#;
 
 fn harness(tolerations: &str) -> Harness {
     let fixture = format!("node/a\npod/p node=a spec.tolerations={tolerations}");
@@ -19,7 +20,11 @@ fn a_pod_without_a_toleration_goes_at_once() {
     let mut h = harness("[]");
     h.run_until_idle();
     assert!(h.world.names(&PODS).is_empty());
-    assert!(h.world.log.contains("Normal TaintManagerEviction Marking for deletion Pod default/p"));
+    assert!(
+        h.world
+            .log
+            .contains("Normal TaintManagerEviction Marking for deletion Pod default/p")
+    );
     assert!(h.world.log.contains("conditions=DisruptionTarget:True"));
 }
 

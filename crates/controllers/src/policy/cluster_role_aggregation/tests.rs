@@ -22,11 +22,23 @@ fn a_role_has_the_rules_of_those_that_are_labelled_for_it_each_once() {
         "#]],
     );
     world.remove("clusterrole/b");
-    run(&mut ClusterRoleAggregationController, "clusterrole/view", &mut world);
-    assert_eq!(world.field("clusterrole/view", "rules"), r#"[{"resources":["pods"],"verbs":["get"]}]"#);
+    run(
+        &mut ClusterRoleAggregationController,
+        "clusterrole/view",
+        &mut world,
+    );
+    assert_eq!(
+        world.field("clusterrole/view", "rules"),
+        r#"[{"resources":["pods"],"verbs":["get"]}]"#
+    );
 }
 
 #[test]
 fn a_role_that_is_no_sum_keeps_its_rules() {
-    check(ClusterRoleAggregationController, "clusterrole/c", ROLES, expect![[""]]);
+    check(
+        ClusterRoleAggregationController,
+        "clusterrole/c",
+        ROLES,
+        expect![[""]],
+    );
 }

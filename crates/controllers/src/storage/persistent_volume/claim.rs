@@ -17,7 +17,11 @@ use crate::object::{is_held_by, notice, patch, patch_status, read, set_finalizer
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
-pub(super) fn reconcile(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -> Vec<Action> {
+pub(super) fn reconcile(
+    view: &View,
+    object: &Object,
+    claim: PersistentVolumeClaim<'_>,
+) -> Vec<Action> {
     let key = object.key();
     let mounts = |pod: &Arc<Object>| {
         uses(pod, key)
@@ -36,7 +40,8 @@ pub(super) fn reconcile(view: &View, object: &Object, claim: PersistentVolumeCla
 
 fn find_volume(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -> Vec<Action> {
     let volumes = |claim: &str| {
-        view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, claim).filter_map(|one| read(view, one.key()))
+        view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, claim)
+            .filter_map(|one| read(view, one.key()))
     };
     let suits = |(_, volume): &Decoded| {
         let volume = PersistentVolume(volume);
@@ -49,7 +54,10 @@ fn find_volume(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -
     }
     let class_key = storage::class_of(claim.json());
     let class = view.typed::<Value>(&class_key);
-    if !class.as_deref().map(StorageClass).is_some_and(StorageClass::waits_for_consumer)
+    if !class
+        .as_deref()
+        .map(StorageClass)
+        .is_some_and(StorageClass::waits_for_consumer)
         && let Some(best) = storage::offers(claim, volumes("")).first()
     {
         return bind(object, claim, best);
@@ -57,59 +65,102 @@ fn find_volume(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -
     if let Some(class) = class {
         return provision::provide(view, object, claim, StorageClass(&class));
     }
-    vec![match (storage::class_name(claim.json()), storage::default_class(view.list(&STORAGE_CLASSES, None))) {
-        (None, Some(default)) => patch(object, None, json!({"spec": {"storageClassName": default}})),
+    vec![match (
+        storage::class_name(claim.json()),
+        storage::default_class(view.list(&STORAGE_CLASSES, None)),
+    ) {
+        (None, Some(default)) => {
+            patch(object, None, json!({"spec": {"storageClassName": default}}))
+        }
         (None | Some(""), _) => notice(
             object,
             "FailedBinding",
             "no persistent volumes available for this claim and no storage class is set",
         ),
-        (Some(name), _) => {
-            warning(object, "ProvisioningFailed", format!("storageclass.storage.k8s.io {name:?} not found"))
-        }
+        (Some(name), _) => warning(
+            object,
+            "ProvisioningFailed",
+            format!("storageclass.storage.k8s.io {name:?} not found"),
+        ),
     }]
 }
 
-fn follow_named(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>, key: &ObjectKey) -> Vec<Action> {
+fn follow_named(
+    view: &View,
+    object: &Object,
+    claim: PersistentVolumeClaim<'_>,
+    key: &ObjectKey,
+) -> Vec<Action> {
     let was_bound = claim.metadata().annotations().get(BIND_COMPLETED).is_some();
     let lost = |reason, message: &str| {
-        let status =
-            patch_status(object, claim.json(), json!({"phase": "Lost", "accessModes": null, "capacity": null}));
-        status.map_or_else(Vec::new, |status| status.then(warning(object, reason, message)).into())
+        let status = patch_status(
+            object,
+            claim.json(),
+            json!({"phase": "Lost", "accessModes": null, "capacity": null}),
+        );
+        status.map_or_else(Vec::new, |status| {
+            status.then(warning(object, reason, message)).into()
+        })
     };
     let name = &key.name;
     match read(view, key) {
-        None if was_bound => {
-            lost("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!")
+        None if was_bound => lost(
+            "ClaimLost",
+            "Bound claim has lost its PersistentVolume. Data on the volume is lost!",
+        ),
+        None => vec![notice(
+            object,
+            "FailedBinding",
+            format!("volume {name:?} does not exist"),
+        )],
+        Some(volume) if PersistentVolume(&volume.1).is_reserved_for(claim) => {
+            bind(object, claim, &volume)
         }
-        None => vec![notice(object, "FailedBinding", format!("volume {name:?} does not exist"))],
-        Some(volume) if PersistentVolume(&volume.1).is_reserved_for(claim) => bind(object, claim, &volume),
         Some(volume) if !PersistentVolume(&volume.1).spec().claim_ref().exists() => {
             match obstacle(claim, PersistentVolume(&volume.1)) {
                 Some(why) => {
-                    vec![warning(object, "VolumeMismatch", format!("Cannot bind to requested volume {name:?}: {why}"))]
+                    vec![warning(
+                        object,
+                        "VolumeMismatch",
+                        format!("Cannot bind to requested volume {name:?}: {why}"),
+                    )]
                 }
                 None => bind(object, claim, &volume),
             }
         }
-        Some(_) if was_bound => {
-            lost("ClaimMisbound", "Two claims are bound to the same volume, this one is bound incorrectly")
-        }
+        Some(_) if was_bound => lost(
+            "ClaimMisbound",
+            "Two claims are bound to the same volume, this one is bound incorrectly",
+        ),
         Some(_) => {
-            vec![warning(object, "FailedBinding", format!("volume {name:?} already bound to a different claim."))]
+            vec![warning(
+                object,
+                "FailedBinding",
+                format!("volume {name:?} already bound to a different claim."),
+            )]
         }
     }
 }
 
-/// Why a claim may not take the free volume that it names. A bound claim gets its volume back, also after its request has grown.
+/// Why a claim may not take the free volume that it names. A bound claim gets its volume back, also
+/// after its request has grown.
 ///
 /// Only the status proves a binding, because the claim's author cannot write it.
-fn obstacle(claim: PersistentVolumeClaim<'_>, volume: PersistentVolume<'_>) -> Option<&'static str> {
-    volume.mismatch(claim).filter(|_| claim.status().phase() != "Bound")
+fn obstacle(
+    claim: PersistentVolumeClaim<'_>,
+    volume: PersistentVolume<'_>,
+) -> Option<&'static str> {
+    volume
+        .mismatch(claim)
+        .filter(|_| claim.status().phase() != "Bound")
 }
 
 /// One write of a binding. Each write wakes the claim for the next.
-fn bind(object: &Object, claim: PersistentVolumeClaim<'_>, (stored, volume): &Decoded) -> Vec<Action> {
+fn bind(
+    object: &Object,
+    claim: PersistentVolumeClaim<'_>,
+    (stored, volume): &Decoded,
+) -> Vec<Action> {
     let volume = PersistentVolume(volume);
     let spec = volume.spec();
     if spec.claim_ref().uid().is_empty() {
@@ -124,7 +175,11 @@ fn bind(object: &Object, claim: PersistentVolumeClaim<'_>, (stored, volume): &De
         )];
     }
     if claim.metadata().annotations().get(BIND_COMPLETED).is_none() {
-        return vec![patch(object, None, json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}}))];
+        return vec![patch(
+            object,
+            None,
+            json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}}),
+        )];
     }
     if claim.status().phase() != "Bound" {
         let status = json!({
@@ -136,15 +191,31 @@ fn bind(object: &Object, claim: PersistentVolumeClaim<'_>, (stored, volume): &De
     let size = &claim.spec().resources().requests().json()["storage"];
     match (volume.local_node(), claim.requested() > volume.capacity()) {
         (Some(_), true) => {
-            let message = format!("volume {} now has {}", stored.key().name, size.as_str().unwrap_or_default());
-            let resize = patch(stored, None, json!({"spec": {"capacity": {"storage": size}}}));
-            resize.then(notice(object, "VolumeResizeSuccessful", message)).into()
+            let message = format!(
+                "volume {} now has {}",
+                stored.key().name,
+                size.as_str().unwrap_or_default()
+            );
+            let resize = patch(
+                stored,
+                None,
+                json!({"spec": {"capacity": {"storage": size}}}),
+            );
+            resize
+                .then(notice(object, "VolumeResizeSuccessful", message))
+                .into()
         }
-        (Some(_), false) => {
-            Vec::from_iter(patch_status(object, claim.json(), json!({"capacity": spec.capacity().json()})))
-        }
+        (Some(_), false) => Vec::from_iter(patch_status(
+            object,
+            claim.json(),
+            json!({"capacity": spec.capacity().json()}),
+        )),
         (None, true) => {
-            vec![notice(object, "ExternalExpanding", "waiting for an external controller to expand this PVC")]
+            vec![notice(
+                object,
+                "ExternalExpanding",
+                "waiting for an external controller to expand this PVC",
+            )]
         }
         (None, false) => Vec::new(),
     }
@@ -158,7 +229,11 @@ mod tests {
     fn only_a_bound_claim_takes_a_free_volume_that_does_not_match() {
         let volume = json!({"spec": {"storageClassName": "fast"}});
         let refused = ["Pending", "Lost", "Bound"].map(|phase| {
-            obstacle(PersistentVolumeClaim(&json!({"status": {"phase": phase}})), PersistentVolume(&volume)).is_some()
+            obstacle(
+                PersistentVolumeClaim(&json!({"status": {"phase": phase}})),
+                PersistentVolume(&volume),
+            )
+            .is_some()
         });
         assert_eq!(refused, [true, true, false]);
     }

@@ -1,7 +1,10 @@
-//! A new volume for a claim that no existing volume serves, or the Event that says why the claim waits.
+//! A new volume for a claim that no existing volume serves, or the Event that says why the claim
+//! waits.
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
-use coracle_api::storage::{AWAITS_RESTORE, LOCAL_DRIVER, NO_PROVISIONER, SELECTED_NODE, affinity_to, attribute};
+use coracle_api::storage::{
+    AWAITS_RESTORE, LOCAL_DRIVER, NO_PROVISIONER, SELECTED_NODE, affinity_to, attribute,
+};
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
@@ -23,10 +26,18 @@ pub(super) fn provide(
 ) -> Vec<Action> {
     let annotations = claim.metadata().annotations();
     let provisioner = class.provisioner();
-    let annotate = |annotations: Value| vec![patch(object, None, json!({"metadata": {"annotations": annotations}}))];
+    let annotate = |annotations: Value| {
+        vec![patch(
+            object,
+            None,
+            json!({"metadata": {"annotations": annotations}}),
+        )]
+    };
     let failed = |why: String| vec![warning(object, "ProvisioningFailed", why)];
     if let Some(field) = unsupported(claim, class).filter(|_| provisioner == LOCAL_DRIVER) {
-        return failed(format!("{LOCAL_DRIVER} makes empty folders and does not support {field}"));
+        return failed(format!(
+            "{LOCAL_DRIVER} makes empty folders and does not support {field}"
+        ));
     }
     let selected = annotations.get(SELECTED_NODE);
     if selected.is_some_and(|node| view.object(&ObjectKey::new(NODES, "", node)).is_none()) {
@@ -34,9 +45,15 @@ pub(super) fn provide(
     }
     match provisioner {
         _ if selected.is_none() && class.waits_for_consumer() => {
-            vec![notice(object, "WaitForFirstConsumer", "waiting for first consumer to be created before binding")]
+            vec![notice(
+                object,
+                "WaitForFirstConsumer",
+                "waiting for first consumer to be created before binding",
+            )]
         }
-        NO_PROVISIONER => failed("no existing volume suits the claim, and its class has no provisioner".into()),
+        NO_PROVISIONER => {
+            failed("no existing volume suits the claim, and its class has no provisioner".into())
+        }
         LOCAL_DRIVER => match selected.or_else(|| emptiest_node(view, class)) {
             Some(node) => local_volume(object, claim, class, node),
             None => failed("no ready node that the class allows can take the volume".into()),
@@ -59,27 +76,47 @@ fn unsupported(claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>) -> Opt
         (spec.volume_mode() == Some("Block"), "volumeMode: Block"),
         (spec.selector().is_object(), "a selector"),
         (spec.data_source_ref().exists(), "a dataSource"),
-        (!spec.volume_attributes_class_name().unwrap_or_default().is_empty(), "a VolumeAttributesClass"),
+        (
+            !spec
+                .volume_attributes_class_name()
+                .unwrap_or_default()
+                .is_empty(),
+            "a VolumeAttributesClass",
+        ),
         (!class.mount_options().is_empty(), "mountOptions"),
         (!class.parameters().is_empty(), "parameters"),
     ];
-    asked.into_iter().find_map(|(is_asked, field)| is_asked.then_some(field))
+    asked
+        .into_iter()
+        .find_map(|(is_asked, field)| is_asked.then_some(field))
 }
 
-/// The node for a class that binds at once: untainted if possible, and then with the fewest volumes.
+/// The node for a class that binds at once: untainted if possible, and then with the fewest
+/// volumes.
 fn emptiest_node<'a>(view: &'a View, class: StorageClass<'_>) -> Option<&'a str> {
-    let allowed = view.list(&NODES, None).filter(|node| class.allows(&node.metadata().labels));
+    let allowed = view
+        .list(&NODES, None)
+        .filter(|node| class.allows(&node.metadata().labels));
     let ranked = allowed.filter_map(|object| {
         let value = value_of(view, object)?;
         let node = Node(&value);
         let name = &*object.key().name;
-        let volumes = || view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, name).count();
-        (node.is_ready() && !node.spec().unschedulable()).then(|| (node.spec().taints().len(), volumes(), name))
+        let volumes = || {
+            view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, name)
+                .count()
+        };
+        (node.is_ready() && !node.spec().unschedulable())
+            .then(|| (node.spec().taints().len(), volumes(), name))
     });
     ranked.min().map(|(.., name)| name)
 }
 
-fn local_volume(object: &Object, claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>, node: &str) -> Vec<Action> {
+fn local_volume(
+    object: &Object,
+    claim: PersistentVolumeClaim<'_>,
+    class: StorageClass<'_>,
+    node: &str,
+) -> Vec<Action> {
     let name = format!("pvc-{}", claim.metadata().uid());
     let mut volume = json!({
         "kind": "PersistentVolume", "apiVersion": "v1",
@@ -97,6 +134,15 @@ fn local_volume(object: &Object, claim: PersistentVolumeClaim<'_>, class: Storag
     if let Some(value) = claim.metadata().annotations().get(AWAITS_RESTORE) {
         volume["metadata"]["annotations"][AWAITS_RESTORE] = value.into();
     }
-    let create = Action::Create { key: ObjectKey::new(PERSISTENT_VOLUMES, "", &name), object: volume };
-    create.then(notice(object, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"))).into()
+    let create = Action::Create {
+        key: ObjectKey::new(PERSISTENT_VOLUMES, "", &name),
+        object: volume,
+    };
+    create
+        .then(notice(
+            object,
+            "ProvisioningSucceeded",
+            format!("Successfully provisioned volume {name}"),
+        ))
+        .into()
 }

@@ -23,16 +23,21 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
         match PersistentVolumeClaim(&claim).volume_key() {
             None => return Vec::new(),
             Some(named) if named == *object.key() => {
-                return enter(object, volume, "Bound", None)
-                    .map_or_else(|| report_absence(view, volume, stored.key()), |one| vec![one]);
+                return enter(object, volume, "Bound", None).map_or_else(
+                    || report_absence(view, volume, stored.key()),
+                    |one| vec![one],
+                );
             }
-            // The claim got another volume. A volume that was made for it is reclaimed, and any other becomes free again.
+            // The claim got another volume. A volume that was made for it is reclaimed, and any
+            // other becomes free again.
             Some(_) if annotations.get(PROVISIONED_BY).is_some() => {}
             Some(_) => {
-                let reference =
-                    if annotations.get(BOUND_BY_CONTROLLER).is_some() { Value::Null } else { json!({"uid": null}) };
-                let freed =
-                    json!({"metadata": {"annotations": {BOUND_BY_CONTROLLER: null}}, "spec": {"claimRef": reference}});
+                let reference = if annotations.get(BOUND_BY_CONTROLLER).is_some() {
+                    Value::Null
+                } else {
+                    json!({"uid": null})
+                };
+                let freed = json!({"metadata": {"annotations": {BOUND_BY_CONTROLLER: null}}, "spec": {"claimRef": reference}});
                 return vec![patch(object, None, freed)];
             }
         }
@@ -40,48 +45,91 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
     if is_held_by(object, VOLUME_PROTECTION) {
         return vec![set_finalizer(object, VOLUME_PROTECTION, false)];
     }
-    let has_node = volume.local_node().is_some_and(|node| view.object(&ObjectKey::new(NODES, "", node)).is_some());
+    let has_node = volume
+        .local_node()
+        .is_some_and(|node| view.object(&ObjectKey::new(NODES, "", node)).is_some());
     if is_held_by(object, FOLDER) && !has_node {
         return vec![set_finalizer(object, FOLDER, false)];
     }
-    if uid.is_empty() { Vec::from_iter(enter(object, volume, "Available", None)) } else { reclaim(object, volume) }
+    if uid.is_empty() {
+        Vec::from_iter(enter(object, volume, "Available", None))
+    } else {
+        reclaim(object, volume)
+    }
 }
 
 /// The rest of the status stays as a client wrote it while the phase stays.
-fn enter(object: &Object, volume: PersistentVolume<'_>, phase: &str, message: Option<&str>) -> Option<Action> {
-    (volume.status().phase() != phase)
-        .then(|| patch(object, Some("status"), json!({"status": {"phase": phase, "message": message}})))
+fn enter(
+    object: &Object,
+    volume: PersistentVolume<'_>,
+    phase: &str,
+    message: Option<&str>,
+) -> Option<Action> {
+    (volume.status().phase() != phase).then(|| {
+        patch(
+            object,
+            Some("status"),
+            json!({"status": {"phase": phase, "message": message}}),
+        )
+    })
 }
 
 fn reclaim(object: &Object, volume: PersistentVolume<'_>) -> Vec<Action> {
     let fail = |reason, why: &str| {
-        enter(object, volume, "Failed", Some(why))
-            .map_or_else(Vec::new, |status| status.then(warning(object, reason, why)).into())
+        enter(object, volume, "Failed", Some(why)).map_or_else(Vec::new, |status| {
+            status.then(warning(object, reason, why)).into()
+        })
     };
-    let has_deleter = volume.spec().csi().exists() || volume.metadata().annotations().get(PROVISIONED_BY).is_some();
+    let has_deleter = volume.spec().csi().exists()
+        || volume
+            .metadata()
+            .annotations()
+            .get(PROVISIONED_BY)
+            .is_some();
     match volume.spec().persistent_volume_reclaim_policy() {
         "Recycle" => fail(
             "VolumeFailedRecycle",
             "the policy Recycle is not supported: empty the volume, then remove its claimRef",
         ),
-        "Delete" if !has_deleter => {
-            fail("VolumeFailedDelete", "no provisioner made this volume: delete it and its data by hand")
-        }
+        "Delete" if !has_deleter => fail(
+            "VolumeFailedDelete",
+            "no provisioner made this volume: delete it and its data by hand",
+        ),
         "Delete" if volume.local_node().is_some() && !object.is_terminating() => {
             // At the revision that was read: a change of the policy to Retain must win.
             let key = object.key().clone();
             let revision = Some(object.revision());
-            vec![Action::Delete { key, uid: None, revision, propagation: None, grace_period: None }]
+            vec![Action::Delete {
+                key,
+                uid: None,
+                revision,
+                propagation: None,
+                grace_period: None,
+            }]
         }
         _ => Vec::from_iter(enter(object, volume, "Released", None)),
     }
 }
 
-/// Tells the pods on an absent node why they cannot move. The scheduler tells the pods that have no node.
+/// Tells the pods on an absent node why they cannot move. The scheduler tells the pods that have no
+/// node.
 fn report_absence(view: &View, volume: PersistentVolume<'_>, claim: &ObjectKey) -> Vec<Action> {
-    let is_away =
-        |node: &&str| view.typed::<Value>(&ObjectKey::new(NODES, "", node)).is_some_and(|node| !Node(&node).is_ready());
-    let Some(node) = volume.local_node().filter(is_away) else { return Vec::new() };
-    let pods = view.indexed(&PODS, "spec.nodeName", node).filter(|pod| uses(pod, claim));
-    pods.map(|pod| warning(pod, "VolumeUnreachable", storage::away(&claim.name, node, "not ready"))).collect()
+    let is_away = |node: &&str| {
+        view.typed::<Value>(&ObjectKey::new(NODES, "", node))
+            .is_some_and(|node| !Node(&node).is_ready())
+    };
+    let Some(node) = volume.local_node().filter(is_away) else {
+        return Vec::new();
+    };
+    let pods = view
+        .indexed(&PODS, "spec.nodeName", node)
+        .filter(|pod| uses(pod, claim));
+    pods.map(|pod| {
+        warning(
+            pod,
+            "VolumeUnreachable",
+            storage::away(&claim.name, node, "not ready"),
+        )
+    })
+    .collect()
 }

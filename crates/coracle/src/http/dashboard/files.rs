@@ -1,4 +1,5 @@
-//! The page's files, exactly as they are in `crates/coracle/dashboard`. They contain no data of the cluster, so they are public.
+//! The page's files, exactly as they are in `crates/coracle/dashboard`. They contain no data of the
+//! cluster, so they are public.
 
 use axum::body::Body;
 use coracle_api::Status;
@@ -39,7 +40,8 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "why.js",
 ];
 
-/// Trusted Types without a policy make the browser refuse every assignment of a string as HTML or script.
+/// Trusted Types without a policy make the browser refuse every assignment of a string as HTML or
+/// script.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 const HEADERS: [(&str, &str); 5] = [
@@ -58,12 +60,20 @@ pub(in crate::http) fn respond(parts: &Parts) -> Option<Result<Response<Body>, S
         response.headers.push(("location", ROOT.into()));
         return Some(Ok(body::plain(response)));
     }
-    path.strip_prefix(ROOT).map(|name| file(&parts.method, if name.is_empty() { "index.html" } else { name }))
+    path.strip_prefix(ROOT).map(|name| {
+        file(
+            &parts.method,
+            if name.is_empty() { "index.html" } else { name },
+        )
+    })
 }
 
 /// Whether the client is a browser without credentials.
 fn is_visitor(parts: &Parts) -> bool {
-    parts.headers.get(ACCEPT).is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"))
+    parts
+        .headers
+        .get(ACCEPT)
+        .is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"))
         && !parts.headers.contains_key(AUTHORIZATION)
         && parts.extensions.get::<Certified>().is_none()
 }
@@ -72,14 +82,25 @@ fn file(method: &Method, name: &str) -> Result<Response<Body>, Status> {
     if !matches!(*method, Method::GET | Method::HEAD) {
         return Err(Status::method_not_allowed());
     }
-    let (_, text) = FILES.iter().find(|(known, _)| *known == name).ok_or_else(Status::unknown_path)?;
+    let (_, text) = FILES
+        .iter()
+        .find(|(known, _)| *known == name)
+        .ok_or_else(Status::unknown_path)?;
     let media = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
-    let headers =
-        HEADERS.into_iter().chain([("content-type", media)]).map(|(name, value)| (name, value.into())).collect();
-    Ok(body::plain(coracle_api::Response { status: 200, headers, body: vec![(*text).into()], ..Default::default() }))
+    let headers = HEADERS
+        .into_iter()
+        .chain([("content-type", media)])
+        .map(|(name, value)| (name, value.into()))
+        .collect();
+    Ok(body::plain(coracle_api::Response {
+        status: 200,
+        headers,
+        body: vec![(*text).into()],
+        ..Default::default()
+    }))
 }

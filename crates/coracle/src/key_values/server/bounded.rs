@@ -1,4 +1,5 @@
-//! Bounds the answers of a key-value server. A pod chooses its server, and the node holds each answer in its own memory.
+//! Bounds the answers of a key-value server. A pod chooses its server, and the node holds each
+//! answer in its own memory.
 
 use std::io;
 use std::pin::Pin;
@@ -7,7 +8,8 @@ use std::task::{Context, Poll, ready};
 use coracle_key_value::ANSWER_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The values of an answer. A parsed value takes more memory than its bytes, and `SCAN` may exceed its count.
+/// The values of an answer. A parsed value takes more memory than its bytes, and `SCAN` may exceed
+/// its count.
 const VALUES_MAX: usize = 16_384;
 /// The bytes of a line outside the values: a length, a number or an error.
 const LINE_BYTES_MAX: usize = 4096;
@@ -32,7 +34,10 @@ struct Count {
 
 impl<S> Bounded<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self { stream, count: Count::default() }
+        Self {
+            stream,
+            count: Count::default(),
+        }
     }
 }
 
@@ -42,15 +47,23 @@ impl Count {
         loop {
             let skipped = self.in_string.min(bytes.len());
             self.in_string -= skipped;
-            let Some((byte, rest)) = bytes[skipped..].split_first() else { return Ok(()) };
+            let Some((byte, rest)) = bytes[skipped..].split_first() else {
+                return Ok(());
+            };
             bytes = rest;
             self.line.push(*byte);
             if self.line.len() > LINE_BYTES_MAX || !b"+-:$*".contains(&self.line[0]) {
                 return Err(malformed());
             }
-            let Some(line) = self.line.strip_suffix(b"\r\n") else { continue };
-            let length =
-                || str::from_utf8(&line[1..]).ok().and_then(|text| text.parse::<usize>().ok()).ok_or_else(malformed);
+            let Some(line) = self.line.strip_suffix(b"\r\n") else {
+                continue;
+            };
+            let length = || {
+                str::from_utf8(&line[1..])
+                    .ok()
+                    .and_then(|text| text.parse::<usize>().ok())
+                    .ok_or_else(malformed)
+            };
             let (string, items) = match line {
                 b"$-1" | b"*-1" => (0, 0),
                 [b'$', ..] => (length()?, 0),
@@ -65,7 +78,9 @@ impl Count {
             self.values += 1;
             self.missing = self.missing.saturating_sub(1).saturating_add(items);
             if self.bytes > ANSWER_BYTES_MAX {
-                return Err(format!("the values are more than {ANSWER_BYTES_MAX} bytes together"));
+                return Err(format!(
+                    "the values are more than {ANSWER_BYTES_MAX} bytes together"
+                ));
             }
             if self.values.saturating_add(self.missing) > VALUES_MAX {
                 return Err(format!("the answer has more than {VALUES_MAX} values"));
@@ -79,16 +94,28 @@ impl Count {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
         let counted = self.count.take(&buffer.filled()[before..]);
-        Poll::Ready(counted.map_err(io::Error::other).inspect_err(|_| buffer.set_filled(before)))
+        Poll::Ready(
+            counted
+                .map_err(io::Error::other)
+                .inspect_err(|_| buffer.set_filled(before)),
+        )
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Bounded<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -113,7 +140,11 @@ mod tests {
         }
         assert_eq!((count.values, count.bytes, count.missing), (4, 5, 1));
         count.take(b":7\r\n").unwrap();
-        assert_eq!((count.values, count.bytes, count.missing), (0, 0, 0), "the next answer has its own count");
+        assert_eq!(
+            (count.values, count.bytes, count.missing),
+            (0, 0, 0),
+            "the next answer has its own count"
+        );
     }
 
     #[test]

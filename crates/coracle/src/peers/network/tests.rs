@@ -28,8 +28,13 @@ async fn member_at(id: u64, authority: &Authority, told: Option<u16>) -> TestMem
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shutdown = CancellationToken::new();
-    let network =
-        Network::new(MemberId(id), credentials, told.unwrap_or(address.port()), Incoming::new(directory), shutdown);
+    let network = Network::new(
+        MemberId(id),
+        credentials,
+        told.unwrap_or(address.port()),
+        Incoming::new(directory),
+        shutdown,
+    );
     let served = Arc::clone(&network);
     tokio::spawn(async move {
         let acceptor = TlsAcceptor::from(Arc::clone(&served.credentials.server));
@@ -39,7 +44,11 @@ async fn member_at(id: u64, authority: &Authority, told: Option<u16>) -> TestMem
             }
         }
     });
-    TestMember { _folder: folder, network, address }
+    TestMember {
+        _folder: folder,
+        network,
+        address,
+    }
 }
 
 impl TestMember {
@@ -73,10 +82,20 @@ async fn a_member_is_let_in_by_its_certificate_and_the_list_together() {
     assert_eq!(one.greets(&other).await, "Unknown");
     other.network.roster.update(vec![one.record(Wants::Auto)]);
     assert_eq!(one.greets(&other).await, "welcome");
-    assert_eq!(other.network.roster.addresses(MemberId(1)), [one.address.to_string()]);
+    assert_eq!(
+        other.network.roster.addresses(MemberId(1)),
+        [one.address.to_string()]
+    );
     let impostor = member(1, &authority).await;
-    assert_eq!(impostor.greets(&other).await, "Unknown", "it has another key");
-    other.network.roster.update(vec![one.record(Wants::Removed)]);
+    assert_eq!(
+        impostor.greets(&other).await,
+        "Unknown",
+        "it has another key"
+    );
+    other
+        .network
+        .roster
+        .update(vec![one.record(Wants::Removed)]);
     other.network.roster.regroup(vec![MemberId(2)]);
     assert_eq!(one.greets(&other).await, "Removed");
 }
@@ -95,10 +114,16 @@ async fn a_member_that_is_removed_loses_its_open_connections() {
     // Each side of a connection gives up silent ones, too, but later.
     let until_closed = |stream: Stream| async move {
         let mut stream = stream;
-        let closed = timeout(SILENCE_MAX / 2, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+        let closed = timeout(
+            SILENCE_MAX / 2,
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+        )
+        .await;
         assert!(closed.is_ok(), "it is still open");
     };
-    bulk.write_all(b"GET /status HTTP/1.1\r\nHost: member\r\n\r\n").await.unwrap();
+    bulk.write_all(b"GET /status HTTP/1.1\r\nHost: member\r\n\r\n")
+        .await
+        .unwrap();
     let mut answer = [0; 12];
     bulk.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 503", "its node is not there yet");
@@ -135,18 +160,29 @@ async fn members_that_only_dial_meet_through_a_worker_and_return_to_the_direct_p
     let one = member_at(1, &authority, Some(1)).await;
     let two = member_at(2, &authority, Some(1)).await;
     let open = member(3, &authority).await;
-    let closed =
-        |member: &TestMember| MemberRecord { addresses: vec!["127.0.0.1:1".into()], ..member.record(Wants::Auto) };
+    let closed = |member: &TestMember| MemberRecord {
+        addresses: vec!["127.0.0.1:1".into()],
+        ..member.record(Wants::Auto)
+    };
     for member in [&one, &two, &open] {
-        member.network.roster.update(vec![closed(&one), closed(&two), open.record(Wants::Worker)]);
+        member
+            .network
+            .roster
+            .update(vec![closed(&one), closed(&two), open.record(Wants::Worker)]);
         member.network.connect_ahead();
     }
-    let takes =
-        |from: &TestMember, to, path| from.network.reaches(MemberId(to)) && from.network.paths.to(MemberId(to)) == path;
+    let takes = |from: &TestMember, to, path| {
+        from.network.reaches(MemberId(to)) && from.network.paths.to(MemberId(to)) == path
+    };
     until("the worker calls back", || takes(&open, 1, Path::Callback)).await;
-    until("the worker relays", || takes(&one, 2, Path::Relay(MemberId(3)))).await;
+    until("the worker relays", || {
+        takes(&one, 2, Path::Relay(MemberId(3)))
+    })
+    .await;
     let mut bulk = one.network.connect(MemberId(2), BULK).await.unwrap();
-    bulk.write_all(b"GET /status HTTP/1.1\r\nHost: member\r\n\r\n").await.unwrap();
+    bulk.write_all(b"GET /status HTTP/1.1\r\nHost: member\r\n\r\n")
+        .await
+        .unwrap();
     bulk.flush().await.unwrap();
     let mut answer = [0; 12];
     bulk.read_exact(&mut answer).await.unwrap();
@@ -154,11 +190,21 @@ async fn members_that_only_dial_meet_through_a_worker_and_return_to_the_direct_p
 
     one.network.roster.update(vec![two.record(Wants::Auto)]);
     until("the direct path is taken", || takes(&one, 2, Path::Direct)).await;
-    assert_eq!(one.network.lost_at(MemberId(2)), None, "the change of the path was no loss");
+    assert_eq!(
+        one.network.lost_at(MemberId(2)),
+        None,
+        "the change of the path was no loss"
+    );
 
     open.network.roster.update(vec![one.record(Wants::Removed)]);
     open.network.roster.regroup(vec![MemberId(2), MemberId(3)]);
-    let mut carrier = one.network.connect_directly(MemberId(3), PATH).await.unwrap();
+    let mut carrier = one
+        .network
+        .connect_directly(MemberId(3), PATH)
+        .await
+        .unwrap();
     let _ = frame::greet(&mut carrier, &serde_json::json!({"RelayTo": 2})).await;
-    frame::greeting::<serde_json::Value>(&mut carrier).await.expect_err("a removed member gets no relay");
+    frame::greeting::<serde_json::Value>(&mut carrier)
+        .await
+        .expect_err("a removed member gets no relay");
 }

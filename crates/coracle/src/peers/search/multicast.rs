@@ -25,7 +25,9 @@ pub(super) async fn search(network: &Network, cluster: &str, listening: SocketAd
             Ok(announcement) => {
                 while !network.missing().is_empty() {
                     match timeout(LOOK_EVERY, announcement.answers.recv_async()).await {
-                        Ok(Ok(ServiceEvent::ServiceResolved(answer))) => announcement.take(network, &answer),
+                        Ok(Ok(ServiceEvent::ServiceResolved(answer))) => {
+                            announcement.take(network, &answer)
+                        }
                         Ok(Err(_)) => break,
                         Ok(Ok(_)) | Err(_) => {}
                     }
@@ -39,7 +41,8 @@ pub(super) async fn search(network: &Network, cluster: &str, listening: SocketAd
     }
 }
 
-/// This member's announcement on the local network, and the answers of others. It ends with the value.
+/// This member's announcement on the local network, and the answers of others. It ends with the
+/// value.
 struct Announcement {
     daemon: ServiceDaemon,
     answers: Receiver<ServiceEvent>,
@@ -51,9 +54,14 @@ impl Announcement {
         let name = instance(me, cluster);
         let host = format!("coracle-{name}.local.");
         let auto = listening.ip().is_unspecified();
-        let address = if auto { String::new() } else { listening.ip().to_string() };
+        let address = if auto {
+            String::new()
+        } else {
+            listening.ip().to_string()
+        };
         let properties: &[(&str, &str)] = &[];
-        let mut service = ServiceInfo::new(SERVICE, &name, &host, address, listening.port(), properties)?;
+        let mut service =
+            ServiceInfo::new(SERVICE, &name, &host, address, listening.port(), properties)?;
         if auto {
             service = service.enable_addr_auto();
         }
@@ -61,16 +69,25 @@ impl Announcement {
         service.set_requires_probe(false);
         let daemon = ServiceDaemon::new()?;
         let answers = daemon.browse(SERVICE)?;
-        let announcement = Self { daemon, answers, cluster: cluster.to_owned() };
+        let announcement = Self {
+            daemon,
+            answers,
+            cluster: cluster.to_owned(),
+        };
         announcement.daemon.set_ip_check_interval(1)?;
         announcement.daemon.register(service)?;
         Ok(announcement)
     }
 
     fn take(&self, network: &Network, answer: &ResolvedService) {
-        let Some(member) = member_of(answer.get_fullname(), &self.cluster) else { return };
+        let Some(member) = member_of(answer.get_fullname(), &self.cluster) else {
+            return;
+        };
         let port = answer.get_port();
-        let addresses = answer.get_addresses().iter().map(|address| SocketAddr::new(address.to_ip_addr(), port));
+        let addresses = answer
+            .get_addresses()
+            .iter()
+            .map(|address| SocketAddr::new(address.to_ip_addr(), port));
         network.heard(member, addresses.map(|address| address.to_string()));
     }
 }
@@ -89,7 +106,10 @@ fn instance(member: MemberId, cluster: &str) -> String {
 
 /// The member that an announcement names, if it is of this cluster.
 fn member_of(name: &str, cluster: &str) -> Option<MemberId> {
-    let (id, other) = name.strip_suffix(SERVICE)?.strip_suffix('.')?.split_once('-')?;
+    let (id, other) = name
+        .strip_suffix(SERVICE)?
+        .strip_suffix('.')?
+        .split_once('-')?;
     (other == cluster).then(|| id.parse().ok().map(MemberId))?
 }
 
@@ -103,9 +123,13 @@ mod tests {
         assert_eq!(name, "3-6b0a91._coracle._tcp.local.");
         assert_eq!(member_of(&name, "6b0a91"), Some(MemberId(3)));
         assert_eq!(member_of(&name, "ffffff"), None);
-        for strange in
-            ["", "3", "-6b0a91._coracle._tcp.local.", "printer._ipp._tcp.local.", "x-6b0a91._coracle._tcp.local."]
-        {
+        for strange in [
+            "",
+            "3",
+            "-6b0a91._coracle._tcp.local.",
+            "printer._ipp._tcp.local.",
+            "x-6b0a91._coracle._tcp.local.",
+        ] {
             assert_eq!(member_of(strange, "6b0a91"), None, "{strange}");
         }
     }

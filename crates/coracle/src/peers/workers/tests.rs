@@ -12,18 +12,26 @@ use crate::peers::{Network, bulk, frame};
 
 const PATIENCE: Duration = Duration::from_mins(1);
 const DESK: MemberId = MemberId(1);
-const POD: &str =
-    "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {nodeName: desk, containers: [{name: c, image: web}]}}";
+const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {nodeName: desk, containers: [{name: c, image: web}]}}";
 
 /// A full member, and two workers.
 async fn start(folder: &tempfile::TempDir) -> [Cluster; 3] {
     let machine = |name| {
-        Cluster::builder().nodes(0).name(name).data_dir(folder.path().join(name)).listen(([127, 0, 0, 1], 0).into())
+        Cluster::builder()
+            .nodes(0)
+            .name(name)
+            .data_dir(folder.path().join(name))
+            .listen(([127, 0, 0, 1], 0).into())
     };
     let desk = machine("desk").start().await.unwrap();
     let join = async |name| {
         let token = desk.worker_token(PATIENCE).await.unwrap();
-        machine(name).join(desk.address().unwrap().to_string(), token).worker().start().await.unwrap()
+        machine(name)
+            .join(desk.address().unwrap().to_string(), token)
+            .worker()
+            .start()
+            .await
+            .unwrap()
     };
     let hostile = join("hostile").await;
     let other = join("other").await;
@@ -67,15 +75,39 @@ async fn the_certificate_of_a_worker_opens_no_route_of_full_members() {
         ] {
             let (method, path) = route.split_once(' ').unwrap();
             let request = || bulk::request(method.parse().unwrap(), path, Body::empty());
-            let plain = network.bulk(to).await.unwrap().send_request(request()).await.unwrap();
+            let plain = network
+                .bulk(to)
+                .await
+                .unwrap()
+                .send_request(request())
+                .await
+                .unwrap();
             let admin = UserInfo::admin("admin");
             let (mut parts, body) = request().into_parts();
-            let as_admin = network.pass_on(to, &admin, &mut parts, body, None).await.unwrap();
-            assert_eq!([plain.status(), as_admin.status()], [403; 2], "{route} at {to:?}");
+            let as_admin = network
+                .pass_on(to, &admin, &mut parts, body, None)
+                .await
+                .unwrap();
+            assert_eq!(
+                [plain.status(), as_admin.status()],
+                [403; 2],
+                "{route} at {to:?}"
+            );
         }
     }
-    let pod = desk.server().replica.view().list(&coracle_api::resources::PODS, None).next().cloned().unwrap();
-    let call = Call::KeyValue(pod.metadata().uid.clone().unwrap(), String::new(), KeyValueCall::Open);
+    let pod = desk
+        .server()
+        .replica
+        .view()
+        .list(&coracle_api::resources::PODS, None)
+        .next()
+        .cloned()
+        .unwrap();
+    let call = Call::KeyValue(
+        pod.metadata().uid.clone().unwrap(),
+        String::new(),
+        KeyValueCall::Open,
+    );
     let answer: Result<KeyValueAnswer, _> = hostile.server().replica.call(call).await.unwrap();
     assert_eq!(answer, Err(KeyValueError::AccessDenied));
 }
@@ -87,17 +119,36 @@ async fn a_worker_can_neither_send_a_message_of_the_group_nor_tell_a_member_that
     let of_desk = network(&desk);
     let network = network(&hostile);
     let mut stream = network.connect(DESK, CONTROL).await.unwrap();
-    frame::greet(&mut stream, &json!({"protocol": 1, "port": hostile.address().unwrap().port()})).await.unwrap();
-    frame::write(&mut stream, &PeerMessage::Removed.encode()).await.unwrap();
+    frame::greet(
+        &mut stream,
+        &json!({"protocol": 1, "port": hostile.address().unwrap().port()}),
+    )
+    .await
+    .unwrap();
+    frame::write(&mut stream, &PeerMessage::Removed.encode())
+        .await
+        .unwrap();
     stream.flush().await.unwrap();
-    let _ = tokio::time::timeout(PATIENCE, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await.unwrap();
+    let _ = tokio::time::timeout(
+        PATIENCE,
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+    )
+    .await
+    .unwrap();
     assert!(desk.server().replica.status().await.is_some() && !desk.was_removed());
 
     // The worker now answers each greeting of the desk with "removed".
     until("the worker is reached", || of_desk.reaches(network.me)).await;
-    network.roster.update(vec![MemberRecord { wants: Wants::Removed, ..MemberRecord::voter(DESK) }]);
+    network.roster.update(vec![MemberRecord {
+        wants: Wants::Removed,
+        ..MemberRecord::voter(DESK)
+    }]);
     network.roster.regroup(vec![network.me]);
-    let is_refused = || of_desk.failure(network.me).is_some_and(|why| why.contains("refuses"));
+    let is_refused = || {
+        of_desk
+            .failure(network.me)
+            .is_some_and(|why| why.contains("refuses"))
+    };
     until("the desk is refused", || is_refused() || desk.was_removed()).await;
     assert!(!desk.was_removed());
 }
@@ -108,8 +159,16 @@ async fn a_worker_learns_which_interfaces_a_pod_may_import_without_the_roles() {
     desk.apply(POD).await.unwrap();
     let server = desk.server();
     let mut feed = Feed::new("desk".into(), vec!["a:b/c@1.0.0".into(), "a:b/d".into()]);
-    let record = MemberRecord { name: "desk".into(), ..MemberRecord::voter(DESK) };
-    server.replica.propose(record.create(&server.replica.view()).unwrap()).await.unwrap().unwrap();
+    let record = MemberRecord {
+        name: "desk".into(),
+        ..MemberRecord::voter(DESK)
+    };
+    server
+        .replica
+        .propose(record.create(&server.replica.view()).unwrap())
+        .await
+        .unwrap()
+        .unwrap();
     let mut mirror = coracle_store::Store::new(coracle_store::StoreOptions::default());
     let mut granted = || {
         let view = server.replica.view();
@@ -118,8 +177,16 @@ async fn a_worker_learns_which_interfaces_a_pod_may_import_without_the_roles() {
             view.time(),
             worker::changes_of(&mirror.view(), feed.poll(&server.api.options, &view), false),
         );
-        let pod = view.list(&coracle_api::resources::PODS, None).next().unwrap().metadata().uid.clone().unwrap();
-        ["a:b/c@1.0.1", "a:b/d"].map(|interface| worker::is_granted(&mirror.view(), &pod, interface))
+        let pod = view
+            .list(&coracle_api::resources::PODS, None)
+            .next()
+            .unwrap()
+            .metadata()
+            .uid
+            .clone()
+            .unwrap();
+        ["a:b/c@1.0.1", "a:b/d"]
+            .map(|interface| worker::is_granted(&mirror.view(), &pod, interface))
     };
     assert_eq!(granted(), [false; 2]);
     let grant = "{apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: c},

@@ -1,4 +1,5 @@
-//! The contents of a file in an archive: its ranges of data, the headers of a sparse file, and the checksum over them.
+//! The contents of a file in an archive: its ranges of data, the headers of a sparse file, and the
+//! checksum over them.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -10,31 +11,49 @@ use std::ops::Range;
 use ring::digest::{Context, SHA256};
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
-/// The unit of ranges and of the checksum. A range begins at a multiple of it, and so does its end unless the file ends there.
+/// The unit of ranges and of the checksum. A range begins at a multiple of it, and so does its end
+/// unless the file ends there.
 const BLOCK_BYTES: usize = 4 << 10;
 /// How much of a file is read at once: a whole number of blocks.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// The most separate ranges of data in one file. Both the sender and the receiver hold their list in memory.
+/// The most separate ranges of data in one file. Both the sender and the receiver hold their list
+/// in memory.
 const RANGES_MAX: usize = 1_000_000;
 
-/// The digest of a volume's paths, contents and links. Neither form depends on where a file system keeps holes.
+/// The digest of a volume's paths, contents and links. Neither form depends on where a file system
+/// keeps holes.
 pub(super) struct Checksum {
-    /// Covers every byte. It is the checksum of an archive without sparse files, as all versions compute it.
+    /// Covers every byte. It is the checksum of an archive without sparse files, as all versions
+    /// compute it.
     dense: Option<Context>,
-    /// Leaves out blocks of zeros, so that holes cost no time. It is the checksum of an archive with sparse files.
+    /// Leaves out blocks of zeros, so that holes cost no time. It is the checksum of an archive
+    /// with sparse files.
     sparse: Option<Context>,
 }
 
 impl Checksum {
     /// The checksum of a new archive, which may turn out to have sparse files.
     pub(super) fn new() -> Self {
-        Self { dense: Some(Context::new(&SHA256)), sparse: Some(Context::new(&SHA256)) }
+        Self {
+            dense: Some(Context::new(&SHA256)),
+            sparse: Some(Context::new(&SHA256)),
+        }
     }
 
     /// The checksum to compare with that of an unpacked archive.
     pub(super) fn for_copy(has_sparse_files: bool) -> Self {
         let context = Some(Context::new(&SHA256));
-        if has_sparse_files { Self { dense: None, sparse: context } } else { Self { dense: context, sparse: None } }
+        if has_sparse_files {
+            Self {
+                dense: None,
+                sparse: context,
+            }
+        } else {
+            Self {
+                dense: context,
+                sparse: None,
+            }
+        }
     }
 
     /// Adds bytes that describe an entry.
@@ -50,7 +69,9 @@ impl Checksum {
         if let Some(dense) = &mut self.dense {
             dense.update(data);
         }
-        let Some(sparse) = &mut self.sparse else { return };
+        let Some(sparse) = &mut self.sparse else {
+            return;
+        };
         for (number, block) in data.chunks(BLOCK_BYTES).enumerate() {
             if block != &ZEROS[..block.len()] {
                 sparse.update(&(offset + (number * BLOCK_BYTES) as u64).to_be_bytes());
@@ -61,7 +82,10 @@ impl Checksum {
 
     /// The digest in hexadecimal.
     pub(super) fn finish(self) -> String {
-        let context = self.dense.or(self.sparse).expect("the dense form is dropped only where there is the sparse one");
+        let context = self
+            .dense
+            .or(self.sparse)
+            .expect("the dense form is dropped only where there is the sparse one");
         hex::encode(context.finish())
     }
 }
@@ -77,15 +101,24 @@ pub(super) struct Contents<'a> {
 }
 
 impl<'a> Contents<'a> {
-    /// The first `length` bytes of a file, without its holes. Gives `header` the size and, for a sparse file, the type and the ranges.
+    /// The first `length` bytes of a file, without its holes. Gives `header` the size and, for a
+    /// sparse file, the type and the ranges.
     ///
     /// # Errors
     ///
     /// When the file has more than [`RANGES_MAX`] ranges, or the disk fails.
-    pub(super) fn new(file: File, length: u64, header: &mut Header, checksum: &'a mut Checksum) -> io::Result<Self> {
+    pub(super) fn new(
+        file: File,
+        length: u64,
+        header: &mut Header,
+        checksum: &'a mut Checksum,
+    ) -> io::Result<Self> {
         // The dense checksum needs the zeros, also where this file system has made holes of them.
-        let ranges =
-            if checksum.sparse.is_some() { data_ranges(&file, length)? } else { std::iter::once(0..length).collect() };
+        let ranges = if checksum.sparse.is_some() {
+            data_ranges(&file, length)?
+        } else {
+            std::iter::once(0..length).collect()
+        };
         let size: u64 = ranges.iter().map(|range| range.end - range.start).sum();
         header.set_size(size);
         let mut extensions = Vec::new();
@@ -93,7 +126,12 @@ impl<'a> Contents<'a> {
             checksum.dense = None;
             extensions = describe_sparse(header, &ranges, length);
         }
-        Ok(Self { file, ranges: ranges.into(), buffer: Cursor::new(extensions), checksum })
+        Ok(Self {
+            file,
+            ranges: ranges.into(),
+            buffer: Cursor::new(extensions),
+            checksum,
+        })
     }
 
     /// Reads the next chunk into the buffer, which stays empty after the last one.
@@ -101,7 +139,9 @@ impl<'a> Contents<'a> {
         self.buffer.set_position(0);
         let chunk = self.buffer.get_mut();
         chunk.clear();
-        let Some(range) = self.ranges.pop_front() else { return Ok(()) };
+        let Some(range) = self.ranges.pop_front() else {
+            return Ok(());
+        };
         let length = (range.end - range.start).min(CHUNK_BYTES);
         chunk.reserve(length as usize);
         self.file.seek(SeekFrom::Start(range.start))?;
@@ -125,12 +165,18 @@ impl Read for Contents<'_> {
     }
 }
 
-/// Makes a header that of a sparse file in GNU tar's format. Returns the extension headers with the ranges that do not fit in it.
+/// Makes a header that of a sparse file in GNU tar's format. Returns the extension headers with the
+/// ranges that do not fit in it.
 ///
-/// The tar library writes this format only for a file that it reads by itself, and then the checksum would miss the bytes.
+/// The tar library writes this format only for a file that it reads by itself, and then the
+/// checksum would miss the bytes.
 fn describe_sparse(header: &mut Header, ranges: &[Range<u64>], length: u64) -> Vec<u8> {
     // An empty last range says where a final hole ends.
-    let mut ranges = ranges.iter().cloned().chain(std::iter::once(length..length)).peekable();
+    let mut ranges = ranges
+        .iter()
+        .cloned()
+        .chain(std::iter::once(length..length))
+        .peekable();
     let mut fill = |slots: &mut [GnuSparseHeader]| {
         for (slot, range) in slots.iter_mut().zip(&mut ranges) {
             slot.set_offset(range.start);
@@ -139,7 +185,9 @@ fn describe_sparse(header: &mut Header, ranges: &[Range<u64>], length: u64) -> V
         ranges.peek().is_some()
     };
     header.set_entry_type(EntryType::GNUSparse);
-    let gnu = header.as_gnu_mut().expect("all headers of an archive are in GNU's format");
+    let gnu = header
+        .as_gnu_mut()
+        .expect("all headers of an archive are in GNU's format");
     gnu.set_real_size(length);
     let mut has_more = fill(&mut gnu.sparse);
     gnu.set_is_extended(has_more);
@@ -159,16 +207,26 @@ fn data_ranges(file: &File, length: u64) -> io::Result<Vec<Range<u64>>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
     let mut offset = 0;
     while offset < length {
-        let Some(data) = next_data(file, offset)?.filter(|data| data.start < length) else { break };
+        let Some(data) = next_data(file, offset)?.filter(|data| data.start < length) else {
+            break;
+        };
         let start = data.start.max(offset) / BLOCK * BLOCK;
-        // A pod may change the file between two calls. At least one block makes sure that the loop advances.
-        offset = data.end.min(length).next_multiple_of(BLOCK).max(start + BLOCK).min(length);
+        // A pod may change the file between two calls. At least one block makes sure that the loop
+        // advances.
+        offset = data
+            .end
+            .min(length)
+            .next_multiple_of(BLOCK)
+            .max(start + BLOCK)
+            .min(length);
         match ranges.last_mut() {
             Some(last) if last.end == start => last.end = offset,
             _ => ranges.push(start..offset),
         }
         if ranges.len() > RANGES_MAX {
-            return Err(io::Error::other(format!("a sparse file may have {RANGES_MAX} separate ranges of data")));
+            return Err(io::Error::other(format!(
+                "a sparse file may have {RANGES_MAX} separate ranges of data"
+            )));
         }
     }
     Ok(ranges)
@@ -180,7 +238,8 @@ fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
     use rustix::fs::{SeekFrom, seek};
     use rustix::io::Errno;
 
-    let found = seek(file, SeekFrom::Data(offset)).and_then(|start| Ok(start..seek(file, SeekFrom::Hole(start))?));
+    let found = seek(file, SeekFrom::Data(offset))
+        .and_then(|start| Ok(start..seek(file, SeekFrom::Hole(start))?));
     match found {
         Ok(range) => Ok(Some(range)),
         Err(Errno::NXIO) => Ok(None),

@@ -1,6 +1,7 @@
 //! Reads the entries of an archive that a hostile worker may have written.
 //!
-//! The tar library reads long names and the ranges of a sparse file into memory, whatever their size. So its input ends early here.
+//! The tar library reads long names and the ranges of a sparse file into memory, whatever their
+//! size. So its input ends early here.
 
 use std::cell::Cell;
 use std::io::{
@@ -13,7 +14,8 @@ use tar::{Archive, Entry, EntryType};
 
 use super::{BYTES_MAX, ENTRIES_MAX};
 
-/// The most bytes of the headers of one entry. They hold the ranges of any sparse file that a sender accepts.
+/// The most bytes of the headers of one entry. They hold the ranges of any sparse file that a
+/// sender accepts.
 const HEADER_BYTES_MAX: u64 = 32 << 20;
 /// The longest path or target of a link: Linux's limit.
 const NAME_BYTES_MAX: usize = 4_096;
@@ -35,7 +37,9 @@ impl<R: Read> Read for Limited<R> {
         let position = self.progress.position.get();
         let left = self.progress.limit.get().saturating_sub(position);
         if left == 0 {
-            return Err(io::Error::other("the archive or the headers of one of its files are too large"));
+            return Err(io::Error::other(
+                "the archive or the headers of one of its files are too large",
+            ));
         }
         let count = self.input.by_ref().take(left).read(into)?;
         self.progress.position.set(position + count as u64);
@@ -51,27 +55,46 @@ pub(super) struct Reader<R: Read> {
 
 impl<R: Read> Reader<R> {
     pub(super) fn new(input: R) -> Self {
-        let progress = Rc::new(Progress { position: Cell::new(0), limit: Cell::new(HEADER_BYTES_MAX) });
-        let mut archive = Archive::new(Limited { input, progress: Rc::clone(&progress) });
+        let progress = Rc::new(Progress {
+            position: Cell::new(0),
+            limit: Cell::new(HEADER_BYTES_MAX),
+        });
+        let mut archive = Archive::new(Limited {
+            input,
+            progress: Rc::clone(&progress),
+        });
         archive.set_preserve_permissions(true);
         archive.set_preserve_ownerships(cfg!(unix) && super::own_user() == 0);
         Self { archive, progress }
     }
 
     /// The entries. One that no sender writes, or that is beyond a limit, is an error.
-    pub(super) fn entries(&mut self) -> io::Result<impl Iterator<Item = io::Result<Entry<'_, Limited<R>>>>> {
+    pub(super) fn entries(
+        &mut self,
+    ) -> io::Result<impl Iterator<Item = io::Result<Entry<'_, Limited<R>>>>> {
         let progress = Rc::clone(&self.progress);
-        Ok(self.archive.entries()?.enumerate().map(move |(number, entry)| {
-            let mut entry = entry?;
-            // The top directory and the summary do not count.
-            if number >= ENTRIES_MAX + 2 {
-                return Err(io::Error::other(format!("the archive has more than {ENTRIES_MAX} entries")));
-            }
-            check(&mut entry)?;
-            let end = progress.position.get().saturating_add(entry.header().entry_size()?);
-            progress.limit.set(end.saturating_add(HEADER_BYTES_MAX).min(BYTES_MAX));
-            Ok(entry)
-        }))
+        Ok(self
+            .archive
+            .entries()?
+            .enumerate()
+            .map(move |(number, entry)| {
+                let mut entry = entry?;
+                // The top directory and the summary do not count.
+                if number >= ENTRIES_MAX + 2 {
+                    return Err(io::Error::other(format!(
+                        "the archive has more than {ENTRIES_MAX} entries"
+                    )));
+                }
+                check(&mut entry)?;
+                let end = progress
+                    .position
+                    .get()
+                    .saturating_add(entry.header().entry_size()?);
+                progress
+                    .limit
+                    .set(end.saturating_add(HEADER_BYTES_MAX).min(BYTES_MAX));
+                Ok(entry)
+            }))
     }
 
     /// Unpacks the archive into a directory, and returns whether it has a sparse file.
@@ -79,13 +102,19 @@ impl<R: Read> Reader<R> {
         // On Windows only the canonical form allows long paths.
         let destination = destination.canonicalize()?;
         let mut has_sparse_files = false;
-        // The directories above the current entry. Each gets its mode after its contents, because the mode may forbid writing.
+        // The directories above the current entry. Each gets its mode after its contents, because
+        // the mode may forbid writing.
         let mut open: Vec<Entry<'_, Limited<R>>> = Vec::new();
         for entry in self.entries()? {
             let mut entry = entry?;
             let path = entry.path()?.into_owned();
-            let is_above = |directory: &Path| path.parent().is_some_and(|parent| parent.starts_with(directory));
-            while let Some(mut complete) = open.pop_if(|last| !last.path().is_ok_and(|last| is_above(&last))) {
+            let is_above = |directory: &Path| {
+                path.parent()
+                    .is_some_and(|parent| parent.starts_with(directory))
+            };
+            while let Some(mut complete) =
+                open.pop_if(|last| !last.path().is_ok_and(|last| is_above(&last)))
+            {
                 complete.unpack_in(&destination)?;
             }
             let kind = entry.header().entry_type();
@@ -106,15 +135,23 @@ impl<R: Read> Reader<R> {
 fn check(entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
     let is_known = matches!(
         entry.header().entry_type(),
-        EntryType::Regular | EntryType::GNUSparse | EntryType::Directory | EntryType::Symlink | EntryType::Link
+        EntryType::Regular
+            | EntryType::GNUSparse
+            | EntryType::Directory
+            | EntryType::Symlink
+            | EntryType::Link
     );
     // An extension could give the entry another size than its header does.
     if !is_known || entry.pax_extensions()?.is_some() {
-        return Err(io::Error::other("the archive has an entry of an unknown kind"));
+        return Err(io::Error::other(
+            "the archive has an entry of an unknown kind",
+        ));
     }
     let target_bytes = entry.link_name_bytes().map_or(0, |target| target.len());
     if entry.path_bytes().len().max(target_bytes) > NAME_BYTES_MAX {
-        return Err(io::Error::other(format!("the archive has a name of more than {NAME_BYTES_MAX} bytes")));
+        return Err(io::Error::other(format!(
+            "the archive has a name of more than {NAME_BYTES_MAX} bytes"
+        )));
     }
     Ok(())
 }

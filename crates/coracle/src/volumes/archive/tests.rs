@@ -47,15 +47,22 @@ fn unpack_error(archive: impl Read) -> String {
 #[test]
 fn sparse_files_keep_their_holes_and_only_their_data_counts() {
     const LENGTH: u64 = 2 * BYTES_MAX + 5;
-    // More ranges than the first header and its first extension hold, at offsets too large for octal fields.
-    let offsets: Vec<u64> = (0..40).map(|number| number * (50 << 30) + 7).chain([LENGTH - 4]).collect();
+    // More ranges than the first header and its first extension hold, at offsets too large for
+    // octal fields.
+    let offsets: Vec<u64> = (0..40)
+        .map(|number| number * (50 << 30) + 7)
+        .chain([LENGTH - 4])
+        .collect();
     let volume = tempfile::tempdir().unwrap();
     let name = "long".repeat(40);
     let file = File::create(volume.path().join(&name)).unwrap();
     for offset in &offsets {
         file.write_all_at(b"data", *offset).unwrap();
     }
-    File::create(volume.path().join("only a hole")).unwrap().set_len(LENGTH).unwrap();
+    File::create(volume.path().join("only a hole"))
+        .unwrap()
+        .set_len(LENGTH)
+        .unwrap();
     fs::write(volume.path().join("plain"), "text").unwrap();
 
     let archive = packed(volume.path());
@@ -82,11 +89,20 @@ fn sparse_files_keep_their_holes_and_only_their_data_counts() {
 #[test]
 fn a_changed_byte_of_a_sparse_file_is_noticed() {
     let volume = tempfile::tempdir().unwrap();
-    File::create(volume.path().join("sparse")).unwrap().write_all_at(b"monday", 1 << 20).unwrap();
+    File::create(volume.path().join("sparse"))
+        .unwrap()
+        .write_all_at(b"monday", 1 << 20)
+        .unwrap();
     let mut archive = packed(volume.path());
-    let at = archive.windows(6).position(|bytes| bytes == b"monday").unwrap();
+    let at = archive
+        .windows(6)
+        .position(|bytes| bytes == b"monday")
+        .unwrap();
     archive[at] = b's';
-    assert_eq!(unpack_error(archive.as_slice()), "the copy differs from the original");
+    assert_eq!(
+        unpack_error(archive.as_slice()),
+        "the copy differs from the original"
+    );
 }
 
 /// Backups and members of version 0.1.0 compute this checksum.
@@ -96,7 +112,10 @@ fn the_checksum_of_a_volume_without_holes_stays_as_it_is() {
     fs::write(volume.path().join("a"), "text").unwrap();
     let input = b"5\0\0\0\0\0\0\0\0\x000\0\0\0\0\0\0\0\x04a/\0text";
     let expected = hex::encode(ring::digest::digest(&ring::digest::SHA256, input));
-    assert_eq!(summary(packed(volume.path()).as_slice()).unwrap().checksum, expected);
+    assert_eq!(
+        summary(packed(volume.path()).as_slice()).unwrap().checksum,
+        expected
+    );
 }
 
 #[test]
@@ -108,27 +127,44 @@ fn headers_without_an_end_are_not_read_into_memory() {
     header.set_cksum();
     let mut name = io::repeat(b'a').take(LENGTH);
     let error = unpack_error(header.as_bytes().as_slice().chain(&mut name));
-    assert!(name.limit() > LENGTH / 2, "{} bytes are left: {error}", name.limit());
+    assert!(
+        name.limit() > LENGTH / 2,
+        "{} bytes are left: {error}",
+        name.limit()
+    );
 }
 
 #[test]
 fn directories_keep_their_modes_whether_they_are_empty_or_forbid_writing() {
     use std::os::unix::fs::PermissionsExt as _;
 
-    let modes = [("a/empty", 0o750), ("a/z", 0o711), ("a", 0o555), ("b", 0o700)];
+    let modes = [
+        ("a/empty", 0o750),
+        ("a/z", 0o711),
+        ("a", 0o555),
+        ("b", 0o700),
+    ];
     let volume = tempfile::tempdir().unwrap();
     for (directory, _) in modes {
         fs::create_dir_all(volume.path().join(directory)).unwrap();
     }
     fs::write(volume.path().join("a/file"), "text").unwrap();
     for (directory, mode) in modes {
-        fs::set_permissions(volume.path().join(directory), fs::Permissions::from_mode(mode)).unwrap();
+        fs::set_permissions(
+            volume.path().join(directory),
+            fs::Permissions::from_mode(mode),
+        )
+        .unwrap();
     }
     let node = tempfile::tempdir().unwrap();
     unpack(packed(volume.path()).as_slice(), node.path()).unwrap();
     let files = node.path().join(FILES);
     for (directory, mode) in modes {
-        assert_eq!(fs::metadata(files.join(directory)).unwrap().mode() & 0o777, mode, "{directory}");
+        assert_eq!(
+            fs::metadata(files.join(directory)).unwrap().mode() & 0o777,
+            mode,
+            "{directory}"
+        );
     }
     // Only root could remove the temporary directories otherwise.
     for top in [volume.path(), &files] {

@@ -13,19 +13,39 @@ fn web(replicas: u32, version: &str, annotations: Value) -> String {
     pod["spec"]["containers"][0]["env"] = json!([{"name": "VERSION", "value": version}]);
     let template = json!({"metadata": {"labels": {"app": "web"}, "annotations": pod["metadata"]["annotations"]}, "spec": pod["spec"]});
     let spec = json!({"replicas": replicas, "selector": {"matchLabels": {"app": "web"}}, "template": template});
-    let address = if annotations == json!({}) { "clusterIP: None" } else { "ports: [{port: 1}]" };
+    let address = if annotations == json!({}) {
+        "clusterIP: None"
+    } else {
+        "ports: [{port: 1}]"
+    };
     let metadata = json!({"name": "web", "annotations": annotations});
-    let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec});
+    let deployment =
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec});
     format!(
         "{deployment}\n---\n{{apiVersion: v1, kind: Service, metadata: {{name: web}}, spec: {{{address}, selector: {{app: web}}}}}}"
     )
 }
 
 async fn deploy(cluster: &Cluster, replicas: u32, annotations: Value) -> ComponentClient {
-    cluster.apply(&web(replicas, "1", annotations)).await.unwrap();
-    cluster.wait_for("deployment/web", &format!("readyReplicas={replicas}"), PATIENCE).await.unwrap();
+    cluster
+        .apply(&web(replicas, "1", annotations))
+        .await
+        .unwrap();
+    cluster
+        .wait_for(
+            "deployment/web",
+            &format!("readyReplicas={replicas}"),
+            PATIENCE,
+        )
+        .await
+        .unwrap();
     let client = cluster.component("service/web").unwrap();
-    let pods = async || join_all((0..replicas).map(|_| act(&client, "whoami", 0))).await.into_iter().flatten();
+    let pods = async || {
+        join_all((0..replicas).map(|_| act(&client, "whoami", 0)))
+            .await
+            .into_iter()
+            .flatten()
+    };
     at_last("each pod answers", PATIENCE, async || {
         (pods().await.collect::<BTreeSet<_>>().len() == replicas as usize).then_some(())
     })
@@ -34,7 +54,12 @@ async fn deploy(cluster: &Cluster, replicas: u32, annotations: Value) -> Compone
 }
 
 /// Rolls `web` to another version while eight callers call it, each of which must succeed.
-async fn roll_under_load(cluster: &Cluster, client: &ComponentClient, replicas: u32, version: &str) {
+async fn roll_under_load(
+    cluster: &Cluster,
+    client: &ComponentClient,
+    replicas: u32,
+    version: &str,
+) {
     let is_over = AtomicBool::new(false);
     let load = join_all([(); 8].map(async |()| {
         while !is_over.load(Ordering::SeqCst) {
@@ -42,7 +67,10 @@ async fn roll_under_load(cluster: &Cluster, client: &ComponentClient, replicas: 
         }
     }));
     let roll = async {
-        cluster.apply(&web(replicas, version, json!({}))).await.unwrap();
+        cluster
+            .apply(&web(replicas, version, json!({})))
+            .await
+            .unwrap();
         at_last("the old pods are gone", PATIENCE, async || {
             let pods = read(cluster, "namespaces/default/pods").await;
             let is_new = |pod: &Value| pod["spec"]["containers"][0]["env"][0]["value"] == version;
@@ -62,7 +90,13 @@ async fn a_rolling_update_under_load_fails_no_call_of_a_service_or_a_deployment(
         let cluster = virtual_cluster(members).await;
         let service = deploy(&cluster, replicas, json!({})).await;
         roll_under_load(&cluster, &service, replicas, "2").await;
-        roll_under_load(&cluster, &cluster.component("default/deploy/web").unwrap(), replicas, "3").await;
+        roll_under_load(
+            &cluster,
+            &cluster.component("default/deploy/web").unwrap(),
+            replicas,
+            "3",
+        )
+        .await;
         cluster.shutdown().await;
     }
 }
@@ -77,7 +111,9 @@ async fn calls_keep_a_deployment_awake_and_start_it_after_it_has_scaled_to_zero(
         tokio::time::sleep(Duration::from_secs(40)).await;
         assert_eq!(act(&client, "whoami", 0).await.unwrap(), first);
     }
-    let is_empty = async || (read(&cluster, "namespaces/default/pods").await["items"] == json!([])).then_some(());
+    let is_empty = async || {
+        (read(&cluster, "namespaces/default/pods").await["items"] == json!([])).then_some(())
+    };
     at_last("the pod is gone", PATIENCE, is_empty).await;
     assert_ne!(act(&client, "whoami", 0).await.unwrap(), first);
     cluster.shutdown().await;
@@ -92,11 +128,22 @@ async fn a_call_whose_member_dies_has_an_unknown_outcome_and_later_calls_avoid_t
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.member(1).kill();
     };
-    let (ended, ()) = tokio::join!(join_all([(); 3].map(|()| act(&client, "sleep", 5_000))), kill);
-    let failed: Vec<CallErrorKind> = ended.into_iter().filter_map(|ended| Some(ended.err()?.kind())).collect();
+    let (ended, ()) = tokio::join!(
+        join_all([(); 3].map(|()| act(&client, "sleep", 5_000))),
+        kill
+    );
+    let failed: Vec<CallErrorKind> = ended
+        .into_iter()
+        .filter_map(|ended| Some(ended.err()?.kind()))
+        .collect();
     assert_eq!(failed, [CallErrorKind::Unknown]);
     for _ in 0..6 {
-        assert!(!act(&client, "whoami", 0).await.unwrap().ends_with("coracle-1"));
+        assert!(
+            !act(&client, "whoami", 0)
+                .await
+                .unwrap()
+                .ends_with("coracle-1")
+        );
     }
     cluster.shutdown().await;
 }
@@ -106,33 +153,77 @@ async fn a_call_whose_member_dies_has_an_unknown_outcome_and_later_calls_avoid_t
 async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_is() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let machine = |builder: ClusterBuilder, at: usize, name: &str| {
-        builder.name(name).data_dir(folders[at].path()).listen(([127, 0, 0, 1], 0).into())
+        builder
+            .name(name)
+            .data_dir(folders[at].path())
+            .listen(([127, 0, 0, 1], 0).into())
     };
-    let plain = machine(Cluster::builder(), 0, "plain").start().await.unwrap();
-    plain.add_image("plugin", &component("examples/plugin")).unwrap();
-    let is_known =
-        async || read(&plain, "nodes/plain").await["metadata"]["annotations"].get("coracle.dev/image-imports").cloned();
+    let plain = machine(Cluster::builder(), 0, "plain")
+        .start()
+        .await
+        .unwrap();
+    plain
+        .add_image("plugin", &component("examples/plugin"))
+        .unwrap();
+    let is_known = async || {
+        read(&plain, "nodes/plain").await["metadata"]["annotations"]
+            .get("coracle.dev/image-imports")
+            .cloned()
+    };
     at_last("the node publishes the image's imports", PATIENCE, is_known).await;
     plain.apply(&web(2, "1", json!({}))).await.unwrap();
     let words = format!("1 node(s) didn't offer the interface {HOST}");
-    let is_told = async || read(&plain, "namespaces/default/pods").await.to_string().contains(&words).then_some(());
+    let is_told = async || {
+        read(&plain, "namespaces/default/pods")
+            .await
+            .to_string()
+            .contains(&words)
+            .then_some(())
+    };
     at_last("the scheduler says why the pods wait", PATIENCE, is_told).await;
 
     let address = plain.address().unwrap().to_string();
     let token = plain.join_token(PATIENCE).await.unwrap();
-    let offering = machine(trusting(), 1, "offering").join(&address, token).start().await.unwrap();
+    let offering = machine(trusting(), 1, "offering")
+        .join(&address, token)
+        .start()
+        .await
+        .unwrap();
     let label = "interfaces.coracle.dev/test.plugin.host.v1";
     let client = deploy(&plain, 2, json!({})).await;
-    assert_eq!(read(&plain, "nodes/offering").await["metadata"]["labels"][label], "true");
-    assert!(act(&client, "whoami", 0).await.unwrap().ends_with(" on offering"));
-    assert_fails(act(&client, "trap", 0).await, CallErrorKind::Trap, "wasm backtrace");
+    assert_eq!(
+        read(&plain, "nodes/offering").await["metadata"]["labels"][label],
+        "true"
+    );
+    assert!(
+        act(&client, "whoami", 0)
+            .await
+            .unwrap()
+            .ends_with(" on offering")
+    );
+    assert_fails(
+        act(&client, "trap", 0).await,
+        CallErrorKind::Trap,
+        "wasm backtrace",
+    );
     roll_under_load(&plain, &client, 2, "2").await;
 
     offering.shutdown().await;
-    assert_fails(act(&client, "calls", 0).await, CallErrorKind::Unavailable, "no pod took the call");
-    let changed = machine(Cluster::builder(), 1, "offering").start().await.unwrap();
-    let is_gone =
-        async || read(&plain, "nodes/offering").await["metadata"]["labels"].get(label).is_none().then_some(());
+    assert_fails(
+        act(&client, "calls", 0).await,
+        CallErrorKind::Unavailable,
+        "no pod took the call",
+    );
+    let changed = machine(Cluster::builder(), 1, "offering")
+        .start()
+        .await
+        .unwrap();
+    let is_gone = async || {
+        read(&plain, "nodes/offering").await["metadata"]["labels"]
+            .get(label)
+            .is_none()
+            .then_some(())
+    };
     at_last("the node no longer offers the interface", PATIENCE, is_gone).await;
     changed.shutdown().await;
     plain.shutdown().await;

@@ -7,7 +7,12 @@ const PARENT: &str = "/api/v1/namespaces/shop/secrets/app";
 const ACCOUNT: &str = "{apiVersion: v1, kind: ServiceAccount, metadata: {name: clerk}}";
 
 async fn has_map(cluster: &Cluster, name: &str) -> bool {
-    read(cluster, &format!("/api/v1/namespaces/shop/configmaps/{name}")).await.is_some()
+    read(
+        cluster,
+        &format!("/api/v1/namespaces/shop/configmaps/{name}"),
+    )
+    .await
+    .is_some()
 }
 
 async fn recorded_kinds(cluster: &Cluster) -> Value {
@@ -22,8 +27,22 @@ async fn the_objects_that_left_the_file_are_pruned_and_no_others() {
     let (code, text) = post(&cluster, &format!("{PRUNE}&dryRun=true"), &first).await;
     assert_eq!(code, 200, "{text}");
     assert_eq!(post(&cluster, PRUNE, &first).await.0, 200);
-    assert_eq!(post(&cluster, "apply?namespace=shop", &map("unrelated", "1")).await.0, 200);
-    assert_eq!(post(&cluster, &PRUNE.replace("=app", "=configmaps/other"), &map("theirs", "1")).await.0, 200);
+    assert_eq!(
+        post(&cluster, "apply?namespace=shop", &map("unrelated", "1"))
+            .await
+            .0,
+        200
+    );
+    assert_eq!(
+        post(
+            &cluster,
+            &PRUNE.replace("=app", "=configmaps/other"),
+            &map("theirs", "1")
+        )
+        .await
+        .0,
+        200
+    );
 
     let second = file(&[SHOP, &map("a", "1")]);
     let lines = [
@@ -34,9 +53,15 @@ async fn the_objects_that_left_the_file_are_pruned_and_no_others() {
         "customresourcedefinition.apiextensions.k8s.io/boats.example.com pruned",
     ];
     let answer = |end: &str| (200, lines.join(end) + end);
-    assert_eq!(post(&cluster, &format!("{PRUNE}&dryRun=true"), &second).await, answer(" (dry run)\n"));
+    assert_eq!(
+        post(&cluster, &format!("{PRUNE}&dryRun=true"), &second).await,
+        answer(" (dry run)\n")
+    );
     assert!(has_map(&cluster, "b").await);
-    assert_eq!(post(&cluster, &format!("{PRUNE}&wait=1m"), &second).await, answer("\n"));
+    assert_eq!(
+        post(&cluster, &format!("{PRUNE}&wait=1m"), &second).await,
+        answer("\n")
+    );
     assert!(!has_map(&cluster, "b").await);
     assert!(has_map(&cluster, "unrelated").await && has_map(&cluster, "theirs").await);
     assert_eq!(recorded_kinds(&cluster).await, "ConfigMap,Namespace");
@@ -45,28 +70,63 @@ async fn the_objects_that_left_the_file_are_pruned_and_no_others() {
 #[tokio::test(start_paused = true)]
 async fn a_refusal_prunes_nothing_and_the_next_apply_still_finds_every_member() {
     let cluster = cluster().await;
-    let many: Vec<String> = (0..120).map(|number| map(&format!("m{number}"), "1")).collect();
-    assert_eq!(post(&cluster, PRUNE, &file(&[SHOP, &many.join("\n---\n")])).await.0, 200);
-    assert_eq!(post(&cluster, PRUNE, &file(&[SHOP, ACCOUNT, BOAT])).await.0, 400);
+    let many: Vec<String> = (0..120)
+        .map(|number| map(&format!("m{number}"), "1"))
+        .collect();
+    assert_eq!(
+        post(&cluster, PRUNE, &file(&[SHOP, &many.join("\n---\n")]))
+            .await
+            .0,
+        200
+    );
+    assert_eq!(
+        post(&cluster, PRUNE, &file(&[SHOP, ACCOUNT, BOAT])).await.0,
+        400
+    );
     assert!(has_map(&cluster, "m0").await);
-    assert_eq!(recorded_kinds(&cluster).await, "ConfigMap,Namespace,ServiceAccount");
+    assert_eq!(
+        recorded_kinds(&cluster).await,
+        "ConfigMap,Namespace,ServiceAccount"
+    );
     let (code, text) = post(&cluster, PRUNE, SHOP).await;
-    assert_eq!((code, text.matches(" pruned\n").count()), (200, 121), "{text}");
+    assert_eq!(
+        (code, text.matches(" pruned\n").count()),
+        (200, 121),
+        "{text}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn pruning_spares_what_holds_the_files_objects_and_what_a_controller_owns() {
     let cluster = cluster().await;
     let kept = map("a", "1");
-    assert_eq!(post(&cluster, PRUNE, &file(&[SHOP, DEFINITION, BOAT, &kept])).await.0, 200);
-    let metadata = read(&cluster, "/api/v1/namespaces/shop/configmaps/a").await.unwrap()["metadata"].take();
-    let owner =
-        json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "a", "uid": metadata["uid"], "controller": true});
+    assert_eq!(
+        post(&cluster, PRUNE, &file(&[SHOP, DEFINITION, BOAT, &kept]))
+            .await
+            .0,
+        200
+    );
+    let metadata = read(&cluster, "/api/v1/namespaces/shop/configmaps/a")
+        .await
+        .unwrap()["metadata"]
+        .take();
+    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "a", "uid": metadata["uid"], "controller": true});
     let copy = json!({"name": "copy", "namespace": "shop", "labels": metadata["labels"], "ownerReferences": [owner]});
-    cluster.apply(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": copy})).await.unwrap();
+    cluster
+        .apply(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": copy}))
+        .await
+        .unwrap();
 
     let (code, text) = post(&cluster, PRUNE, &file(&[BOAT, &kept])).await;
-    assert_eq!((code, text.matches("skipped\n  warning: not pruned, because ").count()), (200, 3), "{text}");
+    assert_eq!(
+        (
+            code,
+            text.matches("skipped\n  warning: not pruned, because ")
+                .count()
+        ),
+        (200, 3),
+        "{text}"
+    );
     assert!(!text.contains(" pruned\n"), "{text}");
     // The spared objects stay members.
     let (_, text) = post(&cluster, PRUNE, &kept).await;
@@ -75,14 +135,16 @@ async fn pruning_spares_what_holds_the_files_objects_and_what_a_controller_owns(
 
 #[tokio::test(start_paused = true)]
 async fn pruning_spares_the_endpoints_that_the_controller_keeps_for_a_service() {
-    const SERVICE: &str =
-        "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80}]}}";
+    const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80}]}}";
     // With these, the ApplySet records the kind.
     const OWN_ENDPOINTS: &str = "{apiVersion: v1, kind: Endpoints, metadata: {name: external}}";
     let cluster = cluster().await;
     let manifest = file(&[SHOP, SERVICE, OWN_ENDPOINTS]);
     assert_eq!(post(&cluster, PRUNE, &manifest).await.0, 200);
-    cluster.wait_for("shop/endpoints/web", Condition::Exists, MINUTE).await.unwrap();
+    cluster
+        .wait_for("shop/endpoints/web", Condition::Exists, MINUTE)
+        .await
+        .unwrap();
 
     let (code, text) = post(&cluster, PRUNE, &manifest).await;
     assert!(code == 200 && !text.contains(" pruned\n"), "{text}");
@@ -91,19 +153,36 @@ async fn pruning_spares_the_endpoints_that_the_controller_keeps_for_a_service() 
 #[tokio::test(start_paused = true)]
 async fn pruning_has_only_the_rights_of_its_caller() {
     let cluster = cluster().await;
-    assert_eq!(post(&cluster, PRUNE, &file(&[SHOP, &map("a", "1"), &map("b", "1")])).await.0, 200);
+    assert_eq!(
+        post(
+            &cluster,
+            PRUNE,
+            &file(&[SHOP, &map("a", "1"), &map("b", "1")])
+        )
+        .await
+        .0,
+        200
+    );
     let binding = "{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, metadata: {name: jane},
         roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: jane}, subjects: [{kind: User, name: jane}]}";
     cluster.apply(binding).await.unwrap();
-    for (verbs, missing) in [("patch", "get"), ("get, patch", "list"), ("get, list, patch", "delete")] {
+    for (verbs, missing) in [
+        ("patch", "get"),
+        ("get, patch", "list"),
+        ("get, list, patch", "delete"),
+    ] {
         let role = format!(
             "{{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {{name: jane}},
               rules: [{{apiGroups: [''], resources: ['*'], verbs: [{verbs}]}}]}}"
         );
         cluster.apply(role).await.unwrap();
-        let request = http::Request::post(format!("/coracle/v1/{PRUNE}")).header("impersonate-user", "jane");
+        let request =
+            http::Request::post(format!("/coracle/v1/{PRUNE}")).header("impersonate-user", "jane");
         let (code, text) = send(&cluster, request, &file(&[SHOP, &map("a", "1")])).await;
-        assert!(code == 403 && text.contains(&format!("cannot {missing} ")), "{text}");
+        assert!(
+            code == 403 && text.contains(&format!("cannot {missing} ")),
+            "{text}"
+        );
         assert!(has_map(&cluster, "b").await);
     }
 }
@@ -119,13 +198,34 @@ async fn a_parent_that_is_not_this_sets_own_is_refused_before_any_write() {
     };
     let helm = secret("helm", "applyset.kubernetes.io/tooling: helm/v3");
     let copied = secret("copied", "applyset.kubernetes.io/tooling: kubectl/v1.36");
-    cluster.apply(file(&[SHOP, DEFINITION, &secret("plain", ""), &helm, &copied])).await.unwrap();
+    cluster
+        .apply(file(&[
+            SHOP,
+            DEFINITION,
+            &secret("plain", ""),
+            &helm,
+            &copied,
+        ]))
+        .await
+        .unwrap();
     for (query, part) in [
         ("namespace=shop&prune=true&applySet=plain", "is no ApplySet"),
-        ("namespace=shop&prune=true&applySet=helm", "belongs to the tool \"helm\""),
-        ("namespace=shop&prune=true&applySet=copied", "has the ID of another"),
-        ("namespace=shop&prune=true&applySet=boats/ark", "cannot be the parent"),
-        ("namespace=shop&prune=true&applySet=secrets/a/b", "cannot be the name"),
+        (
+            "namespace=shop&prune=true&applySet=helm",
+            "belongs to the tool \"helm\"",
+        ),
+        (
+            "namespace=shop&prune=true&applySet=copied",
+            "has the ID of another",
+        ),
+        (
+            "namespace=shop&prune=true&applySet=boats/ark",
+            "cannot be the parent",
+        ),
+        (
+            "namespace=shop&prune=true&applySet=secrets/a/b",
+            "cannot be the name",
+        ),
         ("prune=true&applySet=app", "needs the namespace"),
         ("namespace=shop&prune=true", "need each other"),
         ("namespace=shop&applySet=app", "need each other"),
@@ -133,9 +233,21 @@ async fn a_parent_that_is_not_this_sets_own_is_refused_before_any_write() {
         let (code, text) = post(&cluster, &format!("apply?{query}"), &map("a", "1")).await;
         assert!(code == 400 && text.contains(part), "{query}: {text}");
     }
-    let member = map("a, labels: {applyset.kubernetes.io/part-of: applyset-other-v1}", "1");
+    let member = map(
+        "a, labels: {applyset.kubernetes.io/part-of: applyset-other-v1}",
+        "1",
+    );
     assert_eq!(post(&cluster, PRUNE, &member).await.0, 400);
-    assert_eq!(post(&cluster, &PRUNE.replace("apply?", "delete?"), &map("a", "1")).await.0, 400);
+    assert_eq!(
+        post(
+            &cluster,
+            &PRUNE.replace("apply?", "delete?"),
+            &map("a", "1")
+        )
+        .await
+        .0,
+        400
+    );
     assert!(!has_map(&cluster, "a").await);
     assert_eq!(read(&cluster, PARENT).await, None);
 }
@@ -144,12 +256,17 @@ async fn a_parent_that_is_not_this_sets_own_is_refused_before_any_write() {
 async fn a_cluster_scoped_parent_prunes_in_every_namespace_that_it_has_recorded() {
     let cluster = cluster().await;
     let label = "{name: boats.example.com, labels: {applyset.kubernetes.io/is-parent-type: ''}}";
-    let definition = DEFINITION.replace("Namespaced", "Cluster").replace("{name: boats.example.com}", label);
+    let definition = DEFINITION
+        .replace("Namespaced", "Cluster")
+        .replace("{name: boats.example.com}", label);
     cluster.apply(file(&[SHOP, &definition])).await.unwrap();
     let options = ApplyOptions::new().prune("boats.example.com/ark");
     let both = file(&[&map("a", "1"), &map("b, namespace: shop", "1")]);
     let error = cluster.apply_with(&both, &options).await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Api && error.to_string().contains("does not exist"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Api && error.to_string().contains("does not exist"),
+        "{error}"
+    );
 
     // The SHA-256 of `ark..Boat.example.com`.
     let parent = "{apiVersion: example.com/v1, kind: Boat, metadata: {name: ark,
@@ -158,7 +275,10 @@ async fn a_cluster_scoped_parent_prunes_in_every_namespace_that_it_has_recorded(
     cluster.apply(parent).await.unwrap();
     cluster.apply_with(&both, &options).await.unwrap();
     // The call's namespace is not that of the pruned object.
-    let applied = cluster.apply_with(map("a", "1"), &options.namespace("default")).await.unwrap();
+    let applied = cluster
+        .apply_with(map("a", "1"), &options.namespace("default"))
+        .await
+        .unwrap();
     assert_eq!(applied[1].outcome, ApplyOutcome::Pruned);
     assert!(!has_map(&cluster, "b").await);
 }

@@ -18,7 +18,10 @@ async fn a_wait_ends_at_once_for_objects_at_rest_and_names_them() {
         deployment("web").replace("replicas: 2", "paused: true"),
     ] {
         let (code, text) = post(&cluster, "apply?wait=1m", &resting).await;
-        assert!(code == 200 && text.contains("\n  warning: not waited for, because "), "{text}");
+        assert!(
+            code == 200 && text.contains("\n  warning: not waited for, because "),
+            "{text}"
+        );
     }
 }
 
@@ -29,28 +32,56 @@ async fn a_claim_that_a_pod_or_a_missing_class_leaves_unbound_is_not_at_rest() {
         containers: [{name: c, image: c}], volumes: [{name: v, persistentVolumeClaim: {claimName: backups}}]}}";
     cluster.apply(stuck).await.unwrap();
     assert_eq!(post(&cluster, "apply?wait=1m", CLAIM).await.0, 504);
-    let classless = CLAIM.replace("backups", "other").replace("accessModes", "storageClassName: absent, accessModes");
+    let classless = CLAIM
+        .replace("backups", "other")
+        .replace("accessModes", "storageClassName: absent, accessModes");
     assert_eq!(post(&cluster, "apply?wait=1m", &classless).await.0, 504);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_job_that_is_deleted_as_soon_as_it_ends_counts_as_it_ended() {
     let cluster = cluster().await;
-    let brief = |image| job(image).replace("backoffLimit: 0", "backoffLimit: 0, ttlSecondsAfterFinished: 0");
+    let brief = |image| {
+        job(image).replace(
+            "backoffLimit: 0",
+            "backoffLimit: 0, ttlSecondsAfterFinished: 0",
+        )
+    };
     // The slow webhook delays the last write, so that the Job is gone before the wait begins.
     let slow = coracle::WebhookScript::allow().after(Duration::from_secs(20));
-    let builder = Cluster::builder().clock(ClusterClock::Virtual).fake_nodes(1).webhook("slow.example.com", slow);
+    let builder = Cluster::builder()
+        .clock(ClusterClock::Virtual)
+        .fake_nodes(1)
+        .webhook("slow.example.com", slow);
     let ends = |code| Script::exits(Duration::from_secs(1), code);
-    let delayed = builder.script("succeeds", ends(0)).script("fails", ends(3)).start().await.unwrap();
+    let delayed = builder
+        .script("succeeds", ends(0))
+        .script("fails", ends(3))
+        .start()
+        .await
+        .unwrap();
     let webhook = "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration,
         metadata: {name: slow}, webhooks: [{name: slow.example.com, timeoutSeconds: 30, sideEffects: None,
         admissionReviewVersions: [v1], clientConfig: {url: 'https://slow'},
         rules: [{apiGroups: [''], apiVersions: [v1], operations: ['*'], resources: [configmaps]}]}]}";
     delayed.apply(webhook).await.unwrap();
     for cluster in [&cluster, &delayed] {
-        let (code, text) = post(cluster, "apply?wait=1m", &file(&[&brief("succeeds"), &map("a", "1")])).await;
+        let (code, text) = post(
+            cluster,
+            "apply?wait=1m",
+            &file(&[&brief("succeeds"), &map("a", "1")]),
+        )
+        .await;
         assert_eq!(code, 200, "{text}");
-        let (code, text) = post(cluster, "apply?wait=1m", &file(&[&brief("fails"), &map("a", "2")])).await;
-        assert!(code == 424 && !text.contains("deleted during the wait"), "{text}");
+        let (code, text) = post(
+            cluster,
+            "apply?wait=1m",
+            &file(&[&brief("fails"), &map("a", "2")]),
+        )
+        .await;
+        assert!(
+            code == 424 && !text.contains("deleted during the wait"),
+            "{text}"
+        );
     }
 }

@@ -11,9 +11,21 @@ const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: hello},
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let cluster = Cluster::builder().image("hello", HELLO).start().await?; // in memory, one node, no socket
     cluster.apply(POD).await?; // or a path, or a typed object
-    cluster.wait_for("pod/hello", Condition::Complete, std::time::Duration::from_mins(1)).await?;
+    cluster
+        .wait_for(
+            "pod/hello",
+            Condition::Complete,
+            std::time::Duration::from_mins(1),
+        )
+        .await?;
     let pods = kube::Api::<Pod>::default_namespaced(cluster.client()); // a real kube::Client, in the process
-    println!("{:?}", pods.get("hello").await?.status.and_then(|status| status.phase));
+    println!(
+        "{:?}",
+        pods.get("hello")
+            .await?
+            .status
+            .and_then(|status| status.phase)
+    );
     cluster.shutdown().await;
     Ok(())
 }

@@ -10,22 +10,50 @@ async fn controller(client: kube::Client) -> Result<(), Box<dyn std::error::Erro
     let keys = Api::default_namespaced(client.clone());
     let accounts = Api::default_namespaced(client.clone());
     let post = PostParams::default();
-    let mut teams =
-        Box::pin(watcher(Api::<Namespace>::all(client), Config::default().labels("team")).applied_objects());
+    let mut teams = Box::pin(
+        watcher(
+            Api::<Namespace>::all(client),
+            Config::default().labels("team"),
+        )
+        .applied_objects(),
+    );
     loop {
-        let metadata =
-            ObjectMeta { name: teams.try_next().await?.and_then(|team| team.metadata.name), ..Default::default() };
-        if keys.create(&post, &Secret { metadata: metadata.clone(), ..Default::default() }).await.is_err() {
+        let metadata = ObjectMeta {
+            name: teams.try_next().await?.and_then(|team| team.metadata.name),
+            ..Default::default()
+        };
+        if keys
+            .create(
+                &post,
+                &Secret {
+                    metadata: metadata.clone(),
+                    ..Default::default()
+                },
+            )
+            .await
+            .is_err()
+        {
             continue;
         } // done before
-        accounts.create(&post, &ServiceAccount { metadata, ..Default::default() }).await?;
+        accounts
+            .create(
+                &post,
+                &ServiceAccount {
+                    metadata,
+                    ..Default::default()
+                },
+            )
+            .await?;
     }
 }
 #[test]
 fn the_search_finds_the_bug() {
     let team = "{apiVersion: v1, kind: Namespace, metadata: {name: red, labels: {team: red}}}";
-    let report =
-        coracle::Search::new(coracle::Cluster::builder(), controller).apply(team).run().unwrap_err().to_string();
+    let report = coracle::Search::new(coracle::Cluster::builder(), controller)
+        .apply(team)
+        .run()
+        .unwrap_err()
+        .to_string();
     assert!(
         report.contains("fails when it crashes after `create secrets red`")
             && report.contains("ServiceAccount red is missing")

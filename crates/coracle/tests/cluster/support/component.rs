@@ -36,11 +36,29 @@ pub(crate) fn component(name: &str) -> Vec<u8> {
 
 /// Builds one of the programs that the runtime's own tests run.
 pub(crate) fn program(name: &str, target: &str) -> Vec<u8> {
-    let source = format!("{}/../runtime-wasm/tests/programs/{name}.rs", env!("CARGO_MANIFEST_DIR"));
+    let source = format!(
+        "{}/../runtime-wasm/tests/programs/{name}.rs",
+        env!("CARGO_MANIFEST_DIR")
+    );
     let folder = tempfile::tempdir().unwrap();
     let built = folder.path().join("program.wasm");
-    let flags = ["--edition", "2024", "--target", target, "-C", "opt-level=1", "-C", "strip=symbols"];
-    let status = Command::new("rustc").args(flags).arg(source).arg("-o").arg(&built).status().unwrap();
+    let flags = [
+        "--edition",
+        "2024",
+        "--target",
+        target,
+        "-C",
+        "opt-level=1",
+        "-C",
+        "strip=symbols",
+    ];
+    let status = Command::new("rustc")
+        .args(flags)
+        .arg(source)
+        .arg("-o")
+        .arg(&built)
+        .status()
+        .unwrap();
     assert!(status.success(), "the program does not build");
     std::fs::read(built).unwrap()
 }

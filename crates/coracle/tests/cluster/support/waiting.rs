@@ -6,7 +6,11 @@ use std::time::Duration;
 const LOOK: Duration = Duration::from_millis(20);
 
 /// Polls until `look` returns a value, and fails after `patience`.
-pub(crate) async fn at_last<T>(what: &str, patience: Duration, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+pub(crate) async fn at_last<T>(
+    what: &str,
+    patience: Duration,
+    mut look: impl AsyncFnMut() -> Option<T>,
+) -> T {
     let seen = async {
         loop {
             if let Some(seen) = look().await {

@@ -31,10 +31,17 @@ const COMMAND: &str = r#"(component
     (export "wasi:cli/run@0.2.0" (instance $command)))"#;
 
 async fn cluster() -> Cluster {
-    let images = [("trap", TRAP), ("spin", SPIN), ("sleep", SLEEP), ("command", COMMAND)];
-    let images = images.into_iter().fold(virtual_cluster().nodes(1), |cluster, (name, text)| {
-        cluster.image(format!("example.com/{name}:1"), text.as_bytes())
-    });
+    let images = [
+        ("trap", TRAP),
+        ("spin", SPIN),
+        ("sleep", SLEEP),
+        ("command", COMMAND),
+    ];
+    let images = images
+        .into_iter()
+        .fold(virtual_cluster().nodes(1), |cluster, (name, text)| {
+            cluster.image(format!("example.com/{name}:1"), text.as_bytes())
+        });
     images.start().await.unwrap()
 }
 
@@ -64,9 +71,15 @@ async fn a_deployment_of_a_module_becomes_available() {
     let cluster = cluster().await;
     let started = cluster.now();
     cluster.apply(&deployment("sleep", 3)).await.unwrap();
-    cluster.wait_for("deployment/sleep", "Available", Duration::from_mins(1)).await.unwrap();
+    cluster
+        .wait_for("deployment/sleep", "Available", Duration::from_mins(1))
+        .await
+        .unwrap();
     assert!(cluster.now().duration_since(started).unwrap() < Duration::from_secs(10));
-    assert_eq!(read(&cluster, "/api/v1/nodes/coracle").await["status"]["capacity"]["cpu"], "4");
+    assert_eq!(
+        read(&cluster, "/api/v1/nodes/coracle").await["status"]["capacity"]["cpu"],
+        "4"
+    );
     cluster.shutdown().await;
     assert!(real.elapsed() < REAL_TIME_MAX);
 }
@@ -83,7 +96,10 @@ async fn a_module_in_a_crash_loop_waits_ten_twenty_and_forty_seconds() {
     }
     assert_eq!(restarts, [1, 2, 3, 4, 5, 6]);
     let status = status(&cluster, "trap").await;
-    assert_eq!(status["lastState"]["terminated"]["exitCode"], 134, "{status:#}");
+    assert_eq!(
+        status["lastState"]["terminated"]["exitCode"], 134,
+        "{status:#}"
+    );
     assert!(real.elapsed() < REAL_TIME_MAX);
 }
 
@@ -93,7 +109,10 @@ async fn a_guest_sleeps_for_an_hour_of_the_tests_time() {
     let cluster = cluster().await;
     let started = cluster.now();
     apply(&cluster, "sleep", "Never", json!({})).await;
-    cluster.wait_for("pod/sleep", "phase=Succeeded", Duration::from_hours(2)).await.unwrap();
+    cluster
+        .wait_for("pod/sleep", "phase=Succeeded", Duration::from_hours(2))
+        .await
+        .unwrap();
     let passed = cluster.now().duration_since(started).unwrap();
     assert!((3600..3610).contains(&passed.as_secs()), "{passed:?}");
     assert!(real.elapsed() < REAL_TIME_MAX);
@@ -104,11 +123,24 @@ async fn a_guest_that_spins_takes_time_and_can_be_ended() {
     let cluster = cluster().await;
     let probe = json!({"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 3});
     let limits = json!({"limits": {"cpu": "100m"}});
-    apply(&cluster, "spin", "Always", json!({"livenessProbe": probe, "resources": limits})).await;
-    cluster.wait_for("pod/spin", "phase=Running", Duration::from_secs(3)).await.unwrap();
+    apply(
+        &cluster,
+        "spin",
+        "Always",
+        json!({"livenessProbe": probe, "resources": limits}),
+    )
+    .await;
+    cluster
+        .wait_for("pod/spin", "phase=Running", Duration::from_secs(3))
+        .await
+        .unwrap();
     assert_eq!(status(&cluster, "spin").await["restartCount"], 0);
     assert_eq!(restarts_after(&cluster, "spin", 3).await, 1);
-    let gone = Request::new(Method::Delete, "/api/v1/namespaces/default/pods/spin", UserInfo::default());
+    let gone = Request::new(
+        Method::Delete,
+        "/api/v1/namespaces/default/pods/spin",
+        UserInfo::default(),
+    );
     assert!(cluster.request(gone).await.is_success());
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(pods(&cluster).await.is_empty());
@@ -118,24 +150,41 @@ async fn a_guest_that_spins_takes_time_and_can_be_ended() {
 async fn used_up_instructions_end_a_guest_at_their_time() {
     let cluster = cluster().await;
     let started = cluster.now();
-    apply(&cluster, "spin", "Never", json!({"resources": {"limits": {"coracle.dev/fuel": "30M"}}})).await;
-    cluster.wait_for("pod/spin", "phase=Failed", Duration::from_mins(1)).await.unwrap();
+    apply(
+        &cluster,
+        "spin",
+        "Never",
+        json!({"resources": {"limits": {"coracle.dev/fuel": "30M"}}}),
+    )
+    .await;
+    cluster
+        .wait_for("pod/spin", "phase=Failed", Duration::from_mins(1))
+        .await
+        .unwrap();
     let passed = cluster.now().duration_since(started).unwrap();
     assert!((3..5).contains(&passed.as_secs()), "{passed:?}");
-    assert_eq!(status(&cluster, "spin").await["state"]["terminated"]["reason"], "FuelExhausted");
+    assert_eq!(
+        status(&cluster, "spin").await["state"]["terminated"]["reason"],
+        "FuelExhausted"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_command_component_succeeds() {
     let cluster = cluster().await;
     apply(&cluster, "command", "Never", json!({})).await;
-    cluster.wait_for("pod/command", "phase=Succeeded", Duration::from_mins(1)).await.unwrap();
+    cluster
+        .wait_for("pod/command", "phase=Succeeded", Duration::from_mins(1))
+        .await
+        .unwrap();
 }
 
-/// Runs a program of `tests/guests` that exits with 1 on termination, or never if it is `deaf`. Its pod has 100
-/// seconds, then 40 of grace. Returns how and when it ended.
+/// Runs a program of `tests/guests` that exits with 1 on termination, or never if it is `deaf`. Its
+/// pod has 100 seconds, then 40 of grace. Returns how and when it ended.
 async fn steadfast(words: Value) -> (Value, u64) {
-    let cluster = virtual_cluster().nodes(1).image("example.com/steadfast:1", component("steadfast"));
+    let cluster = virtual_cluster()
+        .nodes(1)
+        .image("example.com/steadfast:1", component("steadfast"));
     let cluster = cluster.start().await.unwrap();
     let started = cluster.now();
     let pod = json!({
@@ -146,9 +195,15 @@ async fn steadfast(words: Value) -> (Value, u64) {
         },
     });
     cluster.apply(&pod.to_string()).await.unwrap();
-    cluster.wait_for("pod/steadfast", "phase=Failed", Duration::from_mins(5)).await.unwrap();
+    cluster
+        .wait_for("pod/steadfast", "phase=Failed", Duration::from_mins(5))
+        .await
+        .unwrap();
     let passed = cluster.now().duration_since(started).unwrap().as_secs();
-    (status(&cluster, "steadfast").await["state"]["terminated"]["exitCode"].clone(), passed)
+    (
+        status(&cluster, "steadfast").await["state"]["terminated"]["exitCode"].clone(),
+        passed,
+    )
 }
 
 #[coracle_test_targets::needs_wasm_targets]
@@ -170,24 +225,45 @@ async fn a_guest_that_hears_of_its_termination_and_goes_on_is_killed_after_its_g
 #[coracle_test_targets::needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_guest_that_says_that_it_is_not_ready_is_not() {
-    let cluster = virtual_cluster().nodes(1).image("example.com/steadfast:1", component("steadfast"));
+    let cluster = virtual_cluster()
+        .nodes(1)
+        .image("example.com/steadfast:1", component("steadfast"));
     let cluster = cluster.start().await.unwrap();
     apply(&cluster, "steadfast", "Never", json!({"args": ["unready"]})).await;
-    cluster.wait_for("pod/steadfast", "phase=Running", Duration::from_mins(1)).await.unwrap();
+    cluster
+        .wait_for("pod/steadfast", "phase=Running", Duration::from_mins(1))
+        .await
+        .unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(status(&cluster, "steadfast").await["ready"], false);
-    assert!(cluster.wait_for("pod/steadfast", "Ready", Duration::from_secs(5)).await.is_err());
+    assert!(
+        cluster
+            .wait_for("pod/steadfast", "Ready", Duration::from_secs(5))
+            .await
+            .is_err()
+    );
 }
 
 #[coracle_test_targets::needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_guest_reads_a_config_map_as_its_configuration() {
-    let cluster = virtual_cluster().nodes(1).image("example.com/settings:1", component("settings"));
+    let cluster = virtual_cluster()
+        .nodes(1)
+        .image("example.com/settings:1", component("settings"));
     let cluster = cluster.start().await.unwrap();
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "paint"}, "data": {"COLOR": "red"}});
     cluster.apply(&map.to_string()).await.unwrap();
-    apply(&cluster, "settings", "Never", json!({"envFrom": [{"configMapRef": {"name": "paint"}}]})).await;
-    cluster.wait_for("pod/settings", "phase=Succeeded", Duration::from_mins(1)).await.unwrap();
+    apply(
+        &cluster,
+        "settings",
+        "Never",
+        json!({"envFrom": [{"configMapRef": {"name": "paint"}}]}),
+    )
+    .await;
+    cluster
+        .wait_for("pod/settings", "phase=Succeeded", Duration::from_mins(1))
+        .await
+        .unwrap();
     let ended = status(&cluster, "settings").await["state"]["terminated"].clone();
     assert_eq!(ended["message"], r#"Ok(Some("red"))"#);
 }
@@ -196,7 +272,9 @@ async fn a_guest_reads_a_config_map_as_its_configuration() {
 async fn guests_of_a_cluster_that_is_gone_run_no_more() {
     let one = cluster().await;
     apply(&one, "spin", "Always", json!({})).await;
-    one.wait_for("pod/spin", "Ready", Duration::from_mins(1)).await.unwrap();
+    one.wait_for("pod/spin", "Ready", Duration::from_mins(1))
+        .await
+        .unwrap();
     one.shutdown().await;
     // A guest that spun on would hold this up for minutes.
     let real = Instant::now();
@@ -212,5 +290,12 @@ async fn an_import_ends_the_back_off_of_a_pod_that_waits_for_the_image() {
     // The back-off has reached five minutes by then.
     tokio::time::sleep(std::time::Duration::from_secs(400)).await;
     cluster.add_image("late", COMMAND.as_bytes()).unwrap();
-    cluster.wait_for("pod/late", coracle::Condition::Complete, std::time::Duration::from_secs(5)).await.unwrap();
+    cluster
+        .wait_for(
+            "pod/late",
+            coracle::Condition::Complete,
+            std::time::Duration::from_secs(5),
+        )
+        .await
+        .unwrap();
 }

@@ -1,4 +1,5 @@
-//! Core modules in a whole cluster: their volumes, their variables, their share of a virtual core, and their seeded randomness.
+//! Core modules in a whole cluster: their volumes, their variables, their share of a virtual core,
+//! and their seeded randomness.
 
 use coracle_test_targets::needs_wasm_targets;
 use k8s_openapi::api::core::v1::Pod;
@@ -102,21 +103,35 @@ async fn start(images: &[(&str, &str)]) -> Cluster {
 
 /// Creates a pod that never restarts. `spec` has its other fields, in YAML's flow style.
 async fn run(cluster: &Cluster, name: &str, spec: &str) {
-    let pod =
-        format!("{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{restartPolicy: Never, {spec}}}}}");
+    let pod = format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{restartPolicy: Never, {spec}}}}}"
+    );
     cluster.apply(&pod).await.unwrap();
 }
 
 /// Checks that a pod reaches a phase after `seconds`, or one more for its start and its status.
 async fn check_end(cluster: &Cluster, name: &str, phase: &str, seconds: u64) {
     let started = cluster.now();
-    cluster.wait_for(&format!("pod/{name}"), &format!("phase={phase}"), Duration::from_hours(2)).await.unwrap();
+    cluster
+        .wait_for(
+            &format!("pod/{name}"),
+            &format!("phase={phase}"),
+            Duration::from_hours(2),
+        )
+        .await
+        .unwrap();
     let passed = cluster.now().duration_since(started).unwrap();
-    assert!((seconds..=seconds + 1).contains(&passed.as_secs()), "{name} took {passed:?}");
+    assert!(
+        (seconds..=seconds + 1).contains(&passed.as_secs()),
+        "{name} took {passed:?}"
+    );
 }
 
 async fn log(cluster: &Cluster, name: &str) -> String {
-    Api::<Pod>::default_namespaced(cluster.client()).logs(name, &LogParams::default()).await.unwrap()
+    Api::<Pod>::default_namespaced(cluster.client())
+        .logs(name, &LogParams::default())
+        .await
+        .unwrap()
 }
 
 const WORDS: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: words}, data: {greeting: hello from a file}}";
@@ -130,8 +145,14 @@ async fn a_guest_reads_its_config_map_and_its_environment() {
             name: c, image: reads, volumeMounts: [{name: words, mountPath: /words}],
             env: [{name: GREETING, valueFrom: {configMapKeyRef: {name: words, key: greeting}}}]}]";
     run(&cluster, "reads", spec).await;
-    cluster.wait_for("pod/reads", "phase=Succeeded", Duration::from_mins(1)).await.unwrap();
-    assert_eq!(log(&cluster, "reads").await, "HOSTNAME=reads\nGREETING=hello from a file\nhello from a file\n");
+    cluster
+        .wait_for("pod/reads", "phase=Succeeded", Duration::from_mins(1))
+        .await
+        .unwrap();
+    assert_eq!(
+        log(&cluster, "reads").await,
+        "HOSTNAME=reads\nGREETING=hello from a file\nhello from a file\n"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -141,8 +162,14 @@ async fn containers_share_an_empty_dir() {
         initContainers: [{name: first, image: writes, volumeMounts: [{name: shared, mountPath: /out}]}],
         containers: [{name: c, image: reads, volumeMounts: [{name: shared, mountPath: /in, readOnly: true}]}]";
     run(&cluster, "shares", spec).await;
-    cluster.wait_for("pod/shares", "phase=Succeeded", Duration::from_mins(1)).await.unwrap();
-    assert_eq!(log(&cluster, "shares").await, "HOSTNAME=shares\nhello from another container\n");
+    cluster
+        .wait_for("pod/shares", "phase=Succeeded", Duration::from_mins(1))
+        .await
+        .unwrap();
+    assert_eq!(
+        log(&cluster, "shares").await,
+        "HOSTNAME=shares\nhello from another container\n"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -152,8 +179,14 @@ async fn a_config_map_is_only_read() {
     let spec = "volumes: [{name: words, configMap: {name: words}}],
         containers: [{name: c, image: writes, volumeMounts: [{name: words, mountPath: /words}]}]";
     run(&cluster, "writes", spec).await;
-    cluster.wait_for("pod/writes", "phase=Failed", Duration::from_mins(1)).await.unwrap();
-    assert_eq!(pods(&cluster).await[0]["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 134);
+    cluster
+        .wait_for("pod/writes", "phase=Failed", Duration::from_mins(1))
+        .await
+        .unwrap();
+    assert_eq!(
+        pods(&cluster).await[0]["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"],
+        134
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,7 +194,12 @@ async fn containers_share_the_cpu_and_the_memory_of_their_pod() {
     let cluster = start(&[("counts", &counts(21)), ("grows", &grows(6))]).await;
     for (image, limits) in [("counts", "cpu: 500m"), ("grows", "memory: 10Mi")] {
         let containers = format!("[{{name: a, image: {image}}}, {{name: b, image: {image}}}]");
-        run(&cluster, image, &format!("resources: {{limits: {{{limits}}}}}, containers: {containers}")).await;
+        run(
+            &cluster,
+            image,
+            &format!("resources: {{limits: {{{limits}}}}}, containers: {containers}"),
+        )
+        .await;
     }
     // Twice two seconds of a core take eight seconds of half a core.
     check_end(&cluster, "counts", "Succeeded", 8).await;
@@ -173,29 +211,59 @@ async fn containers_share_the_cpu_and_the_memory_of_their_pod() {
 async fn instructions_take_time_and_more_of_it_with_less_cpu() {
     // Twenty-one million instructions are two seconds of a core and a little.
     let cluster = start(&[("counts", &counts(21))]).await;
-    for (name, limits, seconds) in
-        [("whole", "", 2), ("quarter", "cpu: 250m", 8), ("rated", "coracle.dev/fuel-per-second: 4M", 5)]
-    {
-        run(&cluster, name, &format!("containers: [{{name: c, image: counts, resources: {{limits: {{{limits}}}}}}}]"))
-            .await;
+    for (name, limits, seconds) in [
+        ("whole", "", 2),
+        ("quarter", "cpu: 250m", 8),
+        ("rated", "coracle.dev/fuel-per-second: 4M", 5),
+    ] {
+        run(
+            &cluster,
+            name,
+            &format!(
+                "containers: [{{name: c, image: counts, resources: {{limits: {{{limits}}}}}}}]"
+            ),
+        )
+        .await;
         check_end(&cluster, name, "Succeeded", seconds).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_deployment_of_guests_rolls_out() {
-    let cluster = start(&[("example.com/web:1", &grows(1)), ("example.com/web:2", &grows(2))]).await;
+    let cluster = start(&[
+        ("example.com/web:1", &grows(1)),
+        ("example.com/web:2", &grows(2)),
+    ])
+    .await;
     cluster.apply(&deployment("web", 3)).await.unwrap();
-    cluster.wait_for("deployment/web", "readyReplicas=3", Duration::from_mins(1)).await.unwrap();
-    cluster.apply(&deployment("web", 3).replace("web:1", "web:2")).await.unwrap();
+    cluster
+        .wait_for("deployment/web", "readyReplicas=3", Duration::from_mins(1))
+        .await
+        .unwrap();
+    cluster
+        .apply(&deployment("web", 3).replace("web:1", "web:2"))
+        .await
+        .unwrap();
     for condition in ["observedGeneration=2", "updatedReplicas=3", "replicas=3"] {
-        cluster.wait_for("deployment/web", condition, Duration::from_mins(1)).await.unwrap();
+        cluster
+            .wait_for("deployment/web", condition, Duration::from_mins(1))
+            .await
+            .unwrap();
     }
     let pods = pods(&cluster).await;
-    let staying = pods.iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
-    let found = staying
-        .map(|pod| json!([pod["spec"]["containers"][0]["image"], pod["status"]["containerStatuses"][0]["ready"]]));
-    assert_eq!(found.collect::<Vec<_>>(), vec![json!(["example.com/web:2", true]); 3]);
+    let staying = pods
+        .iter()
+        .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+    let found = staying.map(|pod| {
+        json!([
+            pod["spec"]["containers"][0]["image"],
+            pod["status"]["containerStatuses"][0]["ready"]
+        ])
+    });
+    assert_eq!(
+        found.collect::<Vec<_>>(),
+        vec![json!(["example.com/web:2", true]); 3]
+    );
 }
 
 #[needs_wasm_targets]
@@ -204,7 +272,10 @@ async fn an_hour_of_sleep_passes_on_both_clocks_and_the_seed_decides_the_random_
     let everything = program("everything", "wasm32-wasip1");
     let mut logs = Vec::new();
     for seed in [1, 1, 2] {
-        let cluster = virtual_cluster().seed(seed).nodes(1).image("everything", everything.clone());
+        let cluster = virtual_cluster()
+            .seed(seed)
+            .nodes(1)
+            .image("everything", everything.clone());
         let cluster = cluster.start().await.unwrap();
         cluster.apply(WORDS).await.unwrap();
         let spec =
@@ -219,7 +290,14 @@ async fn an_hour_of_sleep_passes_on_both_clocks_and_the_seed_decides_the_random_
         cluster.shutdown().await;
     }
     let [first, again, other] = [0, 1, 2].map(|run| logs[run].split_once("drawn order").unwrap());
-    assert!(first.0.ends_with("slept 3600 s, 3600 s by the wall\n"), "{}", first.0);
+    assert!(
+        first.0.ends_with("slept 3600 s, 3600 s by the wall\n"),
+        "{}",
+        first.0
+    );
     assert_eq!(first, again);
-    assert!(first.0 == other.0 && first.1 != other.1, "{first:?} {other:?}");
+    assert!(
+        first.0 == other.0 && first.1 != other.1,
+        "{first:?} {other:?}"
+    );
 }

@@ -1,4 +1,5 @@
-//! A record that the power cut short at any byte and any sector, a truncated file, and a log that finds no room.
+//! A record that the power cut short at any byte and any sector, a truncated file, and a log that
+//! finds no room.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -10,19 +11,40 @@ use crate::faults::{Fault, Forgetful, HOME, ID, KEYS};
 use crate::wal::frame::SECTOR;
 
 fn batch(index: u64, bytes: usize) -> WalBatch {
-    let entries = vec![LogEntry { index, term: 1, data: vec![7; bytes].into(), ..LogEntry::default() }];
-    let hard_state = Some(HardState { term: 1, vote: 1, commit: index });
-    WalBatch { entries, hard_state, ..WalBatch::default() }
+    let entries = vec![LogEntry {
+        index,
+        term: 1,
+        data: vec![7; bytes].into(),
+        ..LogEntry::default()
+    }];
+    let hard_state = Some(HardState {
+        term: 1,
+        vote: 1,
+        commit: index,
+    });
+    WalBatch {
+        entries,
+        hard_state,
+        ..WalBatch::default()
+    }
 }
 
 /// Names a snapshot at the second entry, and leaves the log behind up to this one.
 fn shorter(index: u64) -> WalBatch {
     let mark = SnapshotMark { index: 2, term: 1 };
-    let pointer = SnapshotPointer { mark, membership: Membership::of_voters(&[ID]) };
-    WalBatch { snapshot: Some(pointer), compact_to: Some(index), ..WalBatch::default() }
+    let pointer = SnapshotPointer {
+        mark,
+        membership: Membership::of_voters(&[ID]),
+    };
+    WalBatch {
+        snapshot: Some(pointer),
+        compact_to: Some(index),
+        ..WalBatch::default()
+    }
 }
 
-/// A log with one record that was acknowledged and another that was not, without and with the other.
+/// A log with one record that was acknowledged and another that was not, without and with the
+/// other.
 struct Case {
     disk: Forgetful,
     directory: DataDirectory,
@@ -33,7 +55,8 @@ struct Case {
 impl Case {
     fn of(bytes: usize) -> Self {
         let disk = Forgetful::new(1);
-        let directory = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
+        let directory =
+            DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
         prepare(&directory, ID, Life::New).unwrap();
         let mut log = open(&directory, None).unwrap().log;
         log.commit(directory.sealer(), &[batch(1, 100)]).unwrap();
@@ -41,7 +64,12 @@ impl Case {
         log.commit(directory.sealer(), &[batch(2, bytes)]).unwrap();
         let after = disk.bytes(&directory.log_path());
         assert_eq!(before.len(), after.len(), "the room was there before");
-        Self { disk, directory, before, after }
+        Self {
+            disk,
+            directory,
+            before,
+            after,
+        }
     }
 
     /// The bytes of the second record.
@@ -54,12 +82,23 @@ impl Case {
     /// How many entries such a log has.
     fn entries(&self, log: &[u8]) -> usize {
         self.disk.put(&self.directory.log_path(), log);
-        contents(&mut lock(&self.directory).unwrap(), &self.directory).unwrap().unwrap().log.entries.len()
+        contents(&mut lock(&self.directory).unwrap(), &self.directory)
+            .unwrap()
+            .unwrap()
+            .log
+            .entries
+            .len()
     }
 
     /// How many entries a member finds that starts.
     fn found(&self) -> usize {
-        open(&self.directory, Some(ID)).unwrap().found.unwrap().raft.entries.len()
+        open(&self.directory, Some(ID))
+            .unwrap()
+            .found
+            .unwrap()
+            .raft
+            .entries
+            .len()
     }
 }
 
@@ -74,7 +113,12 @@ fn a_record_that_ends_at_any_byte_is_passed_over() {
         let after = &case.after[..record.end + SECTOR];
         for end in record.clone() {
             let log = [&after[..end], &before[end..]].concat();
-            assert_eq!(case.entries(&log), 1, "{bytes} bytes of which {} were written", end - record.start);
+            assert_eq!(
+                case.entries(&log),
+                1,
+                "{bytes} bytes of which {} were written",
+                end - record.start
+            );
         }
         assert_eq!(case.entries(&case.after), 2);
     }
@@ -85,7 +129,10 @@ fn a_record_of_which_any_sectors_are_missing_is_passed_over() {
     let case = Case::of(3_000);
     let record = case.record();
     let sectors = record.len().div_ceil(SECTOR);
-    assert!((6..8).contains(&sectors), "{sectors} sectors are few enough for all that can be");
+    assert!(
+        (6..8).contains(&sectors),
+        "{sectors} sectors are few enough for all that can be"
+    );
     for there in 0..1_u32 << sectors {
         let mut log = case.before.clone();
         for sector in (0..sectors).filter(|sector| there & 1 << sector != 0) {
@@ -93,10 +140,15 @@ fn a_record_of_which_any_sectors_are_missing_is_passed_over() {
             log[at.clone()].copy_from_slice(&case.after[at]);
         }
         let whole = there == (1 << sectors) - 1;
-        assert_eq!(case.entries(&log), if whole { 2 } else { 1 }, "sectors {there:b} are there");
+        assert_eq!(
+            case.entries(&log),
+            if whole { 2 } else { 1 },
+            "sectors {there:b} are there"
+        );
         // The next record takes its place.
         let mut log = open(&case.directory, Some(ID)).unwrap().log;
-        log.commit(case.directory.sealer(), &[batch(2, 10), batch(3, 10)]).unwrap();
+        log.commit(case.directory.sealer(), &[batch(2, 10), batch(3, 10)])
+            .unwrap();
         drop(log);
         assert_eq!(case.found(), 3, "sectors {there:b} were there");
     }
@@ -106,7 +158,8 @@ fn a_record_of_which_any_sectors_are_missing_is_passed_over() {
 fn a_record_that_was_acknowledged_and_lost_a_sector_is_damage() {
     let case = Case::of(3_000);
     let mut log = open(&case.directory, Some(ID)).unwrap().log;
-    log.commit(case.directory.sealer(), &[batch(3, 10)]).unwrap();
+    log.commit(case.directory.sealer(), &[batch(3, 10)])
+        .unwrap();
     drop(log);
     let later = case.disk.bytes(&case.directory.log_path());
     for sector in case.record().step_by(SECTOR) {
@@ -115,7 +168,10 @@ fn a_record_that_was_acknowledged_and_lost_a_sector_is_damage() {
         case.disk.put(&case.directory.log_path(), &log);
         let error = open(&case.directory, Some(ID)).unwrap_err();
         let cause = std::error::Error::source(&error).unwrap().to_string();
-        assert!(cause.contains("is incomplete, and another follows at byte"), "{error}: {cause}");
+        assert!(
+            cause.contains("is incomplete, and another follows at byte"),
+            "{error}: {cause}"
+        );
     }
 }
 
@@ -133,7 +189,8 @@ fn a_log_that_cannot_be_shortened_for_want_of_room_goes_on() {
         case.disk.fail_at(1, Fault::NoRoom);
         log.commit(sealer, &[batch(first, 100)]).unwrap();
         log.commit(sealer, &[shorter(2)]).unwrap();
-        log.commit(sealer, &[batch(first + 1, 100), batch(first + 2, 100)]).unwrap();
+        log.commit(sealer, &[batch(first + 1, 100), batch(first + 2, 100)])
+            .unwrap();
         case.disk.cut_power();
         let raft = open(&case.directory, Some(ID)).unwrap().found.unwrap().raft;
         assert_eq!((raft.base.index, raft.hard_state.commit), (2, first + 2));
@@ -146,19 +203,26 @@ fn a_log_whose_process_was_killed_while_it_was_shortened_keeps_what_the_next_one
     for operation in 1..=60 {
         let disk = Forgetful::new(operation);
         let directory = || {
-            let whole = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
+            let whole =
+                DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS)))
+                    .unwrap();
             whole.of_member(ID, 3)
         };
         let first = directory();
         prepare(&first, ID, Life::New).unwrap();
         let mut log = open(&first, None).unwrap().log;
-        log.commit(first.sealer(), &[batch(1, 100), batch(2, 100)]).unwrap();
+        log.commit(first.sealer(), &[batch(1, 100), batch(2, 100)])
+            .unwrap();
         first.write(&snapshot_file(2), b"state").unwrap();
         disk.fail_at(operation % 12, Fault::End);
         let _ = log.commit(first.sealer(), &[shorter(1)]);
         disk.begin_process();
         let next = directory();
-        open(&next, None).unwrap().log.commit(next.sealer(), &[batch(3, 100)]).unwrap();
+        open(&next, None)
+            .unwrap()
+            .log
+            .commit(next.sealer(), &[batch(3, 100)])
+            .unwrap();
         disk.cut_power();
         let raft = open(&directory(), None).unwrap().found.unwrap().raft;
         assert_eq!(raft.hard_state.commit, 3, "operation {operation}");
@@ -170,11 +234,18 @@ fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
     let case = Case::of(3_000);
     // The power cut that precedes the start has torn the last record.
     let torn = case.record().end - SECTOR;
-    case.disk.put(&case.directory.log_path(), &[&case.after[..torn], &case.before[torn..]].concat());
+    case.disk.put(
+        &case.directory.log_path(),
+        &[&case.after[..torn], &case.before[torn..]].concat(),
+    );
     case.disk.fail_at(1, Fault::NoRoom);
     let mut log = open(&case.directory, Some(ID)).unwrap().log;
     let (sender, queue) = channel();
-    let send = move |index| sender.send((PersistId(index), batch(index, 10_000))).unwrap();
+    let send = move |index| {
+        sender
+            .send((PersistId(index), batch(index, 10_000)))
+            .unwrap()
+    };
     send(2);
     let send = RefCell::new(Some(send));
     let events = RefCell::new(Vec::new());
@@ -189,9 +260,25 @@ fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
         events.borrow_mut().push(event);
     });
     let events = events.into_inner();
-    let [.., Event::Reserve(0), Event::Reserve(100), Event::Persisted(last)] = events[..] else { panic!("{events:?}") };
-    let on_reserve = events.iter().skip_while(|event| !matches!(event, Event::Reserve(_)));
-    assert!(on_reserve.filter(|event| matches!(event, Event::Persisted(_))).count() > 5, "{events:?}");
+    let [
+        ..,
+        Event::Reserve(0),
+        Event::Reserve(100),
+        Event::Persisted(last),
+    ] = events[..]
+    else {
+        panic!("{events:?}")
+    };
+    let on_reserve = events
+        .iter()
+        .skip_while(|event| !matches!(event, Event::Reserve(_)));
+    assert!(
+        on_reserve
+            .filter(|event| matches!(event, Event::Persisted(_)))
+            .count()
+            > 5,
+        "{events:?}"
+    );
     case.disk.cut_power();
     assert_eq!(case.found() as u64, last.0);
 }
@@ -203,9 +290,15 @@ fn a_log_that_was_truncated_anywhere_in_its_records_is_refused() {
     let end = case.record().end;
     for length in 0..end + SECTOR {
         case.disk.put(&path, &case.after[..length]);
-        let Err(error) = open(&case.directory, Some(ID)) else { panic!("{length} of {end} bytes are accepted") };
+        let Err(error) = open(&case.directory, Some(ID)) else {
+            panic!("{length} of {end} bytes are accepted")
+        };
         assert_eq!(error.kind(), ErrorKind::Corrupt, "{length} bytes: {error}");
-        assert_eq!(case.disk.bytes(&path).len(), length, "a refused log stays as it is");
+        assert_eq!(
+            case.disk.bytes(&path).len(),
+            length,
+            "a refused log stays as it is"
+        );
     }
     // A file that has lost only its reserve still has every record.
     case.disk.put(&path, &case.after[..end + SECTOR]);
@@ -218,7 +311,10 @@ fn a_log_that_used_up_its_reserve_is_not_taken_for_a_truncated_one() {
     case.disk.fail_at(1, Fault::NoRoom);
     let mut log = open(&case.directory, Some(ID)).unwrap().log;
     // Each record takes one sector, so none of the space is left over.
-    let is_full = |index: &u64| log.commit(case.directory.sealer(), &[batch(*index, 0)]).is_err();
+    let is_full = |index: &u64| {
+        log.commit(case.directory.sealer(), &[batch(*index, 0)])
+            .is_err()
+    };
     let refused = (3..10_000).find(is_full).unwrap();
     case.disk.cut_power();
     assert_eq!(case.found() as u64, refused - 1);

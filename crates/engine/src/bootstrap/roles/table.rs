@@ -1,6 +1,7 @@
 //! The rules of Kubernetes' default ClusterRoles, and their subjects.
 //!
-//! The user-facing roles include kinds that Coracle does not serve, so they allow the same on any cluster.
+//! The user-facing roles include kinds that Coracle does not serve, so they allow the same on any
+//! cluster.
 
 /// A default ClusterRole.
 #[derive(Debug)]
@@ -35,7 +36,12 @@ const REVIEW_TOKENS: Rule = On("create", "authentication.k8s.io", "tokenreviews"
 const REVIEW_ACCESS: Rule = On("create", "authorization.k8s.io", "subjectaccessreviews");
 
 const fn role(name: &'static str, rules: &'static [Rule]) -> Role {
-    Role { name, aggregated_to: &[], aggregates: None, rules }
+    Role {
+        name,
+        aggregated_to: &[],
+        aggregates: None,
+        rules,
+    }
 }
 
 /// The ClusterRoles, but for `system:node`, which the node authorizer knows.
@@ -43,66 +49,173 @@ pub(super) const ROLES: &[Role] = &[
     role("cluster-admin", &[On("*", "*", "*"), At("*", "*")]),
     role(
         "system:discovery",
-        &[At("get", "/api /api/* /apis /apis/* /healthz /livez /openapi /openapi/* /readyz /version /version/")],
+        &[At(
+            "get",
+            "/api /api/* /apis /apis/* /healthz /livez /openapi /openapi/* /readyz /version /version/",
+        )],
     ),
     role(
         "system:monitoring",
-        &[At("get", "/healthz /healthz/* /livez /livez/* /metrics /metrics/slis /readyz /readyz/*")],
+        &[At(
+            "get",
+            "/healthz /healthz/* /livez /livez/* /metrics /metrics/slis /readyz /readyz/*",
+        )],
     ),
     role(
         "system:basic-user",
         &[
-            On("create", "authorization.k8s.io", "selfsubjectaccessreviews selfsubjectrulesreviews"),
+            On(
+                "create",
+                "authorization.k8s.io",
+                "selfsubjectaccessreviews selfsubjectrulesreviews",
+            ),
             On("create", "authentication.k8s.io", "selfsubjectreviews"),
         ],
     ),
-    role("system:public-info-viewer", &[At("get", "/healthz /livez /readyz /version /version/")]),
+    role(
+        "system:public-info-viewer",
+        &[At("get", "/healthz /livez /readyz /version /version/")],
+    ),
     role("system:auth-delegator", &[REVIEW_TOKENS, REVIEW_ACCESS]),
-    role("system:service-account-issuer-discovery", &[At("get", "/.well-known/openid-configuration /openid/v1/jwks")]),
-    Role { name: "admin", aggregated_to: &[], aggregates: Some("admin"), rules: &[] },
-    Role { name: "edit", aggregated_to: &["admin"], aggregates: Some("edit"), rules: &[] },
-    Role { name: "view", aggregated_to: &["edit"], aggregates: Some("view"), rules: &[] },
-    Role { name: "system:aggregate-to-admin", aggregated_to: &["admin"], aggregates: None, rules: ADMIN },
-    Role { name: "system:aggregate-to-edit", aggregated_to: &["edit"], aggregates: None, rules: EDIT },
-    Role { name: "system:aggregate-to-view", aggregated_to: &["view"], aggregates: None, rules: VIEW },
+    role(
+        "system:service-account-issuer-discovery",
+        &[At(
+            "get",
+            "/.well-known/openid-configuration /openid/v1/jwks",
+        )],
+    ),
+    Role {
+        name: "admin",
+        aggregated_to: &[],
+        aggregates: Some("admin"),
+        rules: &[],
+    },
+    Role {
+        name: "edit",
+        aggregated_to: &["admin"],
+        aggregates: Some("edit"),
+        rules: &[],
+    },
+    Role {
+        name: "view",
+        aggregated_to: &["edit"],
+        aggregates: Some("view"),
+        rules: &[],
+    },
+    Role {
+        name: "system:aggregate-to-admin",
+        aggregated_to: &["admin"],
+        aggregates: None,
+        rules: ADMIN,
+    },
+    Role {
+        name: "system:aggregate-to-edit",
+        aggregated_to: &["edit"],
+        aggregates: None,
+        rules: EDIT,
+    },
+    Role {
+        name: "system:aggregate-to-view",
+        aggregated_to: &["view"],
+        aggregates: None,
+        rules: VIEW,
+    },
     role(
         "system:certificates.k8s.io:certificatesigningrequests:nodeclient",
-        &[On("create", CERTIFICATES, "certificatesigningrequests/nodeclient")],
+        &[On(
+            "create",
+            CERTIFICATES,
+            "certificatesigningrequests/nodeclient",
+        )],
     ),
     role(
         "system:certificates.k8s.io:certificatesigningrequests:selfnodeclient",
-        &[On("create", CERTIFICATES, "certificatesigningrequests/selfnodeclient")],
+        &[On(
+            "create",
+            CERTIFICATES,
+            "certificatesigningrequests/selfnodeclient",
+        )],
     ),
     role(
         "system:certificates.k8s.io:kube-apiserver-client-approver",
-        &[Named("approve", CERTIFICATES, "signers", "kubernetes.io/kube-apiserver-client")],
+        &[Named(
+            "approve",
+            CERTIFICATES,
+            "signers",
+            "kubernetes.io/kube-apiserver-client",
+        )],
     ),
     role(
         "system:certificates.k8s.io:kube-apiserver-client-kubelet-approver",
-        &[Named("approve", CERTIFICATES, "signers", "kubernetes.io/kube-apiserver-client-kubelet")],
+        &[Named(
+            "approve",
+            CERTIFICATES,
+            "signers",
+            "kubernetes.io/kube-apiserver-client-kubelet",
+        )],
     ),
     role(
         "system:certificates.k8s.io:kubelet-serving-approver",
-        &[Named("approve", CERTIFICATES, "signers", "kubernetes.io/kubelet-serving")],
+        &[Named(
+            "approve",
+            CERTIFICATES,
+            "signers",
+            "kubernetes.io/kubelet-serving",
+        )],
     ),
     role(
         "system:certificates.k8s.io:legacy-unknown-approver",
-        &[Named("approve", CERTIFICATES, "signers", "kubernetes.io/legacy-unknown")],
+        &[Named(
+            "approve",
+            CERTIFICATES,
+            "signers",
+            "kubernetes.io/legacy-unknown",
+        )],
     ),
-    role("system:heapster", &[On(READ, "", "events namespaces nodes pods"), On(READ, "extensions", "deployments")]),
-    role("system:kube-aggregator", &[On(READ, "", "endpoints services")]),
+    role(
+        "system:heapster",
+        &[
+            On(READ, "", "events namespaces nodes pods"),
+            On(READ, "extensions", "deployments"),
+        ],
+    ),
+    role(
+        "system:kube-aggregator",
+        &[On(READ, "", "endpoints services")],
+    ),
     role("system:kube-controller-manager", CONTROLLER_MANAGER),
-    role("system:kube-dns", &[On("list watch", "", "endpoints services")]),
+    role(
+        "system:kube-dns",
+        &[On("list watch", "", "endpoints services")],
+    ),
     role("system:kube-scheduler", SCHEDULER),
     role(
         "system:kubelet-api-admin",
         &[
             On("get list proxy watch", "", "nodes"),
-            On("*", "", "nodes/configz nodes/healthz nodes/log nodes/metrics nodes/pods nodes/proxy nodes/stats"),
+            On(
+                "*",
+                "",
+                "nodes/configz nodes/healthz nodes/log nodes/metrics nodes/pods nodes/proxy nodes/stats",
+            ),
         ],
     ),
-    role("system:node-bootstrapper", &[On("create get list watch", CERTIFICATES, "certificatesigningrequests")]),
-    role("system:node-problem-detector", &[RECORD_EVENTS, On("get", "", "nodes"), On("patch", "", "nodes/status")]),
+    role(
+        "system:node-bootstrapper",
+        &[On(
+            "create get list watch",
+            CERTIFICATES,
+            "certificatesigningrequests",
+        )],
+    ),
+    role(
+        "system:node-problem-detector",
+        &[
+            RECORD_EVENTS,
+            On("get", "", "nodes"),
+            On("patch", "", "nodes/status"),
+        ],
+    ),
     role(
         "system:node-proxier",
         &[
@@ -126,7 +239,11 @@ pub(super) const ROLES: &[Role] = &[
     role(
         "system:volume-scheduler",
         &[
-            On("get list patch update watch", "", "persistentvolumeclaims persistentvolumes"),
+            On(
+                "get list patch update watch",
+                "",
+                "persistentvolumeclaims persistentvolumes",
+            ),
             On(READ, "storage.k8s.io", "storageclasses"),
         ],
     ),
@@ -137,7 +254,12 @@ const CONTROLLER_MANAGER: &[Rule] = &[
     REVIEW_TOKENS,
     REVIEW_ACCESS,
     On("create", "coordination.k8s.io", "leases"),
-    Named("get update", "coordination.k8s.io", "leases", "kube-controller-manager"),
+    Named(
+        "get update",
+        "coordination.k8s.io",
+        "leases",
+        "kube-controller-manager",
+    ),
     On("create get update", "", "secrets serviceaccounts"),
     On("delete", "", "secrets"),
     On("get", "", "configmaps namespaces"),
@@ -150,9 +272,18 @@ const SCHEDULER: &[Rule] = &[
     REVIEW_TOKENS,
     REVIEW_ACCESS,
     On("create", "coordination.k8s.io", "leases"),
-    Named("get list update watch", "coordination.k8s.io", "leases", "kube-scheduler"),
+    Named(
+        "get list update watch",
+        "coordination.k8s.io",
+        "leases",
+        "kube-scheduler",
+    ),
     On(READ_WRITE, "coordination.k8s.io", "leasecandidates"),
-    On(READ, "", "namespaces nodes persistentvolumeclaims persistentvolumes pods replicationcontrollers services"),
+    On(
+        READ,
+        "",
+        "namespaces nodes persistentvolumeclaims persistentvolumes pods replicationcontrollers services",
+    ),
     On("delete", "", "pods"),
     On("create", "", "bindings pods/binding"),
     On("patch update", "", "pods/status"),
@@ -160,21 +291,49 @@ const SCHEDULER: &[Rule] = &[
     On(READ, "apps extensions", "replicasets"),
     On(READ, "apps", "statefulsets"),
     On(READ, "policy", "poddisruptionbudgets"),
-    On(READ, "storage.k8s.io", "csidrivers csinodes csistoragecapacities volumeattachments"),
-    On(READ, "resource.k8s.io", "deviceclasses resourceclaims resourceclaims/status resourceslices"),
-    On("patch update", "resource.k8s.io", "resourceclaims resourceclaims/binding resourceclaims/status"),
+    On(
+        READ,
+        "storage.k8s.io",
+        "csidrivers csinodes csistoragecapacities volumeattachments",
+    ),
+    On(
+        READ,
+        "resource.k8s.io",
+        "deviceclasses resourceclaims resourceclaims/status resourceslices",
+    ),
+    On(
+        "patch update",
+        "resource.k8s.io",
+        "resourceclaims resourceclaims/binding resourceclaims/status",
+    ),
     On("create delete", "resource.k8s.io", "resourceclaims"),
 ];
 
 const ADMIN: &[Rule] = &[
-    On("create", "authorization.k8s.io", "localsubjectaccessreviews"),
-    On(READ_WRITE, "rbac.authorization.k8s.io", "rolebindings roles"),
+    On(
+        "create",
+        "authorization.k8s.io",
+        "localsubjectaccessreviews",
+    ),
+    On(
+        READ_WRITE,
+        "rbac.authorization.k8s.io",
+        "rolebindings roles",
+    ),
 ];
 
 const EDIT: &[Rule] = &[
-    On(READ, "", "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy"),
+    On(
+        READ,
+        "",
+        "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy",
+    ),
     On("impersonate", "", "serviceaccounts"),
-    On(WRITE, "", "pods pods/attach pods/exec pods/portforward pods/proxy"),
+    On(
+        WRITE,
+        "",
+        "pods pods/attach pods/exec pods/portforward pods/proxy",
+    ),
     On("create", "", "pods/eviction"),
     On(
         WRITE,
@@ -200,7 +359,11 @@ const EDIT: &[Rule] = &[
     On(WRITE, "policy", "poddisruptionbudgets"),
     On(WRITE, "networking.k8s.io", "ingresses networkpolicies"),
     On(READ_WRITE, "coordination.k8s.io", "leases"),
-    On(WRITE, "resource.k8s.io", "resourceclaims resourceclaimtemplates"),
+    On(
+        WRITE,
+        "resource.k8s.io",
+        "resourceclaims resourceclaimtemplates",
+    ),
 ];
 
 const VIEW: &[Rule] = &[
@@ -224,7 +387,11 @@ const VIEW: &[Rule] = &[
         "controllerrevisions daemonsets daemonsets/status deployments deployments/scale deployments/status replicasets \
          replicasets/scale replicasets/status statefulsets statefulsets/scale statefulsets/status",
     ),
-    On(READ, "autoscaling", "horizontalpodautoscalers horizontalpodautoscalers/status"),
+    On(
+        READ,
+        "autoscaling",
+        "horizontalpodautoscalers horizontalpodautoscalers/status",
+    ),
     On(READ, "batch", "cronjobs cronjobs/status jobs jobs/status"),
     On(
         READ,
@@ -232,9 +399,21 @@ const VIEW: &[Rule] = &[
         "daemonsets daemonsets/status deployments deployments/scale deployments/status ingresses ingresses/status \
          networkpolicies replicasets replicasets/scale replicasets/status replicationcontrollers/scale",
     ),
-    On(READ, "policy", "poddisruptionbudgets poddisruptionbudgets/status"),
-    On(READ, "networking.k8s.io", "ingresses ingresses/status networkpolicies"),
-    On(READ, "resource.k8s.io", "resourceclaims resourceclaims/status resourceclaimtemplates"),
+    On(
+        READ,
+        "policy",
+        "poddisruptionbudgets poddisruptionbudgets/status",
+    ),
+    On(
+        READ,
+        "networking.k8s.io",
+        "ingresses ingresses/status networkpolicies",
+    ),
+    On(
+        READ,
+        "resource.k8s.io",
+        "resourceclaims resourceclaims/status resourceclaimtemplates",
+    ),
 ];
 
 /// The ClusterRoleBindings, each of the role of its own name, and the groups that they bind to it.
@@ -245,7 +424,13 @@ pub(super) const BINDINGS: &[(&str, &[&str])] = &[
     ("system:monitoring", &["system:monitoring"]),
     ("system:discovery", &["system:authenticated"]),
     ("system:basic-user", &["system:authenticated"]),
-    ("system:public-info-viewer", &["system:authenticated", "system:unauthenticated"]),
-    ("system:service-account-issuer-discovery", &["system:serviceaccounts"]),
+    (
+        "system:public-info-viewer",
+        &["system:authenticated", "system:unauthenticated"],
+    ),
+    (
+        "system:service-account-issuer-discovery",
+        &["system:serviceaccounts"],
+    ),
     ("system:node", &[]),
 ];

@@ -13,25 +13,43 @@ fn carried_out(store: &mut Store, actions: Vec<Action>) {
             other => panic!("{other:?}"),
         };
         let mut entry = Entry::at(Timestamp::EPOCH);
-        entry.transactions.push(Transaction { writes: vec![write], ..Transaction::default() });
+        entry.transactions.push(Transaction {
+            writes: vec![write],
+            ..Transaction::default()
+        });
         store.apply(1, &entry).pop().unwrap().unwrap();
     }
 }
 
 fn put(key: ObjectKey, object: Value) -> Write {
     let object = Object::new(key.clone(), Revision(0), object, Attributes::new());
-    Write::Put { key, body: object.body().clone(), attributes: Attributes::new() }
+    Write::Put {
+        key,
+        body: object.body().clone(),
+        attributes: Attributes::new(),
+    }
 }
 
 fn role(store: &Store, name: &str) -> Value {
-    store.view().object(&ObjectKey::new(CLUSTER_ROLES, "", name)).unwrap().value(None)
+    store
+        .view()
+        .object(&ObjectKey::new(CLUSTER_ROLES, "", name))
+        .unwrap()
+        .value(None)
 }
 
 fn change(store: &mut Store, name: &str, change: impl FnOnce(&mut Value)) {
     let mut object = role(store, name);
     change(&mut object);
     let key = ObjectKey::new(CLUSTER_ROLES, "", name);
-    carried_out(store, vec![Action::Update { key, subresource: None, object }]);
+    carried_out(
+        store,
+        vec![Action::Update {
+            key,
+            subresource: None,
+            object,
+        }],
+    );
 }
 
 fn bootstrapped() -> Store {
@@ -45,7 +63,10 @@ fn bootstrapped() -> Store {
 fn a_cluster_that_has_the_default_roles_needs_nothing() {
     let store = bootstrapped();
     assert_eq!(wanted(&store.view()), []);
-    assert_eq!(role(&store, "view")["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-edit"], "true");
+    assert_eq!(
+        role(&store, "view")["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-edit"],
+        "true"
+    );
     assert_eq!(role(&store, "admin").get("rules"), None);
 }
 
@@ -61,7 +82,10 @@ fn what_was_taken_from_a_default_role_is_given_back_and_what_was_added_stays() {
     carried_out(&mut store, actions);
     let role = role(&store, "system:basic-user");
     assert_eq!(role["rules"].as_array().unwrap().len(), 4, "{role}");
-    assert_eq!(role["metadata"]["labels"], json!({"mine": "1", "kubernetes.io/bootstrapping": "rbac-defaults"}));
+    assert_eq!(
+        role["metadata"]["labels"],
+        json!({"mine": "1", "kubernetes.io/bootstrapping": "rbac-defaults"})
+    );
     assert_eq!(wanted(&store.view()), []);
 }
 
@@ -81,9 +105,19 @@ fn a_default_binding_of_another_role_is_made_anew() {
     let key = ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "system:discovery");
     let mut binding = store.view().object(&key).unwrap().value(None);
     binding["roleRef"]["name"] = "view".into();
-    carried_out(&mut store, vec![Action::Update { key: key.clone(), subresource: None, object: binding }]);
+    carried_out(
+        &mut store,
+        vec![Action::Update {
+            key: key.clone(),
+            subresource: None,
+            object: binding,
+        }],
+    );
     let actions = wanted(&store.view());
-    assert!(matches!(&actions[..], [Action::Delete { .. }, Action::Create { .. }]), "{actions:?}");
+    assert!(
+        matches!(&actions[..], [Action::Delete { .. }, Action::Create { .. }]),
+        "{actions:?}"
+    );
     carried_out(&mut store, actions);
     assert_eq!(wanted(&store.view()), []);
 }

@@ -32,7 +32,13 @@ impl Alone {
         };
         let now = Now::default();
         let plane = ControlPlane::new(now, options, None);
-        let mut alone = Self { plane, now, hangs: false, owed: None, outcomes: BTreeMap::new() };
+        let mut alone = Self {
+            plane,
+            now,
+            hangs: false,
+            owed: None,
+            outcomes: BTreeMap::new(),
+        };
         while !alone.plane.is_leading() {
             alone.wake();
         }
@@ -51,8 +57,18 @@ impl Alone {
         let name = number.to_string();
         let body = json!({"metadata": {"name": name}, "data": {"a": "b".repeat(1 << 20)}});
         let key = ObjectKey::new(CONFIG_MAPS, "default", &name);
-        let put = Write::Put { key, body: canonical_json(&body).into(), attributes: Attributes::new() };
-        self.step(Input::Submit(ProposalId(number), Transaction { writes: vec![put], ..Transaction::default() }));
+        let put = Write::Put {
+            key,
+            body: canonical_json(&body).into(),
+            attributes: Attributes::new(),
+        };
+        self.step(Input::Submit(
+            ProposalId(number),
+            Transaction {
+                writes: vec![put],
+                ..Transaction::default()
+            },
+        ));
     }
 
     fn step(&mut self, input: Input) {
@@ -63,7 +79,9 @@ impl Alone {
                     Output::Persist(id, _) if self.hangs => self.owed = Some(id),
                     Output::Persist(id, _) => inputs.push(Input::Persisted(id)),
                     Output::Outcome(id, outcomes) => drop(self.outcomes.insert(id.0, outcomes)),
-                    Output::Prepare { id, .. } => inputs.push(Input::Answered(id, Response::text(500, "not here"))),
+                    Output::Prepare { id, .. } => {
+                        inputs.push(Input::Answered(id, Response::text(500, "not here")))
+                    }
                     _ => {}
                 }
             }
@@ -72,7 +90,10 @@ impl Alone {
 
     /// The number of proposals refused as busy.
     fn refused(&self) -> usize {
-        self.outcomes.values().filter(|outcomes| **outcomes == ProposalOutcome::Busy).count()
+        self.outcomes
+            .values()
+            .filter(|outcomes| **outcomes == ProposalOutcome::Busy)
+            .count()
     }
 }
 
@@ -82,12 +103,19 @@ fn what_waits_for_the_log_is_bounded_in_bytes_and_given_up_when_the_disk_hangs()
     alone.hangs = true;
     (0..100).for_each(|number| alone.write(number));
     let waiting = PENDING_BYTES_MAX >> 20;
-    assert_eq!(alone.refused(), 100 - BATCHES_IN_FLIGHT_MAX - waiting, "the others would take too much memory");
+    assert_eq!(
+        alone.refused(),
+        100 - BATCHES_IN_FLIGHT_MAX - waiting,
+        "the others would take too much memory"
+    );
     let before = alone.now.mono;
     // The batches that the disk already has may still commit.
     while alone.refused() < 100 - BATCHES_IN_FLIGHT_MAX {
         alone.wake();
-        assert!(alone.now.mono.saturating_since(before) < Duration::from_secs(10), "sooner than clients give up");
+        assert!(
+            alone.now.mono.saturating_since(before) < Duration::from_secs(10),
+            "sooner than clients give up"
+        );
     }
     alone.write(100);
     assert_eq!(alone.outcomes[&100], ProposalOutcome::Busy);
@@ -96,7 +124,10 @@ fn what_waits_for_the_log_is_bounded_in_bytes_and_given_up_when_the_disk_hangs()
     alone.step(Input::Persisted(owed));
     alone.write(101);
     for number in [0, 1, 101] {
-        assert!(matches!(alone.outcomes[&number], ProposalOutcome::Applied(Ok(_))), "{number}");
+        assert!(
+            matches!(alone.outcomes[&number], ProposalOutcome::Applied(Ok(_))),
+            "{number}"
+        );
     }
 }
 
@@ -105,8 +136,15 @@ fn a_log_that_grows_slowly_gets_a_snapshot_before_it_is_full() {
     let mut alone = Alone::new();
     alone.plane.options.snapshot_after = 3 << 20;
     alone.write(0);
-    let outputs = alone.plane.step(alone.now.after(crate::control_plane::SNAPSHOT_EARLY_AFTER), Input::Tick);
-    assert!(outputs.iter().any(|output| matches!(output, Output::SaveSnapshot { .. })));
+    let outputs = alone.plane.step(
+        alone.now.after(crate::control_plane::SNAPSHOT_EARLY_AFTER),
+        Input::Tick,
+    );
+    assert!(
+        outputs
+            .iter()
+            .any(|output| matches!(output, Output::SaveSnapshot { .. }))
+    );
 }
 
 #[test]
@@ -116,14 +154,23 @@ fn waiting_transactions_do_not_use_the_reserve_of_a_disk_that_has_just_filled() 
     (0..5).for_each(|number| alone.write(number));
     alone.step(Input::Reserve(90));
     alone.write(5);
-    let refused = alone.outcomes.iter().filter(|(_, outcomes)| **outcomes == ProposalOutcome::DiskFull);
-    assert_eq!(refused.map(|(number, _)| *number).collect::<Vec<_>>(), [2, 3, 4, 5]);
+    let refused = alone
+        .outcomes
+        .iter()
+        .filter(|(_, outcomes)| **outcomes == ProposalOutcome::DiskFull);
+    assert_eq!(
+        refused.map(|(number, _)| *number).collect::<Vec<_>>(),
+        [2, 3, 4, 5]
+    );
     alone.hangs = false;
     let owed = alone.owed.take().expect("the disk was given something");
     alone.step(Input::Persisted(owed));
     alone.step(Input::Reserve(100));
     alone.write(6);
-    assert!(matches!(alone.outcomes[&6], ProposalOutcome::Applied(Ok(_))));
+    assert!(matches!(
+        alone.outcomes[&6],
+        ProposalOutcome::Applied(Ok(_))
+    ));
 }
 
 #[test]
@@ -132,8 +179,12 @@ fn an_unreadable_last_snapshot_is_saved_again_even_without_a_new_entry() {
     let (index, term) = alone.plane.applied();
     alone.step(Input::SnapshotSaved { index, term });
     let mut saves = |unreadable| {
-        let outputs = alone.plane.step(alone.now, Input::SnapshotUnreadable(unreadable));
-        outputs.iter().any(|output| matches!(output, Output::SaveSnapshot { .. }))
+        let outputs = alone
+            .plane
+            .step(alone.now, Input::SnapshotUnreadable(unreadable));
+        outputs
+            .iter()
+            .any(|output| matches!(output, Output::SaveSnapshot { .. }))
     };
     assert!(!saves(index - 1), "a later snapshot has replaced that one");
     assert!(saves(index));

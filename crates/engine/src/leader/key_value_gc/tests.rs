@@ -14,9 +14,16 @@ fn put(keys: impl IntoIterator<Item = ObjectKey>, metadata: &Value) -> Transacti
     let writes = keys.into_iter().map(|key| {
         let mut body = json!({"metadata": metadata});
         body["metadata"]["name"] = key.name.to_string().into();
-        Write::Put { key, body: canonical_json(&body).into(), attributes: Attributes::new() }
+        Write::Put {
+            key,
+            body: canonical_json(&body).into(),
+            attributes: Attributes::new(),
+        }
     });
-    Transaction { writes: writes.collect(), ..Transaction::default() }
+    Transaction {
+        writes: writes.collect(),
+        ..Transaction::default()
+    }
 }
 
 /// A control plane that is alone, on a disk that takes no time.
@@ -38,7 +45,10 @@ impl Alone {
             feature_level: FEATURE_LEVEL,
         };
         let now = Now::default();
-        let mut alone = Self { plane: ControlPlane::new(now, options, None), now };
+        let mut alone = Self {
+            plane: ControlPlane::new(now, options, None),
+            now,
+        };
         while !alone.plane.is_leading() {
             alone.advance();
         }
@@ -51,7 +61,10 @@ impl Alone {
 
     /// Advances to the next wake-up, or by a second if there is none.
     fn advance(&mut self) {
-        let wait = self.plane.next_wakeup().map(|next| next.saturating_since(self.now.mono));
+        let wait = self
+            .plane
+            .next_wakeup()
+            .map(|next| next.saturating_since(self.now.mono));
         self.now = self.now.after(wait.unwrap_or(Duration::from_secs(1)));
         self.step(Input::Tick);
     }
@@ -62,7 +75,9 @@ impl Alone {
             for output in self.plane.step(self.now, input) {
                 match output {
                     Output::Persist(id, _) => inputs.push(Input::Persisted(id)),
-                    Output::Prepare { id, .. } => inputs.push(Input::Answered(id, Response::text(500, "not here"))),
+                    Output::Prepare { id, .. } => {
+                        inputs.push(Input::Answered(id, Response::text(500, "not here")))
+                    }
                     _ => {}
                 }
             }
@@ -79,23 +94,39 @@ fn the_rows_of_a_namespace_go_with_it_once_its_pods_are_gone() {
     let mut alone = Alone::new();
     let shop = ObjectKey::new(NAMESPACES, "", "shop");
     alone.submit(put([shop.clone()], &json!({"uid": "shop"})));
-    alone.submit(put([ObjectKey::new(PODS, "shop", "till-0")], &json!({"uid": "pod"})));
+    alone.submit(put(
+        [ObjectKey::new(PODS, "shop", "till-0")],
+        &json!({"uid": "pod"}),
+    ));
     for thousand in 0..3 {
-        let rows = (0..1000).map(|key| ObjectKey::new(KEY_VALUES, "shop", &format!("till/stock/{thousand}-{key}")));
+        let rows = (0..1000)
+            .map(|key| ObjectKey::new(KEY_VALUES, "shop", &format!("till/stock/{thousand}-{key}")));
         alone.submit(put(rows, &json!({})));
     }
-    alone.submit(put([shop], &json!({"uid": "shop", "deletionTimestamp": "2026-11-22T10:00:00Z"})));
+    alone.submit(put(
+        [shop],
+        &json!({"uid": "shop", "deletionTimestamp": "2026-11-22T10:00:00Z"}),
+    ));
     (0..10).for_each(|_| alone.advance());
     assert_eq!(alone.rows(), 3000, "a pod is there that may use them");
     alone.submit(Transaction {
-        writes: vec![Write::Delete { key: ObjectKey::new(PODS, "shop", "till-0") }],
+        writes: vec![Write::Delete {
+            key: ObjectKey::new(PODS, "shop", "till-0"),
+        }],
         ..Transaction::default()
     });
     let before = alone.now.mono;
     while alone.rows() > 0 {
         alone.advance();
     }
-    assert!(alone.now.mono.saturating_since(before) <= REMOVE_EVERY, "one removal follows the other");
+    assert!(
+        alone.now.mono.saturating_since(before) <= REMOVE_EVERY,
+        "one removal follows the other"
+    );
     (0..10).for_each(|_| alone.advance());
-    assert_eq!(alone.plane.removal.next_wakeup(), None, "there is nothing left to wait for");
+    assert_eq!(
+        alone.plane.removal.next_wakeup(),
+        None,
+        "there is nothing left to wait for"
+    );
 }

@@ -14,9 +14,23 @@ struct Setting {
 impl Setting {
     fn new(voters: &[u64], learners: &[u64], records: &[(u64, Wants)]) -> Self {
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect::<Vec<_>>();
-        let membership = Membership { learners: ids(learners), ..Membership::of_voters(&ids(voters)) };
-        let peer = |id: &MemberId| PeerStatus { id: *id, matched: 100, lag: 0, active: true, snapshot: false };
-        let peers = membership.members().iter().filter(|id| id.0 != 1).map(peer).collect();
+        let membership = Membership {
+            learners: ids(learners),
+            ..Membership::of_voters(&ids(voters))
+        };
+        let peer = |id: &MemberId| PeerStatus {
+            id: *id,
+            matched: 100,
+            lag: 0,
+            active: true,
+            snapshot: false,
+        };
+        let peers = membership
+            .members()
+            .iter()
+            .filter(|id| id.0 != 1)
+            .map(peer)
+            .collect();
         let leader = MemberId(1);
         let status = Status {
             id: leader,
@@ -39,11 +53,21 @@ impl Setting {
         };
         let records = records.iter().map(record).collect();
         let options = AutopilotOptions::default();
-        Self { autopilot: Autopilot::default(), options, records, status, now: Instant::ZERO }
+        Self {
+            autopilot: Autopilot::default(),
+            options,
+            records,
+            status,
+            now: Instant::ZERO,
+        }
     }
 
     fn peer(&mut self, id: u64) -> &mut PeerStatus {
-        self.status.peers.iter_mut().find(|peer| peer.id.0 == id).unwrap()
+        self.status
+            .peers
+            .iter_mut()
+            .find(|peer| peer.id.0 == id)
+            .unwrap()
     }
 
     /// The autopilot's step after some time without changes.
@@ -54,11 +78,17 @@ impl Setting {
     }
 
     fn look(&mut self) -> String {
-        match self.autopilot.look(self.now, &self.options, &self.records, &self.status) {
+        match self
+            .autopilot
+            .look(self.now, &self.options, &self.records, &self.status)
+        {
             None => "nothing".into(),
             Some(Step::TransferLead(to)) => format!("transfer to {}", to.0),
             Some(Step::Change(change)) => {
-                let each = change.0.iter().map(|(id, place)| format!("{} {place:?}", id.0));
+                let each = change
+                    .0
+                    .iter()
+                    .map(|(id, place)| format!("{} {place:?}", id.0));
                 each.collect::<Vec<_>>().join(", ")
             }
         }
@@ -85,9 +115,17 @@ fn the_second_member_stays_a_learner_and_with_the_third_both_become_voters() {
     assert_eq!(setting.after(secs(3600)), "nothing");
     let mut setting = Setting::new(&[1], &[2, 3], &[(1, AUTO), (2, AUTO), (3, AUTO)]);
     setting.peer(3).lag = 1000;
-    assert_eq!(setting.after(secs(3600)), "nothing", "the third has not caught up");
+    assert_eq!(
+        setting.after(secs(3600)),
+        "nothing",
+        "the third has not caught up"
+    );
     setting.peer(3).lag = 1;
-    assert_eq!(setting.after(secs(4)), "nothing", "it has only just caught up");
+    assert_eq!(
+        setting.after(secs(4)),
+        "nothing",
+        "it has only just caught up"
+    );
     assert_eq!(setting.after(secs(1)), "2 Voter, 3 Voter");
 }
 
@@ -95,7 +133,11 @@ fn the_second_member_stays_a_learner_and_with_the_third_both_become_voters() {
 fn workers_and_spares_do_not_vote_unless_they_are_asked_to() {
     let mut setting = Setting::new(&[1], &[2], &[(1, AUTO), (2, AUTO), (3, Wants::Worker)]);
     assert_eq!(setting.after(secs(3600)), "nothing");
-    let mut setting = Setting::new(&[1, 2, 3], &[4], &[(1, AUTO), (2, AUTO), (3, AUTO), (4, AUTO)]);
+    let mut setting = Setting::new(
+        &[1, 2, 3],
+        &[4],
+        &[(1, AUTO), (2, AUTO), (3, AUTO), (4, AUTO)],
+    );
     assert_eq!(setting.after(secs(3600)), "nothing");
     setting.records[3].wants = Wants::Voter;
     assert_eq!(setting.after(secs(5)), "4 Voter");
@@ -107,22 +149,38 @@ fn workers_and_spares_do_not_vote_unless_they_are_asked_to() {
 
 #[test]
 fn a_voter_that_is_silent_for_a_day_gives_its_place_to_a_spare() {
-    let mut setting = Setting::new(&[1, 2, 3], &[4], &[(1, AUTO), (2, AUTO), (3, AUTO), (4, AUTO)]);
+    let mut setting = Setting::new(
+        &[1, 2, 3],
+        &[4],
+        &[(1, AUTO), (2, AUTO), (3, AUTO), (4, AUTO)],
+    );
     setting.peer(2).active = false;
     assert_eq!(setting.after(secs(86_399)), "nothing");
     assert_eq!(setting.after(secs(1)), "2 Learner, 4 Voter");
     setting.peer(2).active = true;
     assert_eq!(setting.look(), "nothing");
     setting.peer(2).active = false;
-    assert_eq!(setting.after(secs(100)), "nothing", "it was heard of meanwhile");
+    assert_eq!(
+        setting.after(secs(100)),
+        "nothing",
+        "it was heard of meanwhile"
+    );
     setting.peer(4).active = false;
-    assert_eq!(setting.after(secs(86_400)), "nothing", "the spare is silent too");
+    assert_eq!(
+        setting.after(secs(86_400)),
+        "nothing",
+        "the spare is silent too"
+    );
 }
 
 #[test]
 fn who_was_removed_goes_and_a_leader_hands_over_first() {
     let gone = Wants::Removed;
-    let mut setting = Setting::new(&[1, 2, 3], &[4], &[(1, AUTO), (2, gone), (3, AUTO), (4, gone)]);
+    let mut setting = Setting::new(
+        &[1, 2, 3],
+        &[4],
+        &[(1, AUTO), (2, gone), (3, AUTO), (4, gone)],
+    );
     assert_eq!(setting.look(), "2 Outside");
     let mut setting = Setting::new(&[1, 2, 3], &[], &[(1, gone), (2, AUTO), (3, AUTO)]);
     setting.peer(2).matched = 90;
@@ -136,7 +194,11 @@ fn who_was_removed_goes_and_a_leader_hands_over_first() {
 
 #[test]
 fn a_change_under_way_is_waited_for() {
-    let mut setting = Setting::new(&[1, 2, 3], &[], &[(1, AUTO), (2, Wants::Removed), (3, AUTO)]);
+    let mut setting = Setting::new(
+        &[1, 2, 3],
+        &[],
+        &[(1, AUTO), (2, Wants::Removed), (3, AUTO)],
+    );
     setting.status.membership.outgoing = vec![MemberId(1), MemberId(2), MemberId(3)];
     assert_eq!(setting.look(), "nothing");
 }

@@ -1,4 +1,5 @@
-//! Validation of the parts of a policy that hold CEL. Each expression must compile and have the type that its place needs.
+//! Validation of the parts of a policy that hold CEL. Each expression must compile and have the
+//! type that its place needs.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +12,12 @@ use crate::policy::env_of;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::name::qualified_name;
 
-/// Kubernetes' bounds on the audit annotations of a policy, and on the bytes of each `valueExpression`.
+/// Kubernetes' bounds on the audit annotations of a policy, and on the bytes of each
+/// `valueExpression`.
 const ANNOTATIONS_MAX: usize = 20;
 const VALUE_EXPRESSION_BYTES_MAX: usize = 5 << 10;
-/// The check of a list ends after this many causes, because a cause may be a hundred times as long as its expression.
+/// The check of a list ends after this many causes, because a cause may be a hundred times as long
+/// as its expression.
 const CAUSES_MAX: usize = 100;
 
 fn each(
@@ -32,42 +35,68 @@ fn each(
 }
 
 /// Checks the expression in a field of `parent`. `types` names the types that its result may have.
-fn check_expression(env: &Env, parent: &Value, field: &str, types: &[&str], path: &FieldPath, causes: &mut Causes) {
+fn check_expression(
+    env: &Env,
+    parent: &Value,
+    field: &str,
+    types: &[&str],
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     let source = text(parent, field).trim();
     let path = path.child(field);
     if source.is_empty() {
         return causes.required(&path, &format!("{field} is not specified"));
     }
-    let why = match (env.compile(source).map(|program| program.result_type().to_string()), types) {
+    let why = match (
+        env.compile(source)
+            .map(|program| program.result_type().to_string()),
+        types,
+    ) {
         (Err(error), _) => error.to_string(),
         (Ok(found), _) if types.contains(&found.as_str()) => return,
         (Ok(found), [one]) => format!("must evaluate to {one} but got {found}"),
-        (Ok(found), _) => format!("must evaluate to one of [{}] but got {found}", types.join(" ")),
+        (Ok(found), _) => format!(
+            "must evaluate to one of [{}] but got {found}",
+            types.join(" ")
+        ),
     };
     causes.invalid(&path, source, why);
 }
 
-/// Checks the match conditions and the variables, and returns the environment of the other expressions.
+/// Checks the match conditions and the variables, and returns the environment of the other
+/// expressions.
 fn check_common(spec: &Value, path: &FieldPath, causes: &mut Causes) -> Env {
     let mut env = env_of(spec);
-    Conditions::check(&env, &spec["matchConditions"], &path.child("matchConditions"), causes);
+    Conditions::check(
+        &env,
+        &spec["matchConditions"],
+        &path.child("matchConditions"),
+        causes,
+    );
     if !items(spec, "variables").is_empty() {
         env = env.with_variables();
     }
-    each(spec, "variables", path, causes, &mut |variable, path, causes| {
-        let name = text(variable, "name");
-        let source = text(variable, "expression");
-        if name.trim().is_empty() {
-            causes.required(&path.child("name"), "name is not specified");
-        } else if !is_identifier(name) {
-            causes.invalid(&path.child("name"), name, "must be a valid CEL identifier");
-        }
-        if source.trim().is_empty() {
-            causes.required(&path.child("expression"), "expression is not specified");
-        } else if let Err(error) = env.compose(name, source).program {
-            causes.invalid(&path.child("expression"), source, error.to_string());
-        }
-    });
+    each(
+        spec,
+        "variables",
+        path,
+        causes,
+        &mut |variable, path, causes| {
+            let name = text(variable, "name");
+            let source = text(variable, "expression");
+            if name.trim().is_empty() {
+                causes.required(&path.child("name"), "name is not specified");
+            } else if !is_identifier(name) {
+                causes.invalid(&path.child("name"), name, "must be a valid CEL identifier");
+            }
+            if source.trim().is_empty() {
+                causes.required(&path.child("expression"), "expression is not specified");
+            } else if let Err(error) = env.compose(name, source).program {
+                causes.invalid(&path.child("expression"), source, error.to_string());
+            }
+        },
+    );
     env
 }
 
@@ -79,74 +108,127 @@ pub(super) fn check_validating(policy: &Value, _: &FieldPath, causes: &mut Cause
     let annotations = items(spec, "auditAnnotations").len();
     if items(spec, "validations").is_empty() && annotations == 0 {
         for list in ["validations", "auditAnnotations"] {
-            causes.required(&path.child(list), "validations or auditAnnotations must contain at least one item");
+            causes.required(
+                &path.child(list),
+                "validations or auditAnnotations must contain at least one item",
+            );
         }
     }
     let of_messages = env.clone().without_authorizer();
-    each(spec, "validations", path, causes, &mut |validation, path, causes| {
-        const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
-        check_expression(&env, validation, "expression", &["bool"], path, causes);
-        for field in ["messageExpression", "message"] {
-            match text(validation, field) {
-                "" => {}
-                given if given.trim().is_empty() => {
-                    causes.invalid(&path.child(field), given, "must be non-empty if specified");
+    each(
+        spec,
+        "validations",
+        path,
+        causes,
+        &mut |validation, path, causes| {
+            const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
+            check_expression(&env, validation, "expression", &["bool"], path, causes);
+            for field in ["messageExpression", "message"] {
+                match text(validation, field) {
+                    "" => {}
+                    given if given.trim().is_empty() => {
+                        causes.invalid(&path.child(field), given, "must be non-empty if specified");
+                    }
+                    _ if field != "message" => {
+                        check_expression(&of_messages, validation, field, &["string"], path, causes)
+                    }
+                    given if given.trim().contains(['\n', '\r']) => {
+                        causes.invalid(&path.child(field), given, "must not contain line breaks");
+                    }
+                    _ => {}
                 }
-                _ if field != "message" => check_expression(&of_messages, validation, field, &["string"], path, causes),
-                given if given.trim().contains(['\n', '\r']) => {
-                    causes.invalid(&path.child(field), given, "must not contain line breaks");
-                }
-                _ => {}
             }
-        }
-        causes.text(validation, path, "reason").one_of(&REASONS);
-    });
+            causes.text(validation, path, "reason").one_of(&REASONS);
+        },
+    );
     if annotations > ANNOTATIONS_MAX {
-        return causes.too_many(&path.child("auditAnnotations"), annotations, ANNOTATIONS_MAX);
+        return causes.too_many(
+            &path.child("auditAnnotations"),
+            annotations,
+            ANNOTATIONS_MAX,
+        );
     }
     let mut keys = BTreeSet::new();
-    each(spec, "auditAnnotations", path, causes, &mut |annotation, path, causes| {
-        let key = format!("{}/{}", text(&policy["metadata"], "name"), text(annotation, "key"));
-        causes.invalid_each(&path.child("key"), key.as_str(), qualified_name(&key));
-        if text(annotation, "valueExpression").trim().len() > VALUE_EXPRESSION_BYTES_MAX {
-            causes.too_long(&path.child("valueExpression"), VALUE_EXPRESSION_BYTES_MAX);
-        } else {
-            check_expression(&env, annotation, "valueExpression", &["string", "null_type"], path, causes);
-        }
-        if !keys.insert(key) {
-            causes.duplicate(&path.child("key"), text(annotation, "key"));
-        }
-    });
+    each(
+        spec,
+        "auditAnnotations",
+        path,
+        causes,
+        &mut |annotation, path, causes| {
+            let key = format!(
+                "{}/{}",
+                text(&policy["metadata"], "name"),
+                text(annotation, "key")
+            );
+            causes.invalid_each(&path.child("key"), key.as_str(), qualified_name(&key));
+            if text(annotation, "valueExpression").trim().len() > VALUE_EXPRESSION_BYTES_MAX {
+                causes.too_long(&path.child("valueExpression"), VALUE_EXPRESSION_BYTES_MAX);
+            } else {
+                check_expression(
+                    &env,
+                    annotation,
+                    "valueExpression",
+                    &["string", "null_type"],
+                    path,
+                    causes,
+                );
+            }
+            if !keys.insert(key) {
+                causes.duplicate(&path.child("key"), text(annotation, "key"));
+            }
+        },
+    );
 }
 
 /// Checks the `spec` of a MutatingAdmissionPolicy.
 pub(super) fn check_mutating(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let env = check_common(spec, path, causes).with_variables().with_initialisers();
+    let env = check_common(spec, path, causes)
+        .with_variables()
+        .with_initialisers();
     if items(spec, "mutations").is_empty() {
-        causes.required(&path.child("mutations"), "mutations must contain at least one item");
+        causes.required(
+            &path.child("mutations"),
+            "mutations must contain at least one item",
+        );
     }
-    each(spec, "mutations", path, causes, &mut |mutation, path, causes| {
-        let patch_type = text(mutation, "patchType");
-        let (own, other, result) = match patch_type {
-            "JSONPatch" => ("jsonPatch", "applyConfiguration", "list(JSONPatch)"),
-            "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", "Object"),
-            "" => return causes.required(&path.child("patchType"), ""),
-            _ => {
-                return causes.not_supported(
-                    &path.child("patchType"),
-                    patch_type,
-                    &["ApplyConfiguration", "JSONPatch"],
+    each(
+        spec,
+        "mutations",
+        path,
+        causes,
+        &mut |mutation, path, causes| {
+            let patch_type = text(mutation, "patchType");
+            let (own, other, result) = match patch_type {
+                "JSONPatch" => ("jsonPatch", "applyConfiguration", "list(JSONPatch)"),
+                "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", "Object"),
+                "" => return causes.required(&path.child("patchType"), ""),
+                _ => {
+                    return causes.not_supported(
+                        &path.child("patchType"),
+                        patch_type,
+                        &["ApplyConfiguration", "JSONPatch"],
+                    );
+                }
+            };
+            if mutation[own].is_null() {
+                causes.required(
+                    &path.child(own),
+                    &format!("must be specified when patchType is {patch_type}"),
+                );
+            } else {
+                check_expression(
+                    &env,
+                    &mutation[own],
+                    "expression",
+                    &[result],
+                    &path.child(own),
+                    causes,
                 );
             }
-        };
-        if mutation[own].is_null() {
-            causes.required(&path.child(own), &format!("must be specified when patchType is {patch_type}"));
-        } else {
-            check_expression(&env, &mutation[own], "expression", &[result], &path.child(own), causes);
-        }
-        if !mutation[other].is_null() {
-            let why = format!("must not be specified when patchType is {patch_type}");
-            causes.invalid(&path.child(other), format!("{{{other}}}").as_str(), why);
-        }
-    });
+            if !mutation[other].is_null() {
+                let why = format!("must not be specified when patchType is {patch_type}");
+                causes.invalid(&path.child(other), format!("{{{other}}}").as_str(), why);
+            }
+        },
+    );
 }

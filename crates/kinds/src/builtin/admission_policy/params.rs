@@ -9,8 +9,8 @@ use crate::policy::{group_and_version, resource_of};
 use crate::strategy::StrategyContext;
 use crate::validation::field::{Causes, FieldPath};
 
-/// Refuses a policy or a binding whose writer may not read its parameters, because a message could show them to the writer.
-/// `policies` is the resource in which a binding finds its policy.
+/// Refuses a policy or a binding whose writer may not read its parameters, because a message could
+/// show them to the writer. `policies` is the resource in which a binding finds its policy.
 pub(super) fn authorize(
     context: &StrategyContext<'_>,
     policies: &GroupResource,
@@ -18,34 +18,71 @@ pub(super) fn authorize(
     old: &Value,
 ) -> Result<(), Status> {
     let spec = &object["spec"];
-    let Some(field) = ["paramKind", "paramRef"].into_iter().find(|field| !spec[field].is_null()) else { return Ok(()) };
-    if [field, "policyName"].iter().all(|field| spec[field] == old["spec"][field]) {
+    let Some(field) = ["paramKind", "paramRef"]
+        .into_iter()
+        .find(|field| !spec[field].is_null())
+    else {
+        return Ok(());
+    };
+    if [field, "policyName"]
+        .iter()
+        .all(|field| spec[field] == old["spec"][field])
+    {
         return Ok(());
     }
-    let bound = context.view.typed::<Value>(&ObjectKey::new(policies.clone(), "", text(spec, "policyName")));
+    let bound = context.view.typed::<Value>(&ObjectKey::new(
+        policies.clone(),
+        "",
+        text(spec, "policyName"),
+    ));
     let kind = &bound.as_deref().unwrap_or(object)["spec"]["paramKind"];
     let registry = context.view.registry();
     let reference = &spec["paramRef"];
-    let verb = if reference["selector"].is_null() { "get" } else { "list" };
+    let verb = if reference["selector"].is_null() {
+        "get"
+    } else {
+        "list"
+    };
     let asked = ResourceAttributes {
         verb,
-        group: if kind.is_null() { "*" } else { group_and_version(kind).0 },
-        resource: resource_of(&registry, kind).map_or("*", |resource| &resource.group_resource.resource),
+        group: if kind.is_null() {
+            "*"
+        } else {
+            group_and_version(kind).0
+        },
+        resource: resource_of(&registry, kind)
+            .map_or("*", |resource| &resource.group_resource.resource),
         namespace: text(reference, "namespace"),
         name: text(reference, "name"),
         ..ResourceAttributes::default()
     };
     let user = &context.request.user;
-    if context.access.decide(user, &Attributes::Resource(asked)).allowed {
+    if context
+        .access
+        .decide(user, &Attributes::Resource(asked))
+        .allowed
+    {
         return Ok(());
     }
     let lack = if field == "paramRef" {
         format!("does not have {verb:?} permission on the object referenced by paramRef")
     } else {
-        let named = format!("kind={}, apiVersion={}", text(kind, "kind"), text(kind, "apiVersion"));
+        let named = format!(
+            "kind={}, apiVersion={}",
+            text(kind, "kind"),
+            text(kind, "apiVersion")
+        );
         format!("must have \"get\" permission on all objects of the referenced paramKind ({named})")
     };
     let mut causes = Causes::new();
-    causes.forbidden(&FieldPath::new("spec").child(field), &format!("user {} {lack}", user.name));
-    Err(Status::invalid(&policies.group, text(object, "kind"), text(&object["metadata"], "name"), causes.into_vec()))
+    causes.forbidden(
+        &FieldPath::new("spec").child(field),
+        &format!("user {} {lack}", user.name),
+    );
+    Err(Status::invalid(
+        &policies.group,
+        text(object, "kind"),
+        text(&object["metadata"], "name"),
+        causes.into_vec(),
+    ))
 }

@@ -1,6 +1,8 @@
-//! `status.typeChecking`: a policy's expressions, compiled against the schemas of the kinds that its rules name.
+//! `status.typeChecking`: a policy's expressions, compiled against the schemas of the kinds that
+//! its rules name.
 //!
-//! The result only informs the policy's author. At run time `object` and `params` have no static type.
+//! The result only informs the policy's author. At run time `object` and `params` have no static
+//! type.
 
 use coracle_api::json::{items, text};
 use coracle_api::schema::Schema;
@@ -19,10 +21,19 @@ const WARNINGS_BYTES_MAX: usize = 64 << 10;
 pub(super) fn check(registry: &Registry, spec: &Value) -> Value {
     let is_named = |resource: &&Resource| {
         let of = &resource.gvk.group_version;
-        let parts =
-            [("resources", &*resource.group_resource.resource), ("apiGroups", &of.group), ("apiVersions", &of.version)];
-        let names = |rule| parts.iter().all(|(field, word)| items(rule, field).iter().any(|known| known == word));
-        items(&spec["matchConstraints"], "resourceRules").iter().any(names)
+        let parts = [
+            ("resources", &*resource.group_resource.resource),
+            ("apiGroups", &of.group),
+            ("apiVersions", &of.version),
+        ];
+        let names = |rule| {
+            parts
+                .iter()
+                .all(|(field, word)| items(rule, field).iter().any(|known| known == word))
+        };
+        items(&spec["matchConstraints"], "resourceRules")
+            .iter()
+            .any(names)
     };
     let mut base = env_of(spec);
     if let Some(resource) = resource_of(registry, &spec["paramKind"]) {
@@ -31,21 +42,40 @@ pub(super) fn check(registry: &Registry, spec: &Value) -> Value {
     let typed = |resource: &Resource| {
         let of = type_of(registry, resource);
         let version = &resource.gvk.group_version;
-        let mut env = base.clone().variable("object", of.clone()).variable("oldObject", of);
+        let mut env = base
+            .clone()
+            .variable("object", of.clone())
+            .variable("oldObject", of);
         compose(&mut env, spec);
-        (format!("{}/{}, Kind={}", version.group, version.version, resource.gvk.kind), env)
+        (
+            format!(
+                "{}/{}, Kind={}",
+                version.group, version.version, resource.gvk.kind
+            ),
+            env,
+        )
     };
-    let mut kinds: Vec<(String, Env)> = registry.resources().filter(is_named).take(KINDS_MAX).map(typed).collect();
+    let mut kinds: Vec<(String, Env)> = registry
+        .resources()
+        .filter(is_named)
+        .take(KINDS_MAX)
+        .map(typed)
+        .collect();
     kinds.sort_by(|a, b| a.0.cmp(&b.0));
     let mut warnings = Vec::new();
     let mut room = WARNINGS_BYTES_MAX;
     for (index, validation) in items(spec, "validations").iter().enumerate() {
-        for field in ["expression", "messageExpression"].into_iter().filter(|field| !text(validation, field).is_empty())
+        for field in ["expression", "messageExpression"]
+            .into_iter()
+            .filter(|field| !text(validation, field).is_empty())
         {
-            let issues = kinds.iter().filter_map(|(kind, env)| match env.compile(text(validation, field)) {
-                Err(CompileError::Issues(issues)) => Some(format!("{kind}: {issues}\n")),
-                _ => None,
-            });
+            let issues =
+                kinds
+                    .iter()
+                    .filter_map(|(kind, env)| match env.compile(text(validation, field)) {
+                        Err(CompileError::Issues(issues)) => Some(format!("{kind}: {issues}\n")),
+                        _ => None,
+                    });
             let mut warning = issues.collect::<Vec<_>>().join("\n");
             warning.truncate(warning.floor_char_boundary(room));
             room -= warning.len();
@@ -54,7 +84,11 @@ pub(super) fn check(registry: &Registry, spec: &Value) -> Value {
             }
         }
     }
-    if warnings.is_empty() { json!({}) } else { json!({"expressionWarnings": warnings}) }
+    if warnings.is_empty() {
+        json!({})
+    } else {
+        json!({"expressionWarnings": warnings})
+    }
 }
 
 fn type_of(registry: &Registry, resource: &Resource) -> Type {
@@ -63,15 +97,18 @@ fn type_of(registry: &Registry, resource: &Resource) -> Type {
         return Type::of_table(&table, resource.type_id);
     };
     let stored = definition.object.value(None);
-    let version =
-        items(&stored["spec"], "versions").iter().find(|one| one["name"] == *resource.gvk.group_version.version);
+    let version = items(&stored["spec"], "versions")
+        .iter()
+        .find(|one| one["name"] == *resource.gvk.group_version.version);
     let schema = version.map(|version| &version["schema"]["openAPIV3Schema"]);
     let closed = schema.filter(|schema| schema["x-kubernetes-preserve-unknown-fields"] != true);
     match (
         closed.and_then(|schema| Type::of_schema(schema, true)),
         table.find("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"),
     ) {
-        (Some(of), Some(metadata)) => of.with_property("metadata", Type::of_table(&table, metadata)),
+        (Some(of), Some(metadata)) => {
+            of.with_property("metadata", Type::of_table(&table, metadata))
+        }
         _ => Type::DYN,
     }
 }

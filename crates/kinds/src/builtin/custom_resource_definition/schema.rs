@@ -1,4 +1,5 @@
-//! Validation of an `openAPIV3Schema`: its keywords, Kubernetes' extensions, its defaults and its CEL rules.
+//! Validation of an `openAPIV3Schema`: its keywords, Kubernetes' extensions, its defaults and its
+//! CEL rules.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +24,12 @@ pub(super) const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 const LIST_TYPE: &str = "x-kubernetes-list-type";
 const LIST_KEYS: &str = "x-kubernetes-list-map-keys";
 const MAP_TYPE: &str = "x-kubernetes-map-type";
-const REASONS: [&str; 4] = ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
+const REASONS: [&str; 4] = [
+    "FieldValueDuplicate",
+    "FieldValueForbidden",
+    "FieldValueInvalid",
+    "FieldValueRequired",
+];
 /// The longest name of a property, in bytes. The path in each error repeats the names above it.
 const NAME_BYTES_MAX: usize = 1024;
 
@@ -36,11 +42,17 @@ type Visit<'f, 's> = dyn FnMut(&'s Value, &LazyPath<'_>) + 'f;
 
 /// Visits the schemas of the values inside a value.
 pub(super) fn each_child<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut Visit<'_, 's>) {
-    for keyword in ["additionalProperties", "items"].into_iter().filter(|keyword| schema[keyword].is_object()) {
+    for keyword in ["additionalProperties", "items"]
+        .into_iter()
+        .filter(|keyword| schema[keyword].is_object())
+    {
         visit(&schema[keyword], &LazyPath::Field(at, keyword));
     }
     for (name, property) in entries(schema, "properties") {
-        visit(property, &LazyPath::Key(&LazyPath::Field(at, "properties"), name));
+        visit(
+            property,
+            &LazyPath::Key(&LazyPath::Field(at, "properties"), name),
+        );
     }
 }
 
@@ -48,7 +60,10 @@ pub(super) fn each_child<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut V
 pub(super) fn each_branch<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut Visit<'_, 's>) {
     for keyword in ["allOf", "anyOf", "oneOf"] {
         for (index, branch) in items(schema, keyword).iter().enumerate() {
-            visit(branch, &LazyPath::Index(&LazyPath::Field(at, keyword), index));
+            visit(
+                branch,
+                &LazyPath::Index(&LazyPath::Field(at, keyword), index),
+            );
         }
     }
     if let Some(branch) = schema.get("not") {
@@ -65,7 +80,9 @@ fn each_node<'s>(schema: &'s Value, at: &LazyPath<'_>, visit: &mut Visit<'_, 's>
 pub(super) fn has_defaults(spec: &Value) -> bool {
     let mut found = false;
     for version in items(spec, "versions") {
-        each_node(of(version), &LazyPath::Root, &mut |node, _| found |= node.get("default").is_some());
+        each_node(of(version), &LazyPath::Root, &mut |node, _| {
+            found |= node.get("default").is_some()
+        });
     }
     found
 }
@@ -74,7 +91,10 @@ pub(super) fn has_defaults(spec: &Value) -> bool {
 pub(super) fn unknown_formats(spec: &Value) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     for version in items(spec, "versions") {
-        each_node(of(version), &LazyPath::Root, &mut |node, _| match (text(node, "type"), text(node, "format")) {
+        each_node(of(version), &LazyPath::Root, &mut |node, _| match (
+            text(node, "type"),
+            text(node, "format"),
+        ) {
             (_, "") | ("integer", "int32" | "int64") | ("number", "float" | "double") => {}
             ("" | "string", name) if formats::named(name).is_some() => {}
             (_, name) => found.extend([name]),
@@ -91,27 +111,41 @@ pub(super) struct Report<'a> {
 
 impl Report<'_> {
     /// `error` gets the path of the place and the path of the schema's root.
-    pub(super) fn add(&mut self, at: &LazyPath<'_>, error: &dyn Fn(&mut Causes, &FieldPath, &FieldPath)) {
+    pub(super) fn add(
+        &mut self,
+        at: &LazyPath<'_>,
+        error: &dyn Fn(&mut Causes, &FieldPath, &FieldPath),
+    ) {
         if self.causes.len() < CAUSES_MAX {
             error(self.causes, &at.below(self.root), self.root);
         }
     }
 
     pub(super) fn forbidden(&mut self, at: &LazyPath<'_>, keyword: &str, why: &str) {
-        self.add(&LazyPath::Field(at, keyword), &|causes, path, _| causes.forbidden(path, why));
+        self.add(&LazyPath::Field(at, keyword), &|causes, path, _| {
+            causes.forbidden(path, why)
+        });
     }
 
     /// `Invalid value` for a keyword that is present, `Required value` for an absent one.
     pub(super) fn wrong(&mut self, schema: &Value, at: &LazyPath<'_>, keyword: &str, why: &str) {
-        self.add(&LazyPath::Field(at, keyword), &|causes, path, _| match schema.get(keyword) {
-            Some(value) => causes.invalid(path, value.clone(), why),
-            None => causes.required(path, why),
-        });
+        self.add(
+            &LazyPath::Field(at, keyword),
+            &|causes, path, _| match schema.get(keyword) {
+                Some(value) => causes.invalid(path, value.clone(), why),
+                None => causes.required(path, why),
+            },
+        );
     }
 
     fn one_of(&mut self, schema: &Value, at: &LazyPath<'_>, keyword: &str, known: &[&str]) {
-        if let Some(given) = schema[keyword].as_str().filter(|given| !known.contains(given)) {
-            self.add(&LazyPath::Field(at, keyword), &|causes, path, _| causes.not_supported(path, given, known));
+        if let Some(given) = schema[keyword]
+            .as_str()
+            .filter(|given| !known.contains(given))
+        {
+            self.add(&LazyPath::Field(at, keyword), &|causes, path, _| {
+                causes.not_supported(path, given, known)
+            });
         }
     }
 }
@@ -120,11 +154,28 @@ impl Report<'_> {
 pub(super) fn check_root_with_status(schema: &Value, root: &FieldPath, causes: &mut Causes) {
     const WHERE: &str = "at the root of the schema if the status subresource is enabled";
     if let Some(kind) = schema["type"].as_str().filter(|kind| *kind != "object") {
-        causes.invalid(&root.child("type"), kind, format!("only \"object\" is allowed as the type {WHERE}"));
+        causes.invalid(
+            &root.child("type"),
+            kind,
+            format!("only \"object\" is allowed as the type {WHERE}"),
+        );
     }
-    let keywords =
-        ["allOf", "anyOf", "oneOf", "not", "enum", "default", "maxProperties", "minProperties", EMBEDDED, MAP_TYPE];
-    if let Some(keyword) = keywords.into_iter().find(|keyword| schema.get(keyword).is_some()) {
+    let keywords = [
+        "allOf",
+        "anyOf",
+        "oneOf",
+        "not",
+        "enum",
+        "default",
+        "maxProperties",
+        "minProperties",
+        EMBEDDED,
+        MAP_TYPE,
+    ];
+    if let Some(keyword) = keywords
+        .into_iter()
+        .find(|keyword| schema.get(keyword).is_some())
+    {
         causes.invalid(root, keyword, format!("the field is not allowed {WHERE}"));
     }
 }
@@ -133,7 +184,11 @@ pub(super) fn check(schema: &Value, root: &FieldPath, causes: &mut Causes) {
     let before = causes.len();
     let mut report = Report { root, causes };
     if schema["nullable"] == true {
-        report.forbidden(&LazyPath::Root, "nullable", "nullable cannot be true at the root");
+        report.forbidden(
+            &LazyPath::Root,
+            "nullable",
+            "nullable cannot be true at the root",
+        );
     }
     structural::check(schema, &LazyPath::Root, &mut report);
     let mut computes = false;
@@ -145,7 +200,11 @@ pub(super) fn check(schema: &Value, root: &FieldPath, causes: &mut Causes) {
         let at = LazyPath::Key(&LazyPath::Field(&LazyPath::Root, "properties"), name);
         each_node(&schema["properties"][name], &at, &mut |node, at| {
             if node.get("default").is_some() {
-                report.forbidden(at, "default", &format!("must not be set in top-level {name}"));
+                report.forbidden(
+                    at,
+                    "default",
+                    &format!("must not be set in top-level {name}"),
+                );
             }
         });
     }
@@ -156,7 +215,13 @@ pub(super) fn check(schema: &Value, root: &FieldPath, causes: &mut Causes) {
     let mut compiler = Compiler::default();
     let node = compiler.root(schema, root);
     if compiler.causes.is_empty() {
-        check_defaults(&node, schema, &LazyPath::Root, &mut { coracle_cel::BUDGET }, &mut report);
+        check_defaults(
+            &node,
+            schema,
+            &LazyPath::Root,
+            &mut { coracle_cel::BUDGET },
+            &mut report,
+        );
     }
     causes.extend(compiler.causes);
 }
@@ -165,11 +230,16 @@ fn check_keywords(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     for (keyword, value) in schema.as_object().into_iter().flatten() {
         match keyword.as_str() {
             "type" => report.one_of(schema, at, keyword, &TYPES),
-            "$ref" | "$schema" | "additionalItems" | "definitions" | "dependencies" | "id" | "patternProperties" => {
+            "$ref" | "$schema" | "additionalItems" | "definitions" | "dependencies" | "id"
+            | "patternProperties" => {
                 report.forbidden(at, keyword, &format!("{keyword} is not supported"));
             }
             "items" if !value.is_object() => {
-                report.forbidden(at, keyword, "items must be a schema object and not an array");
+                report.forbidden(
+                    at,
+                    keyword,
+                    "items must be a schema object and not an array",
+                );
             }
             "uniqueItems" => {
                 let why = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
@@ -179,25 +249,52 @@ fn check_keywords(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
                 report.wrong(schema, at, keyword, "boolean or JSON schema expected");
             }
             "additionalProperties" if *value != true && schema.get("properties").is_some() => {
-                report.forbidden(at, keyword, "additionalProperties and properties are mutual exclusive");
+                report.forbidden(
+                    at,
+                    keyword,
+                    "additionalProperties and properties are mutual exclusive",
+                );
             }
-            "properties" if entries(schema, keyword).any(|(name, _)| name.len() > NAME_BYTES_MAX) => {
-                report.forbidden(at, keyword, &format!("a name may not be more than {NAME_BYTES_MAX} bytes"));
+            "properties"
+                if entries(schema, keyword).any(|(name, _)| name.len() > NAME_BYTES_MAX) =>
+            {
+                report.forbidden(
+                    at,
+                    keyword,
+                    &format!("a name may not be more than {NAME_BYTES_MAX} bytes"),
+                );
             }
-            PRESERVE if *value == false => report.wrong(schema, at, keyword, "must be true or undefined"),
+            PRESERVE if *value == false => {
+                report.wrong(schema, at, keyword, "must be true or undefined")
+            }
             MAP_TYPE => {
                 if schema["type"] != "object" {
-                    report.wrong(schema, at, "type", "must be object if x-kubernetes-map-type is specified");
+                    report.wrong(
+                        schema,
+                        at,
+                        "type",
+                        "must be object if x-kubernetes-map-type is specified",
+                    );
                 }
                 report.one_of(schema, at, keyword, &["atomic", "granular"]);
             }
             LIST_TYPE => check_list_type(schema, at, report),
             LIST_KEYS if schema[LIST_TYPE] != "map" => {
-                report.wrong(schema, at, LIST_TYPE, "must be map if x-kubernetes-list-map-keys is non-empty");
+                report.wrong(
+                    schema,
+                    at,
+                    LIST_TYPE,
+                    "must be map if x-kubernetes-list-map-keys is non-empty",
+                );
             }
             VALIDATIONS => {
                 for (index, rule) in items(schema, keyword).iter().enumerate() {
-                    check_rule(rule, schema, &LazyPath::Index(&LazyPath::Field(at, keyword), index), report);
+                    check_rule(
+                        rule,
+                        schema,
+                        &LazyPath::Index(&LazyPath::Field(at, keyword), index),
+                        report,
+                    );
                 }
             }
             _ => {}
@@ -208,7 +305,12 @@ fn check_keywords(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
 fn check_list_type(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     const ATOMIC: &str = "must be atomic as item of a list with x-kubernetes-list-type=set";
     if schema["type"] != "array" {
-        report.wrong(schema, at, "type", "must be array if x-kubernetes-list-type is specified");
+        report.wrong(
+            schema,
+            at,
+            "type",
+            "must be array if x-kubernetes-list-type is specified",
+        );
     }
     report.one_of(schema, at, LIST_TYPE, &["atomic", "set", "map"]);
     let list_type = text(schema, LIST_TYPE);
@@ -218,15 +320,26 @@ fn check_list_type(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
         ("set", "array") if !matches!(text(item, LIST_TYPE), "" | "atomic") => {
             report.wrong(item, item_at, LIST_TYPE, ATOMIC);
         }
-        ("set", "object") if item[MAP_TYPE] != "atomic" => report.wrong(item, item_at, MAP_TYPE, ATOMIC),
+        ("set", "object") if item[MAP_TYPE] != "atomic" => {
+            report.wrong(item, item_at, MAP_TYPE, ATOMIC)
+        }
         ("map", "object") => check_list_keys(schema, at, report),
         ("map", _) => {
-            report.wrong(item, item_at, "type", "must be object if parent array's x-kubernetes-list-type is map");
+            report.wrong(
+                item,
+                item_at,
+                "type",
+                "must be object if parent array's x-kubernetes-list-type is map",
+            );
         }
         _ => {}
     }
     if list_type != "atomic" && item["nullable"] == true {
-        report.forbidden(item_at, "nullable", &format!("cannot be nullable when {LIST_TYPE} is {list_type}"));
+        report.forbidden(
+            item_at,
+            "nullable",
+            &format!("cannot be nullable when {LIST_TYPE} is {list_type}"),
+        );
     }
 }
 
@@ -234,9 +347,18 @@ fn check_list_keys(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     let keys = items(schema, LIST_KEYS);
     let item = &schema["items"];
     if keys.is_empty() {
-        report.wrong(schema, at, LIST_KEYS, "must not be empty if x-kubernetes-list-type is map");
+        report.wrong(
+            schema,
+            at,
+            LIST_KEYS,
+            "must not be empty if x-kubernetes-list-type is map",
+        );
     } else if keys.len() > ITEMS_MAX {
-        return report.forbidden(at, LIST_KEYS, &format!("must have at most {ITEMS_MAX} items"));
+        return report.forbidden(
+            at,
+            LIST_KEYS,
+            &format!("must have at most {ITEMS_MAX} items"),
+        );
     }
     for (index, key) in keys.iter().enumerate() {
         if keys[..index].contains(key) {
@@ -244,26 +366,46 @@ fn check_list_keys(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
         }
         let name = key.as_str().unwrap_or_default();
         let Some(property) = item["properties"].get(name) else {
-            report.wrong(schema, at, LIST_KEYS, "entries must all be names of item properties");
+            report.wrong(
+                schema,
+                at,
+                LIST_KEYS,
+                "entries must all be names of item properties",
+            );
             continue;
         };
         let properties = LazyPath::Field(at, "items.properties");
         let at = &LazyPath::Key(&properties, name);
         if matches!(text(property, "type"), "array" | "object") {
-            report.wrong(property, at, "type", "must be a scalar type if parent array's x-kubernetes-list-type is map");
+            report.wrong(
+                property,
+                at,
+                "type",
+                "must be a scalar type if parent array's x-kubernetes-list-type is map",
+            );
         }
         if property.get("default").is_none() && !items(item, "required").contains(key) {
-            let why = format!("this property is in {LIST_KEYS}, so it must have a default or be a required property");
+            let why = format!(
+                "this property is in {LIST_KEYS}, so it must have a default or be a required property"
+            );
             report.wrong(property, at, "default", &why);
         }
         if property["nullable"] == true {
-            report.forbidden(at, "nullable", &format!("this property is in {LIST_KEYS}, so it cannot be nullable"));
+            report.forbidden(
+                at,
+                "nullable",
+                &format!("this property is in {LIST_KEYS}, so it cannot be nullable"),
+            );
         }
     }
 }
 
 fn check_rule(rule: &Value, schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
-    let is_blank = |field: &str| rule[field].as_str().is_some_and(|text| text.trim().is_empty());
+    let is_blank = |field: &str| {
+        rule[field]
+            .as_str()
+            .is_some_and(|text| text.trim().is_empty())
+    };
     let has_lines = |field: &str| text(rule, field).trim().contains(['\n', '\r']);
     if is_blank("rule") {
         report.wrong(&Value::Null, at, "rule", "rule is not specified");
@@ -272,10 +414,20 @@ fn check_rule(rule: &Value, schema: &Value, at: &LazyPath<'_>, report: &mut Repo
     } else if has_lines("message") {
         report.wrong(rule, at, "message", "must not contain line breaks");
     } else if has_lines("rule") && rule.get("message").is_none() {
-        report.wrong(rule, at, "message", "message must be specified if rule contains line breaks");
+        report.wrong(
+            rule,
+            at,
+            "message",
+            "message must be specified if rule contains line breaks",
+        );
     }
     if is_blank("messageExpression") {
-        report.wrong(&Value::Null, at, "messageExpression", "messageExpression must be non-empty if specified");
+        report.wrong(
+            &Value::Null,
+            at,
+            "messageExpression",
+            "messageExpression must be non-empty if specified",
+        );
     }
     report.one_of(rule, at, "reason", &REASONS);
     if rule::resolve(schema, text(rule, "fieldPath")).is_err() {
@@ -283,7 +435,13 @@ fn check_rule(rule: &Value, schema: &Value, at: &LazyPath<'_>, report: &mut Repo
     }
 }
 
-fn check_defaults(node: &Node, schema: &Value, at: &LazyPath<'_>, budget: &mut u64, report: &mut Report<'_>) {
+fn check_defaults(
+    node: &Node,
+    schema: &Value,
+    at: &LazyPath<'_>,
+    budget: &mut u64,
+    report: &mut Report<'_>,
+) {
     if let Some(default) = schema.get("default") {
         if has_unknown_fields(schema, default, false) {
             report.wrong(schema, at, "default", "must not have unknown fields");
@@ -294,29 +452,54 @@ fn check_defaults(node: &Node, schema: &Value, at: &LazyPath<'_>, budget: &mut u
         }
         for error in errors {
             report.add(&LazyPath::Field(at, "default"), &|causes, path, _| {
-                let path = if error.field == "<nil>" { path.clone() } else { path.child(&error.field) };
-                causes.add(Cause { field: path.to_string(), ..error.clone() });
+                let path = if error.field == "<nil>" {
+                    path.clone()
+                } else {
+                    path.child(&error.field)
+                };
+                causes.add(Cause {
+                    field: path.to_string(),
+                    ..error.clone()
+                });
             });
         }
     }
     let properties = LazyPath::Field(at, "properties");
     for (name, child) in &node.properties {
-        check_defaults(child, &schema["properties"][name], &LazyPath::Key(&properties, name), budget, report);
+        check_defaults(
+            child,
+            &schema["properties"][name],
+            &LazyPath::Key(&properties, name),
+            budget,
+            report,
+        );
     }
     // Kubernetes does not check the defaults below `additionalProperties`.
     if let (Some(child), Some((keyword @ "items", element))) = (&node.element, element_of(schema)) {
-        check_defaults(child, element, &LazyPath::Field(at, keyword), budget, report);
+        check_defaults(
+            child,
+            element,
+            &LazyPath::Field(at, keyword),
+            budget,
+            report,
+        );
     }
 }
 
 fn has_unknown_fields(schema: &Value, value: &Value, preserves: bool) -> bool {
     let preserves = preserves || schema[PRESERVE] == true || schema.is_boolean();
     match value {
-        Value::Array(list) => list.iter().any(|item| has_unknown_fields(&schema["items"], item, preserves)),
+        Value::Array(list) => list
+            .iter()
+            .any(|item| has_unknown_fields(&schema["items"], item, preserves)),
         Value::Object(map) => map.iter().any(|(name, value)| {
-            let is_implicit = schema[EMBEDDED] == true && matches!(name.as_str(), "apiVersion" | "kind" | "metadata");
-            let declared = schema["properties"].get(name).or(schema.get("additionalProperties"));
-            !is_implicit && declared.map_or(!preserves, |child| has_unknown_fields(child, value, false))
+            let is_implicit = schema[EMBEDDED] == true
+                && matches!(name.as_str(), "apiVersion" | "kind" | "metadata");
+            let declared = schema["properties"]
+                .get(name)
+                .or(schema.get("additionalProperties"));
+            !is_implicit
+                && declared.map_or(!preserves, |child| has_unknown_fields(child, value, false))
         }),
         _ => false,
     }

@@ -1,4 +1,5 @@
-//! Whether a schema is structural: every value has one type, and `allOf`, `anyOf`, `oneOf` and `not` only restrict values.
+//! Whether a schema is structural: every value has one type, and `allOf`, `anyOf`, `oneOf` and
+//! `not` only restrict values.
 //!
 //! Source: "Specifying a structural schema" in Kubernetes' documentation.
 
@@ -29,12 +30,17 @@ const NOT_IN_BRANCHES: [(&str, &str); 13] = [
 pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     let kind = text(schema, "type");
     let is_root = matches!(at, LazyPath::Root);
-    let [embedded, int_or_string, preserves] = [EMBEDDED, INT_OR_STRING, PRESERVE].map(|name| schema[name] == true);
+    let [embedded, int_or_string, preserves] =
+        [EMBEDDED, INT_OR_STRING, PRESERVE].map(|name| schema[name] == true);
     if schema.get("additionalProperties").is_some() {
         if is_root {
             report.forbidden(at, "additionalProperties", "must not be used at the root");
         } else if embedded {
-            report.forbidden(at, "additionalProperties", "must not be used if x-kubernetes-embedded-resource is set");
+            report.forbidden(
+                at,
+                "additionalProperties",
+                "must not be used if x-kubernetes-embedded-resource is set",
+            );
         }
     }
     if kind == "array" && schema.get("items").is_none() {
@@ -46,7 +52,12 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
         check_resource(schema, at, report);
     }
     if embedded && !preserves && schema.get("properties").is_none() {
-        report.wrong(schema, at, "properties", &format!("must not be empty if {EMBEDDED} is true without {PRESERVE}"));
+        report.wrong(
+            schema,
+            at,
+            "properties",
+            &format!("must not be empty if {EMBEDDED} is true without {PRESERVE}"),
+        );
     }
     let wrong_type = match (kind, at) {
         ("object", _) => None,
@@ -60,28 +71,56 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
     if let Some(why) = wrong_type {
         report.wrong(schema, at, "type", why);
     }
-    for name in [EMBEDDED, PRESERVE].into_iter().filter(|name| int_or_string && schema[name] == true) {
-        report.wrong(schema, at, name, "must be false if x-kubernetes-int-or-string is true");
+    for name in [EMBEDDED, PRESERVE]
+        .into_iter()
+        .filter(|name| int_or_string && schema[name] == true)
+    {
+        report.wrong(
+            schema,
+            at,
+            name,
+            "must be false if x-kubernetes-int-or-string is true",
+        );
     }
-    // Kubernetes checks this only for the branches of the root, and published definitions rely on that.
+    // Kubernetes checks this only for the branches of the root, and published definitions rely on
+    // that.
     if is_root {
-        each_branch(schema, at, &mut |branch, place| check_declared(branch, place, schema, at, report));
+        each_branch(schema, at, &mut |branch, place| {
+            check_declared(branch, place, schema, at, report)
+        });
     }
 }
 
 /// The server defines `apiVersion`, `kind` and `metadata` of a resource.
 fn check_resource(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     let properties = LazyPath::Field(at, "properties");
-    for (name, wanted) in [("apiVersion", "string"), ("kind", "string"), ("metadata", "object")] {
-        if let Some(property) = schema["properties"].get(name).filter(|property| property["type"] != wanted) {
-            report.wrong(property, &LazyPath::Key(&properties, name), "type", &format!("must be {wanted}"));
+    for (name, wanted) in [
+        ("apiVersion", "string"),
+        ("kind", "string"),
+        ("metadata", "object"),
+    ] {
+        if let Some(property) = schema["properties"]
+            .get(name)
+            .filter(|property| property["type"] != wanted)
+        {
+            report.wrong(
+                property,
+                &LazyPath::Key(&properties, name),
+                "type",
+                &format!("must be {wanted}"),
+            );
         }
     }
     let metadata = &schema["properties"]["metadata"];
-    let mut keywords = entries(&schema["properties"], "metadata").map(|(keyword, _)| keyword.as_str());
-    let says_more = keywords
-        .any(|keyword| !matches!(keyword, "type" | "properties" | "default" | "example" | "externalDocs"))
-        || entries(metadata, "properties").any(|(name, _)| name != "name" && name != "generateName");
+    let mut keywords =
+        entries(&schema["properties"], "metadata").map(|(keyword, _)| keyword.as_str());
+    let says_more = keywords.any(|keyword| {
+        !matches!(
+            keyword,
+            "type" | "properties" | "default" | "example" | "externalDocs"
+        )
+    }) || entries(metadata, "properties")
+        .any(|(name, _)| name != "name" && name != "generateName");
     if says_more && matches!(at, LazyPath::Root) {
         let why = "must not specify anything other than name and generateName, but metadata is implicitly specified";
         report.forbidden(at, "properties[metadata]", why);
@@ -90,44 +129,80 @@ fn check_resource(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
 
 fn check_restrictions(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     // This one form of `anyOf` may name types.
-    let is_int_or_string =
-        schema.get("anyOf").is_some_and(|branches| *branches == json!([{"type": "integer"}, {"type": "string"}]));
+    let is_int_or_string = schema
+        .get("anyOf")
+        .is_some_and(|branches| *branches == json!([{"type": "integer"}, {"type": "string"}]));
     each_branch(schema, at, &mut |branch, at| {
         if !(is_int_or_string && matches!(at, LazyPath::Index(LazyPath::Field(_, "anyOf"), _))) {
             check_branch(branch, at, report);
         }
     });
     if let Some(Err(why)) = schema["pattern"].as_str().map(Pattern::new) {
-        report.wrong(schema, at, "pattern", &format!("must be a valid regular expression, but isn't: {why}"));
+        report.wrong(
+            schema,
+            at,
+            "pattern",
+            &format!("must be a valid regular expression, but isn't: {why}"),
+        );
     }
 }
 
 fn check_branch(branch: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
-    for (keyword, absent) in NOT_IN_BRANCHES.into_iter().filter(|(keyword, _)| branch.get(keyword).is_some()) {
+    for (keyword, absent) in NOT_IN_BRANCHES
+        .into_iter()
+        .filter(|(keyword, _)| branch.get(keyword).is_some())
+    {
         report.forbidden(at, keyword, &format!("must be {absent} to be structural"));
     }
     if branch["properties"].get("metadata").is_some() {
-        report.forbidden(at, "properties[metadata]", "must not be specified in a nested context");
+        report.forbidden(
+            at,
+            "properties[metadata]",
+            "must not be specified in a nested context",
+        );
     }
     check_restrictions(branch, at, report);
     each_child(branch, at, &mut |child, at| check_branch(child, at, report));
 }
 
 /// Each field that a branch restricts must be declared outside the branches.
-fn check_declared(branch: &Value, place: &LazyPath<'_>, schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
+fn check_declared(
+    branch: &Value,
+    place: &LazyPath<'_>,
+    schema: &Value,
+    at: &LazyPath<'_>,
+    report: &mut Report<'_>,
+) {
     if schema.is_null() {
         return report.add(at, &|causes, path, root| {
-            causes.required(path, &format!("because it is defined in {}", place.below(root)));
+            causes.required(
+                path,
+                &format!("because it is defined in {}", place.below(root)),
+            );
         });
     }
-    each_branch(branch, place, &mut |inner, place| check_declared(inner, place, schema, at, report));
+    each_branch(branch, place, &mut |inner, place| {
+        check_declared(inner, place, schema, at, report)
+    });
     let properties = LazyPath::Field(at, "properties");
     each_child(branch, place, &mut |child, place| match place {
         LazyPath::Key(_, name) => {
-            check_declared(child, place, &schema["properties"][name], &LazyPath::Key(&properties, name), report);
+            check_declared(
+                child,
+                place,
+                &schema["properties"][name],
+                &LazyPath::Key(&properties, name),
+                report,
+            );
         }
         LazyPath::Field(_, keyword) => {
-            check_declared(child, place, &schema[keyword], &LazyPath::Field(at, keyword), report);
+            check_declared(
+                child,
+                place,
+                &schema[keyword],
+                &LazyPath::Field(at, keyword),
+                report,
+            );
         }
         _ => {}
     });

@@ -7,9 +7,12 @@ use coracle_base::Now;
 use serde_json::{Value, json};
 
 use super::{
-    ITEMS_MAX, attribute_name, check_attribute_names, check_opaque, configuration, driver, pool_name, selectors,
+    ITEMS_MAX, attribute_name, check_attribute_names, check_opaque, configuration, driver,
+    pool_name, selectors,
 };
-use crate::rules::Check::{Change, Code, Fields, Format, ImmutableAs, MaxItems, OnCreate, Required, Unique};
+use crate::rules::Check::{
+    Change, Code, Fields, Format, ImmutableAs, MaxItems, OnCreate, Required, Unique,
+};
 use crate::rules::{Cell, FieldRule, Rules, field, one_of};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::table;
@@ -22,7 +25,11 @@ use crate::validation::placement::check_node_selector;
 const ADMIN_LABEL: &str = "resource.kubernetes.io/admin-access";
 
 pub(in crate::builtin) fn rules() -> Rules {
-    let device = vec![driver(), field("pool", [Required, Format(pool_name)]), field("device", [Format(dns_label)])];
+    let device = vec![
+        driver(),
+        field("pool", [Required, Format(pool_name)]),
+        field("device", [Format(dns_label)]),
+    ];
     let consumer = ["resource", "name", "uid"].map(|name| field(name, [Required]));
     let status = vec![
         field("reservedFor", [MaxItems(256), Unique("uid")]),
@@ -30,7 +37,10 @@ pub(in crate::builtin) fn rules() -> Rules {
         field("allocation.devices.results", [MaxItems(ITEMS_MAX)]),
         field("allocation.devices.results[]", [Fields(device.clone())]),
         field("allocation.devices.config", [MaxItems(2 * ITEMS_MAX)]),
-        field("allocation.devices.config[].source", [Required, one_of(&["FromClaim", "FromClass"])]),
+        field(
+            "allocation.devices.config[].source",
+            [Required, one_of(&["FromClaim", "FromClass"])],
+        ),
         field("allocation.devices.config[]", [Fields(configuration())]),
         field("allocation.nodeSelector", [Code(check_node_selector)]),
         field("devices[]", [Fields(device)]),
@@ -40,20 +50,52 @@ pub(in crate::builtin) fn rules() -> Rules {
     Rules {
         returns_deleted: true,
         initial_status: Some(json!({})),
-        fields: vec![field("spec", [OnCreate(spec()), ImmutableAs("resource.v1.ResourceClaimSpec")])],
-        status_fields: vec![field("status", [Fields(status)]), field("", [Change(check_status)])],
-        columns: vec![NAME, text_column("State", "A summary of the claim's state.", Cell::Computed(state)), AGE],
-        ..Rules::with(ClaimStrategy { kind: "ResourceClaim", devices: "/spec/devices" })
+        fields: vec![field(
+            "spec",
+            [
+                OnCreate(spec()),
+                ImmutableAs("resource.v1.ResourceClaimSpec"),
+            ],
+        )],
+        status_fields: vec![
+            field("status", [Fields(status)]),
+            field("", [Change(check_status)]),
+        ],
+        columns: vec![
+            NAME,
+            text_column(
+                "State",
+                "A summary of the claim's state.",
+                Cell::Computed(state),
+            ),
+            AGE,
+        ],
+        ..Rules::with(ClaimStrategy {
+            kind: "ResourceClaim",
+            devices: "/spec/devices",
+        })
     }
 }
 
 pub(in crate::builtin) fn template() -> Rules {
-    let content = vec![field("", [Code(check_template_metadata)]), field("spec", [Fields(spec())])];
+    let content = vec![
+        field("", [Code(check_template_metadata)]),
+        field("spec", [Fields(spec())]),
+    ];
     Rules {
         returns_deleted: true,
-        fields: vec![field("spec", [Fields(content), ImmutableAs("resource.v1.ResourceClaimTemplateSpec")])],
+        fields: vec![field(
+            "spec",
+            [
+                Fields(content),
+                ImmutableAs("resource.v1.ResourceClaimTemplateSpec"),
+            ],
+        )],
         columns: vec![NAME, AGE],
-        ..Rules::with(ClaimStrategy { kind: "ResourceClaimTemplate", devices: "/spec/spec/devices" })
+        ..Rules::with(ClaimStrategy {
+            kind: "ResourceClaimTemplate",
+            devices: "/spec/spec/devices",
+        })
     }
 }
 
@@ -66,19 +108,38 @@ struct ClaimStrategy {
 
 impl Strategy for ClaimStrategy {
     fn default(&self, object: &mut Value) {
-        let Some(devices) = object.pointer_mut(self.devices) else { return };
+        let Some(devices) = object.pointer_mut(self.devices) else {
+            return;
+        };
         for request in items_mut(devices, "requests") {
-            present_mut(request, "exactly").into_iter().for_each(default_request);
-            items_mut(request, "firstAvailable").iter_mut().for_each(default_request);
+            present_mut(request, "exactly")
+                .into_iter()
+                .for_each(default_request);
+            items_mut(request, "firstAvailable")
+                .iter_mut()
+                .for_each(default_request);
         }
     }
 
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        let requests = object.pointer(self.devices).map_or(&[][..], |devices| items(devices, "requests"));
-        let Some(index) = requests.iter().position(|request| request["exactly"]["adminAccess"] == true) else {
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
+        let requests = object
+            .pointer(self.devices)
+            .map_or(&[][..], |devices| items(devices, "requests"));
+        let Some(index) = requests
+            .iter()
+            .position(|request| request["exactly"]["adminAccess"] == true)
+        else {
             return Ok(());
         };
-        let namespace = context.view.object(&ObjectKey::new(NAMESPACES, "", text(&object["metadata"], "namespace")));
+        let namespace = context.view.object(&ObjectKey::new(
+            NAMESPACES,
+            "",
+            text(&object["metadata"], "namespace"),
+        ));
         if namespace
             .and_then(|namespace| namespace.metadata().labels.get(ADMIN_LABEL))
             .is_some_and(|label| label == "true")
@@ -86,10 +147,21 @@ impl Strategy for ClaimStrategy {
             return Ok(());
         }
         let mut causes = Causes::new();
-        let why =
-            format!("admin access to devices requires the `{ADMIN_LABEL}: true` label on the containing namespace");
-        causes.forbidden(&FieldPath::new("spec.devices.requests").index(index).child("adminAccess"), &why);
-        Err(Status::invalid("resource.k8s.io", self.kind, text(&object["metadata"], "name"), causes.into_vec()))
+        let why = format!(
+            "admin access to devices requires the `{ADMIN_LABEL}: true` label on the containing namespace"
+        );
+        causes.forbidden(
+            &FieldPath::new("spec.devices.requests")
+                .index(index)
+                .child("adminAccess"),
+            &why,
+        );
+        Err(Status::invalid(
+            "resource.k8s.io",
+            self.kind,
+            text(&object["metadata"], "name"),
+            causes.into_vec(),
+        ))
     }
 }
 
@@ -125,15 +197,25 @@ fn spec() -> Vec<FieldRule> {
         field("firstAvailable[].name", [Format(dns_label)]),
         field("firstAvailable[]", [Fields(exact)]),
     ];
-    let constraint = ["matchAttribute", "distinctAttribute"].map(|name| field(name, [Format(full_attribute_name)]));
+    let constraint = ["matchAttribute", "distinctAttribute"]
+        .map(|name| field(name, [Format(full_attribute_name)]));
     vec![
         field("devices.requests", [MaxItems(ITEMS_MAX), Unique("name")]),
         field("devices.requests[]", [Fields(request), Code(check_request)]),
         field("devices.constraints", [MaxItems(ITEMS_MAX)]),
-        field("devices.constraints[].requests", [MaxItems(ITEMS_MAX), Unique("")]),
-        field("devices.constraints[]", [Fields(constraint.into()), Code(check_constraint)]),
+        field(
+            "devices.constraints[].requests",
+            [MaxItems(ITEMS_MAX), Unique("")],
+        ),
+        field(
+            "devices.constraints[]",
+            [Fields(constraint.into()), Code(check_constraint)],
+        ),
         field("devices.config", [MaxItems(ITEMS_MAX)]),
-        field("devices.config[].requests", [MaxItems(ITEMS_MAX), Unique("")]),
+        field(
+            "devices.config[].requests",
+            [MaxItems(ITEMS_MAX), Unique("")],
+        ),
         field("devices.config[]", [Fields(configuration())]),
         field("devices", [Code(check_references)]),
     ]
@@ -142,7 +224,8 @@ fn spec() -> Vec<FieldRule> {
 fn full_attribute_name(name: &str) -> Vec<String> {
     let mut errors = attribute_name(name);
     if !name.contains('/') {
-        errors.push("a fully qualified name must be a domain and a name separated by a slash".into());
+        errors
+            .push("a fully qualified name must be a domain and a name separated by a slash".into());
     }
     errors
 }
@@ -158,9 +241,16 @@ fn check_count(request: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_request(request: &Value, path: &FieldPath, causes: &mut Causes) {
     let why = "exactly one of `exactly` or `firstAvailable` is required";
-    match (request["exactly"].is_null(), items(request, "firstAvailable").is_empty()) {
+    match (
+        request["exactly"].is_null(),
+        items(request, "firstAvailable").is_empty(),
+    ) {
         (true, true) => causes.required(path, why),
-        (false, false) => causes.invalid(path, Value::Null, format!("{why}, but multiple fields are set")),
+        (false, false) => causes.invalid(
+            path,
+            Value::Null,
+            format!("{why}, but multiple fields are set"),
+        ),
         _ => {}
     }
 }
@@ -174,7 +264,8 @@ fn check_constraint(constraint: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-/// The items of a list within its bound. Another check reports a longer list, and the checks across lists stay cheap.
+/// The items of a list within its bound. Another check reports a longer list, and the checks across
+/// lists stay cheap.
 fn bounded<'a>(value: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
     items(value, list).iter().take(ITEMS_MAX)
 }
@@ -183,7 +274,10 @@ fn check_references(devices: &Value, path: &FieldPath, causes: &mut Causes) {
     for list in ["constraints", "config"] {
         for (index, item) in bounded(devices, list).enumerate() {
             let at = path.child(list).index(index).child("requests");
-            for (index, name) in bounded(item, "requests").filter_map(Value::as_str).enumerate() {
+            for (index, name) in bounded(item, "requests")
+                .filter_map(Value::as_str)
+                .enumerate()
+            {
                 check_reference(name, devices, &at.index(index), causes);
             }
         }
@@ -194,12 +288,12 @@ fn check_reference(name: &str, devices: &Value, path: &FieldPath, causes: &mut C
     let is_meant = |request: &Value| match name.split_once('/') {
         None => request["name"] == name,
         Some((parent, child)) => {
-            request["name"] == parent && bounded(request, "firstAvailable").any(|one| one["name"] == child)
+            request["name"] == parent
+                && bounded(request, "firstAvailable").any(|one| one["name"] == child)
         }
     };
     if !bounded(devices, "requests").any(is_meant) {
-        let why =
-            "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
+        let why = "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
         causes.invalid(path, name, why);
     }
 }
@@ -210,30 +304,59 @@ fn check_status(claim: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
     let allocation = &status["allocation"];
     let before = &old["status"]["allocation"];
     if allocation.is_null() && !items(status, "reservedFor").is_empty() {
-        causes.forbidden(&path.child("reservedFor"), "may not be specified when `allocated` is not set");
+        causes.forbidden(
+            &path.child("reservedFor"),
+            "may not be specified when `allocated` is not set",
+        );
     }
     if !allocation.is_null() && !before.is_null() {
-        causes.immutable_as(&path.child("allocation"), "resource.v1.AllocationResult", allocation, before);
+        causes.immutable_as(
+            &path.child("allocation"),
+            "resource.v1.AllocationResult",
+            allocation,
+            before,
+        );
     }
     let results = || bounded(&allocation["devices"], "results");
     for (index, result) in results().enumerate() {
-        let at = path.child("allocation.devices.results").index(index).child("request");
-        check_reference(text(result, "request"), &claim["spec"]["devices"], &at, causes);
+        let at = path
+            .child("allocation.devices.results")
+            .index(index)
+            .child("request");
+        check_reference(
+            text(result, "request"),
+            &claim["spec"]["devices"],
+            &at,
+            causes,
+        );
     }
     let id = |device| ["driver", "pool", "device"].map(|name| text(device, name));
     for (device, at) in path.items(status, "devices") {
         if !results().any(|result| id(result) == id(device)) {
-            return causes.invalid(&at, id(device).join("/"), "must be an allocated device in the claim");
+            return causes.invalid(
+                &at,
+                id(device).join("/"),
+                "must be an allocated device in the claim",
+            );
         }
     }
 }
 
 fn state(claim: &Value, _now: Now) -> Value {
     let words = [
-        ("deleted", claim["metadata"]["deletionTimestamp"].is_string()),
+        (
+            "deleted",
+            claim["metadata"]["deletionTimestamp"].is_string(),
+        ),
         ("allocated", !claim["status"]["allocation"].is_null()),
-        ("reserved", !items(&claim["status"], "reservedFor").is_empty()),
+        (
+            "reserved",
+            !items(&claim["status"], "reservedFor").is_empty(),
+        ),
     ];
-    let words: Vec<&str> = words.into_iter().filter_map(|(word, holds)| holds.then_some(word)).collect();
+    let words: Vec<&str> = words
+        .into_iter()
+        .filter_map(|(word, holds)| holds.then_some(word))
+        .collect();
     table::or(&words.join(","), "pending").into()
 }

@@ -5,7 +5,9 @@ use coracle_api::json::{items_mut, text};
 use serde_json::Value;
 
 use super::{ITEMS_MAX, check_attribute_names, driver, pool_name};
-use crate::rules::Check::{Code, Fields, Format, Immutable, MaxBytes, MaxItems, Minimum, Required, Unique};
+use crate::rules::Check::{
+    Code, Fields, Format, Immutable, MaxBytes, MaxItems, Minimum, Required, Unique,
+};
 use crate::rules::{Cell, Generation, Rules, field, one_of, selectable};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::table::{AGE, NAME, text_column};
@@ -15,23 +17,48 @@ use crate::validation::name::{dns_label, dns_subdomain, label_value, qualified_n
 use crate::validation::placement::check_node_selector;
 
 /// The fields that say which nodes reach the devices. A device has the first three.
-const NODE_FIELDS: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
+const NODE_FIELDS: [&str; 4] = [
+    "nodeName",
+    "nodeSelector",
+    "allNodes",
+    "perDeviceNodeSelection",
+];
 /// The most bytes of an attribute's value.
 const VALUE_MAX: usize = 64;
 
 pub(in crate::builtin) fn rules() -> Rules {
-    let nodes = vec![field("nodeName", [Format(node_name)]), field("nodeSelector", [Code(check_node_selector)])];
+    let nodes = vec![
+        field("nodeName", [Format(node_name)]),
+        field("nodeSelector", [Code(check_node_selector)]),
+    ];
     let taint = vec![
         field("key", [Format(qualified_name)]),
         field("value", [Format(label_value)]),
-        field("effect", [Required, one_of(&["NoExecute", "NoSchedule", "None"])]),
+        field(
+            "effect",
+            [Required, one_of(&["NoExecute", "NoSchedule", "None"])],
+        ),
     ];
-    let counters =
-        |name| vec![field(name, [Required, Format(dns_label)]), field("counters", [Required, MaxItems(ITEMS_MAX)])];
+    let counters = |name| {
+        vec![
+            field(name, [Required, Format(dns_label)]),
+            field("counters", [Required, MaxItems(ITEMS_MAX)]),
+        ]
+    };
     let device = vec![
         field("name", [Format(dns_label)]),
-        field("attributes", [MaxItems(ITEMS_MAX), Code(check_attribute_names), Code(check_attributes)]),
-        field("capacity", [MaxItems(ITEMS_MAX), Code(check_attribute_names)]),
+        field(
+            "attributes",
+            [
+                MaxItems(ITEMS_MAX),
+                Code(check_attribute_names),
+                Code(check_attributes),
+            ],
+        ),
+        field(
+            "capacity",
+            [MaxItems(ITEMS_MAX), Code(check_attribute_names)],
+        ),
         field("taints", [MaxItems(16)]),
         field("taints[]", [Fields(taint)]),
         field("consumesCounters", [MaxItems(2), Unique("counterSet")]),
@@ -42,9 +69,18 @@ pub(in crate::builtin) fn rules() -> Rules {
     let spec = vec![
         driver(),
         field("driver", [Immutable]),
-        field("pool.name", [Required, MaxBytes(253), Format(pool_name), Immutable]),
-        field("pool.resourceSliceCount", [Minimum(1, "must be greater than zero")]),
-        field("pool.generation", [Minimum(0, "must be greater than or equal to zero")]),
+        field(
+            "pool.name",
+            [Required, MaxBytes(253), Format(pool_name), Immutable],
+        ),
+        field(
+            "pool.resourceSliceCount",
+            [Minimum(1, "must be greater than zero")],
+        ),
+        field(
+            "pool.generation",
+            [Minimum(0, "must be greater than or equal to zero")],
+        ),
         field("nodeName", [Immutable]),
         field("", [Fields(nodes.clone()), Code(check_nodes)]),
         field("devices", [MaxItems(128), Unique("name")]),
@@ -60,9 +96,21 @@ pub(in crate::builtin) fn rules() -> Rules {
         not_selectable: "field label not supported for resource.k8s.io/v1, Kind=ResourceSlice: {}",
         columns: vec![
             NAME,
-            text_column("Node", "The node that has the devices.", Cell::Field("spec.nodeName")),
-            text_column("Driver", "The driver of the devices.", Cell::Field("spec.driver")),
-            text_column("Pool", "The pool of the slice.", Cell::Field("spec.pool.name")),
+            text_column(
+                "Node",
+                "The node that has the devices.",
+                Cell::Field("spec.nodeName"),
+            ),
+            text_column(
+                "Driver",
+                "The driver of the devices.",
+                Cell::Field("spec.driver"),
+            ),
+            text_column(
+                "Pool",
+                "The pool of the slice.",
+                Cell::Field("spec.pool.name"),
+            ),
             AGE,
         ],
         ..Rules::with(SliceStrategy)
@@ -73,21 +121,36 @@ pub(in crate::builtin) fn rules() -> Rules {
 struct SliceStrategy;
 
 impl Strategy for SliceStrategy {
-    fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        for taint in items_mut(&mut object["spec"], "devices").iter_mut().flat_map(|device| items_mut(device, "taints"))
+    fn prepare_create(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+    ) -> Result<(), Status> {
+        for taint in items_mut(&mut object["spec"], "devices")
+            .iter_mut()
+            .flat_map(|device| items_mut(device, "taints"))
         {
             coracle_api::json::default(taint, "timeAdded", context.now.wall.rfc3339());
         }
         Ok(())
     }
 
-    fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    fn prepare_update(
+        &self,
+        context: &mut StrategyContext<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         self.prepare_create(context, object)
     }
 }
 
 fn node_name(name: &str) -> Vec<String> {
-    if name.is_empty() { vec!["must be either unset or set to a non-empty string".into()] } else { dns_subdomain(name) }
+    if name.is_empty() {
+        vec!["must be either unset or set to a non-empty string".into()]
+    } else {
+        dns_subdomain(name)
+    }
 }
 
 fn check_nodes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -104,7 +167,9 @@ fn check_nodes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_exactly_one(value: &Value, names: &[&str], path: &FieldPath, causes: &mut Causes) {
-    let is_given = |name: &&str| value[*name] == true || value[*name].is_object() || !text(value, name).is_empty();
+    let is_given = |name: &&str| {
+        value[*name] == true || value[*name].is_object() || !text(value, name).is_empty()
+    };
     let given: Vec<&str> = names.iter().copied().filter(is_given).collect();
     let why = format!("exactly one of `{}` is required", names.join("`, `"));
     match given.len() {
@@ -124,11 +189,20 @@ fn check_attributes(attributes: &Value, path: &FieldPath, causes: &mut Causes) {
     for (name, attribute) in attributes.as_object().into_iter().flatten() {
         let at = path.key(name);
         let why = "exactly one value must be specified";
-        if let Some(version) = attribute["version"].as_str().filter(|version| semver::Version::parse(version).is_err())
+        if let Some(version) = attribute["version"]
+            .as_str()
+            .filter(|version| semver::Version::parse(version).is_err())
         {
-            causes.invalid(&at.child("version"), version, "must be a string compatible with semver.org spec 2.0.0");
+            causes.invalid(
+                &at.child("version"),
+                version,
+                "must be a string compatible with semver.org spec 2.0.0",
+            );
         }
-        for name in ["string", "version"].into_iter().filter(|name| text(attribute, name).len() > VALUE_MAX) {
+        for name in ["string", "version"]
+            .into_iter()
+            .filter(|name| text(attribute, name).len() > VALUE_MAX)
+        {
             causes.too_long(&at.child(name), VALUE_MAX);
         }
         match attribute.as_object().map_or(0, serde_json::Map::len) {

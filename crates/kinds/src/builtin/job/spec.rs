@@ -10,8 +10,8 @@ use serde_json::Value;
 use super::{LABELS, holds};
 use crate::builtin::workload::check_selects;
 use crate::rules::Check::{
-    Change, Code, Fields, Format, Immutable, ImmutableAs, MaxBytes, MaxItems, Nonnegative, OnUpdate, Required,
-    RequiredBecause,
+    Change, Code, Fields, Format, Immutable, ImmutableAs, MaxBytes, MaxItems, Nonnegative,
+    OnUpdate, Required, RequiredBecause,
 };
 use crate::rules::{FieldRule, field, one_of};
 use crate::validation::field::{Causes, FieldPath};
@@ -20,7 +20,8 @@ use crate::validation::label::{LABEL_SELECTOR, check_selector};
 use crate::validation::name::{dns_label, domain_prefixed_path, qualified_name};
 use crate::validation::pod_spec::check_template;
 
-/// The most pods at once, and the most failed indexes, of an Indexed Job: its lists of indexes must fit into the object.
+/// The most pods at once, and the most failed indexes, of an Indexed Job: its lists of indexes must
+/// fit into the object.
 const INDEXED_MAX: i64 = 100_000;
 /// The same for a Job with a limit for each index and more than `INDEXED_MAX` completions.
 const LARGE_INDEXED_MAX: i64 = 10_000;
@@ -35,10 +36,16 @@ pub(super) fn fields() -> Vec<FieldRule> {
         field("spec.selector", [ImmutableAs(LABEL_SELECTOR)]),
         field("", [Change(check_template_change)]),
         field("spec.completionMode", [Immutable]),
-        field("spec.podFailurePolicy", [ImmutableAs("batch.v1.PodFailurePolicy")]),
+        field(
+            "spec.podFailurePolicy",
+            [ImmutableAs("batch.v1.PodFailurePolicy")],
+        ),
         field("spec.backoffLimitPerIndex", [Immutable]),
         field("spec.managedBy", [Immutable]),
-        field("spec.successPolicy", [ImmutableAs("batch.v1.SuccessPolicy")]),
+        field(
+            "spec.successPolicy",
+            [ImmutableAs("batch.v1.SuccessPolicy")],
+        ),
     ];
     vec![
         field("", [Code(check_generated)]),
@@ -49,11 +56,15 @@ pub(super) fn fields() -> Vec<FieldRule> {
 
 fn spec() -> Vec<FieldRule> {
     let mut rules = template_fields();
-    rules.extend([field("selector", [Required, Code(check_selector)]), field("", [Code(check_selects)])]);
+    rules.extend([
+        field("selector", [Required, Code(check_selector)]),
+        field("", [Code(check_selects)]),
+    ]);
     rules
 }
 
-/// The checks of a spec without its selector. A CronJob's template passes them without the defaults of a Job.
+/// The checks of a spec without its selector. A CronJob's template passes them without the defaults
+/// of a Job.
 pub(crate) fn template_fields() -> Vec<FieldRule> {
     let counts = [
         "parallelism",
@@ -72,11 +83,20 @@ pub(crate) fn template_fields() -> Vec<FieldRule> {
                 one_of(&["Count", "FailIndex", "FailJob", "Ignore"]),
             ],
         ),
-        field("onExitCodes.operator", [RequiredBecause(r#"valid values: ["In" "NotIn"]"#), one_of(&["In", "NotIn"])]),
+        field(
+            "onExitCodes.operator",
+            [
+                RequiredBecause(r#"valid values: ["In" "NotIn"]"#),
+                one_of(&["In", "NotIn"]),
+            ],
+        ),
         field("onExitCodes", [Code(check_exit_codes)]),
         field("onPodConditions", [MaxItems(20)]),
         field("onPodConditions[].type", [Format(qualified_name)]),
-        field("onPodConditions[].status", [one_of(&["False", "True", "Unknown"])]),
+        field(
+            "onPodConditions[].status",
+            [one_of(&["False", "True", "Unknown"])],
+        ),
     ];
     let mut rules = Vec::from(counts.map(|name| field(name, [Nonnegative])));
     rules.extend([
@@ -89,11 +109,16 @@ pub(crate) fn template_fields() -> Vec<FieldRule> {
         field(
             "successPolicy.rules",
             [
-                RequiredBecause("at least one rules must be specified when the successPolicy is specified"),
+                RequiredBecause(
+                    "at least one rules must be specified when the successPolicy is specified",
+                ),
                 MaxItems(RULES_MAX),
             ],
         ),
-        field("successPolicy.rules[].succeededIndexes", [MaxBytes(64 << 10)]),
+        field(
+            "successPolicy.rules[].succeededIndexes",
+            [MaxBytes(64 << 10)],
+        ),
         field("successPolicy.rules[].succeededCount", [Nonnegative]),
         field("", [Code(check_success_policy), Code(check_pods)]),
     ]);
@@ -106,7 +131,8 @@ fn check_generated(job: &Value, path: &FieldPath, causes: &mut Causes) {
     if spec["manualSelector"] == true || selector.is_null() {
         return;
     }
-    let labels = LABELS.map(|(name, source)| (name.to_owned(), text(&job["metadata"], source).to_owned()));
+    let labels =
+        LABELS.map(|(name, source)| (name.to_owned(), text(&job["metadata"], source).to_owned()));
     for (name, expected) in &labels {
         let at = path.child("spec.template.metadata.labels").key(name);
         let why = format!("must be '{expected}'");
@@ -117,8 +143,14 @@ fn check_generated(job: &Value, path: &FieldPath, causes: &mut Causes) {
             Some(_) => {}
         }
     }
-    if LabelSelector::from_value(selector).is_ok_and(|parsed| !parsed.matches(&BTreeMap::from(labels))) {
-        causes.invalid(&path.child("spec.selector"), shown(LABEL_SELECTOR, selector), "`selector` not auto-generated");
+    if LabelSelector::from_value(selector)
+        .is_ok_and(|parsed| !parsed.matches(&BTreeMap::from(labels)))
+    {
+        causes.invalid(
+            &path.child("spec.selector"),
+            shown(LABEL_SELECTOR, selector),
+            "`selector` not auto-generated",
+        );
     }
 }
 
@@ -126,7 +158,10 @@ fn check_host_name(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let name = text(&job["metadata"], "name");
     let completions = number(&job["spec"], "completions");
     let longest = format!("{name}-{}", completions - 1);
-    if job["spec"]["completionMode"] == "Indexed" && completions > 0 && !dns_label(&longest).is_empty() {
+    if job["spec"]["completionMode"] == "Indexed"
+        && completions > 0
+        && !dns_label(&longest).is_empty()
+    {
         causes.invalid(
             &path.child("metadata.name"),
             name,
@@ -138,10 +173,16 @@ fn check_host_name(job: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_mode(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let has = |name: &str| !spec[name].is_null();
     if has("maxFailedIndexes") && !has("backoffLimitPerIndex") {
-        causes.required(&path.child("backoffLimitPerIndex"), "when maxFailedIndexes is specified");
+        causes.required(
+            &path.child("backoffLimitPerIndex"),
+            "when maxFailedIndexes is specified",
+        );
     }
     if spec["completionMode"] == "NonIndexed" || !has("completionMode") {
-        for name in ["backoffLimitPerIndex", "maxFailedIndexes"].into_iter().filter(|name| has(name)) {
+        for name in ["backoffLimitPerIndex", "maxFailedIndexes"]
+            .into_iter()
+            .filter(|name| has(name))
+        {
             causes.invalid(&path.child(name), number(spec, name), NEEDS_INDEXES);
         }
     }
@@ -152,13 +193,22 @@ fn check_mode(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let Some(completions) = spec["completions"].as_i64() else {
         return causes.required(&path.child("completions"), &when);
     };
-    if let Some(failed) = spec["maxFailedIndexes"].as_i64().filter(|failed| *failed > completions) {
-        causes.invalid(&path.child("maxFailedIndexes"), failed, "must be less than or equal to completions");
+    if let Some(failed) = spec["maxFailedIndexes"]
+        .as_i64()
+        .filter(|failed| *failed > completions)
+    {
+        causes.invalid(
+            &path.child("maxFailedIndexes"),
+            failed,
+            "must be less than or equal to completions",
+        );
     }
     let mut most = INDEXED_MAX;
     if completions > INDEXED_MAX && has("backoffLimitPerIndex") {
         most = LARGE_INDEXED_MAX;
-        when = format!("when completions are above {INDEXED_MAX} and used with backoff limit per index");
+        when = format!(
+            "when completions are above {INDEXED_MAX} and used with backoff limit per index"
+        );
         if !has("maxFailedIndexes") {
             causes.required(
                 &path.child("maxFailedIndexes"),
@@ -166,8 +216,15 @@ fn check_mode(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             );
         }
     }
-    for name in ["parallelism", "maxFailedIndexes"].into_iter().filter(|name| number(spec, name) > most) {
-        causes.invalid(&path.child(name), number(spec, name), format!("must be less than or equal to {most} {when}"));
+    for name in ["parallelism", "maxFailedIndexes"]
+        .into_iter()
+        .filter(|name| number(spec, name) > most)
+    {
+        causes.invalid(
+            &path.child(name),
+            number(spec, name),
+            format!("must be less than or equal to {most} {when}"),
+        );
     }
 }
 
@@ -176,7 +233,11 @@ fn check_exit_codes(requirement: &Value, path: &FieldPath, causes: &mut Causes) 
     let codes = items(requirement, "values");
     let at = path.child("values");
     if codes.is_empty() {
-        return causes.invalid(&at, requirement["values"].clone(), "at least one value is required");
+        return causes.invalid(
+            &at,
+            requirement["values"].clone(),
+            "at least one value is required",
+        );
     }
     if codes.len() > CODES_MAX {
         return causes.too_many(&at, codes.len(), CODES_MAX);
@@ -196,18 +257,32 @@ fn check_exit_codes(requirement: &Value, path: &FieldPath, causes: &mut Causes) 
 
 fn check_failure_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let pod = &spec["template"]["spec"];
-    for (index, rule) in items(&spec["podFailurePolicy"], "rules").iter().enumerate().take(RULES_MAX) {
+    for (index, rule) in items(&spec["podFailurePolicy"], "rules")
+        .iter()
+        .enumerate()
+        .take(RULES_MAX)
+    {
         let at = path.child("podFailurePolicy.rules").index(index);
         if rule["action"] == "FailIndex" && spec["backoffLimitPerIndex"].is_null() {
-            causes.invalid(&at.child("action"), "FailIndex", "requires the backoffLimitPerIndex to be set");
+            causes.invalid(
+                &at.child("action"),
+                "FailIndex",
+                "requires the backoffLimitPerIndex to be set",
+            );
         }
         if let Some(name) = rule["onExitCodes"]["containerName"].as_str()
-            && !items(pod, "containers").iter().chain(items(pod, "initContainers")).any(|one| one["name"] == name)
+            && !items(pod, "containers")
+                .iter()
+                .chain(items(pod, "initContainers"))
+                .any(|one| one["name"] == name)
         {
             let why = "must be one of the container or initContainer names in the pod template";
             causes.invalid(&at.child("onExitCodes.containerName"), name, why);
         }
-        let why = match (rule["onExitCodes"].is_null(), items(rule, "onPodConditions").is_empty()) {
+        let why = match (
+            rule["onExitCodes"].is_null(),
+            items(rule, "onPodConditions").is_empty(),
+        ) {
             (false, false) => "specifying both OnExitCodes and OnPodConditions is not supported",
             (true, true) => "specifying one of OnExitCodes and OnPodConditions is required",
             _ => continue,
@@ -221,7 +296,11 @@ fn check_success_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let path = path.child("successPolicy");
     let completions = number(spec, "completions");
     if !policy.is_null() && spec["completionMode"] != "Indexed" {
-        return causes.invalid(&path, shown("batch.v1.SuccessPolicy", policy), NEEDS_INDEXES);
+        return causes.invalid(
+            &path,
+            shown("batch.v1.SuccessPolicy", policy),
+            NEEDS_INDEXES,
+        );
     }
     for (index, rule) in items(policy, "rules").iter().enumerate().take(RULES_MAX) {
         let at = path.child("rules").index(index);
@@ -229,11 +308,21 @@ fn check_success_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         let mut limits = vec![(completions, "specified completions")];
         if let Some(listed) = rule["succeededIndexes"].as_str() {
             let indexes = Indexes::parse(listed, completions).inspect_err(|why| {
-                causes.invalid(&at.child("succeededIndexes"), listed, format!("error parsing succeededIndexes: {why}"));
+                causes.invalid(
+                    &at.child("succeededIndexes"),
+                    listed,
+                    format!("error parsing succeededIndexes: {why}"),
+                );
             });
-            limits.push((indexes.unwrap_or_default().count(), "indexes in the specified succeededIndexes field"));
+            limits.push((
+                indexes.unwrap_or_default().count(),
+                "indexes in the specified succeededIndexes field",
+            ));
         } else if count.is_none() {
-            causes.required(&at, "at least one of succeededCount or succeededIndexes must be specified");
+            causes.required(
+                &at,
+                "at least one of succeededCount or succeededIndexes must be specified",
+            );
         }
         for (most, of) in limits.into_iter().filter(|(most, _)| count > Some(*most)) {
             causes.invalid(
@@ -248,7 +337,11 @@ fn check_success_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let has_policy = !spec["podFailurePolicy"].is_null();
     let replacement = text(spec, "podReplacementPolicy");
-    let supported: &[&str] = if has_policy { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
+    let supported: &[&str] = if has_policy {
+        &["Failed"]
+    } else {
+        &["Failed", "TerminatingOrFailed"]
+    };
     if !spec["podReplacementPolicy"].is_null() && !supported.contains(&replacement) {
         causes.not_supported(&path.child("podReplacementPolicy"), replacement, supported);
     }
@@ -258,7 +351,11 @@ fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         // `Always` is the default, so the client has most likely given none.
         "" | "Always" => causes.required(&at, r#"valid values: "OnFailure", "Never""#),
         "OnFailure" if has_policy => {
-            causes.invalid(&at, "OnFailure", r#"only "Never" is supported when podFailurePolicy is specified"#);
+            causes.invalid(
+                &at,
+                "OnFailure",
+                r#"only "Never" is supported when podFailurePolicy is specified"#,
+            );
         }
         other => causes.one_of(&at, other, &["OnFailure", "Never"]),
     }
@@ -270,11 +367,16 @@ fn check_completions(spec: &Value, old: &Value, path: &FieldPath, causes: &mut C
     if spec["completionMode"] != "Indexed" {
         causes.immutable(&at, completions, &old["completions"]);
     } else if ![&Value::Null, &old["completions"], &spec["parallelism"]].contains(&completions) {
-        causes.invalid(&at, completions.clone(), "can only be modified in tandem with spec.parallelism");
+        causes.invalid(
+            &at,
+            completions.clone(),
+            "can only be modified in tandem with spec.parallelism",
+        );
     }
 }
 
-/// The template is immutable. A queue may change metadata, placement and resources while the Job is suspended and runs no pod.
+/// The template is immutable. A queue may change metadata, placement and resources while the Job is
+/// suspended and runs no pod.
 fn check_template_change(job: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let template = &job["spec"]["template"];
     let before = &old["spec"]["template"];
@@ -299,6 +401,11 @@ fn check_template_change(job: &Value, old: &Value, path: &FieldPath, causes: &mu
         pod
     };
     if fixed(template) != fixed(before) {
-        causes.immutable_as(&at.child("spec"), "core.v1.PodSpec", &template["spec"], &before["spec"]);
+        causes.immutable_as(
+            &at.child("spec"),
+            "core.v1.PodSpec",
+            &template["spec"],
+            &before["spec"],
+        );
     }
 }

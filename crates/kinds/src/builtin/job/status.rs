@@ -1,4 +1,5 @@
-//! The checks of a Job's status. They hold every controller, also one of `spec.managedBy`, to the order that clients rely on.
+//! The checks of a Job's status. They hold every controller, also one of `spec.managedBy`, to the
+//! order that clients rely on.
 
 use std::collections::BTreeSet;
 
@@ -12,18 +13,31 @@ use crate::rules::{FieldRule, field};
 use crate::validation::field::{Causes, FieldPath};
 
 pub(super) fn fields() -> Vec<FieldRule> {
-    let counts = ["active", "succeeded", "failed", "ready", "terminating"].map(|name| field(name, [Nonnegative]));
+    let counts = ["active", "succeeded", "failed", "ready", "terminating"]
+        .map(|name| field(name, [Nonnegative]));
     vec![
         field("status", [Fields(counts.into())]),
         field("status.uncountedTerminatedPods", [Code(check_uncounted)]),
-        field("", [Code(check_conditions), Code(check_fields), Code(check_indexes), Change(check_change)]),
+        field(
+            "",
+            [
+                Code(check_conditions),
+                Code(check_fields),
+                Code(check_indexes),
+                Change(check_change),
+            ],
+        ),
     ]
 }
 
 fn check_uncounted(pods: &Value, path: &FieldPath, causes: &mut Causes) {
     let mut seen = BTreeSet::new();
     for list in ["succeeded", "failed"] {
-        for (index, uid) in items(pods, list).iter().filter_map(Value::as_str).enumerate() {
+        for (index, uid) in items(pods, list)
+            .iter()
+            .filter_map(Value::as_str)
+            .enumerate()
+        {
             if uid.is_empty() {
                 causes.invalid(&path.child(list).index(index), uid, "must not be empty");
             } else if !seen.insert(uid) {
@@ -37,15 +51,36 @@ fn check_conditions(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let [complete, failed, met, target] =
         ["Complete", "Failed", "SuccessCriteriaMet", "FailureTarget"].map(|name| holds(job, name));
     for (is_wrong, what) in [
-        (complete && failed, "Complete=True and Failed=true conditions"),
-        (complete && target, "Complete=True and FailureTarget=true conditions"),
-        (failed && !target, "Failed=True condition without the FailureTarget=true condition"),
-        (complete && !met, "Complete=True condition without the SuccessCriteriaMet=true condition"),
-        (met && failed, "SuccessCriteriaMet=True and Failed=true conditions"),
-        (met && target, "SuccessCriteriaMet=True and FailureTarget=true conditions"),
+        (
+            complete && failed,
+            "Complete=True and Failed=true conditions",
+        ),
+        (
+            complete && target,
+            "Complete=True and FailureTarget=true conditions",
+        ),
+        (
+            failed && !target,
+            "Failed=True condition without the FailureTarget=true condition",
+        ),
+        (
+            complete && !met,
+            "Complete=True condition without the SuccessCriteriaMet=true condition",
+        ),
+        (
+            met && failed,
+            "SuccessCriteriaMet=True and Failed=true conditions",
+        ),
+        (
+            met && target,
+            "SuccessCriteriaMet=True and FailureTarget=true conditions",
+        ),
     ] {
         if is_wrong {
-            causes.invalid_without_value(&path.child("status.conditions"), &format!("cannot set {what}"));
+            causes.invalid_without_value(
+                &path.child("status.conditions"),
+                &format!("cannot set {what}"),
+            );
         }
     }
 }
@@ -59,24 +94,51 @@ fn check_fields(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let complete = holds(job, "Complete");
     let finished = complete || holds(job, "Failed");
     if complete && end.is_none() {
-        causes.required(&path.child("completionTime"), "completionTime is required for Complete jobs");
+        causes.required(
+            &path.child("completionTime"),
+            "completionTime is required for Complete jobs",
+        );
     }
     if finished && start.is_none() && !(spec["suspend"] == true && spec["completions"] == 0) {
-        causes.required(&path.child("startTime"), "startTime is required for finished job");
+        causes.required(
+            &path.child("startTime"),
+            "startTime is required for finished job",
+        );
     }
-    let uncounted =
-        ["succeeded", "failed"].iter().any(|list| !items(&status["uncountedTerminatedPods"], list).is_empty());
+    let uncounted = ["succeeded", "failed"]
+        .iter()
+        .any(|list| !items(&status["uncountedTerminatedPods"], list).is_empty());
     for (name, is_wrong, why) in [
         (
             "completionTime",
             end.is_some() && !complete,
             "cannot set completionTime when there is no Complete=True condition",
         ),
-        ("completionTime", end.is_some() && end < start, "must be equal to or after `startTime`"),
-        ("active", finished && number(status, "active") > 0, "active>0 is invalid for finished job"),
-        ("terminating", finished && number(status, "terminating") > 0, "terminating>0 is invalid for finished job"),
-        ("uncountedTerminatedPods", finished && uncounted, "must be empty for finished job"),
-        ("ready", number(status, "ready") > number(status, "active"), "cannot set more ready pods than active"),
+        (
+            "completionTime",
+            end.is_some() && end < start,
+            "must be equal to or after `startTime`",
+        ),
+        (
+            "active",
+            finished && number(status, "active") > 0,
+            "active>0 is invalid for finished job",
+        ),
+        (
+            "terminating",
+            finished && number(status, "terminating") > 0,
+            "terminating>0 is invalid for finished job",
+        ),
+        (
+            "uncountedTerminatedPods",
+            finished && uncounted,
+            "must be empty for finished job",
+        ),
+        (
+            "ready",
+            number(status, "ready") > number(status, "active"),
+            "cannot set more ready pods than active",
+        ),
         (
             "completedIndexes",
             !text(status, "completedIndexes").is_empty() && spec["completionMode"] != "Indexed",
@@ -100,7 +162,11 @@ fn check_indexes(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let [completed, failed] = ["completedIndexes", "failedIndexes"].map(|name| {
         Indexes::parse(text(status, name), number(&job["spec"], "completions"))
             .inspect_err(|why| {
-                causes.invalid(&path.child(name), text(status, name), format!("error parsing {name}: {why}"));
+                causes.invalid(
+                    &path.child(name),
+                    text(status, name),
+                    format!("error parsing {name}: {why}"),
+                );
             })
             .unwrap_or_default()
     });
@@ -126,16 +192,34 @@ fn check_change(job: &Value, old: &Value, path: &FieldPath, causes: &mut Causes)
         }
     }
     // An Indexed Job that shrinks loses the successes of its highest indexes.
-    let rising: &[&str] =
-        if job["spec"]["completionMode"] == "Indexed" { &["failed"] } else { &["failed", "succeeded"] };
-    for name in rising.iter().filter(|name| number(status, name) < number(before, name)) {
-        causes.invalid(&path.child(name), number(status, name), format!("cannot decrease the {name} counter"));
+    let rising: &[&str] = if job["spec"]["completionMode"] == "Indexed" {
+        &["failed"]
+    } else {
+        &["failed", "succeeded"]
+    };
+    for name in rising
+        .iter()
+        .filter(|name| number(status, name) < number(before, name))
+    {
+        causes.invalid(
+            &path.child(name),
+            number(status, name),
+            format!("cannot decrease the {name} counter"),
+        );
     }
     if !before["completionTime"].is_null() {
-        causes.immutable(&path.child("completionTime"), &status["completionTime"], &before["completionTime"]);
+        causes.immutable(
+            &path.child("completionTime"),
+            &status["completionTime"],
+            &before["completionTime"],
+        );
     }
     let may_restart = job["spec"]["suspend"] == true || holds(old, "Suspended");
-    if !before["startTime"].is_null() && status["startTime"] != before["startTime"] && !may_restart {
-        causes.required(&path.child("startTime"), "startTime cannot be removed for unsuspended job");
+    if !before["startTime"].is_null() && status["startTime"] != before["startTime"] && !may_restart
+    {
+        causes.required(
+            &path.child("startTime"),
+            "startTime cannot be removed for unsuspended job",
+        );
     }
 }

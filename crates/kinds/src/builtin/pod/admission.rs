@@ -1,6 +1,8 @@
-//! The admission of a new pod: service account, priority, runtime class, tolerations, region and zone.
+//! The admission of a new pod: service account, priority, runtime class, tolerations, region and
+//! zone.
 //!
-//! Sources: Kubernetes' admission plugins ServiceAccount, Priority, DefaultTolerationSeconds, RuntimeClass and PodTopologyLabels.
+//! Sources: Kubernetes' admission plugins ServiceAccount, Priority, DefaultTolerationSeconds,
+//! RuntimeClass and PodTopologyLabels.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -19,12 +21,16 @@ use crate::validation::field::same;
 const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// How the names of volumes that hold them start.
 const TOKEN_VOLUME: &str = "kube-api-access-";
-/// The lifetime of a token in seconds: an hour and seven seconds, by which they are told from others.
+/// The lifetime of a token in seconds: an hour and seven seconds, by which they are told from
+/// others.
 const TOKEN_SECONDS: i64 = 3607;
 /// Pods that a node runs from a file of its own carry this annotation and are left as they are.
 const MIRROR: &str = "kubernetes.io/config.mirror";
 /// Labels that a pod gets from its node, so that its containers can read them.
-const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
+const TOPOLOGY: [&str; 2] = [
+    "topology.kubernetes.io/region",
+    "topology.kubernetes.io/zone",
+];
 
 /// Admits a new pod, or says why not.
 pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
@@ -42,10 +48,13 @@ pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Resul
 
 /// Gives an object the region and the zone of a node, unless it has other ones.
 pub fn add_topology(view: &View, node: &str, object: &mut Value) {
-    let Some(node) = view.object(&ObjectKey::new(resources::NODES, "", node)) else { return };
+    let Some(node) = view.object(&ObjectKey::new(resources::NODES, "", node)) else {
+        return;
+    };
     for name in TOPOLOGY {
         if let Some(value) = node.metadata().labels.get(name)
-            && let Some(labels) = object_mut(object, "metadata").and_then(|metadata| object_mut(metadata, "labels"))
+            && let Some(labels) =
+                object_mut(object, "metadata").and_then(|metadata| object_mut(metadata, "labels"))
             && labels.get(name).is_none()
         {
             set(labels, name, value.as_str());
@@ -56,13 +65,23 @@ pub fn add_topology(view: &View, node: &str, object: &mut Value) {
 fn forbidden(pod: &Value, why: impl Display) -> Status {
     let meta = &pod["metadata"];
     let name = [text(meta, "name"), text(meta, "generateName"), "Unknown"];
-    let name = name.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
+    let name = name
+        .into_iter()
+        .find(|name| !name.is_empty())
+        .unwrap_or_default();
     Status::forbidden(&resources::PODS, name, why)
 }
 
 /// The value of an object, in the namespace of the pod where there is one.
-fn look_up(context: &StrategyContext<'_>, resource: GroupResource, namespace: &str, name: &str) -> Option<Arc<Value>> {
-    context.view.typed(&ObjectKey::new(resource, namespace, name))
+fn look_up(
+    context: &StrategyContext<'_>,
+    resource: GroupResource,
+    namespace: &str,
+    name: &str,
+) -> Option<Arc<Value>> {
+    context
+        .view
+        .typed(&ObjectKey::new(resource, namespace, name))
 }
 
 /// Whether a new pod needs the ServiceAccount `default`, and its namespace has none.
@@ -70,7 +89,13 @@ pub fn lacks_default_account(view: &View, pod: &Value) -> bool {
     let namespace = text(&pod["metadata"], "namespace");
     matches!(text(&pod["spec"], "serviceAccountName"), "" | "default")
         && pod["metadata"]["annotations"].get(MIRROR).is_none()
-        && view.object(&ObjectKey::new(resources::SERVICE_ACCOUNTS, namespace, "default")).is_none()
+        && view
+            .object(&ObjectKey::new(
+                resources::SERVICE_ACCOUNTS,
+                namespace,
+                "default",
+            ))
+            .is_none()
 }
 
 fn admit_service_account(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
@@ -78,7 +103,10 @@ fn admit_service_account(context: &mut StrategyContext<'_>, pod: &mut Value) -> 
         if text(&pod["spec"], "serviceAccountName").is_empty() {
             return Ok(());
         }
-        return Err(forbidden(pod, "a mirror pod may not reference service accounts"));
+        return Err(forbidden(
+            pod,
+            "a mirror pod may not reference service accounts",
+        ));
     }
     if text(&pod["spec"], "serviceAccountName").is_empty() {
         set(&mut pod["spec"], "serviceAccountName", "default");
@@ -86,12 +114,17 @@ fn admit_service_account(context: &mut StrategyContext<'_>, pod: &mut Value) -> 
     let namespace = text(&pod["metadata"], "namespace").to_owned();
     let name = text(&pod["spec"], "serviceAccountName").to_owned();
     let Some(account) = look_up(context, resources::SERVICE_ACCOUNTS, &namespace, &name) else {
-        let why = format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found");
+        let why = format!(
+            "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
+        );
         return Err(forbidden(pod, why));
     };
     let spec = &mut pod["spec"];
     let wants = spec["automountServiceAccountToken"].as_bool();
-    if wants.or(account["automountServiceAccountToken"].as_bool()).unwrap_or(true) {
+    if wants
+        .or(account["automountServiceAccountToken"].as_bool())
+        .unwrap_or(true)
+    {
         mount_token(spec, context.rng);
     }
     if items(spec, "imagePullSecrets").is_empty() {
@@ -105,14 +138,24 @@ fn admit_service_account(context: &mut StrategyContext<'_>, pod: &mut Value) -> 
 
 /// Mounts the account's token into every container that has nothing else at its place.
 fn mount_token(spec: &mut Value, rng: &mut Rng) {
-    let existing = items(spec, "volumes").iter().map(|volume| text(volume, "name"));
-    let existing = existing.into_iter().find(|name| name.starts_with(TOKEN_VOLUME)).map(str::to_owned);
-    let name = existing.clone().unwrap_or_else(|| format!("{TOKEN_VOLUME}{}", rng.name_suffix(5)));
+    let existing = items(spec, "volumes")
+        .iter()
+        .map(|volume| text(volume, "name"));
+    let existing = existing
+        .into_iter()
+        .find(|name| name.starts_with(TOKEN_VOLUME))
+        .map(str::to_owned);
+    let name = existing
+        .clone()
+        .unwrap_or_else(|| format!("{TOKEN_VOLUME}{}", rng.name_suffix(5)));
     let mount = || json!({"name": name, "readOnly": true, "mountPath": TOKEN_PATH});
     let mut mounted = false;
     for list in ["initContainers", "containers"] {
         for container in items_mut(spec, list) {
-            if items(container, "volumeMounts").iter().all(|mount| mount["mountPath"] != TOKEN_PATH) {
+            if items(container, "volumeMounts")
+                .iter()
+                .all(|mount| mount["mountPath"] != TOKEN_PATH)
+            {
                 push(container, "volumeMounts", mount());
                 mounted = true;
             }
@@ -142,12 +185,18 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
     } else {
         let class = look_up(context, resources::PRIORITY_CLASSES, "", name)
             .or_else(|| priority_class::built_in(name).map(Arc::new));
-        Some(class.ok_or_else(|| forbidden(pod, format!("no PriorityClass with name {name} was found")))?)
+        Some(class.ok_or_else(|| {
+            forbidden(pod, format!("no PriorityClass with name {name} was found"))
+        })?)
     };
     let (class_name, priority, policy) = match &class {
         Some(class) => {
             let policy = text(class, "preemptionPolicy");
-            (text(&class["metadata"], "name"), class["value"].as_i64().unwrap_or(0), policy)
+            (
+                text(&class["metadata"], "name"),
+                class["value"].as_i64().unwrap_or(0),
+                policy,
+            )
         }
         None => ("", 0, "PreemptLowerPriority"),
     };
@@ -159,7 +208,10 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
         );
         return Err(forbidden(pod, why));
     }
-    if let Some(given) = spec["preemptionPolicy"].as_str().filter(|given| !policy.is_empty() && *given != policy) {
+    if let Some(given) = spec["preemptionPolicy"]
+        .as_str()
+        .filter(|given| !policy.is_empty() && *given != policy)
+    {
         let why = format!(
             "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; priority admission \
              controller computed {policy} from the given PriorityClass name"
@@ -177,11 +229,15 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
     Ok(())
 }
 
-/// A pod tolerates a failing node for a while, unless it says otherwise: when it is created, and whenever it changes.
+/// A pod tolerates a failing node for a while, unless it says otherwise: when it is created, and
+/// whenever it changes.
 pub(super) fn add_default_tolerations(context: &StrategyContext<'_>, pod: &mut Value) {
     let seconds = context.view.settings().pod_toleration_seconds;
     let spec = &mut pod["spec"];
-    for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
+    for key in [
+        "node.kubernetes.io/not-ready",
+        "node.kubernetes.io/unreachable",
+    ] {
         let tolerates = |toleration: &Value| {
             let taint = text(toleration, "key");
             let effect = text(toleration, "effect");
@@ -200,13 +256,21 @@ fn admit_runtime_class(context: &StrategyContext<'_>, pod: &mut Value) -> Result
         None => Arc::default(),
         Some(name) => match look_up(context, resources::RUNTIME_CLASSES, "", name) {
             Some(class) => class,
-            None => return Err(forbidden(pod, format!("pod rejected: RuntimeClass {name:?} not found"))),
+            None => {
+                return Err(forbidden(
+                    pod,
+                    format!("pod rejected: RuntimeClass {name:?} not found"),
+                ));
+            }
         },
     };
     admit_overhead(&class["overhead"]["podFixed"], pod)?;
     for (key, value) in entries(&class["scheduling"], "nodeSelector") {
         let wanted = value.as_str().unwrap_or_default();
-        if let Some(given) = pod["spec"]["nodeSelector"][key.as_str()].as_str().filter(|given| *given != wanted) {
+        if let Some(given) = pod["spec"]["nodeSelector"][key.as_str()]
+            .as_str()
+            .filter(|given| *given != wanted)
+        {
             let why = format!(
                 "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {wanted}; pod.spec.nodeSelector[{key}] = {given}"
             );
@@ -229,11 +293,15 @@ fn admit_overhead(fixed: &Value, pod: &mut Value) -> Result<(), Status> {
         if none_given {
             return Ok(());
         }
-        let why = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
+        let why =
+            "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
         return Err(forbidden(pod, why));
     }
     if !none_given && given != fixed {
-        return Err(forbidden(pod, "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead"));
+        return Err(forbidden(
+            pod,
+            "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead",
+        ));
     }
     set(&mut pod["spec"], "overhead", fixed.clone());
     Ok(())

@@ -10,10 +10,12 @@ use coracle_api::resources::LIMIT_RANGES;
 use coracle_store::View;
 use serde_json::Value;
 
-/// The most default requests, and default limits, of all ranges of a namespace. Every container gets a copy of them.
+/// The most default requests, and default limits, of all ranges of a namespace. Every container
+/// gets a copy of them.
 const DEFAULTS_MAX: usize = 64;
 
-/// Gives the containers of a new pod the requests and limits that they lack. The error says why the pod is forbidden.
+/// Gives the containers of a new pod the requests and limits that they lack. The error says why the
+/// pod is forbidden.
 pub(super) fn default_pod(view: &View, pod: &mut Value) -> Result<(), String> {
     let stored = view.list(&LIMIT_RANGES, Some(text(&pod["metadata"], "namespace")));
     let ranges: Vec<Arc<Value>> = stored.filter_map(|range| view.decode(range)).collect();
@@ -22,15 +24,28 @@ pub(super) fn default_pod(view: &View, pod: &mut Value) -> Result<(), String> {
     }
     let defaults = [("defaultRequest", "request"), ("default", "limit")].map(|(field, word)| {
         // Reversed, so that the first range wins.
-        let limits = ranges.iter().rev().flat_map(|range| items(&range["spec"], "limits"));
-        let amounts = limits.filter(|item| item["type"] == "Container").flat_map(|item| entries(item, field));
+        let limits = ranges
+            .iter()
+            .rev()
+            .flat_map(|range| items(&range["spec"], "limits"));
+        let amounts = limits
+            .filter(|item| item["type"] == "Container")
+            .flat_map(|item| entries(item, field));
         (word, amounts.collect::<BTreeMap<_, _>>())
     });
-    if defaults.iter().any(|(_, amounts)| amounts.len() > DEFAULTS_MAX) {
-        return Err(format!("the LimitRanges of the namespace have defaults for more than {DEFAULTS_MAX} resources"));
+    if defaults
+        .iter()
+        .any(|(_, amounts)| amounts.len() > DEFAULTS_MAX)
+    {
+        return Err(format!(
+            "the LimitRanges of the namespace have defaults for more than {DEFAULTS_MAX} resources"
+        ));
     }
     let mut notes = Vec::new();
-    for (containers, kind) in [("containers", "container"), ("initContainers", "init container")] {
+    for (containers, kind) in [
+        ("containers", "container"),
+        ("initContainers", "init container"),
+    ] {
         for container in items_mut(&mut pod["spec"], containers) {
             for (word, amounts) in defaults.iter().filter(|(_, amounts)| !amounts.is_empty()) {
                 let list = &mut container["resources"][format!("{word}s")];
@@ -42,7 +57,11 @@ pub(super) fn default_pod(view: &View, pod: &mut Value) -> Result<(), String> {
                     }
                 }
                 if !added.is_empty() {
-                    notes.push(format!("{} {word} for {kind} {}", added.join(", "), text(container, "name")));
+                    notes.push(format!(
+                        "{} {word} for {kind} {}",
+                        added.join(", "),
+                        text(container, "name")
+                    ));
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! `matchLabelKeys` and `mismatchLabelKeys`: the pod's own labels, written into the selectors of its affinity and spread.
+//! `matchLabelKeys` and `mismatchLabelKeys`: the pod's own labels, written into the selectors of
+//! its affinity and spread.
 
 use coracle_api::json::{items, items_mut, present_mut, push};
 use serde_json::{Value, json};
@@ -6,12 +7,16 @@ use serde_json::{Value, json};
 /// Writes the values of a new pod's labels into the selectors that name their keys.
 pub(super) fn resolve(pod: &mut Value) {
     let labels = pod["metadata"]["labels"].clone();
-    let Some(spec) = present_mut(pod, "spec") else { return };
+    let Some(spec) = present_mut(pod, "spec") else {
+        return;
+    };
     for constraint in items_mut(spec, "topologySpreadConstraints") {
         extend(constraint, &labels);
     }
     for kind in ["podAffinity", "podAntiAffinity"] {
-        let Some(affinity) = present_mut(spec, "affinity").and_then(|affinity| present_mut(affinity, kind)) else {
+        let Some(affinity) =
+            present_mut(spec, "affinity").and_then(|affinity| present_mut(affinity, kind))
+        else {
             continue;
         };
         for term in items_mut(affinity, "requiredDuringSchedulingIgnoredDuringExecution") {
@@ -34,7 +39,11 @@ fn extend(term: &mut Value, labels: &Value) {
     for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
         for key in items(term, list).iter().filter_map(Value::as_str) {
             // Validation refuses a longer value later. Until then each key would copy it.
-            if let Some(value) = labels.get(key).and_then(Value::as_str).filter(|value| value.len() <= 63) {
+            if let Some(value) = labels
+                .get(key)
+                .and_then(Value::as_str)
+                .filter(|value| value.len() <= 63)
+            {
                 added.push(json!({"key": key, "operator": operator, "values": [value]}));
             }
         }
@@ -58,9 +67,16 @@ mod tests {
         let app = json!({"key": "app", "operator": "In", "values": ["web"]});
         let tier = json!({"key": "tier", "operator": "NotIn", "values": ["a"]});
         let constraints = &pod["spec"]["topologySpreadConstraints"];
-        assert_eq!(constraints[0]["labelSelector"], json!({"matchExpressions": [app]}));
+        assert_eq!(
+            constraints[0]["labelSelector"],
+            json!({"matchExpressions": [app]})
+        );
         assert_eq!(constraints[1].get("labelSelector"), None);
-        let term = &pod["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][0];
-        assert_eq!(term["labelSelector"]["matchExpressions"], json!([app, tier]));
+        let term = &pod["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+            [0];
+        assert_eq!(
+            term["labelSelector"]["matchExpressions"],
+            json!([app, tier])
+        );
     }
 }

@@ -10,7 +10,8 @@ use super::update;
 use crate::qos;
 use crate::validation::field::{Causes, FieldPath, same};
 
-/// Discards all changes but those of resources and resize policies. Other names or numbers of containers stay for [`check`] to refuse.
+/// Discards all changes but those of resources and resize policies. Other names or numbers of
+/// containers stay for [`check`] to refuse.
 pub(super) fn keep_resources_only(object: &mut Value, old: &Value) {
     let asked = object["spec"].take();
     update::restore_all(object, old);
@@ -32,7 +33,11 @@ pub(super) fn keep_resources_only(object: &mut Value, old: &Value) {
 pub(super) fn check(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     let class = qos::class_of(old);
     if qos::class_of(new) != class {
-        causes.invalid(path, class, "Pod QOS Class may not change as a result of resizing");
+        causes.invalid(
+            path,
+            class,
+            "Pod QOS Class may not change as a result of resizing",
+        );
     }
     check_removal(new, old, path, causes);
     let mut changes_others = changes_fixed(new, old);
@@ -41,7 +46,10 @@ pub(super) fn check(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cau
         let old = items(old, list);
         let path = path.child(list);
         if new.len() != old.len() {
-            causes.forbidden(&path, &format!("{list} may not be added or removed on resize"));
+            causes.forbidden(
+                &path,
+                &format!("{list} may not be added or removed on resize"),
+            );
             continue;
         }
         for (index, (new, old)) in new.iter().zip(old).enumerate() {
@@ -62,8 +70,12 @@ pub(super) fn check(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cau
 /// A container or a spec keeps each request and limit that it has.
 fn check_removal(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     for list in ["requests", "limits"] {
-        if entries(&old["resources"], list).any(|(name, _)| new["resources"][list][name].is_null()) {
-            causes.forbidden(&path.children(&["resources", list]), &format!("resource {list} cannot be removed"));
+        if entries(&old["resources"], list).any(|(name, _)| new["resources"][list][name].is_null())
+        {
+            causes.forbidden(
+                &path.children(&["resources", list]),
+                &format!("resource {list} cannot be removed"),
+            );
         }
     }
 }

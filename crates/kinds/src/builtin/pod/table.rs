@@ -14,8 +14,16 @@ use crate::{descriptions, table};
 
 pub(super) const COLUMNS: &[Column] = &[
     NAME,
-    column("Ready", "string", "The aggregate readiness state of this pod for accepting traffic."),
-    column("Status", "string", "The aggregate status of the containers in this pod."),
+    column(
+        "Ready",
+        "string",
+        "The aggregate readiness state of this pod for accepting traffic.",
+    ),
+    column(
+        "Status",
+        "string",
+        "The aggregate status of the containers in this pod.",
+    ),
     column(
         "Restarts",
         "string",
@@ -36,22 +44,40 @@ const CONTAINER_STATUS: Fields = Fields::Only(&[
     ("started", Fields::All),
     ("restartCount", Fields::All),
     ("state", STATE),
-    ("lastState", Fields::Only(&[("terminated", Fields::Only(&[("finishedAt", Fields::All)]))])),
+    (
+        "lastState",
+        Fields::Only(&[("terminated", Fields::Only(&[("finishedAt", Fields::All)]))]),
+    ),
 ]);
 
 const STATE: Fields = Fields::Only(&[
     ("running", Fields::Only(&[])),
     ("waiting", Fields::Only(&[("reason", Fields::All)])),
-    ("terminated", Fields::Only(&[("reason", Fields::All), ("exitCode", Fields::All), ("signal", Fields::All)])),
+    (
+        "terminated",
+        Fields::Only(&[
+            ("reason", Fields::All),
+            ("exitCode", Fields::All),
+            ("signal", Fields::All),
+        ]),
+    ),
 ]);
 
-const CONDITION: Fields = Fields::Only(&[("type", Fields::All), ("status", Fields::All), ("reason", Fields::All)]);
+const CONDITION: Fields = Fields::Only(&[
+    ("type", Fields::All),
+    ("status", Fields::All),
+    ("reason", Fields::All),
+]);
 
 /// The fields that a pod's row reads.
 pub(super) const FIELDS: Fields = Fields::Only(&[
     (
         "metadata",
-        Fields::Only(&[("name", Fields::All), ("creationTimestamp", Fields::All), ("deletionTimestamp", Fields::All)]),
+        Fields::Only(&[
+            ("name", Fields::All),
+            ("creationTimestamp", Fields::All),
+            ("deletionTimestamp", Fields::All),
+        ]),
     ),
     (
         "spec",
@@ -94,7 +120,9 @@ pub(super) fn row(pod: &Value, now: Now) -> Row {
         readiness_gates(pod).into(),
     ]);
     if let Some((reason, message)) = completion(text(status, "phase")) {
-        row.conditions = vec![json!({"type": "Completed", "status": "True", "reason": reason, "message": message})];
+        row.conditions = vec![
+            json!({"type": "Completed", "status": "True", "reason": reason, "message": message}),
+        ];
     }
     row
 }
@@ -112,14 +140,20 @@ fn readiness_gates(pod: &Value) -> String {
     if gates.is_empty() {
         return "<none>".into();
     }
-    let open = gates.iter().filter(|gate| condition(pod, text(gate, "conditionType")) == "True").count();
+    let open = gates
+        .iter()
+        .filter(|gate| condition(pod, text(gate, "conditionType")) == "True")
+        .count();
     format!("{open}/{}", gates.len())
 }
 
 /// The status of a condition, empty where there is none.
 fn condition<'a>(pod: &'a Value, kind: &str) -> &'a str {
     let conditions = items(&pod["status"], "conditions");
-    conditions.iter().find(|condition| text(condition, "type") == kind).map_or("", |found| text(found, "status"))
+    conditions
+        .iter()
+        .find(|condition| text(condition, "type") == kind)
+        .map_or("", |found| text(found, "status"))
 }
 
 /// Restarts, and the end of the latest instance that was restarted.
@@ -133,7 +167,9 @@ impl Restarts {
     fn add(&mut self, container: &Value) {
         self.count += container["restartCount"].as_i64().unwrap_or(0);
         let ended = container["lastState"]["terminated"]["finishedAt"].as_str();
-        self.last = self.last.max(ended.and_then(|text| Timestamp::parse(text).ok()));
+        self.last = self
+            .last
+            .max(ended.and_then(|text| Timestamp::parse(text).ok()));
     }
 }
 
@@ -150,15 +186,18 @@ impl Summary {
     fn of(pod: &Value) -> Self {
         let spec = &pod["spec"];
         let status = &pod["status"];
-        let sidecars =
-            items(spec, "initContainers").iter().filter(|container| Container(container).is_sidecar()).count();
+        let sidecars = items(spec, "initContainers")
+            .iter()
+            .filter(|container| Container(container).is_sidecar())
+            .count();
         let mut summary = Self {
             ready: 0,
             total: items(spec, "containers").len() + sidecars,
             reason: or(text(status, "reason"), text(status, "phase")).to_owned(),
             restarts: Restarts::default(),
         };
-        let gated = |c: &Value| text(c, "type") == "PodScheduled" && text(c, "reason") == "SchedulingGated";
+        let gated =
+            |c: &Value| text(c, "type") == "PodScheduled" && text(c, "reason") == "SchedulingGated";
         if items(status, "conditions").iter().any(gated) {
             summary.reason = "SchedulingGated".into();
         }
@@ -177,13 +216,19 @@ impl Summary {
         summary
     }
 
-    /// Looks at the init containers up to the first that is not done; gives whether there is one, and the sidecars' restarts.
+    /// Looks at the init containers up to the first that is not done; gives whether there is one,
+    /// and the sidecars' restarts.
     fn count_init_containers(&mut self, pod: &Value) -> (bool, Restarts) {
         let specs = items(&pod["spec"], "initContainers");
         let mut sidecar_restarts = Restarts::default();
-        for (index, container) in items(&pod["status"], "initContainerStatuses").iter().enumerate() {
+        for (index, container) in items(&pod["status"], "initContainerStatuses")
+            .iter()
+            .enumerate()
+        {
             self.restarts.add(container);
-            let spec = specs.iter().find(|spec| text(spec, "name") == text(container, "name"));
+            let spec = specs
+                .iter()
+                .find(|spec| text(spec, "name") == text(container, "name"));
             let sidecar = spec.map(Container).is_some_and(Container::is_sidecar);
             if sidecar {
                 sidecar_restarts.add(container);
@@ -242,8 +287,14 @@ impl Summary {
 
     fn restarts_cell(&self, now: Now) -> String {
         match self.restarts {
-            Restarts { count, last: Some(last) } if count != 0 => {
-                format!("{count} ({} ago)", human_duration(now.wall.saturating_since(last)))
+            Restarts {
+                count,
+                last: Some(last),
+            } if count != 0 => {
+                format!(
+                    "{count} ({} ago)",
+                    human_duration(now.wall.saturating_since(last))
+                )
             }
             Restarts { count, .. } => count.to_string(),
         }
@@ -286,8 +337,14 @@ mod tests {
 
     #[test]
     fn a_pod_is_pending_until_its_containers_say_more() {
-        assert_eq!(shown(&pod(json!({"phase": "Pending"}))), ["0/1", "Pending", "0"]);
-        let creating = with_state("Pending", json!({"waiting": {"reason": "ContainerCreating"}}));
+        assert_eq!(
+            shown(&pod(json!({"phase": "Pending"}))),
+            ["0/1", "Pending", "0"]
+        );
+        let creating = with_state(
+            "Pending",
+            json!({"waiting": {"reason": "ContainerCreating"}}),
+        );
         assert_eq!(shown(&creating), ["0/1", "ContainerCreating", "0"]);
         let running = with_state("Running", json!({"running": {}}));
         assert_eq!(shown(&running), ["1/1", "Running", "0"]);
@@ -295,9 +352,11 @@ mod tests {
 
     #[test]
     fn a_crash_loop_shows_its_restarts_and_when_the_last_one_was() {
-        let looping = pod(json!({"phase": "Running", "containerStatuses": [{"name": "a", "restartCount": 3,
+        let looping = pod(
+            json!({"phase": "Running", "containerStatuses": [{"name": "a", "restartCount": 3,
             "state": {"waiting": {"reason": "CrashLoopBackOff"}},
-            "lastState": {"terminated": {"exitCode": 1, "finishedAt": "2026-11-22T10:26:34Z"}}}]}));
+            "lastState": {"terminated": {"exitCode": 1, "finishedAt": "2026-11-22T10:26:34Z"}}}]}),
+        );
         assert_eq!(shown(&looping), ["0/1", "CrashLoopBackOff", "3 (5m ago)"]);
     }
 
@@ -309,21 +368,26 @@ mod tests {
             (json!({"exitCode": 3}), "ExitCode:3"),
             (json!({"exitCode": 137, "signal": 9}), "Signal:9"),
         ] {
-            assert_eq!(shown(&with_state("Running", json!({"terminated": ended})))[1], status);
+            assert_eq!(
+                shown(&with_state("Running", json!({"terminated": ended})))[1],
+                status
+            );
         }
     }
 
     #[test]
     fn a_completed_container_does_not_hide_a_running_one() {
-        let mut mixed =
-            pod(json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}], "containerStatuses": [
+        let mut mixed = pod(
+            json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}], "containerStatuses": [
             {"name": "a", "state": {"terminated": {"reason": "Completed"}}},
-            {"name": "b", "ready": true, "state": {"running": {}}}]}));
+            {"name": "b", "ready": true, "state": {"running": {}}}]}),
+        );
         mixed["spec"]["containers"] = json!([{"name": "a"}, {"name": "b"}]);
         assert_eq!(shown(&mixed), ["1/2", "Running", "0"]);
         mixed["status"]["conditions"] = json!([]);
         assert_eq!(shown(&mixed)[1], "NotReady");
-        mixed["status"]["containerStatuses"][1]["state"] = json!({"terminated": {"reason": "Error", "exitCode": 1}});
+        mixed["status"]["containerStatuses"][1]["state"] =
+            json!({"terminated": {"reason": "Error", "exitCode": 1}});
         assert_eq!(shown(&mixed)[1], "Error");
     }
 
@@ -338,9 +402,11 @@ mod tests {
         state["restartCount"] = 2.into();
         state["state"] = json!({"waiting": {"reason": "CrashLoopBackOff"}});
         assert_eq!(shown(&initializing), ["0/1", "Init:CrashLoopBackOff", "2"]);
-        initializing["status"]["initContainerStatuses"][0]["state"] = json!({"terminated": {"exitCode": 2}});
+        initializing["status"]["initContainerStatuses"][0]["state"] =
+            json!({"terminated": {"exitCode": 2}});
         assert_eq!(shown(&initializing)[1], "Init:ExitCode:2");
-        initializing["status"]["initContainerStatuses"][0]["state"] = json!({"terminated": {"exitCode": 0}});
+        initializing["status"]["initContainerStatuses"][0]["state"] =
+            json!({"terminated": {"exitCode": 0}});
         assert_eq!(shown(&initializing), ["0/1", "PodInitializing", "0"]);
     }
 
@@ -348,8 +414,7 @@ mod tests {
     fn a_sidecar_counts_among_the_containers() {
         let mut pod = with_state("Running", json!({"running": {}}));
         pod["spec"]["initContainers"] = json!([{"name": "s", "restartPolicy": "Always"}]);
-        pod["status"]["initContainerStatuses"] =
-            json!([{"name": "s", "started": true, "ready": true, "restartCount": 1, "state": {"running": {}}}]);
+        pod["status"]["initContainerStatuses"] = json!([{"name": "s", "started": true, "ready": true, "restartCount": 1, "state": {"running": {}}}]);
         assert_eq!(shown(&pod), ["2/2", "Running", "1"]);
     }
 
@@ -374,7 +439,10 @@ mod tests {
     fn the_wide_cells_are_none_or_what_is_known() {
         let mut pod = pod(json!({"phase": "Succeeded"}));
         let none = json!(["<none>", "<none>", "<none>", "<none>"]);
-        assert_eq!(cells(&rules(), &pod).as_array().unwrap()[5..], none.as_array().unwrap()[..]);
+        assert_eq!(
+            cells(&rules(), &pod).as_array().unwrap()[5..],
+            none.as_array().unwrap()[..]
+        );
         let condition = json!({"type": "Completed", "status": "True", "reason": "Succeeded", "message": "The pod has completed successfully."});
         assert_eq!(row(&pod, now()).conditions, [condition]);
         pod["spec"]["readinessGates"] = json!([{"conditionType": "a"}, {"conditionType": "b"}]);
@@ -382,6 +450,9 @@ mod tests {
         pod["status"]["podIPs"] = json!([{"ip": "10.42.0.2"}]);
         pod["status"]["conditions"] = json!([{"type": "a", "status": "True"}]);
         let known = json!(["10.42.0.2", "n", "<none>", "1/2"]);
-        assert_eq!(cells(&rules(), &pod).as_array().unwrap()[5..], known.as_array().unwrap()[..]);
+        assert_eq!(
+            cells(&rules(), &pod).as_array().unwrap()[5..],
+            known.as_array().unwrap()[..]
+        );
     }
 }

@@ -6,7 +6,10 @@ use crate::testing::{World, texts};
 
 fn account(extra: &Value) -> Value {
     let mut account = json!({"metadata": {"name": "default", "namespace": "default"}});
-    account.as_object_mut().unwrap().append(&mut extra.as_object().unwrap().clone());
+    account
+        .as_object_mut()
+        .unwrap()
+        .append(&mut extra.as_object().unwrap().clone());
     account
 }
 
@@ -33,8 +36,14 @@ fn refused(mut world: World, mut pod: Value) -> String {
 #[test]
 fn a_new_pod_is_the_recorded_one() {
     let mut pod = created(world(), bare());
-    let volume = pod["spec"]["volumes"][0]["name"].as_str().unwrap().to_owned();
-    assert_eq!(volume.strip_prefix("kube-api-access-").map(str::len), Some(5));
+    let volume = pod["spec"]["volumes"][0]["name"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    assert_eq!(
+        volume.strip_prefix("kube-api-access-").map(str::len),
+        Some(5)
+    );
     // The name's end is random.
     pod["spec"]["volumes"][0]["name"] = "kube-api-access-66fhb".into();
     pod["spec"]["containers"][0]["volumeMounts"][0]["name"] = "kube-api-access-66fhb".into();
@@ -43,7 +52,10 @@ fn a_new_pod_is_the_recorded_one() {
     )
     .unwrap();
     assert_eq!(pod["spec"], recorded);
-    assert_eq!(pod["status"], json!({"phase": "Pending", "qosClass": "BestEffort"}));
+    assert_eq!(
+        pod["status"],
+        json!({"phase": "Pending", "qosClass": "BestEffort"})
+    );
     assert!(rules().validate(&pod, None, "").is_empty());
     let again = pod.clone();
     rules().default(&mut pod);
@@ -60,7 +72,8 @@ fn a_pod_needs_its_service_account() {
 
 #[test]
 fn the_account_may_keep_its_token_and_give_its_pull_secrets() {
-    let extra = json!({"automountServiceAccountToken": false, "imagePullSecrets": [{"name": "registry"}]});
+    let extra =
+        json!({"automountServiceAccountToken": false, "imagePullSecrets": [{"name": "registry"}]});
     let world = World::new().with(&resources::SERVICE_ACCOUNTS, account(&extra));
     let spec = &created(world, bare())["spec"];
     assert_eq!(spec.get("volumes"), None);
@@ -69,20 +82,35 @@ fn the_account_may_keep_its_token_and_give_its_pull_secrets() {
 
 #[test]
 fn a_pull_secret_of_the_account_without_a_name_reaches_the_pod_without_a_null() {
-    let world = World::new().with(&resources::SERVICE_ACCOUNTS, account(&json!({"imagePullSecrets": [{}]})));
-    assert_eq!(created(world, bare())["spec"]["imagePullSecrets"], json!([{}]));
+    let world = World::new().with(
+        &resources::SERVICE_ACCOUNTS,
+        account(&json!({"imagePullSecrets": [{}]})),
+    );
+    assert_eq!(
+        created(world, bare())["spec"]["imagePullSecrets"],
+        json!([{}])
+    );
 }
 
 #[test]
 fn the_priority_comes_from_the_class() {
     let mut pod = bare();
     pod["spec"]["priorityClassName"] = "system-node-critical".into();
-    assert_eq!(created(world(), pod.clone())["spec"]["priority"], 2_000_001_000);
+    assert_eq!(
+        created(world(), pod.clone())["spec"]["priority"],
+        2_000_001_000
+    );
     pod["spec"]["priorityClassName"] = "nope".into();
-    assert_eq!(refused(world(), pod), "pods \"p1\" is forbidden: no PriorityClass with name nope was found");
+    assert_eq!(
+        refused(world(), pod),
+        "pods \"p1\" is forbidden: no PriorityClass with name nope was found"
+    );
     let class = json!({"metadata": {"name": "low"}, "value": 7, "globalDefault": true, "preemptionPolicy": "Never"});
     let spec = &created(world().with(&resources::PRIORITY_CLASSES, class), bare())["spec"];
-    assert_eq!((&spec["priorityClassName"], &spec["priority"]), (&json!("low"), &json!(7)));
+    assert_eq!(
+        (&spec["priorityClassName"], &spec["priority"]),
+        (&json!("low"), &json!(7))
+    );
     assert_eq!(spec["preemptionPolicy"], "Never");
     let mut given = bare();
     given["spec"]["priority"] = 3.into();
@@ -116,7 +144,8 @@ fn the_runtime_class_is_there_and_adds_what_it_says() {
     let mut overhead = bare();
     overhead["spec"]["overhead"] = json!({"cpu": "1"});
     assert!(
-        refused(world(), overhead).ends_with("Pod Overhead set without corresponding RuntimeClass defined Overhead")
+        refused(world(), overhead)
+            .ends_with("Pod Overhead set without corresponding RuntimeClass defined Overhead")
     );
 }
 
@@ -144,24 +173,37 @@ fn only_a_few_fields_of_a_pod_may_change() {
         `spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing \
         tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)\n@@ -";
     assert!(wrong[0].starts_with(start), "{}", wrong[0]);
-    assert!(wrong[0].contains("\n+  \"hostNetwork\": true,\n"), "{}", wrong[0]);
+    assert!(
+        wrong[0].contains("\n+  \"hostNetwork\": true,\n"),
+        "{}",
+        wrong[0]
+    );
     assert!(change(&|pod| pod["spec"]["containers"][0]["image"] = "busybox:2".into()).is_empty());
     assert!(change(&|pod| pod["spec"]["activeDeadlineSeconds"] = 5.into()).is_empty());
     assert_eq!(
         change(&|pod| pod["spec"]["containers"][0]["image"] = " b".into()),
-        ["spec.containers[0].image: Invalid value: \" b\": must not have leading or trailing whitespace"]
+        [
+            "spec.containers[0].image: Invalid value: \" b\": must not have leading or trailing whitespace"
+        ]
     );
     assert_eq!(
-        change(&|pod| pod["spec"]["containers"].as_array_mut().unwrap().push(json!({"name": "b", "image": "b"}))),
+        change(&|pod| pod["spec"]["containers"]
+            .as_array_mut()
+            .unwrap()
+            .push(json!({"name": "b", "image": "b"}))),
         ["spec.containers: Forbidden: pod updates may not add or remove containers"]
     );
     assert_eq!(
         change(&|pod| pod["spec"]["tolerations"] = json!([])),
-        ["spec.tolerations: Forbidden: existing toleration can not be modified except its tolerationSeconds"]
+        [
+            "spec.tolerations: Forbidden: existing toleration can not be modified except its tolerationSeconds"
+        ]
     );
     assert_eq!(
         change(&|pod| pod["spec"]["schedulingGates"] = json!([{"name": "g"}])),
-        ["spec.schedulingGates[0].name: Forbidden: only deletion is allowed, but found new scheduling gate 'g'"]
+        [
+            "spec.schedulingGates[0].name: Forbidden: only deletion is allowed, but found new scheduling gate 'g'"
+        ]
     );
 }
 
@@ -173,7 +215,10 @@ fn a_status_keeps_the_spec_and_the_class() {
     new["status"] = json!({"phase": "Running"});
     world().update(&rules(), "status", &mut new, &old).unwrap();
     assert_eq!(new["spec"], old["spec"]);
-    assert_eq!(new["status"], json!({"phase": "Running", "qosClass": "BestEffort"}));
+    assert_eq!(
+        new["status"],
+        json!({"phase": "Running", "qosClass": "BestEffort"})
+    );
     assert!(rules().validate(&new, Some(&old), "status").is_empty());
     let mut other = new.clone();
     other["status"]["qosClass"] = "Burstable".into();
@@ -191,26 +236,43 @@ fn a_container_that_is_not_restarted_stays_ended() {
     let new = pod(json!({"running": {}}));
     assert_eq!(
         texts(rules().validate(&new, Some(&old), "status")),
-        ["status.containerStatuses[0].state: Forbidden: may not be transitioned to non-terminated state"]
+        [
+            "status.containerStatuses[0].state: Forbidden: may not be transitioned to non-terminated state"
+        ]
     );
 }
 
 #[test]
 fn ephemeral_containers_are_added_and_stay_as_they_are() {
-    let debugger = |image: &str| json!({"name": "debugger", "image": image, "targetContainerName": "a"});
+    let debugger =
+        |image: &str| json!({"name": "debugger", "image": image, "targetContainerName": "a"});
     let with = |old: &Value, containers: Value| {
         let mut new = old.clone();
         new["spec"]["ephemeralContainers"] = containers;
-        world().update(&rules(), "ephemeralcontainers", &mut new, old).unwrap();
-        (texts(rules().validate(&new, Some(old), "ephemeralcontainers")), new)
+        world()
+            .update(&rules(), "ephemeralcontainers", &mut new, old)
+            .unwrap();
+        (
+            texts(rules().validate(&new, Some(old), "ephemeralcontainers")),
+            new,
+        )
     };
     let (wrong, pod) = with(&created(world(), bare()), json!([debugger("tool")]));
     assert_eq!(wrong, [""; 0]);
-    assert_eq!(pod["spec"]["ephemeralContainers"][0]["terminationMessagePolicy"], "File");
+    assert_eq!(
+        pod["spec"]["ephemeralContainers"][0]["terminationMessagePolicy"],
+        "File"
+    );
     let path = "spec.ephemeralContainers";
     let changed = "Forbidden: existing ephemeral containers \"debugger\" may not be";
-    assert_eq!(with(&pod, json!([])).0, [format!("{path}: {changed} removed\n")]);
-    assert_eq!(with(&pod, json!([debugger("other")])).0, [format!("{path}: {changed} changed\n")]);
+    assert_eq!(
+        with(&pod, json!([])).0,
+        [format!("{path}: {changed} removed\n")]
+    );
+    assert_eq!(
+        with(&pod, json!([debugger("other")])).0,
+        [format!("{path}: {changed} changed\n")]
+    );
     let odd = json!({"name": "a", "image": "tool", "targetContainerName": "nobody", "ports": [{"containerPort": 80}]});
     assert_eq!(
         with(&pod, json!([debugger("tool"), odd])).0,
@@ -237,5 +299,11 @@ fn every_selectable_field_has_a_value() {
     let attributes = rules().attributes(&created(world(), bare()));
     let names: Vec<&str> = attributes.keys().map(String::as_str).collect();
     assert_eq!(names, SELECTABLE);
-    assert_eq!((&*attributes["status.phase"], &*attributes["spec.hostNetwork"]), ("Pending", "false"));
+    assert_eq!(
+        (
+            &*attributes["status.phase"],
+            &*attributes["spec.hostNetwork"]
+        ),
+        ("Pending", "false")
+    );
 }

@@ -16,15 +16,29 @@ const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].imag
 /// Checks a change of a pod's spec; the new spec itself is right.
 pub(super) fn check_spec(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     for list in ["containers", "initContainers"] {
-        if !check_containers(items(new, list), items(old, list), &path.child(list), causes) {
+        if !check_containers(
+            items(new, list),
+            items(old, list),
+            &path.child(list),
+            causes,
+        ) {
             return;
         }
     }
     if !check_deadline(new, old, &path.child("activeDeadlineSeconds"), causes) {
         return;
     }
-    check_tolerations(items(new, "tolerations"), items(old, "tolerations"), &path.child("tolerations"), causes);
-    let had = |name: &str| items(old, "schedulingGates").iter().any(|gate| text(gate, "name") == name);
+    check_tolerations(
+        items(new, "tolerations"),
+        items(old, "tolerations"),
+        &path.child("tolerations"),
+        causes,
+    );
+    let had = |name: &str| {
+        items(old, "schedulingGates")
+            .iter()
+            .any(|gate| text(gate, "name") == name)
+    };
     for (gate, at) in path.items(new, "schedulingGates") {
         let name = text(gate, "name");
         if !had(name) {
@@ -41,10 +55,19 @@ pub(super) fn check_ephemeral(new: &Value, old: &Value, path: &FieldPath, causes
     container::check_ephemeral_containers(new, &path, causes);
     for old in items(old, "ephemeralContainers") {
         let name = text(old, "name");
-        match items(new, "ephemeralContainers").iter().find(|new| text(new, "name") == name) {
-            None => causes.forbidden(&path, &format!("existing ephemeral containers \"{name}\" may not be removed\n")),
+        match items(new, "ephemeralContainers")
+            .iter()
+            .find(|new| text(new, "name") == name)
+        {
+            None => causes.forbidden(
+                &path,
+                &format!("existing ephemeral containers \"{name}\" may not be removed\n"),
+            ),
             Some(new) if new != old => {
-                causes.forbidden(&path, &format!("existing ephemeral containers \"{name}\" may not be changed\n"));
+                causes.forbidden(
+                    &path,
+                    &format!("existing ephemeral containers \"{name}\" may not be changed\n"),
+                );
             }
             Some(_) => {}
         }
@@ -83,7 +106,11 @@ fn check_deadline(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
             false
         }
         (None, Some(_)) => {
-            causes.invalid(path, Value::Null, "must not update from a positive integer to nil value");
+            causes.invalid(
+                path,
+                Value::Null,
+                "must not update from a positive integer to nil value",
+            );
             true
         }
         _ => true,
@@ -97,8 +124,14 @@ fn check_tolerations(new: &[Value], old: &[Value], path: &FieldPath, causes: &mu
         set(&mut bare, "tolerationSeconds", Value::Null);
         bare
     };
-    if old.iter().any(|old| !new.iter().any(|new| bare(new) == bare(old))) {
-        causes.forbidden(path, "existing toleration can not be modified except its tolerationSeconds");
+    if old
+        .iter()
+        .any(|old| !new.iter().any(|new| bare(new) == bare(old)))
+    {
+        causes.forbidden(
+            path,
+            "existing toleration can not be modified except its tolerationSeconds",
+        );
     }
 }
 
@@ -121,7 +154,10 @@ fn check_rest(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
         relax_gated(&mut kept, old, path, causes);
     }
     if !equal(&kept, old) {
-        let why = format!("pod updates may not change fields other than {UPDATABLE}\n{}", difference(old, &kept));
+        let why = format!(
+            "pod updates may not change fields other than {UPDATABLE}\n{}",
+            difference(old, &kept)
+        );
         causes.forbidden(path, &why);
     }
 }
@@ -131,7 +167,9 @@ fn relax_gated(kept: &mut Value, old: &Value, path: &FieldPath, causes: &mut Cau
     let new_labels = &kept["nodeSelector"];
     let old_labels = &old["nodeSelector"];
     if !same(new_labels, old_labels) {
-        let kept_all = old_labels.as_object().is_none_or(|map| map.iter().all(|(k, v)| new_labels.get(k) == Some(v)));
+        let kept_all = old_labels
+            .as_object()
+            .is_none_or(|map| map.iter().all(|(k, v)| new_labels.get(k) == Some(v)));
         if !kept_all {
             let why = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
             causes.invalid(&path.child("nodeSelector"), new_labels.clone(), why);
@@ -148,16 +186,31 @@ pub(super) fn check_status(new: &Value, old: &Value, causes: &mut Causes) {
     for (index, condition) in items(status, "conditions").iter().enumerate() {
         let kind = text(condition, "type");
         let at = path.child("conditions").index(index);
-        if let Some(generation) = condition["observedGeneration"].as_i64().filter(|generation| *generation < 0) {
-            causes.invalid(&at.child("observedGeneration"), generation, "must be a non-negative integer");
+        if let Some(generation) = condition["observedGeneration"]
+            .as_i64()
+            .filter(|generation| *generation < 0)
+        {
+            causes.invalid(
+                &at.child("observedGeneration"),
+                generation,
+                "must be a non-negative integer",
+            );
         }
         causes.invalid_each(&at.child("Type"), kind, qualified_name(kind));
     }
     let nominated = text(status, "nominatedNodeName");
     if !nominated.is_empty() && nominated != text(was, "nominatedNodeName") {
-        causes.invalid_each(&path.child("nominatedNodeName"), nominated, dns_subdomain(nominated));
+        causes.invalid_each(
+            &path.child("nominatedNodeName"),
+            nominated,
+            dns_subdomain(nominated),
+        );
     }
-    causes.immutable(&path.child("qosClass"), &status["qosClass"], &was["qosClass"]);
+    causes.immutable(
+        &path.child("qosClass"),
+        &status["qosClass"],
+        &was["qosClass"],
+    );
     check_restarts(new, old, &path.child("containerStatuses"), causes);
 }
 
@@ -175,19 +228,33 @@ fn check_restarts(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
     if !status_check_reads_spec(old) || pod::may_restart_all(&old["spec"]) {
         return;
     }
-    for (index, was) in items(&old["status"], "containerStatuses").iter().enumerate() {
+    for (index, was) in items(&old["status"], "containerStatuses")
+        .iter()
+        .enumerate()
+    {
         let name = text(was, "name");
-        let find = |list: &[Value]| list.iter().find(|container| text(container, "name") == name).cloned();
-        let Some(is) = find(items(&new["status"], "containerStatuses")) else { continue };
+        let find = |list: &[Value]| {
+            list.iter()
+                .find(|container| text(container, "name") == name)
+                .cloned()
+        };
+        let Some(is) = find(items(&new["status"], "containerStatuses")) else {
+            continue;
+        };
         if !ended(was) || ended(&is) {
             continue;
         }
         let own = find(items(&old["spec"], "containers")).unwrap_or_default();
-        let policy = own["restartPolicy"].as_str().unwrap_or_else(|| text(&old["spec"], "restartPolicy"));
+        let policy = own["restartPolicy"]
+            .as_str()
+            .unwrap_or_else(|| text(&old["spec"], "restartPolicy"));
         let code = was["state"]["terminated"]["exitCode"].as_i64().unwrap_or(0);
         let stays = policy == "Never" || (policy == "OnFailure" && code == 0);
         if stays && pod::restart_action(&own["restartPolicyRules"], code).is_none() {
-            causes.forbidden(&path.index(index).child("state"), "may not be transitioned to non-terminated state");
+            causes.forbidden(
+                &path.index(index).child("state"),
+                "may not be transitioned to non-terminated state",
+            );
         }
     }
 }
@@ -202,9 +269,10 @@ pub(super) fn restore_all(object: &mut Value, old: &Value) {
 /// Whether two specs mean the same, where an absent field and an empty one do.
 fn equal(a: &Value, b: &Value) -> bool {
     match (a, b) {
-        (Value::Object(left), Value::Object(right)) => {
-            left.keys().chain(right.keys()).all(|key| equal(&a[key.as_str()], &b[key.as_str()]))
-        }
+        (Value::Object(left), Value::Object(right)) => left
+            .keys()
+            .chain(right.keys())
+            .all(|key| equal(&a[key.as_str()], &b[key.as_str()])),
         (Value::Array(left), Value::Array(right)) => {
             left.len() == right.len() && left.iter().zip(right).all(|(a, b)| equal(a, b))
         }
@@ -226,7 +294,13 @@ fn difference(old: &Value, new: &Value) -> String {
     let new: Vec<&str> = new.lines().collect();
     let head = old.iter().zip(&new).take_while(|(a, b)| a == b).count();
     let shortest = old.len().min(new.len()) - head;
-    let tail = old.iter().rev().zip(new.iter().rev()).take(shortest).take_while(|(a, b)| a == b).count();
+    let tail = old
+        .iter()
+        .rev()
+        .zip(new.iter().rev())
+        .take(shortest)
+        .take_while(|(a, b)| a == b)
+        .count();
     let start = head.saturating_sub(AROUND);
     let old_end = old.len() - tail;
     let new_end = new.len() - tail;

@@ -13,26 +13,56 @@ use crate::validation::name::dns_label;
 const NODE_LABELS: &[(&str, &str, &str)] = &[
     ("beta.kubernetes.io/arch", "v1.14", "kubernetes.io/arch"),
     ("beta.kubernetes.io/os", "v1.14", "kubernetes.io/os"),
-    ("failure-domain.beta.kubernetes.io/region", "v1.17", "topology.kubernetes.io/region"),
-    ("failure-domain.beta.kubernetes.io/zone", "v1.17", "topology.kubernetes.io/zone"),
-    ("beta.kubernetes.io/instance-type", "v1.17", "node.kubernetes.io/instance-type"),
+    (
+        "failure-domain.beta.kubernetes.io/region",
+        "v1.17",
+        "topology.kubernetes.io/region",
+    ),
+    (
+        "failure-domain.beta.kubernetes.io/zone",
+        "v1.17",
+        "topology.kubernetes.io/zone",
+    ),
+    (
+        "beta.kubernetes.io/instance-type",
+        "v1.17",
+        "node.kubernetes.io/instance-type",
+    ),
 ];
 
 /// Annotations that do nothing any more: since when, and the field that took their place.
 const ANNOTATIONS: &[(&str, &str, &str)] = &[
-    ("scheduler.alpha.kubernetes.io/critical-pod", "v1.16+", "priorityClassName"),
-    ("seccomp.security.alpha.kubernetes.io/pod", "v1.27+", "seccompProfile"),
+    (
+        "scheduler.alpha.kubernetes.io/critical-pod",
+        "v1.16+",
+        "priorityClassName",
+    ),
+    (
+        "seccomp.security.alpha.kubernetes.io/pod",
+        "v1.27+",
+        "seccompProfile",
+    ),
     ("security.alpha.kubernetes.io/sysctls", "v1.11+", "sysctls"),
-    ("security.alpha.kubernetes.io/unsafe-sysctls", "v1.11+", "sysctls"),
+    (
+        "security.alpha.kubernetes.io/unsafe-sysctls",
+        "v1.11+",
+        "sysctls",
+    ),
 ];
 
 /// Types of volumes that are gone or going.
 const VOLUMES: &[(&str, &str)] = &[
     ("cephfs", "deprecated in v1.28, non-functional in v1.31+"),
     ("flocker", "deprecated in v1.22, non-functional in v1.25+"),
-    ("gitRepo", "deprecated in v1.11, and disabled by default in v1.33+"),
+    (
+        "gitRepo",
+        "deprecated in v1.11, and disabled by default in v1.33+",
+    ),
     ("glusterfs", "deprecated in v1.25, non-functional in v1.26+"),
-    ("photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
+    (
+        "photonPersistentDisk",
+        "deprecated in v1.11, non-functional in v1.16+",
+    ),
     ("quobyte", "deprecated in v1.22, non-functional in v1.25+"),
     ("rbd", "deprecated in v1.28, non-functional in v1.31+"),
     ("scaleIO", "deprecated in v1.16, non-functional in v1.22+"),
@@ -55,16 +85,30 @@ pub(crate) fn of_owner(object: &Value, old: Option<&Value>, subresource: &str) -
 
 /// Whether a write creates the object or changes its spec.
 pub(crate) fn has_new_spec(object: &Value, old: Option<&Value>, subresource: &str) -> bool {
-    subresource.is_empty() && old.is_none_or(|old| old["metadata"]["generation"] != object["metadata"]["generation"])
+    subresource.is_empty()
+        && old.is_none_or(|old| old["metadata"]["generation"] != object["metadata"]["generation"])
 }
 
 /// As [`of_owner`], for a template at another path. The path ends with a dot.
-pub(crate) fn of_owner_at(object: &Value, old: Option<&Value>, subresource: &str, at: &str) -> Vec<String> {
+pub(crate) fn of_owner_at(
+    object: &Value,
+    old: Option<&Value>,
+    subresource: &str,
+    at: &str,
+) -> Vec<String> {
     if !has_new_spec(object, old, subresource) {
         return Vec::new();
     }
-    let name = if old.is_none() { of_name(object, "Pod names and hostnames") } else { None };
-    let template = of_template(at.split_terminator('.').fold(object, |value, name| &value[name]), at);
+    let name = if old.is_none() {
+        of_name(object, "Pod names and hostnames")
+    } else {
+        None
+    };
+    let template = of_template(
+        at.split_terminator('.')
+            .fold(object, |value, name| &value[name]),
+        at,
+    );
     name.into_iter().chain(template).collect()
 }
 
@@ -89,7 +133,9 @@ pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
     for (name, since, field) in ANNOTATIONS {
         if entries(&template["metadata"], "annotations").any(|(key, _)| key == name) {
             let path = format!("{at}metadata.annotations[{name}]");
-            warnings.push(format!("{path}: non-functional in {since}; use the \"{field}\" field instead"));
+            warnings.push(format!(
+                "{path}: non-functional in {since}; use the \"{field}\" field instead"
+            ));
         }
     }
     for (index, volume) in items(spec, "volumes").iter().enumerate() {
@@ -99,12 +145,19 @@ pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
     }
     for (index, secret) in items(spec, "imagePullSecrets").iter().enumerate() {
         if text(secret, "name").is_empty() {
-            warnings.push(format!("{at}spec.imagePullSecrets[{index}].name: invalid empty name \"\""));
+            warnings.push(format!(
+                "{at}spec.imagePullSecrets[{index}].name: invalid empty name \"\""
+            ));
         }
     }
-    if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < 0) {
+    if spec["terminationGracePeriodSeconds"]
+        .as_i64()
+        .is_some_and(|seconds| seconds < 0)
+    {
         let path = format!("{at}spec.terminationGracePeriodSeconds");
-        warnings.push(format!("{path}: must be >= 0; negative values are invalid and will be treated as 1"));
+        warnings.push(format!(
+            "{path}: must be >= 0; negative values are invalid and will be treated as 1"
+        ));
     }
     null_selectors(spec, at, &mut warnings);
     let mut ports = Ports::default();
@@ -124,7 +177,9 @@ pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
 fn node_labels(spec: &Value, at: &str, warnings: &mut Vec<String>) {
     let mut check = |label: &str, path: String| {
         if let Some((_, since, name)) = NODE_LABELS.iter().find(|(known, ..)| *known == label) {
-            warnings.push(format!("{path}: deprecated since {since}; use \"{name}\" instead"));
+            warnings.push(format!(
+                "{path}: deprecated since {since}; use \"{name}\" instead"
+            ));
         }
     };
     for (label, _) in entries(spec, "nodeSelector") {
@@ -136,13 +191,21 @@ fn node_labels(spec: &Value, at: &str, warnings: &mut Vec<String>) {
     let required = items(required, "nodeSelectorTerms").iter().enumerate().map(|(index, term)| {
         (term, format!("{path}.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[{index}]"))
     });
-    let preferred = items(affinity, "preferredDuringSchedulingIgnoredDuringExecution").iter().enumerate();
+    let preferred = items(affinity, "preferredDuringSchedulingIgnoredDuringExecution")
+        .iter()
+        .enumerate();
     let preferred = preferred.map(|(index, term)| {
-        (&term["preference"], format!("{path}.preferredDuringSchedulingIgnoredDuringExecution[{index}].preference"))
+        (
+            &term["preference"],
+            format!("{path}.preferredDuringSchedulingIgnoredDuringExecution[{index}].preference"),
+        )
     });
     for (term, path) in required.chain(preferred) {
         for (index, expression) in items(term, "matchExpressions").iter().enumerate() {
-            check(text(expression, "key"), format!("{path}.matchExpressions[{index}].key"));
+            check(
+                text(expression, "key"),
+                format!("{path}.matchExpressions[{index}].key"),
+            );
         }
     }
     for (index, constraint) in items(spec, "topologySpreadConstraints").iter().enumerate() {
@@ -153,24 +216,32 @@ fn node_labels(spec: &Value, at: &str, warnings: &mut Vec<String>) {
 
 fn null_selectors(spec: &Value, at: &str, warnings: &mut Vec<String>) {
     for kind in ["podAffinity", "podAntiAffinity"] {
-        let Some(affinity) = spec["affinity"].get(kind) else { continue };
+        let Some(affinity) = spec["affinity"].get(kind) else {
+            continue;
+        };
         let path = format!("{at}spec.affinity.{kind}");
         let required = "requiredDuringSchedulingIgnoredDuringExecution";
         let preferred = "preferredDuringSchedulingIgnoredDuringExecution";
         for (index, term) in items(affinity, required).iter().enumerate() {
             if term["labelSelector"].is_null() {
-                warnings.push(format!("{path}.{required}[{index}].labelSelector: {NULL_SELECTOR}"));
+                warnings.push(format!(
+                    "{path}.{required}[{index}].labelSelector: {NULL_SELECTOR}"
+                ));
             }
         }
         for (index, term) in items(affinity, preferred).iter().enumerate() {
             if term["podAffinityTerm"]["labelSelector"].is_null() {
-                warnings.push(format!("{path}.{preferred}[{index}].podAffinityTerm.labelSelector: {NULL_SELECTOR}"));
+                warnings.push(format!(
+                    "{path}.{preferred}[{index}].podAffinityTerm.labelSelector: {NULL_SELECTOR}"
+                ));
             }
         }
     }
     for (index, constraint) in items(spec, "topologySpreadConstraints").iter().enumerate() {
         if constraint["labelSelector"].is_null() {
-            warnings.push(format!("{at}spec.topologySpreadConstraints[{index}].labelSelector: {NULL_SELECTOR}"));
+            warnings.push(format!(
+                "{at}spec.topologySpreadConstraints[{index}].labelSelector: {NULL_SELECTOR}"
+            ));
         }
     }
 }
@@ -179,7 +250,10 @@ fn of_container(container: &Value, path: &str, warnings: &mut Vec<String>) {
     let env = items(container, "env");
     for (index, variable) in env.iter().enumerate() {
         let name = text(variable, "name");
-        if env[..index].iter().any(|before| text(before, "name") == name) {
+        if env[..index]
+            .iter()
+            .any(|before| text(before, "name") == name)
+        {
             warnings.push(format!(
                 "{path}.env[{index}]: hides previous definition of {name:?}, which may be dropped when using apply"
             ));
@@ -187,8 +261,13 @@ fn of_container(container: &Value, path: &str, warnings: &mut Vec<String>) {
     }
     for list in ["limits", "requests"] {
         for resource in ["memory", "ephemeral-storage"] {
-            let Some(amount) = container["resources"][list][resource].as_str() else { continue };
-            if amount.parse::<Quantity>().is_ok_and(|quantity| is_fractional(&quantity)) {
+            let Some(amount) = container["resources"][list][resource].as_str() else {
+                continue;
+            };
+            if amount
+                .parse::<Quantity>()
+                .is_ok_and(|quantity| is_fractional(&quantity))
+            {
                 warnings.push(format!(
                     "{path}.resources.{list}[{resource}]: fractional byte value {amount:?} is invalid, must be an integer"
                 ));
@@ -212,7 +291,13 @@ impl<'a> Ports<'a> {
         let own = self.seen.len();
         for (index, port) in items(container, "ports").iter().enumerate() {
             let path = format!("{path}.ports[{index}]");
-            let of = |port: &Value| (port["containerPort"].clone(), port["protocol"].clone(), port["hostPort"].clone());
+            let of = |port: &Value| {
+                (
+                    port["containerPort"].clone(),
+                    port["protocol"].clone(),
+                    port["hostPort"].clone(),
+                )
+            };
             let name = text(port, "name");
             let mut same = None;
             let mut named = None;
@@ -221,7 +306,11 @@ impl<'a> Ports<'a> {
                     same = Some(at);
                 }
                 // The same name twice in one container is an error.
-                if number < own && !name.is_empty() && text(before, "name") == name && named.is_none() {
+                if number < own
+                    && !name.is_empty()
+                    && text(before, "name") == name
+                    && named.is_none()
+                {
                     named = Some(at);
                 }
             }
@@ -257,13 +346,17 @@ mod tests {
         let two = json!({"containerPort": 80, "protocol": "TCP"});
         check(
             &json!({"containers": [{"ports": [one, two]}]}),
-            &["spec.containers[0].ports[1]: duplicate port definition with spec.containers[0].ports[0]"],
+            &[
+                "spec.containers[0].ports[1]: duplicate port definition with spec.containers[0].ports[0]",
+            ],
         );
         let other = json!({"containerPort": 81, "protocol": "TCP", "name": "http"});
         check(
             &json!({"containers": [{"ports": [one]}, {"ports": [other]}]}),
-            &["spec.containers[1].ports[0]: duplicate port name \"http\" with spec.containers[0].ports[0], \
-               services and probes that select ports by name will use spec.containers[0].ports[0]"],
+            &[
+                "spec.containers[1].ports[0]: duplicate port name \"http\" with spec.containers[0].ports[0], \
+               services and probes that select ports by name will use spec.containers[0].ports[0]",
+            ],
         );
     }
 
@@ -271,7 +364,9 @@ mod tests {
     fn a_variable_that_hides_another_is_told_of() {
         check(
             &json!({"containers": [{"env": [{"name": "A", "value": "1"}, {"name": "A", "value": "2"}]}]}),
-            &["spec.containers[0].env[1]: hides previous definition of \"A\", which may be dropped when using apply"],
+            &[
+                "spec.containers[0].env[1]: hides previous definition of \"A\", which may be dropped when using apply",
+            ],
         );
     }
 
@@ -307,9 +402,8 @@ mod tests {
         let pod = json!({"metadata": {"name": "a.b"}, "spec": {}});
         let warnings = of_pod(&pod);
         assert_eq!(warnings.len(), 1);
-        assert!(
-            warnings[0]
-                .starts_with("metadata.name: this is used in the Pod's hostname, which can result in surprising")
-        );
+        assert!(warnings[0].starts_with(
+            "metadata.name: this is used in the Pod's hostname, which can result in surprising"
+        ));
     }
 }

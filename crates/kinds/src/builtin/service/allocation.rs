@@ -20,12 +20,19 @@ const NODE_PORTS: &str = "node-ports";
 
 /// The allocations and releases for a change of a Service.
 pub(super) fn deferred_ops(ranges: &Ranges, new: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
-    let mut plan = Plan { owner: owner_of(new), deferred_ops: Vec::new() };
+    let mut plan = Plan {
+        owner: owner_of(new),
+        deferred_ops: Vec::new(),
+    };
     plan.release(ADDRESSES, old.and_then(address_of), address_of(new));
     let had = old.map(node_ports_of).unwrap_or_default();
     let has = node_ports_of(new);
     for port in &had {
-        plan.release(NODE_PORTS, Some(*port), has.iter().find(|other| *other == port).copied());
+        plan.release(
+            NODE_PORTS,
+            Some(*port),
+            has.iter().find(|other| *other == port).copied(),
+        );
     }
     plan.address(ranges, new, old);
     plan.node_ports(ranges, new, &had);
@@ -41,11 +48,22 @@ struct Plan {
 impl Plan {
     fn release(&mut self, pool: &str, had: Option<u64>, has: Option<u64>) {
         if let Some(value) = had.filter(|value| has != Some(*value)) {
-            self.deferred_ops.push(DeferredOp::Release { pool: pool.into(), owner: self.owner.clone(), value });
+            self.deferred_ops.push(DeferredOp::Release {
+                pool: pool.into(),
+                owner: self.owner.clone(),
+                value,
+            });
         }
     }
 
-    fn allocate(&mut self, pool: Pool, want: Want, pointers: Vec<String>, render: Render, attribute: Option<&str>) {
+    fn allocate(
+        &mut self,
+        pool: Pool,
+        want: Want,
+        pointers: Vec<String>,
+        render: Render,
+        attribute: Option<&str>,
+    ) {
         self.deferred_ops.push(DeferredOp::Allocate {
             pool,
             owner: self.owner.clone(),
@@ -65,10 +83,22 @@ impl Plan {
         match address_of(new) {
             None if text(spec, "clusterIP").is_empty() => {
                 let pointers = vec!["/spec/clusterIP".into(), "/spec/clusterIPs/-".into()];
-                self.allocate(addresses(ranges), Want::Any, pointers, Render::Ipv4, Some("spec.clusterIP"));
+                self.allocate(
+                    addresses(ranges),
+                    Want::Any,
+                    pointers,
+                    Render::Ipv4,
+                    Some("spec.clusterIP"),
+                );
             }
             Some(value) if old.and_then(address_of) != Some(value) => {
-                self.allocate(addresses(ranges), Want::Exactly(value), Vec::new(), Render::Ipv4, None);
+                self.allocate(
+                    addresses(ranges),
+                    Want::Exactly(value),
+                    Vec::new(),
+                    Render::Ipv4,
+                    None,
+                );
             }
             _ => {}
         }
@@ -79,23 +109,48 @@ impl Plan {
         if !needs_node_port(spec) {
             return;
         }
-        let automatic = spec["allocateLoadBalancerNodePorts"] != false || text(spec, "type") == "NodePort";
+        let automatic =
+            spec["allocateLoadBalancerNodePorts"] != false || text(spec, "type") == "NodePort";
         // Requested ports go first, so that the pool does not hand them out as free ones.
-        let mut asked: Vec<u64> = node_ports_of(new).into_iter().filter(|port| !had.contains(port)).collect();
+        let mut asked: Vec<u64> = node_ports_of(new)
+            .into_iter()
+            .filter(|port| !had.contains(port))
+            .collect();
         asked.sort_unstable();
         asked.dedup();
         for port in asked {
-            self.allocate(node_ports(ranges), Want::Exactly(port), Vec::new(), Render::Number, None);
+            self.allocate(
+                node_ports(ranges),
+                Want::Exactly(port),
+                Vec::new(),
+                Render::Number,
+                None,
+            );
         }
         let missing = |value: &Value| value.as_u64().unwrap_or(0) == 0;
-        for (index, _) in items(spec, "ports").iter().enumerate().filter(|(_, p)| automatic && missing(&p["nodePort"]))
+        for (index, _) in items(spec, "ports")
+            .iter()
+            .enumerate()
+            .filter(|(_, p)| automatic && missing(&p["nodePort"]))
         {
             let pointers = vec![format!("/spec/ports/{index}/nodePort")];
-            self.allocate(node_ports(ranges), Want::Any, pointers, Render::Number, None);
+            self.allocate(
+                node_ports(ranges),
+                Want::Any,
+                pointers,
+                Render::Number,
+                None,
+            );
         }
         if needs_health_check(spec) && missing(&spec["healthCheckNodePort"]) {
             let pointers = vec!["/spec/healthCheckNodePort".into()];
-            self.allocate(node_ports(ranges), Want::Any, pointers, Render::Number, None);
+            self.allocate(
+                node_ports(ranges),
+                Want::Any,
+                pointers,
+                Render::Number,
+                None,
+            );
         }
     }
 }
@@ -112,31 +167,54 @@ fn node_ports_of(object: &Value) -> Vec<u64> {
     if !needs_node_port(spec) {
         return Vec::new();
     }
-    let ports = items(spec, "ports").iter().map(|port| &port["nodePort"]).chain([&spec["healthCheckNodePort"]]);
-    ports.filter_map(Value::as_u64).filter(|port| *port != 0).collect()
+    let ports = items(spec, "ports")
+        .iter()
+        .map(|port| &port["nodePort"])
+        .chain([&spec["healthCheckNodePort"]]);
+    ports
+        .filter_map(Value::as_u64)
+        .filter(|port| *port != 0)
+        .collect()
 }
 
 /// Every address of the service range but its first and last.
 fn addresses(ranges: &Ranges) -> Pool {
     let first = u64::from(u32::from(ranges.service_network));
     let size = 1u64 << (32 - ranges.service_prefix.min(30));
-    Pool { name: ADDRESSES.into(), low: first + 1, high: first + size - 2 }
+    Pool {
+        name: ADDRESSES.into(),
+        low: first + 1,
+        high: first + size - 2,
+    }
 }
 
 fn node_ports(ranges: &Ranges) -> Pool {
     let (low, high) = ranges.node_ports;
-    Pool { name: NODE_PORTS.into(), low: low.into(), high: high.into() }
+    Pool {
+        name: NODE_PORTS.into(),
+        low: low.into(),
+        high: high.into(),
+    }
 }
 
-/// Refuses addresses and ports that lie outside their ranges or are another's; those that the object had already are its own.
+/// Refuses addresses and ports that lie outside their ranges or are another's; those that the
+/// object had already are its own.
 ///
 /// Two that ask for the same at the same time both pass here: the deferred operation decides then.
-pub(super) fn check(context: &StrategyContext<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
+pub(super) fn check(
+    context: &StrategyContext<'_>,
+    object: &Value,
+    old: Option<&Value>,
+) -> Result<(), Status> {
     let mut causes = Causes::new();
     if let Some(value) = address_of(object).filter(|_| old.and_then(address_of).is_none()) {
         match state(context, &addresses(context.ranges), object, value) {
             State::Outside => {
-                address_fault(object, "the provided network does not match the current range", &mut causes);
+                address_fault(
+                    object,
+                    "the provided network does not match the current range",
+                    &mut causes,
+                );
             }
             State::Taken => address_fault(object, "provided IP is already allocated", &mut causes),
             State::Free => {}
@@ -144,22 +222,37 @@ pub(super) fn check(context: &StrategyContext<'_>, object: &Value, old: Option<&
     }
     let had = old.map(node_ports_of).unwrap_or_default();
     let pool = node_ports(context.ranges);
-    for value in node_ports_of(object).into_iter().filter(|value| !had.contains(value)) {
+    for value in node_ports_of(object)
+        .into_iter()
+        .filter(|value| !had.contains(value))
+    {
         match state(context, &pool, object, value) {
             State::Outside => {
                 let low = pool.low;
                 let high = pool.high;
-                let why = format!("provided port is not in the valid range. The range of valid ports is {low}-{high}");
+                let why = format!(
+                    "provided port is not in the valid range. The range of valid ports is {low}-{high}"
+                );
                 port_fault(object, value, &why, &mut causes);
             }
-            State::Taken => port_fault(object, value, "provided port is already allocated", &mut causes),
+            State::Taken => port_fault(
+                object,
+                value,
+                "provided port is already allocated",
+                &mut causes,
+            ),
             State::Free => {}
         }
     }
     if causes.is_empty() {
         return Ok(());
     }
-    Err(Status::invalid("", "Service", text(&object["metadata"], "name"), causes.into_vec()))
+    Err(Status::invalid(
+        "",
+        "Service",
+        text(&object["metadata"], "name"),
+        causes.into_vec(),
+    ))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,14 +267,22 @@ fn state(context: &StrategyContext<'_>, pool: &Pool, object: &Value, value: u64)
         return State::Outside;
     }
     let owner = owner_of(object);
-    let taken = context.view.allocations(&pool.name).iter().any(|(held, by)| *held == value && *by != owner);
+    let taken = context
+        .view
+        .allocations(&pool.name)
+        .iter()
+        .any(|(held, by)| *held == value && *by != owner);
     if taken { State::Taken } else { State::Free }
 }
 
 /// The owner of a Service's allocations.
 fn owner_of(object: &Value) -> ObjectKey {
     let meta = &object["metadata"];
-    ObjectKey::new(resources::SERVICES, text(meta, "namespace"), text(meta, "name"))
+    ObjectKey::new(
+        resources::SERVICES,
+        text(meta, "namespace"),
+        text(meta, "name"),
+    )
 }
 
 fn address_fault(object: &Value, why: &str, causes: &mut Causes) {
@@ -193,9 +294,13 @@ fn address_fault(object: &Value, why: &str, causes: &mut Causes) {
 
 fn port_fault(object: &Value, value: u64, why: &str, causes: &mut Causes) {
     let ports = items(&object["spec"], "ports");
-    let index = ports.iter().position(|port| port["nodePort"].as_u64() == Some(value));
+    let index = ports
+        .iter()
+        .position(|port| port["nodePort"].as_u64() == Some(value));
     let spec = FieldPath::new("spec");
-    let path =
-        index.map_or_else(|| spec.child("healthCheckNodePort"), |i| spec.child("ports").index(i).child("nodePort"));
+    let path = index.map_or_else(
+        || spec.child("healthCheckNodePort"),
+        |i| spec.child("ports").index(i).child("nodePort"),
+    );
     causes.invalid(&path, value, why);
 }

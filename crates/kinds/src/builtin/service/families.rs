@@ -13,9 +13,19 @@ use crate::validation::field::{Causes, FieldPath, same};
 /// Fills in the IP families and their policy, or refuses the requested ones.
 pub(super) fn assign(object: &mut Value) -> Result<(), Status> {
     let name = text(&object["metadata"], "name").to_owned();
-    let Some(spec) = object_mut(object, "spec").filter(|spec| needs_cluster_ip(spec)) else { return Ok(()) };
+    let Some(spec) = object_mut(object, "spec").filter(|spec| needs_cluster_ip(spec)) else {
+        return Ok(());
+    };
     let selectorless = is_headless(spec) && same(&spec["selector"], &Value::Null);
-    default(spec, "ipFamilyPolicy", if selectorless { "RequireDualStack" } else { "SingleStack" });
+    default(
+        spec,
+        "ipFamilyPolicy",
+        if selectorless {
+            "RequireDualStack"
+        } else {
+            "SingleStack"
+        },
+    );
     // An inconsistency is reported alone, before all other errors.
     for check in [check_cluster_ips, check_policy, check_configured] {
         let mut causes = Causes::new();
@@ -27,8 +37,15 @@ pub(super) fn assign(object: &mut Value) -> Result<(), Status> {
     if items(spec, "ipFamilies").is_empty() {
         set(spec, "ipFamilies", json!(["IPv4"]));
     }
-    if selectorless && text(spec, "ipFamilyPolicy") != "SingleStack" && items(spec, "ipFamilies").len() == 1 {
-        let both = if spec["ipFamilies"][0] == "IPv4" { json!(["IPv4", "IPv6"]) } else { json!(["IPv6", "IPv4"]) };
+    if selectorless
+        && text(spec, "ipFamilyPolicy") != "SingleStack"
+        && items(spec, "ipFamilies").len() == 1
+    {
+        let both = if spec["ipFamilies"][0] == "IPv4" {
+            json!(["IPv4", "IPv6"])
+        } else {
+            json!(["IPv6", "IPv4"])
+        };
         set(spec, "ipFamilies", both);
     }
     Ok(())
@@ -40,7 +57,9 @@ fn check_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     for (list, what) in [("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")] {
         if items(spec, list).len() == 2 {
-            let why = format!("must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified");
+            let why = format!(
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
+            );
             causes.invalid(&path.child("ipFamilyPolicy"), "SingleStack", why);
         }
     }
@@ -56,13 +75,29 @@ fn check_configured(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         causes.invalid(&path.child("ipFamilyPolicy"), "RequireDualStack", why);
     }
     let families = items(spec, "ipFamilies");
-    for (index, ip) in items(spec, "clusterIPs").iter().enumerate().skip(families.len()) {
+    for (index, ip) in items(spec, "clusterIPs")
+        .iter()
+        .enumerate()
+        .skip(families.len())
+    {
         if ip.as_str().is_some_and(|ip| ip.contains(':')) {
             let at = path.child("clusterIPs").index(index);
-            causes.invalid(&at, spec["clusterIPs"].clone(), "IPv6 is not configured on this cluster");
+            causes.invalid(
+                &at,
+                spec["clusterIPs"].clone(),
+                "IPv6 is not configured on this cluster",
+            );
         }
     }
-    for (index, family) in families.iter().enumerate().filter(|(_, family)| *family != "IPv4") {
-        causes.invalid(&path.child("ipFamilies").index(index), family.clone(), "not configured on this cluster");
+    for (index, family) in families
+        .iter()
+        .enumerate()
+        .filter(|(_, family)| *family != "IPv4")
+    {
+        causes.invalid(
+            &path.child("ipFamilies").index(index),
+            family.clone(),
+            "not configured on this cluster",
+        );
     }
 }

@@ -11,7 +11,8 @@ fn service(spec: Value) -> Value {
 
 /// A Service as it is stored, with its address.
 fn stored() -> Value {
-    let mut object = service(json!({"clusterIP": "10.43.0.7", "selector": {"a": "b"}, "ports": [{"port": 80}]}));
+    let mut object =
+        service(json!({"clusterIP": "10.43.0.7", "selector": {"a": "b"}, "ports": [{"port": 80}]}));
     World::new().create(&rules(), &mut object).unwrap();
     object
 }
@@ -39,14 +40,27 @@ fn wrong(mut object: Value) -> Vec<String> {
 /// A short form of the deferred operations: allocations with their targets, and releases.
 fn plan(object: &Value, old: Option<&Value>) -> Vec<String> {
     let short = |deferred_op: DeferredOp| match deferred_op {
-        DeferredOp::Allocate { pool, want: Want::Any, pointers, .. } => {
+        DeferredOp::Allocate {
+            pool,
+            want: Want::Any,
+            pointers,
+            ..
+        } => {
             format!("{} any {}", pool.name, pointers.join(" "))
         }
-        DeferredOp::Allocate { pool, want: Want::Exactly(value), .. } => format!("{} {value}", pool.name),
+        DeferredOp::Allocate {
+            pool,
+            want: Want::Exactly(value),
+            ..
+        } => format!("{} {value}", pool.name),
         DeferredOp::Release { pool, value, .. } => format!("{pool} back {value}"),
         other => format!("{other:?}"),
     };
-    World::new().deferred_ops(&rules(), object, old).into_iter().map(short).collect()
+    World::new()
+        .deferred_ops(&rules(), object, old)
+        .into_iter()
+        .map(short)
+        .collect()
 }
 
 #[test]
@@ -56,19 +70,31 @@ fn a_new_service_is_the_recorded_one_once_it_has_its_address() {
     let recorded = json!({"ports": [{"protocol": "TCP", "port": 80, "targetPort": 80}], "selector": {"a": "b"},
         "type": "ClusterIP", "sessionAffinity": "None", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack",
         "internalTrafficPolicy": "Cluster"});
-    assert_eq!((&object["spec"], &object["status"]), (&recorded, &json!({"loadBalancer": {}})));
+    assert_eq!(
+        (&object["spec"], &object["status"]),
+        (&recorded, &json!({"loadBalancer": {}}))
+    );
     assert!(rules().validate(&object, None, "").is_empty());
-    assert_eq!(plan(&object, None), ["service-addresses any /spec/clusterIP /spec/clusterIPs/-"]);
+    assert_eq!(
+        plan(&object, None),
+        ["service-addresses any /spec/clusterIP /spec/clusterIPs/-"]
+    );
 }
 
 #[test]
 fn an_address_may_be_asked_for_within_the_range() {
     let first = u32::from(std::net::Ipv4Addr::new(10, 43, 0, 7));
-    assert_eq!(plan(&stored(), None), [format!("service-addresses {first}")]);
+    assert_eq!(
+        plan(&stored(), None),
+        [format!("service-addresses {first}")]
+    );
     assert_eq!(stored()["spec"]["clusterIPs"], json!(["10.43.0.7"]));
     let mut outside = service(json!({"clusterIP": "10.96.0.1", "ports": [{"port": 80}]}));
     assert_eq!(
-        World::new().create(&rules(), &mut outside).unwrap_err().message,
+        World::new()
+            .create(&rules(), &mut outside)
+            .unwrap_err()
+            .message,
         "Service \"s1\" is invalid: spec.clusterIPs: Invalid value: [\"10.96.0.1\"]: failed to allocate IP 10.96.0.1: the \
          provided network does not match the current range"
     );
@@ -84,7 +110,10 @@ fn an_address_may_be_asked_for_within_the_range() {
 #[test]
 fn who_replaces_a_service_keeps_its_address() {
     let old = stored();
-    let new = updated(service(json!({"selector": {"a": "c"}, "ports": [{"port": 80}]})), &old);
+    let new = updated(
+        service(json!({"selector": {"a": "c"}, "ports": [{"port": 80}]})),
+        &old,
+    );
     assert_eq!(new["spec"]["clusterIPs"], json!(["10.43.0.7"]));
     assert_eq!(new["spec"]["ipFamilies"], json!(["IPv4"]));
     assert!(plan(&new, Some(&old)).is_empty());
@@ -112,7 +141,10 @@ fn an_external_name_gives_the_address_back() {
     let new = updated(new, &old);
     assert_eq!(new["spec"].get("clusterIP"), None);
     let value = u32::from(std::net::Ipv4Addr::new(10, 43, 0, 7));
-    assert_eq!(plan(&new, Some(&old)), [format!("service-addresses back {value}")]);
+    assert_eq!(
+        plan(&new, Some(&old)),
+        [format!("service-addresses back {value}")]
+    );
     assert!(rules().validate(&new, Some(&old), "").is_empty());
 }
 
@@ -123,7 +155,10 @@ fn node_ports_come_and_go_with_the_type() {
     new["spec"]["type"] = "NodePort".into();
     let mut new = updated(new, &old);
     assert_eq!(new["spec"]["externalTrafficPolicy"], "Cluster");
-    assert_eq!(plan(&new, Some(&old)), ["node-ports any /spec/ports/0/nodePort"]);
+    assert_eq!(
+        plan(&new, Some(&old)),
+        ["node-ports any /spec/ports/0/nodePort"]
+    );
     new["spec"]["ports"][0]["nodePort"] = 30_080.into();
     assert_eq!(plan(&new, Some(&old)), ["node-ports 30080"]);
     let mut replaced = new.clone();
@@ -145,7 +180,8 @@ fn a_node_port_lies_in_the_range_and_is_free() {
         "spec.ports[0].nodePort: Invalid value: 80: provided port is not in the valid range. The range of valid ports is \
          30000-32767"
     ));
-    let mut taken = service(json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30_080}]}));
+    let mut taken =
+        service(json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30_080}]}));
     taken["metadata"]["name"] = "s2".into();
     assert_eq!(
         holding().create(&rules(), &mut taken).unwrap_err().message,
@@ -166,8 +202,7 @@ fn a_headless_service_has_no_address() {
 #[test]
 fn ports_are_checked() {
     assert_eq!(wrong(service(json!({}))), ["spec.ports: Required value"]);
-    let ports =
-        json!([{"port": 0}, {"name": "a", "port": 80, "nodePort": 30000}, {"name": "a", "port": 80, "protocol": "X"}]);
+    let ports = json!([{"port": 0}, {"name": "a", "port": 80, "nodePort": 30000}, {"name": "a", "port": 80, "protocol": "X"}]);
     assert_eq!(
         wrong(service(json!({"ports": ports}))),
         [
@@ -185,7 +220,9 @@ fn ports_are_checked() {
 fn types_and_policies_are_checked() {
     let spec = |extra: Value| {
         let mut spec = json!({"ports": [{"port": 80}]});
-        spec.as_object_mut().unwrap().append(&mut extra.as_object().unwrap().clone());
+        spec.as_object_mut()
+            .unwrap()
+            .append(&mut extra.as_object().unwrap().clone());
         wrong(service(spec))
     };
     assert_eq!(
@@ -193,23 +230,33 @@ fn types_and_policies_are_checked() {
         "spec.type: Unsupported value: \"Odd\": supported values: \"ClusterIP\", \"ExternalName\", \"LoadBalancer\", \
          \"NodePort\""
     );
-    assert_eq!(spec(json!({"type": "ExternalName"})), ["spec.externalName: Required value"]);
+    assert_eq!(
+        spec(json!({"type": "ExternalName"})),
+        ["spec.externalName: Required value"]
+    );
     assert_eq!(
         spec(json!({"type": "NodePort", "clusterIP": "None"}))[0],
         "spec.clusterIPs[0]: Invalid value: \"None\": may not be set to 'None' for NodePort services"
     );
     assert_eq!(
         spec(json!({"externalTrafficPolicy": "Local"})),
-        ["spec.externalTrafficPolicy: Invalid value: \"Local\": may only be set for externally-accessible services"]
+        [
+            "spec.externalTrafficPolicy: Invalid value: \"Local\": may only be set for externally-accessible services"
+        ]
     );
     let mut dual = service(json!({"ipFamilyPolicy": "RequireDualStack", "ports": [{"port": 80}]}));
     assert_eq!(
-        World::new().create(&rules(), &mut dual).unwrap_err().message,
+        World::new()
+            .create(&rules(), &mut dual)
+            .unwrap_err()
+            .message,
         "Service \"s1\" is invalid: spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": this cluster is not configured \
          for dual-stack services"
     );
     assert_eq!(
-        spec(json!({"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 0}}})),
+        spec(
+            json!({"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 0}}})
+        ),
         [
             "spec.sessionAffinityConfig.clientIP.timeoutSeconds: Invalid value: 0: must be greater than 0 and less than 86400"
         ]
@@ -220,20 +267,35 @@ fn types_and_policies_are_checked() {
 fn the_row_shows_addresses_and_ports() {
     assert_eq!(
         cells(&rules(), &stored()),
-        json!(["s1", "ClusterIP", "10.43.0.7", "<none>", "80/TCP", "<unknown>", "a=b"])
+        json!([
+            "s1",
+            "ClusterIP",
+            "10.43.0.7",
+            "<none>",
+            "80/TCP",
+            "<unknown>",
+            "a=b"
+        ])
     );
     let mut balanced = stored();
     balanced["spec"]["type"] = "LoadBalancer".into();
-    balanced["spec"]["ports"] =
-        json!([{"port": 80, "protocol": "TCP", "nodePort": 30080}, {"port": 53, "protocol": "UDP"}]);
+    balanced["spec"]["ports"] = json!([{"port": 80, "protocol": "TCP", "nodePort": 30080}, {"port": 53, "protocol": "UDP"}]);
     let row = cells(&rules(), &balanced);
-    assert_eq!((&row[3], &row[4]), (&json!("<pending>"), &json!("80:30080/TCP,53/UDP")));
+    assert_eq!(
+        (&row[3], &row[4]),
+        (&json!("<pending>"), &json!("80:30080/TCP,53/UDP"))
+    );
     balanced["status"]["loadBalancer"]["ingress"] = json!([{"ip": "1.2.3.4"}]);
     assert_eq!(cells(&rules(), &balanced)[3], "1.2.3.4");
     let named = service(json!({"type": "ExternalName", "externalName": "example.com"}));
     let row = cells(&rules(), &named);
     assert_eq!(
         (&row[2], &row[3], &row[4], &row[6]),
-        (&json!("<none>"), &json!("example.com"), &json!("<none>"), &json!("<none>"))
+        (
+            &json!("<none>"),
+            &json!("example.com"),
+            &json!("<none>"),
+            &json!("<none>")
+        )
     );
 }

@@ -4,7 +4,9 @@ use coracle_api::json::{items, text};
 use serde_json::{Value, json};
 
 use super::super::endpoints::check_endpoint_ip;
-use super::{is_externally_accessible, is_headless, needs_cluster_ip, needs_health_check, needs_node_port};
+use super::{
+    is_externally_accessible, is_headless, needs_cluster_ip, needs_health_check, needs_node_port,
+};
 use crate::validation::field::{Causes, FieldPath, same};
 use crate::validation::go_value::shown;
 use crate::validation::ip::{check_changed_ip, check_ip, check_range};
@@ -30,7 +32,13 @@ pub(super) fn check(object: &Value, old: Option<&Value>, causes: &mut Causes) {
     check_by_type(spec, &path, causes);
     let ports = items(spec, "ports");
     for (index, port) in ports.iter().enumerate() {
-        check_service_port(port, &ports[..index], ports.len() > 1, &path.child("ports").index(index), causes);
+        check_service_port(
+            port,
+            &ports[..index],
+            ports.len() > 1,
+            &path.child("ports").index(index),
+            causes,
+        );
     }
     check_labels(&spec["selector"], &path.child("selector"), causes);
     check_affinity(spec, &path, causes);
@@ -52,7 +60,8 @@ pub(super) fn check(object: &Value, old: Option<&Value>, causes: &mut Causes) {
 }
 
 fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    if !needs_cluster_ip(spec) || !needs_cluster_ip(old) || (is_headless(spec) && is_headless(old)) {
+    if !needs_cluster_ip(spec) || !needs_cluster_ip(old) || (is_headless(spec) && is_headless(old))
+    {
         return;
     }
     let new_ips = items(spec, "clusterIPs");
@@ -77,9 +86,15 @@ fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
         && text(old, "type") == "LoadBalancer"
         && spec["loadBalancerClass"] != old["loadBalancerClass"]
     {
-        causes.invalid(&path.child("loadBalancerClass"), spec["loadBalancerClass"].clone(), "may not change once set");
+        causes.invalid(
+            &path.child("loadBalancerClass"),
+            spec["loadBalancerClass"].clone(),
+            "may not change once set",
+        );
     }
-    if needs_health_check(spec) && needs_health_check(old) && spec["healthCheckNodePort"] != old["healthCheckNodePort"]
+    if needs_health_check(spec)
+        && needs_health_check(old)
+        && spec["healthCheckNodePort"] != old["healthCheckNodePort"]
     {
         causes.forbidden(&path.child("healthCheckNodePort"), "field is immutable");
     }
@@ -94,7 +109,10 @@ fn check_by_type(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         "ExternalName" => {
             for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
                 if !same(&spec[field], &Value::Null) {
-                    causes.forbidden(&path.child(field), "may not be set for ExternalName services");
+                    causes.forbidden(
+                        &path.child(field),
+                        "may not be set for ExternalName services",
+                    );
                 }
             }
             let name = text(spec, "externalName");
@@ -110,7 +128,13 @@ fn check_by_type(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-fn check_service_port(port: &Value, before: &[Value], several: bool, path: &FieldPath, causes: &mut Causes) {
+fn check_service_port(
+    port: &Value,
+    before: &[Value],
+    several: bool,
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     let name = text(port, "name");
     let at = path.child("name");
     if name.is_empty() {
@@ -125,17 +149,29 @@ fn check_service_port(port: &Value, before: &[Value], several: bool, path: &Fiel
     }
     let number = port["port"].as_i64().unwrap_or(0);
     causes.invalid_each(&path.child("port"), number, port_number(number));
-    causes.one_of(&path.child("protocol"), text(port, "protocol"), &["SCTP", "TCP", "UDP"]);
+    causes.one_of(
+        &path.child("protocol"),
+        text(port, "protocol"),
+        &["SCTP", "TCP", "UDP"],
+    );
     check_port(&port["targetPort"], &path.child("targetPort"), causes);
-    causes.text(port, path, "appProtocol").format(qualified_name);
+    causes
+        .text(port, path, "appProtocol")
+        .format(qualified_name);
 }
 
 fn check_affinity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let affinity = text(spec, "sessionAffinity");
-    causes.one_of(&path.child("sessionAffinity"), affinity, &["ClientIP", "None"]);
+    causes.one_of(
+        &path.child("sessionAffinity"),
+        affinity,
+        &["ClientIP", "None"],
+    );
     let at = path.child("sessionAffinityConfig");
     if affinity == "ClientIP" {
-        let seconds = spec["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"].as_i64().unwrap_or(0);
+        let seconds = spec["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"]
+            .as_i64()
+            .unwrap_or(0);
         if !(1..=AFFINITY_MAX).contains(&seconds) {
             let why = format!("must be greater than 0 and less than {AFFINITY_MAX}");
             causes.invalid(&at.children(&["clientIP", "timeoutSeconds"]), seconds, why);
@@ -153,9 +189,15 @@ pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Cau
     let whole = || spec["clusterIPs"].clone();
     match (one, list.first()) {
         ("", None) => {}
-        ("", Some(_)) => causes.invalid(&at, whole(), "must be empty when `clusterIP` is not specified"),
+        ("", Some(_)) => causes.invalid(
+            &at,
+            whole(),
+            "must be empty when `clusterIP` is not specified",
+        ),
         (_, None) => causes.required(&at, ""),
-        (one, Some(first)) if first != one => causes.invalid(&at, whole(), "first value must match `clusterIP`"),
+        (one, Some(first)) if first != one => {
+            causes.invalid(&at, whole(), "first value must match `clusterIP`")
+        }
         _ => {}
     }
     check_families(spec, path, causes);
@@ -175,10 +217,18 @@ pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Cau
     }
     let of_v6 = |ip: &Value| ip.as_str().is_some_and(|ip| ip.contains(':'));
     if list.len() == 2 && of_v6(&list[0]) == of_v6(&list[1]) {
-        causes.invalid(&at, whole(), "may specify no more than one IP for each IP family");
+        causes.invalid(
+            &at,
+            whole(),
+            "may specify no more than one IP for each IP family",
+        );
     }
     for (index, (ip, family)) in list.iter().zip(items(spec, "ipFamilies")).enumerate() {
-        let is_of_family = if of_v6(ip) { family == "IPv6" } else { family == "IPv4" };
+        let is_of_family = if of_v6(ip) {
+            family == "IPv6"
+        } else {
+            family == "IPv4"
+        };
         if !is_of_family && matches!(family.as_str(), Some("IPv4" | "IPv6")) {
             let family = family.as_str().unwrap_or_default();
             let why = format!("expected an {family} value as indicated by `ipFamilies[{index}]`");
@@ -197,7 +247,9 @@ fn check_families(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             causes.duplicate(&at.index(index), name);
         }
     }
-    causes.text(spec, path, "ipFamilyPolicy").one_of(&FAMILY_POLICIES);
+    causes
+        .text(spec, path, "ipFamilyPolicy")
+        .one_of(&FAMILY_POLICIES);
 }
 
 fn check_node_ports(spec: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -205,12 +257,21 @@ fn check_node_ports(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let node_port = |port: &Value| port["nodePort"].as_i64().unwrap_or(0);
     let at = |index: usize| path.child("ports").index(index);
     if text(spec, "type") == "ClusterIP" {
-        for (index, _) in ports.iter().enumerate().filter(|(_, port)| node_port(port) != 0) {
-            causes.forbidden(&at(index).child("nodePort"), "may not be used when `type` is 'ClusterIP'");
+        for (index, _) in ports
+            .iter()
+            .enumerate()
+            .filter(|(_, port)| node_port(port) != 0)
+        {
+            causes.forbidden(
+                &at(index).child("nodePort"),
+                "may not be used when `type` is 'ClusterIP'",
+            );
         }
     }
     let again = |index: usize, field: &str| {
-        let same = |other: &Value| other[field] == ports[index][field] && other["protocol"] == ports[index]["protocol"];
+        let same = |other: &Value| {
+            other[field] == ports[index][field] && other["protocol"] == ports[index]["protocol"]
+        };
         ports[..index].iter().any(same)
     };
     for (index, port) in ports.iter().enumerate() {
@@ -218,7 +279,11 @@ fn check_node_ports(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             causes.duplicate(&at(index).child("nodePort"), node_port(port));
         }
     }
-    for (index, port) in ports.iter().enumerate().filter(|(index, _)| again(*index, "port")) {
+    for (index, port) in ports
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| again(*index, "port"))
+    {
         let key = json!({"protocol": port["protocol"], "port": port["port"]});
         causes.duplicate(&at(index), shown("core.v1.ServicePort", &key));
     }
@@ -236,17 +301,31 @@ fn check_load_balancer(object: &Value, old: Option<&Value>, path: &FieldPath, ca
         if !is_balanced {
             causes.forbidden(&at, ONLY);
         }
-        let stored = old.map_or(&[][..], |old| items(&old["spec"], "loadBalancerSourceRanges"));
-        for (index, range) in ranges.iter().enumerate().filter(|(_, range)| !stored.contains(range)) {
-            check_range(range.as_str().unwrap_or_default().trim(), &at.index(index), causes);
+        let stored = old.map_or(&[][..], |old| {
+            items(&old["spec"], "loadBalancerSourceRanges")
+        });
+        for (index, range) in ranges
+            .iter()
+            .enumerate()
+            .filter(|(_, range)| !stored.contains(range))
+        {
+            check_range(
+                range.as_str().unwrap_or_default().trim(),
+                &at.index(index),
+                causes,
+            );
         }
     } else if let Some(ranges) = annotation.as_str() {
         let at = FieldPath::new("metadata").child("annotations").key(RANGES);
         if !is_balanced {
             causes.forbidden(&at, ONLY);
         }
-        if !ranges.trim().is_empty() && old.is_none_or(|old| old["metadata"]["annotations"][RANGES] != *annotation) {
-            ranges.split(',').for_each(|range| check_range(range.trim(), &at, causes));
+        if !ranges.trim().is_empty()
+            && old.is_none_or(|old| old["metadata"]["annotations"][RANGES] != *annotation)
+        {
+            ranges
+                .split(',')
+                .for_each(|range| check_range(range.trim(), &at, causes));
         }
     }
     if !is_balanced && !spec["allocateLoadBalancerNodePorts"].is_null() {
@@ -268,20 +347,33 @@ fn check_traffic(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if is_externally_accessible(spec) {
         causes.one_of(&at, policy, &["Cluster", "Local"]);
     } else if !policy.is_empty() {
-        causes.invalid(&at, policy, "may only be set for externally-accessible services");
+        causes.invalid(
+            &at,
+            policy,
+            "may only be set for externally-accessible services",
+        );
     }
-    if let Some(port) = spec["healthCheckNodePort"].as_i64().filter(|port| *port != 0)
+    if let Some(port) = spec["healthCheckNodePort"]
+        .as_i64()
+        .filter(|port| *port != 0)
         && !needs_health_check(spec)
     {
-        let why = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
+        let why =
+            "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
         causes.invalid(&path.child("healthCheckNodePort"), port, why);
     }
     let policy = spec["internalTrafficPolicy"].as_str();
     let at = path.child("internalTrafficPolicy");
     match policy {
         Some(policy) => causes.supported(&at, policy, &["Cluster", "Local"]),
-        None if needs_node_port(spec) || text(spec, "type") == "ClusterIP" => causes.required(&at, ""),
+        None if needs_node_port(spec) || text(spec, "type") == "ClusterIP" => {
+            causes.required(&at, "")
+        }
         None => {}
     }
-    causes.text(spec, path, "trafficDistribution").one_of(&["PreferClose", "PreferSameZone", "PreferSameNode"]);
+    causes.text(spec, path, "trafficDistribution").one_of(&[
+        "PreferClose",
+        "PreferSameZone",
+        "PreferSameNode",
+    ]);
 }

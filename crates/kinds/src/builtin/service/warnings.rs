@@ -22,23 +22,51 @@ pub(super) fn of(object: &Value) -> Vec<String> {
             warnings.push(text.to_owned());
         }
     };
-    let hints = format!("annotation {OLD_HINTS} is deprecated, please use service.kubernetes.io/topology-mode instead");
-    warn(object["metadata"]["annotations"].get(OLD_HINTS).is_some(), &hints);
+    let hints = format!(
+        "annotation {OLD_HINTS} is deprecated, please use service.kubernetes.io/topology-mode instead"
+    );
+    warn(
+        object["metadata"]["annotations"].get(OLD_HINTS).is_some(),
+        &hints,
+    );
     if is_headless(spec) {
-        warn(!text(spec, "loadBalancerIP").is_empty(), "spec.loadBalancerIP is ignored for headless services");
-        warn(!external.is_empty(), "spec.externalIPs is ignored for headless services");
-        warn(text(spec, "sessionAffinity") == "ClientIP", "spec.SessionAffinity is ignored for headless services");
+        warn(
+            !text(spec, "loadBalancerIP").is_empty(),
+            "spec.loadBalancerIP is ignored for headless services",
+        );
+        warn(
+            !external.is_empty(),
+            "spec.externalIPs is ignored for headless services",
+        );
+        warn(
+            text(spec, "sessionAffinity") == "ClientIP",
+            "spec.SessionAffinity is ignored for headless services",
+        );
     }
-    let deprecated = "spec.externalIPs is deprecated and may no longer be implemented in some clusters";
+    let deprecated =
+        "spec.externalIPs is deprecated and may no longer be implemented in some clusters";
     warn(!external.is_empty(), deprecated);
-    for (field, list) in [("clusterIPs", items(spec, "clusterIPs")), ("externalIPs", external)] {
+    for (field, list) in [
+        ("clusterIPs", items(spec, "clusterIPs")),
+        ("externalIPs", external),
+    ] {
         for (index, ip) in list.iter().filter_map(Value::as_str).enumerate() {
             warnings.extend(warning_for_ip(&format!("spec.{field}[{index}]"), ip));
         }
     }
-    warnings.extend(warning_for_ip("spec.loadBalancerIP", text(spec, "loadBalancerIP")));
-    for (index, range) in items(spec, "loadBalancerSourceRanges").iter().filter_map(Value::as_str).enumerate() {
-        warnings.extend(warning_for_range(&format!("spec.loadBalancerSourceRanges[{index}]"), range.trim()));
+    warnings.extend(warning_for_ip(
+        "spec.loadBalancerIP",
+        text(spec, "loadBalancerIP"),
+    ));
+    for (index, range) in items(spec, "loadBalancerSourceRanges")
+        .iter()
+        .filter_map(Value::as_str)
+        .enumerate()
+    {
+        warnings.extend(warning_for_range(
+            &format!("spec.loadBalancerSourceRanges[{index}]"),
+            range.trim(),
+        ));
     }
     if kind == "ExternalName" && !external.is_empty() {
         warnings.push("spec.externalIPs is ignored when spec.type is \"ExternalName\"".into());
@@ -47,7 +75,10 @@ pub(super) fn of(object: &Value) -> Vec<String> {
         warnings.push("spec.externalName is ignored when spec.type is not \"ExternalName\"".into());
     }
     if text(spec, "trafficDistribution") == "PreferClose" {
-        warnings.push("spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"".into());
+        warnings.push(
+            "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\""
+                .into(),
+        );
     }
     warnings
 }

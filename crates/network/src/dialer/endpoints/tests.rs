@@ -19,11 +19,34 @@ fn view(services: &[Value], slices: &[Value]) -> View {
         let key = ObjectKey::new(resource.clone(), "shop", name);
         let address = object["spec"]["clusterIP"].as_str().unwrap_or_default();
         let attributes = Attributes::from([("spec.clusterIP".to_owned(), address.to_owned())]);
-        Write::Put { key, body: canonical_json(object).into(), attributes }
+        Write::Put {
+            key,
+            body: canonical_json(object).into(),
+            attributes,
+        }
     };
-    let writes = services.iter().map(|o| put(&SERVICES, o)).chain(slices.iter().map(|o| put(&ENDPOINT_SLICES, o)));
-    let transactions = writes.map(|write| Transaction { writes: vec![write], ..Transaction::default() }).collect();
-    assert!(store.apply(1, &Entry { time: Timestamp::EPOCH, transactions }).iter().all(Result::is_ok));
+    let writes = services
+        .iter()
+        .map(|o| put(&SERVICES, o))
+        .chain(slices.iter().map(|o| put(&ENDPOINT_SLICES, o)));
+    let transactions = writes
+        .map(|write| Transaction {
+            writes: vec![write],
+            ..Transaction::default()
+        })
+        .collect();
+    assert!(
+        store
+            .apply(
+                1,
+                &Entry {
+                    time: Timestamp::EPOCH,
+                    transactions
+                }
+            )
+            .iter()
+            .all(Result::is_ok)
+    );
     store.view()
 }
 
@@ -79,15 +102,28 @@ fn to(service: &str, port: u16) -> ServicePort {
     let via = Via::Anyhow;
     let service = ObjectKey::new(SERVICES, "shop", service);
     let peer = "10.0.0.1".into();
-    ServicePort { service, port, protocol, peer, via, from: End::Node }
+    ServicePort {
+        service,
+        port,
+        protocol,
+        peer,
+        via,
+        from: End::Node,
+    }
 }
 
 fn via(service: &str, via: Via) -> ServicePort {
-    ServicePort { via, ..to(service, 80) }
+    ServicePort {
+        via,
+        ..to(service, 80)
+    }
 }
 
 fn names(endpoints: &[Endpoint]) -> Vec<String> {
-    endpoints.iter().map(|endpoint| format!("{}:{}", endpoint.address, endpoint.port)).collect()
+    endpoints
+        .iter()
+        .map(|endpoint| format!("{}:{}", endpoint.address, endpoint.port))
+        .collect()
 }
 
 #[track_caller]
@@ -100,8 +136,10 @@ fn remembered_endpoints_hold_for_one_revision_and_one_way_to_the_service() {
     let turns = Turns::default();
     let mut local = web();
     local["spec"]["internalTrafficPolicy"] = "Local".into();
-    let slices =
-        [slice("web", 8080, &[("10.0.0.1", ""), ("10.0.0.2", "on n2")]), slice("web", 81, &[("10.0.0.3", "")])];
+    let slices = [
+        slice("web", 8080, &[("10.0.0.1", ""), ("10.0.0.2", "on n2")]),
+        slice("web", 81, &[("10.0.0.3", "")]),
+    ];
     let before = view(&[local.clone()], &slices[..1]);
     let after = view(&[local], &slices);
     for (view, way, count) in [
@@ -111,54 +149,122 @@ fn remembered_endpoints_hold_for_one_revision_and_one_way_to_the_service() {
         (&after, Via::Anyhow, 3),
         (&before, Via::Anyhow, 2),
     ] {
-        assert_eq!(turns.candidates(view, &via("web", way)).unwrap().endpoints.len(), count);
+        assert_eq!(
+            turns
+                .candidates(view, &via("web", way))
+                .unwrap()
+                .endpoints
+                .len(),
+            count
+        );
     }
 }
 
 #[test]
 fn only_ready_endpoints_are_tried_each_first_in_its_turn() {
-    let endpoints = [("10.42.0.1", ""), ("10.42.0.2", "unready"), ("10.42.0.3", "terminating"), ("10.42.0.4", "")];
-    let view = view(&[web()], &[slice("web", 3000, &endpoints), slice("web", 4000, &[("10.42.0.9", "")])]);
-    assert_eq!(tried(&view, &to("web", 80)), ["10.42.0.1:3000", "10.42.0.4:3000", "10.42.0.9:4000"]);
+    let endpoints = [
+        ("10.42.0.1", ""),
+        ("10.42.0.2", "unready"),
+        ("10.42.0.3", "terminating"),
+        ("10.42.0.4", ""),
+    ];
+    let view = view(
+        &[web()],
+        &[
+            slice("web", 3000, &endpoints),
+            slice("web", 4000, &[("10.42.0.9", "")]),
+        ],
+    );
+    assert_eq!(
+        tried(&view, &to("web", 80)),
+        ["10.42.0.1:3000", "10.42.0.4:3000", "10.42.0.9:4000"]
+    );
     let turns = Turns::default();
     let now = Instant::now();
-    let next = || names(&turns.order(&to("web", 80), candidates(&view, &to("web", 80)).unwrap(), now));
-    assert_eq!(next(), ["10.42.0.4:3000", "10.42.0.9:4000", "10.42.0.1:3000"]);
-    assert_eq!(next(), ["10.42.0.9:4000", "10.42.0.1:3000", "10.42.0.4:3000"]);
+    let next = || {
+        names(&turns.order(
+            &to("web", 80),
+            candidates(&view, &to("web", 80)).unwrap(),
+            now,
+        ))
+    };
+    assert_eq!(
+        next(),
+        ["10.42.0.4:3000", "10.42.0.9:4000", "10.42.0.1:3000"]
+    );
+    assert_eq!(
+        next(),
+        ["10.42.0.9:4000", "10.42.0.1:3000", "10.42.0.4:3000"]
+    );
     assert_eq!(next()[0], "10.42.0.1:3000");
-    let first = candidates(&view, &to("web", 80)).unwrap().endpoints.remove(0);
-    assert_eq!(first.pod, Some(("n1".to_owned(), Uid::from("uid-10.42.0.1"))));
-    assert_eq!(first.while_ending, WhileEnding::Refuse, "there are others if its pod turns out to end");
+    let first = candidates(&view, &to("web", 80))
+        .unwrap()
+        .endpoints
+        .remove(0);
+    assert_eq!(
+        first.pod,
+        Some(("n1".to_owned(), Uid::from("uid-10.42.0.1")))
+    );
+    assert_eq!(
+        first.while_ending,
+        WhileEnding::Refuse,
+        "there are others if its pod turns out to end"
+    );
 }
 
 #[test]
 fn a_service_that_leads_nowhere_says_why() {
     let view = view(&[web()], &[slice("web", 3000, &[("10.42.0.1", "unready")])]);
     let why = |to: ServicePort| candidates(&view, &to).unwrap_err().to_string();
-    assert_eq!(why(to("web", 80)), "no endpoints available for service \"web\"");
-    assert_eq!(why(to("web", 53)), "no service port 53 found for service \"web\"", "it is UDP");
+    assert_eq!(
+        why(to("web", 80)),
+        "no endpoints available for service \"web\""
+    );
+    assert_eq!(
+        why(to("web", 53)),
+        "no service port 53 found for service \"web\"",
+        "it is UDP"
+    );
     assert_eq!(why(to("other", 80)), "there is no service \"other\"");
 }
 
 #[test]
 fn where_nobody_is_ready_those_that_end_and_serve_still_are_tried() {
-    let ending = [("10.42.0.1", "terminating"), ("10.42.0.2", "unready"), ("10.42.0.3", "terminating unready")];
+    let ending = [
+        ("10.42.0.1", "terminating"),
+        ("10.42.0.2", "unready"),
+        ("10.42.0.3", "terminating unready"),
+    ];
     // Endpoints that only say that they are terminating serve as long as they are ready for others.
     let mut slices = slice("web", 80, &ending);
     slices["endpoints"][0]["conditions"]["serving"] = true.into();
     let view = view(&[web()], &[slices]);
     assert_eq!(tried(&view, &to("web", 80)), ["10.42.0.1:80"]);
-    let only = candidates(&view, &to("web", 80)).unwrap().endpoints.remove(0);
-    assert_eq!(only.while_ending, WhileEnding::Connect, "it is known to end, and there is no other");
+    let only = candidates(&view, &to("web", 80))
+        .unwrap()
+        .endpoints
+        .remove(0);
+    assert_eq!(
+        only.while_ending,
+        WhileEnding::Connect,
+        "it is known to end, and there is no other"
+    );
 }
 
 #[test]
 fn pods_that_are_published_before_they_are_ready_are_tried() {
-    let mut early = slice("web", 80, &[("10.42.0.1", "unready"), ("10.42.0.2", "terminating")]);
+    let mut early = slice(
+        "web",
+        80,
+        &[("10.42.0.1", "unready"), ("10.42.0.2", "terminating")],
+    );
     for endpoint in early["endpoints"].as_array_mut().unwrap() {
         endpoint["conditions"]["ready"] = true.into();
     }
-    assert_eq!(tried(&view(&[web()], &[early]), &to("web", 80)), ["10.42.0.1:80", "10.42.0.2:80"]);
+    assert_eq!(
+        tried(&view(&[web()], &[early]), &to("web", 80)),
+        ["10.42.0.1:80", "10.42.0.2:80"]
+    );
 }
 
 #[test]
@@ -172,7 +278,10 @@ fn a_client_stays_with_its_endpoint_for_the_services_time_and_moves_when_it_is_g
     let turns = Turns::default();
     let start = Instant::now();
     let connect = |view: &View, client: usize, at: u64| {
-        let to = ServicePort { peer: format!("10.0.0.{client}"), ..to("web", 80) };
+        let to = ServicePort {
+            peer: format!("10.0.0.{client}"),
+            ..to("web", 80)
+        };
         let found = candidates(view, &to).unwrap();
         let affinity = found.affinity;
         let now = start + Duration::from_secs(at);
@@ -193,7 +302,10 @@ fn a_client_stays_with_its_endpoint_for_the_services_time_and_moves_when_it_is_g
     }
     let after_its_time: std::collections::BTreeSet<String> =
         (0..3).map(|n| connect(&before, 0, 300 + n * 61)).collect();
-    assert!(after_its_time.len() > 1, "it is any endpoint's turn again: {after_its_time:?}");
+    assert!(
+        after_its_time.len() > 1,
+        "it is any endpoint's turn again: {after_its_time:?}"
+    );
 }
 
 #[test]
@@ -210,7 +322,12 @@ fn local_traffic_policies_keep_connections_on_the_node_where_they_came_in() {
         slice
     };
     let view = view(&[local, outer], &[owned("web"), owned("outer")]);
-    let on = |service, node: &str| (via(service, Via::Inside(node.into())), via(service, Via::Outside(node.into())));
+    let on = |service, node: &str| {
+        (
+            via(service, Via::Inside(node.into())),
+            via(service, Via::Outside(node.into())),
+        )
+    };
     let (inside, outside) = on("web", "n2");
     assert_eq!(tried(&view, &inside), ["10.42.1.2:80"]);
     assert_eq!(tried(&view, &outside).len(), 2);
@@ -221,7 +338,10 @@ fn local_traffic_policies_keep_connections_on_the_node_where_they_came_in() {
     let nowhere = candidates(&view, &on("web", "n3").0).unwrap_err();
     assert_eq!(nowhere, Unroutable::LocalEndpoints("web".into()));
     let key = ObjectKey::new(SERVICES, "shop", "web");
-    assert_eq!(["n1", "n2", "n3"].map(|node| ready_on(&view, &key, node)), [1, 1, 0]);
+    assert_eq!(
+        ["n1", "n2", "n3"].map(|node| ready_on(&view, &key, node)),
+        [1, 1, 0]
+    );
 }
 
 #[test]
@@ -231,11 +351,22 @@ fn endpoints_that_say_for_which_node_or_zone_they_are_are_taken_there_first() {
         slices["endpoints"][index]["hints"] = json!({"forNodes": [{"name": node}]});
     }
     let hinted = view(&[web()], &[slices.clone()]);
-    assert_eq!(tried(&hinted, &via("web", Via::Inside("n2".into()))), ["10.42.1.2:80"]);
-    assert_eq!(tried(&hinted, &via("web", Via::Inside("n3".into()))).len(), 2, "nobody is for it: all are");
+    assert_eq!(
+        tried(&hinted, &via("web", Via::Inside("n2".into()))),
+        ["10.42.1.2:80"]
+    );
+    assert_eq!(
+        tried(&hinted, &via("web", Via::Inside("n3".into()))).len(),
+        2,
+        "nobody is for it: all are"
+    );
     slices["endpoints"][0]["hints"] = Value::Null;
     let partly = view(&[web()], &[slices]);
-    assert_eq!(tried(&partly, &via("web", Via::Inside("n2".into()))).len(), 2, "not all say so");
+    assert_eq!(
+        tried(&partly, &via("web", Via::Inside("n2".into()))).len(),
+        2,
+        "not all say so"
+    );
 }
 
 #[test]
@@ -254,8 +385,15 @@ fn addresses_outside_lead_to_the_service_that_has_them_and_the_port() {
         )
     };
     let key = Some(ObjectKey::new(SERVICES, "shop", "web"));
-    assert_eq!([at("192.0.2.7", 80), at("192.0.2.8", 80)], [key.clone(), key]);
-    assert_eq!([at("192.0.2.7", 53), at("192.0.2.9", 80)], [None, None], "53 is UDP");
+    assert_eq!(
+        [at("192.0.2.7", 80), at("192.0.2.8", 80)],
+        [key.clone(), key]
+    );
+    assert_eq!(
+        [at("192.0.2.7", 53), at("192.0.2.9", 80)],
+        [None, None],
+        "53 is UDP"
+    );
 }
 
 #[test]
@@ -285,29 +423,65 @@ fn names_are_what_kubernetes_dns_makes_of_them() {
         "spec": {"type": "ExternalName", "externalName": "loop.shop.svc.cluster.local"},
     });
     let services = [web(), headless(), alias, inner, looped];
-    let view = view(&services, &[slice("db", 80, &[("10.42.0.7", ""), ("10.42.0.8", "unready")])]);
+    let view = view(
+        &services,
+        &[slice(
+            "db",
+            80,
+            &[("10.42.0.7", ""), ("10.42.0.8", "unready")],
+        )],
+    );
     let web = || Name::Service(ObjectKey::new(SERVICES, "shop", "web"));
-    for name in ["web", "WEB", "web.shop", "web.shop.svc", "web.shop.svc.cluster.local", "web.shop.svc.cluster.local."]
-    {
+    for name in [
+        "web",
+        "WEB",
+        "web.shop",
+        "web.shop.svc",
+        "web.shop.svc.cluster.local",
+        "web.shop.svc.cluster.local.",
+    ] {
         assert_eq!(look_up(&view, "shop", name), web(), "{name}");
     }
     assert_eq!(look_up(&view, "other", "web"), Name::Outside("web".into()));
     assert_eq!(look_up(&view, "other", "web.shop"), web());
-    assert_eq!(look_up(&view, "other", "gone.shop.svc.cluster.local"), Name::Unknown);
-    assert_eq!(look_up(&view, "shop", "alias"), Name::Outside("db.example.com".into()));
+    assert_eq!(
+        look_up(&view, "other", "gone.shop.svc.cluster.local"),
+        Name::Unknown
+    );
+    assert_eq!(
+        look_up(&view, "shop", "alias"),
+        Name::Outside("db.example.com".into())
+    );
     assert_eq!(look_up(&view, "shop", "inner"), web());
     assert_eq!(look_up(&view, "shop", "loop"), Name::Unknown);
-    assert_eq!(look_up(&view, "shop", "10-42-0-7.shop.pod"), Name::Address("10.42.0.7".parse().unwrap()));
+    assert_eq!(
+        look_up(&view, "shop", "10-42-0-7.shop.pod"),
+        Name::Address("10.42.0.7".parse().unwrap())
+    );
     let of_db = Name::Endpoint(ObjectKey::new(SERVICES, "shop", "db"), "host-7".into());
     assert_eq!(look_up(&view, "shop", "host-7.db"), of_db);
-    assert_eq!(look_up(&view, "shop", "host-8.db.shop.svc.cluster.local"), Name::Unknown, "it is not ready");
+    assert_eq!(
+        look_up(&view, "shop", "host-8.db.shop.svc.cluster.local"),
+        Name::Unknown,
+        "it is not ready"
+    );
 }
 
 #[test]
 fn a_headless_service_leads_to_its_pods_at_the_port_that_was_asked_for() {
-    let view = view(&[headless()], &[slice("db", 80, &[("10.42.0.7", ""), ("10.42.0.8", "unready")])]);
+    let view = view(
+        &[headless()],
+        &[slice(
+            "db",
+            80,
+            &[("10.42.0.7", ""), ("10.42.0.8", "unready")],
+        )],
+    );
     assert_eq!(tried(&view, &to("db", 5432)), ["10.42.0.7:5432"]);
-    assert_eq!(addresses(&view, &ObjectKey::new(SERVICES, "shop", "db")), ["10.42.0.7".parse::<IpAddr>().unwrap()]);
+    assert_eq!(
+        addresses(&view, &ObjectKey::new(SERVICES, "shop", "db")),
+        ["10.42.0.7".parse::<IpAddr>().unwrap()]
+    );
 }
 
 #[test]
@@ -324,5 +498,11 @@ fn the_endpoints_of_a_service_without_a_selector_are_the_users_slices() {
 fn the_api_server_reaches_a_headless_service_at_its_target_port() {
     let view = view(&[headless()], &[slice("db", 8080, &[("10.42.0.7", "")])]);
     let port = |to: &ServicePort| candidates(&view, to).unwrap().endpoints[0].port;
-    assert_eq!((port(&ServicePort::for_api_server(to("db", 80).service, 80)), port(&to("db", 80))), (8080, 80));
+    assert_eq!(
+        (
+            port(&ServicePort::for_api_server(to("db", 80).service, 80)),
+            port(&to("db", 80))
+        ),
+        (8080, 80)
+    );
 }

@@ -18,7 +18,11 @@ struct Endpoint {
 struct Ours(ByteStream, Arc<Mutex<bool>>);
 
 impl AsyncRead for Ours {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         match ready!(self.0.as_mut().poll_read(cx, buffer))? {
             0 if *self.1.lock().unwrap() => Poll::Ready(Err(Drained.into())),
             count => Poll::Ready(Ok(count)),
@@ -27,7 +31,11 @@ impl AsyncRead for Ours {
 }
 
 impl AsyncWrite for Ours {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match ready!(self.0.as_mut().poll_write(cx, bytes)) {
             Err(_) if *self.1.lock().unwrap() => Poll::Ready(Err(Drained.into())),
             written => Poll::Ready(written),
@@ -46,7 +54,13 @@ impl AsyncWrite for Ours {
 fn endpoint() -> (ByteStream, Endpoint) {
     let (near, far) = duplex(1024);
     let drained = Arc::default();
-    (Box::pin(Ours(near, Arc::clone(&drained))), Endpoint { end: Some(far), drained })
+    (
+        Box::pin(Ours(near, Arc::clone(&drained))),
+        Endpoint {
+            end: Some(far),
+            drained,
+        },
+    )
 }
 
 impl Endpoint {
@@ -61,7 +75,10 @@ impl Endpoint {
 
     fn answer(&mut self, text: &str) {
         let end = self.end.as_mut().unwrap().as_mut();
-        assert!(end.poll_write(&mut Context::from_waker(Waker::noop()), text.as_bytes()).is_ready());
+        assert!(
+            end.poll_write(&mut Context::from_waker(Waker::noop()), text.as_bytes())
+                .is_ready()
+        );
     }
 
     fn drain(&mut self) {
@@ -76,15 +93,23 @@ fn connection() -> (ServiceStream, Endpoint, Endpoint) {
     let (second, two) = endpoint();
     let second = Mutex::new(Some(second));
     let redial = move || {
-        let next = second.lock().unwrap().take().ok_or_else(|| OpenError("nobody is ready".into()));
+        let next = second
+            .lock()
+            .unwrap()
+            .take()
+            .ok_or_else(|| OpenError("nobody is ready".into()));
         Box::pin(std::future::ready(next)) as Connecting
     };
     (ServiceStream::new(first, Box::new(redial)), one, two)
 }
 
 fn send(stream: &mut ServiceStream, text: &str) {
-    let written = Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), text.as_bytes());
-    assert!(matches!(written, Poll::Ready(Ok(count)) if count == text.len()), "{written:?}");
+    let written =
+        Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), text.as_bytes());
+    assert!(
+        matches!(written, Poll::Ready(Ok(count)) if count == text.len()),
+        "{written:?}"
+    );
 }
 
 fn receive(stream: &mut ServiceStream) -> Poll<io::Result<String>> {
@@ -142,7 +167,11 @@ fn without_another_endpoint_the_connection_breaks() {
 #[test]
 fn a_closed_idle_connection_ends_with_its_endpoint() {
     let (mut stream, mut one, _two) = connection();
-    assert!(Pin::new(&mut stream).poll_close(&mut Context::from_waker(Waker::noop())).is_ready());
+    assert!(
+        Pin::new(&mut stream)
+            .poll_close(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
+    );
     one.drain();
     assert!(matches!(receive(&mut stream), Poll::Ready(Ok(text)) if text.is_empty()));
 }

@@ -36,18 +36,25 @@ fn world(specs: &[Value]) -> View {
 fn end(text: &str) -> End {
     match text {
         "node" => End::Node,
-        text => text.parse().map_or_else(|_| End::Pod(Uid::from(text)), End::Address),
+        text => text
+            .parse()
+            .map_or_else(|_| End::Pod(Uid::from(text)), End::Address),
     }
 }
 
-/// Each connection is `from > to:port`, with `/udp` for UDP, and a `!` before it where it is denied.
+/// Each connection is `from > to:port`, with `/udp` for UDP, and a `!` before it where it is
+/// denied.
 #[track_caller]
 fn check_all(specs: &[Value], connections: &[&str]) {
     let view = world(specs);
     for connection in connections {
-        let (expected, text) = connection.strip_prefix('!').map_or((true, *connection), |rest| (false, rest));
+        let (expected, text) = connection
+            .strip_prefix('!')
+            .map_or((true, *connection), |rest| (false, rest));
         let (from, to) = text.split_once(" > ").unwrap();
-        let (to, protocol) = to.strip_suffix("/udp").map_or((to, Protocol::Tcp), |to| (to, Protocol::Udp));
+        let (to, protocol) = to
+            .strip_suffix("/udp")
+            .map_or((to, Protocol::Tcp), |to| (to, Protocol::Udp));
         let (to, port) = to.rsplit_once(':').unwrap();
         let found = check(&view, &end(from), &end(to), port.parse().unwrap(), protocol);
         assert_eq!(found.is_ok(), expected, "{connection}: {found:?}");
@@ -56,7 +63,14 @@ fn check_all(specs: &[Value], connections: &[&str]) {
 
 #[test]
 fn without_policies_everything_goes() {
-    check_all(&[], &["other-web > shop-db:5432", "shop-db > 192.0.2.1:80", "203.0.113.1 > shop-web:80"]);
+    check_all(
+        &[],
+        &[
+            "other-web > shop-db:5432",
+            "shop-db > 192.0.2.1:80",
+            "203.0.113.1 > shop-web:80",
+        ],
+    );
 }
 
 #[test]
@@ -79,7 +93,10 @@ fn a_policy_without_rules_lets_nothing_in_but_what_comes_from_the_node() {
 #[test]
 fn an_empty_rule_lets_everything_in() {
     let allow = json!({"podSelector": {}, "ingress": [{}], "policyTypes": ["Ingress"]});
-    check_all(&[allow], &["shop-web > shop-db:1", "192.0.2.1 > shop-db:1/udp"]);
+    check_all(
+        &[allow],
+        &["shop-web > shop-db:1", "192.0.2.1 > shop-db:1/udp"],
+    );
 }
 
 #[test]
@@ -105,12 +122,23 @@ fn peers_are_pods_of_the_own_namespace_or_of_selected_ones() {
     let other = json!({"matchLabels": {"name": "other"}});
     check_all(
         &[from(json!({"podSelector": {}}))],
-        &["shop-web > shop-db:1", "!other-web > shop-db:1", "!192.0.2.1 > shop-db:1"],
+        &[
+            "shop-web > shop-db:1",
+            "!other-web > shop-db:1",
+            "!192.0.2.1 > shop-db:1",
+        ],
     );
-    check_all(&[from(json!({"namespaceSelector": other}))], &["other-web > shop-db:1", "!shop-web > shop-db:1"]);
+    check_all(
+        &[from(json!({"namespaceSelector": other}))],
+        &["other-web > shop-db:1", "!shop-web > shop-db:1"],
+    );
     check_all(
         &[from(json!({"namespaceSelector": {}}))],
-        &["other-web > shop-db:1", "shop-web > shop-db:1", "!10.9.9.9 > shop-db:1"],
+        &[
+            "other-web > shop-db:1",
+            "shop-web > shop-db:1",
+            "!10.9.9.9 > shop-db:1",
+        ],
     );
     let both = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "db"}}});
     check_all(&[from(both)], &["!other-web > shop-db:1"]);
@@ -122,7 +150,12 @@ fn ranges_of_addresses_have_exceptions_and_hold_pods_too() {
     let policy = json!({"podSelector": {"matchLabels": {"app": "db"}}, "ingress": [{"from": [{"ipBlock": block}]}]});
     check_all(
         &[policy],
-        &["shop-web > shop-db:1", "!other-web > shop-db:1", "10.42.7.7 > shop-db:1", "!192.0.2.1 > shop-db:1"],
+        &[
+            "shop-web > shop-db:1",
+            "!other-web > shop-db:1",
+            "10.42.7.7 > shop-db:1",
+            "!192.0.2.1 > shop-db:1",
+        ],
     );
 }
 
@@ -131,15 +164,31 @@ fn ports_are_numbers_ranges_or_names_of_the_target() {
     let ports = |ports: Value| json!({"podSelector": {"matchLabels": {"app": "db"}}, "ingress": [{ "ports": ports }]});
     check_all(
         &[ports(json!([{"port": 80, "endPort": 90}]))],
-        &["shop-web > shop-db:80", "shop-web > shop-db:90", "!shop-web > shop-db:91"],
+        &[
+            "shop-web > shop-db:80",
+            "shop-web > shop-db:90",
+            "!shop-web > shop-db:91",
+        ],
     );
-    check_all(&[ports(json!([{"port": "http"}]))], &["shop-web > shop-db:3000", "!shop-web > shop-db:3001"]);
+    check_all(
+        &[ports(json!([{"port": "http"}]))],
+        &["shop-web > shop-db:3000", "!shop-web > shop-db:3001"],
+    );
     check_all(
         &[ports(json!([{"port": "http", "protocol": "UDP"}]))],
-        &["shop-web > shop-db:3001/udp", "!shop-web > shop-db:3000/udp"],
+        &[
+            "shop-web > shop-db:3001/udp",
+            "!shop-web > shop-db:3000/udp",
+        ],
     );
-    check_all(&[ports(json!([{"protocol": "UDP"}]))], &["shop-web > shop-db:7/udp", "!shop-web > shop-db:7"]);
-    check_all(&[ports(json!([{"protocol": "SCTP"}]))], &["!shop-web > shop-db:7"]);
+    check_all(
+        &[ports(json!([{"protocol": "UDP"}]))],
+        &["shop-web > shop-db:7/udp", "!shop-web > shop-db:7"],
+    );
+    check_all(
+        &[ports(json!([{"protocol": "SCTP"}]))],
+        &["!shop-web > shop-db:7"],
+    );
 }
 
 #[test]
@@ -165,21 +214,31 @@ fn egress_is_about_what_the_pod_opens() {
 #[test]
 fn both_ends_have_their_say() {
     let egress = json!({"podSelector": {"matchLabels": {"app": "web"}}, "policyTypes": ["Egress"], "egress": [{}]});
-    let ingress = json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"]});
-    check_all(&[egress, ingress], &["!shop-web > shop-db:1", "shop-web > other-web:1"]);
+    let ingress =
+        json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"]});
+    check_all(
+        &[egress, ingress],
+        &["!shop-web > shop-db:1", "shop-web > other-web:1"],
+    );
 }
 
 #[test]
 fn a_pod_with_the_hosts_network_is_its_node() {
     let policy = json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]});
-    check_all(&[policy], &["shop-host > 192.0.2.1:1", "192.0.2.1 > shop-host:1"]);
+    check_all(
+        &[policy],
+        &["shop-host > 192.0.2.1:1", "192.0.2.1 > shop-host:1"],
+    );
 }
 
 #[test]
 fn who_denies_is_named() {
     let view = world(&[json!({"podSelector": {}, "policyTypes": ["Ingress"]})]);
     let denied = check(&view, &end("other-web"), &end("shop-db"), 1, Protocol::Tcp).unwrap_err();
-    assert_eq!(denied.to_string(), "NetworkPolicy shop/p0 allows no such ingress connection");
+    assert_eq!(
+        denied.to_string(),
+        "NetworkPolicy shop/p0 allows no such ingress connection"
+    );
 }
 
 #[test]
@@ -193,7 +252,11 @@ fn ranges_are_of_both_versions() {
         ("::/0", "fe80::1", true),
         ("nonsense", "1.2.3.4", false),
     ] {
-        assert_eq!(is_within(range, address.parse().unwrap()), expected, "{range} {address}");
+        assert_eq!(
+            is_within(range, address.parse().unwrap()),
+            expected,
+            "{range} {address}"
+        );
     }
 }
 
@@ -209,33 +272,70 @@ fn the_rules_of_policies_are_addresses_and_ports() {
     let pod = |uid: &str| view.by_uid(&Uid::from(uid)).unwrap();
     let address = |last: u8| Ipv4Addr::new(10, 42, 0, last);
     let open = Opening {
-        peers: Some((BTreeSet::from([address(1)]), vec![("192.0.2.0/24".into(), vec!["192.0.2.7/32".into()])])),
-        ports: Some(vec![(Protocol::Tcp, 3000, 3000), (Protocol::Tcp, 80, 90), (Protocol::Udp, 0, u16::MAX)]),
+        peers: Some((
+            BTreeSet::from([address(1)]),
+            vec![("192.0.2.0/24".into(), vec!["192.0.2.7/32".into()])],
+        )),
+        ports: Some(vec![
+            (Protocol::Tcp, 3000, 3000),
+            (Protocol::Tcp, 80, 90),
+            (Protocol::Udp, 0, u16::MAX),
+        ]),
     };
     assert_eq!(openings(&view, pod("shop-db"), "ingress"), Some(vec![open]));
     let named = Opening {
         peers: Some((BTreeSet::from([address(3)]), Vec::new())),
         ports: Some(vec![(Protocol::Tcp, 3000, 3000)]),
     };
-    assert_eq!(openings(&view, pod("shop-db"), "egress"), Some(vec![named, Opening::default()]));
+    assert_eq!(
+        openings(&view, pod("shop-db"), "egress"),
+        Some(vec![named, Opening::default()])
+    );
     assert_eq!(openings(&view, pod("shop-web"), "ingress"), None);
     assert_eq!(about(&view, pod("shop-db")).count(), 2);
-    let here: Vec<IpAddr> =
-        pods_in(&view, |address| address != IpAddr::from([10, 42, 0, 3])).map(|(_, at)| at).collect();
-    assert_eq!(here, [IpAddr::V4(address(2)), address(1).into()], "those of the host's network are the host");
+    let here: Vec<IpAddr> = pods_in(&view, |address| address != IpAddr::from([10, 42, 0, 3]))
+        .map(|(_, at)| at)
+        .collect();
+    assert_eq!(
+        here,
+        [IpAddr::V4(address(2)), address(1).into()],
+        "those of the host's network are the host"
+    );
 }
 
 #[test]
 fn a_pod_that_runs_on_after_its_forced_deletion_does_not_escape_the_policies() {
     let isolate = |direction: &str| [json!({"podSelector": {}, "policyTypes": [direction]})];
-    check_all(&isolate("Egress"), &["!deleted > 192.0.2.1:80", "!deleted > other-web:80", "other-web > deleted:80"]);
-    check_all(&isolate("Ingress"), &["!other-web > deleted:80", "node > deleted:80", "deleted > 192.0.2.1:80"]);
+    check_all(
+        &isolate("Egress"),
+        &[
+            "!deleted > 192.0.2.1:80",
+            "!deleted > other-web:80",
+            "other-web > deleted:80",
+        ],
+    );
+    check_all(
+        &isolate("Ingress"),
+        &[
+            "!other-web > deleted:80",
+            "node > deleted:80",
+            "deleted > 192.0.2.1:80",
+        ],
+    );
 }
 
 #[test]
 fn a_policy_that_cannot_be_decoded_isolates_its_namespace() {
-    let unreadable = json!({"podSelector": {}, "ingress": [{"ports": [{"port": 1, "endPort": 70_000}]}]});
-    check_all(&[unreadable], &["!other-web > shop-db:80", "!shop-db > 192.0.2.1:80", "other-web > 192.0.2.1:80"]);
+    let unreadable =
+        json!({"podSelector": {}, "ingress": [{"ports": [{"port": 1, "endPort": 70_000}]}]});
+    check_all(
+        &[unreadable],
+        &[
+            "!other-web > shop-db:80",
+            "!shop-db > 192.0.2.1:80",
+            "other-web > 192.0.2.1:80",
+        ],
+    );
 }
 
 #[test]
@@ -253,6 +353,14 @@ fn an_address_that_a_worker_reports_is_exempt_from_policies_only_on_that_worker(
         node("worker", "worker", "198.51.100.1"),
     ]);
     let plane = crate::testing::plane(view.clone(), crate::dialer::tests::World::default(), None);
-    let is_exempt = |address: &str| matches!(crate::dialer::end_at(&plane, &view, address.parse().unwrap()), End::Node);
-    assert_eq!(["192.0.2.1", "192.0.2.2", "198.51.100.1"].map(is_exempt), [true, true, false]);
+    let is_exempt = |address: &str| {
+        matches!(
+            crate::dialer::end_at(&plane, &view, address.parse().unwrap()),
+            End::Node
+        )
+    };
+    assert_eq!(
+        ["192.0.2.1", "192.0.2.2", "198.51.100.1"].map(is_exempt),
+        [true, true, false]
+    );
 }

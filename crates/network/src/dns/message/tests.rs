@@ -11,7 +11,10 @@ use super::*;
 fn question(payload: Option<u16>) -> Message {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
-    message.add_query(Query::query(Name::from_ascii("web.shop.svc.cluster.local.").unwrap(), RecordType::A));
+    message.add_query(Query::query(
+        Name::from_ascii("web.shop.svc.cluster.local.").unwrap(),
+        RecordType::A,
+    ));
     if let Some(payload) = payload {
         let mut edns = Edns::new();
         edns.set_max_payload(payload);
@@ -33,7 +36,10 @@ fn refused(packet: &[u8]) -> ResponseCode {
     match read(packet, Transport::Udp) {
         Read::Reply(bytes) => {
             let message = Message::from_vec(&bytes).unwrap();
-            assert_eq!((message.metadata.id, message.metadata.message_type), (7, MessageType::Response));
+            assert_eq!(
+                (message.metadata.id, message.metadata.message_type),
+                (7, MessageType::Response)
+            );
             message.metadata.response_code
         }
         other => panic!("it is refused, not {other:?}"),
@@ -42,7 +48,8 @@ fn refused(packet: &[u8]) -> ResponseCode {
 
 fn records(count: u8) -> Vec<Record> {
     let name = Name::from_ascii("web.shop.svc.cluster.local.").unwrap();
-    let record = |last| Record::from_rdata(name.clone(), 5, RData::A(A(Ipv4Addr::new(10, 42, 0, last))));
+    let record =
+        |last| Record::from_rdata(name.clone(), 5, RData::A(A(Ipv4Addr::new(10, 42, 0, last))));
     (0..count).map(record).collect()
 }
 
@@ -72,7 +79,10 @@ fn what_is_malformed_or_asks_for_something_else_is_told_so() {
 fn answers_and_scraps_are_dropped() {
     let mut answer = question(None);
     answer.metadata.message_type = MessageType::Response;
-    assert!(matches!(read(&answer.to_vec().unwrap(), Transport::Udp), Read::Drop));
+    assert!(matches!(
+        read(&answer.to_vec().unwrap(), Transport::Udp),
+        Read::Drop
+    ));
     assert!(matches!(read(&[], Transport::Udp), Read::Drop));
     assert!(matches!(read(&[0; 11], Transport::Tcp), Read::Drop));
 }
@@ -89,22 +99,41 @@ fn an_answer_is_as_long_as_the_client_can_take_and_says_when_something_is_left_o
     ];
     for (payload, transport, count, truncated) in cases {
         let question = asked(&question(payload), transport);
-        let bytes = question.reply(Reply { answers: records(count), ..Reply::default() }).unwrap();
+        let bytes = question
+            .reply(Reply {
+                answers: records(count),
+                ..Reply::default()
+            })
+            .unwrap();
         let message = Message::from_vec(&bytes).unwrap();
-        assert_eq!(message.metadata.truncation, truncated, "{payload:?} {transport:?} {count}");
+        assert_eq!(
+            message.metadata.truncation, truncated,
+            "{payload:?} {transport:?} {count}"
+        );
         assert_eq!(message.answers.len() == usize::from(count), !truncated);
         assert_eq!(message.edns.is_some(), payload.is_some());
         assert!(bytes.len() <= usize::from(question.bytes_max));
-        assert_eq!((message.metadata.id, message.metadata.recursion_available), (7, true));
+        assert_eq!(
+            (message.metadata.id, message.metadata.recursion_available),
+            (7, true)
+        );
     }
 }
 
 #[test]
 fn what_is_only_helpful_is_left_out_first() {
     let question = asked(&question(None), Transport::Udp);
-    let reply = Reply { answers: records(20), additionals: records(40), ..Reply::default() };
+    let reply = Reply {
+        answers: records(20),
+        additionals: records(40),
+        ..Reply::default()
+    };
     let message = Message::from_vec(&question.reply(reply).unwrap()).unwrap();
-    assert!(!message.metadata.truncation && message.answers.len() == 20 && message.additionals.is_empty());
+    assert!(
+        !message.metadata.truncation
+            && message.answers.len() == 20
+            && message.additionals.is_empty()
+    );
 }
 
 proptest! {

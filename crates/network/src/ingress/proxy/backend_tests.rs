@@ -1,11 +1,14 @@
-//! Requests through the proxy to a pod that is hyper's server. Each answer says how its request arrived.
+//! Requests through the proxy to a pod that is hyper's server. Each answer says how its request
+//! arrived.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use coracle_api::Uid;
 use coracle_api::ingress::CONTROLLER;
-use coracle_runtime::{Connecting, Opening, Responder, Runtime, RuntimeCommand, SessionSpec, StreamSpec};
+use coracle_runtime::{
+    Connecting, Opening, Responder, Runtime, RuntimeCommand, SessionSpec, StreamSpec,
+};
 use futures_util::{StreamExt as _, stream};
 use http_body_util::StreamBody;
 use hyper::body::Incoming;
@@ -30,34 +33,65 @@ struct Pod {
 impl Runtime for Pod {
     fn command(&self, _command: RuntimeCommand) {}
 
-    /// `/close` ends a connection that has had a request before, without an answer. `/early` answers before it reads the body.
+    /// `/close` ends a connection that has had a request before, without an answer. `/early`
+    /// answers before it reads the body.
     fn open(&self, spec: StreamSpec) -> Connecting {
-        assert!(matches!(spec, StreamSpec::Port { port: 3000, from: None, .. }), "{spec:?}");
+        assert!(
+            matches!(
+                spec,
+                StreamSpec::Port {
+                    port: 3000,
+                    from: None,
+                    ..
+                }
+            ),
+            "{spec:?}"
+        );
         let number = self.connections.fetch_add(1, Ordering::Relaxed) + 1;
         let requests = AtomicUsize::new(0);
         let service = service_fn(move |request: Request<Incoming>| {
-            let closes = requests.fetch_add(1, Ordering::Relaxed) > 0 && request.uri().path() == "/close";
+            let closes =
+                requests.fetch_add(1, Ordering::Relaxed) > 0 && request.uri().path() == "/close";
             async move {
                 let (head, body) = request.into_parts();
                 if head.uri.path() == "/early" {
                     tokio::spawn(body.collect());
                     return Ok(Response::new("early".to_owned()));
                 }
-                let length = body.collect().await.map_err(|_| "no body")?.to_bytes().len();
-                let upgrade = if head.headers.contains_key(header::UPGRADE) { ", upgrade" } else { "" };
-                let said = format!("connection {number}, {:?}, {length} bytes{upgrade}", head.version);
-                if closes { Err("closed") } else { Ok(Response::new(said)) }
+                let length = body
+                    .collect()
+                    .await
+                    .map_err(|_| "no body")?
+                    .to_bytes()
+                    .len();
+                let upgrade = if head.headers.contains_key(header::UPGRADE) {
+                    ", upgrade"
+                } else {
+                    ""
+                };
+                let said = format!(
+                    "connection {number}, {:?}, {length} bytes{upgrade}",
+                    head.version
+                );
+                if closes {
+                    Err("closed")
+                } else {
+                    Ok(Response::new(said))
+                }
             }
         });
         let (ours, theirs) = duplex(4096);
         tokio::spawn(async move {
-            auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(theirs.compat()), service).await
+            auto::Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(theirs.compat()), service)
+                .await
         });
         Box::pin(std::future::ready(Ok(ours)))
     }
 
     fn responder(&self, _spec: &StreamSpec) -> Option<Responder> {
-        let responder: Responder = Box::new(|_| Box::pin(async { Response::new(whole("no connection")) }));
+        let responder: Responder =
+            Box::new(|_| Box::pin(async { Response::new(whole("no connection")) }));
         self.is_guest.then_some(responder)
     }
 
@@ -118,19 +152,41 @@ impl Site {
         let view = view_of(&[&objects, more].concat());
         let routes = Routes::of(&view);
         let plane = plane(view, pod, None);
-        Self { proxy: Proxy { pool: Pool::new(Arc::clone(&plane)), plane, https_port: Some(8443) }, routes }
+        Self {
+            proxy: Proxy {
+                pool: Pool::new(Arc::clone(&plane)),
+                plane,
+                https_port: Some(8443),
+            },
+            routes,
+        }
     }
 
     /// The status and the body, or the place of a redirection.
     async fn ask(&self, from: &str, request: http::request::Builder, body: HttpBody) -> String {
-        let client = Client { address: from.parse().unwrap(), port: 80, is_https: false };
-        let switched = Switched { running: TaskTracker::new(), closed: CancellationToken::new() };
+        let client = Client {
+            address: from.parse().unwrap(),
+            port: 80,
+            is_https: false,
+        };
+        let switched = Switched {
+            running: TaskTracker::new(),
+            closed: CancellationToken::new(),
+        };
         let request = request.header("host", "shop.example").body(body).unwrap();
-        let (head, body) = self.proxy.respond(&self.routes, client, &switched, request).await.into_parts();
+        let (head, body) = self
+            .proxy
+            .respond(&self.routes, client, &switched, request)
+            .await
+            .into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        // The clock is paused, so this ends when every task waits. The connection is back in the pool then.
+        // The clock is paused, so this ends when every task waits. The connection is back in the
+        // pool then.
         tokio::time::sleep(Duration::from_millis(1)).await;
-        let said = head.headers.get(header::LOCATION).map_or(&*body, HeaderValue::as_bytes);
+        let said = head
+            .headers
+            .get(header::LOCATION)
+            .map_or(&*body, HeaderValue::as_bytes);
         format!("{} {}", head.status.as_u16(), String::from_utf8_lossy(said))
     }
 
@@ -153,26 +209,46 @@ async fn clients_share_a_connection_until_it_has_been_idle_too_long() {
     let site = Site::new();
     for from in ["192.0.2.1", "192.0.2.2"] {
         assert_eq!(
-            site.ask(from, Request::get("/"), whole(String::new())).await,
+            site.ask(from, Request::get("/"), whole(String::new()))
+                .await,
             "200 connection 1, HTTP/1.1, 0 bytes"
         );
     }
-    assert_eq!(site.ask("192.0.2.1", Request::get("/"), slow(0..2)).await, "200 connection 1, HTTP/1.1, 2 bytes");
+    assert_eq!(
+        site.ask("192.0.2.1", Request::get("/"), slow(0..2)).await,
+        "200 connection 1, HTTP/1.1, 2 bytes"
+    );
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(site.send(Request::post("/")).await, "200 connection 2, HTTP/1.1, 0 bytes");
+    assert_eq!(
+        site.send(Request::post("/")).await,
+        "200 connection 2, HTTP/1.1, 0 bytes"
+    );
     tokio::time::sleep(Duration::from_mins(1)).await;
-    assert_eq!(site.send(Request::get("/")).await, "200 connection 3, HTTP/1.1, 0 bytes");
-    assert!(site.proxy.plane.traffic.report()[0].idle > Duration::ZERO, "a kept connection holds up no scale to zero");
+    assert_eq!(
+        site.send(Request::get("/")).await,
+        "200 connection 3, HTTP/1.1, 0 bytes"
+    );
+    assert!(
+        site.proxy.plane.traffic.report()[0].idle > Duration::ZERO,
+        "a kept connection holds up no scale to zero"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_a_request_that_is_safe_to_repeat_goes_again_when_a_kept_connection_closes() {
     let site = Site::new();
     site.send(Request::get("/")).await;
-    assert_eq!(site.send(Request::get("/close")).await, "200 connection 2, HTTP/1.1, 0 bytes");
+    assert_eq!(
+        site.send(Request::get("/close")).await,
+        "200 connection 2, HTTP/1.1, 0 bytes"
+    );
     assert!(site.send(Request::post("/close")).await.starts_with("502"));
     site.send(Request::get("/")).await;
-    assert!(site.ask("192.0.2.1", Request::put("/close"), whole("x")).await.starts_with("502"));
+    assert!(
+        site.ask("192.0.2.1", Request::put("/close"), whole("x"))
+            .await
+            .starts_with("502")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,50 +256,114 @@ async fn a_policy_holds_for_a_client_that_would_get_the_connection_of_another() 
     let policy = json!({"kind": "NetworkPolicy", "metadata": {"name": "office", "namespace": "shop"}, "spec": {
         "podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]}]}});
     for is_guest in [false, true] {
-        let site = Site::with(Pod { is_guest, ..Pod::default() }, json!({}), std::slice::from_ref(&policy));
+        let site = Site::with(
+            Pod {
+                is_guest,
+                ..Pod::default()
+            },
+            json!({}),
+            std::slice::from_ref(&policy),
+        );
         assert!(site.send(Request::get("/")).await.starts_with("200"));
-        assert!(site.ask("203.0.113.1", Request::get("/"), whole(String::new())).await.starts_with("503"));
+        assert!(
+            site.ask("203.0.113.1", Request::get("/"), whole(String::new()))
+                .await
+                .starts_with("503")
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn grpc_calls_share_http2_connections_and_never_wait_for_a_stream() {
     let site = Site::new();
-    let call = || Request::post("/").version(Version::HTTP_2).header("content-type", "application/grpc");
-    assert_eq!(site.send(call()).await, "200 connection 1, HTTP/2.0, 0 bytes");
-    let answers = futures_util::future::join_all((0..101).map(|_| site.ask("192.0.2.1", call(), slow(1..2)))).await;
-    let on =
-        |number| answers.iter().filter(|said| **said == format!("200 connection {number}, HTTP/2.0, 1 bytes")).count();
+    let call = || {
+        Request::post("/")
+            .version(Version::HTTP_2)
+            .header("content-type", "application/grpc")
+    };
+    assert_eq!(
+        site.send(call()).await,
+        "200 connection 1, HTTP/2.0, 0 bytes"
+    );
+    let answers =
+        futures_util::future::join_all((0..101).map(|_| site.ask("192.0.2.1", call(), slow(1..2))))
+            .await;
+    let on = |number| {
+        answers
+            .iter()
+            .filter(|said| **said == format!("200 connection {number}, HTTP/2.0, 1 bytes"))
+            .count()
+    };
     assert_eq!((on(1), on(2)), (100, 1));
-    let annotated = Site::with(Pod::default(), json!({"nginx.ingress.kubernetes.io/backend-protocol": "GRPC"}), &[]);
-    assert_eq!(annotated.send(Request::get("/")).await, "200 connection 1, HTTP/2.0, 0 bytes");
+    let annotated = Site::with(
+        Pod::default(),
+        json!({"nginx.ingress.kubernetes.io/backend-protocol": "GRPC"}),
+        &[],
+    );
+    assert_eq!(
+        annotated.send(Request::get("/")).await,
+        "200 connection 1, HTTP/2.0, 0 bytes"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_guest_of_this_process_gets_a_request_without_a_connection_unless_it_is_an_upgrade() {
-    let site = Site::with(Pod { is_guest: true, ..Pod::default() }, json!({}), &[]);
-    let upgrade = |to| Request::get("/").header("connection", "upgrade").header("upgrade", to);
+    let site = Site::with(
+        Pod {
+            is_guest: true,
+            ..Pod::default()
+        },
+        json!({}),
+        &[],
+    );
+    let upgrade = |to| {
+        Request::get("/")
+            .header("connection", "upgrade")
+            .header("upgrade", to)
+    };
     assert_eq!(site.send(Request::get("/")).await, "200 no connection");
-    assert_eq!(site.send(upgrade("websocket")).await, "200 connection 1, HTTP/1.1, 0 bytes, upgrade");
-    assert_eq!(Site::new().send(upgrade("h2c")).await, "200 connection 1, HTTP/1.1, 0 bytes");
+    assert_eq!(
+        site.send(upgrade("websocket")).await,
+        "200 connection 1, HTTP/1.1, 0 bytes, upgrade"
+    );
+    assert_eq!(
+        Site::new().send(upgrade("h2c")).await,
+        "200 connection 1, HTTP/1.1, 0 bytes"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_goes_on_while_bytes_flow_and_ends_after_a_silent_minute() {
     let site = Site::new();
-    let flowing = site.ask("192.0.2.1", Request::put("/"), slow(std::iter::repeat_n(50, 10))).await;
+    let flowing = site
+        .ask(
+            "192.0.2.1",
+            Request::put("/"),
+            slow(std::iter::repeat_n(50, 10)),
+        )
+        .await;
     assert_eq!(flowing, "200 connection 1, HTTP/1.1, 10 bytes");
-    assert!(site.ask("192.0.2.1", Request::put("/"), slow([1, 70].into_iter())).await.starts_with("504"));
+    assert!(
+        site.ask("192.0.2.1", Request::put("/"), slow([1, 70].into_iter()))
+            .await
+            .starts_with("504")
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_that_outlasts_its_answer_ends_after_a_silent_minute_too() {
-    for annotations in [json!({}), json!({"nginx.ingress.kubernetes.io/backend-protocol": "GRPC"})] {
+    for annotations in [
+        json!({}),
+        json!({"nginx.ingress.kubernetes.io/backend-protocol": "GRPC"}),
+    ] {
         let (guard, dropped) = tokio::sync::oneshot::channel::<()>();
         let body = slow([50, 50, 3600].into_iter().inspect(move |_| _ = &guard));
         let site = Site::with(Pod::default(), annotations.clone(), &[]);
         let began = tokio::time::Instant::now();
-        assert_eq!(site.ask("192.0.2.1", Request::put("/early"), body).await, "200 early");
+        assert_eq!(
+            site.ask("192.0.2.1", Request::put("/early"), body).await,
+            "200 early"
+        );
         let _ = dropped.await;
         assert_eq!(began.elapsed().as_secs(), 160, "{annotations}");
     }
@@ -236,7 +376,10 @@ impl Body for Declared {
     type Data = Bytes;
     type Error = <HttpBody as Body>::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         self.1.as_mut().poll_frame(cx)
     }
 
@@ -248,9 +391,22 @@ impl Body for Declared {
 #[tokio::test(start_paused = true)]
 async fn a_short_body_of_http2_has_arrived_before_a_backend_can_answer() {
     let post = |version| Request::post("/").version(version);
-    let reading = Site::new().ask("192.0.2.1", post(Version::HTTP_2), Box::pin(Declared(2, slow(1..3)))).await;
+    let reading = Site::new()
+        .ask(
+            "192.0.2.1",
+            post(Version::HTTP_2),
+            Box::pin(Declared(2, slow(1..3))),
+        )
+        .await;
     assert_eq!(reading, "200 connection 1, HTTP/1.1, 2 bytes");
-    let hasty = Site::with(Pod { is_guest: true, ..Pod::default() }, json!({}), &[]);
+    let hasty = Site::with(
+        Pod {
+            is_guest: true,
+            ..Pod::default()
+        },
+        json!({}),
+        &[],
+    );
     for (version, length, pause, expected) in [
         (Version::HTTP_2, 1, 3, ("200", 3)),
         (Version::HTTP_2, 1, 70, ("504", 60)),
@@ -260,7 +416,11 @@ async fn a_short_body_of_http2_has_arrived_before_a_backend_can_answer() {
         let began = tokio::time::Instant::now();
         let body = Declared(length, slow([pause].into_iter()));
         let answer = hasty.ask("192.0.2.1", post(version), Box::pin(body)).await;
-        assert_eq!((&answer[..3], began.elapsed().as_secs()), expected, "{version:?}, {length} bytes");
+        assert_eq!(
+            (&answer[..3], began.elapsed().as_secs()),
+            expected,
+            "{version:?}, {length} bytes"
+        );
     }
 }
 
@@ -270,9 +430,17 @@ async fn a_protected_site_is_never_open() {
         ("auth-type", "basic", "503 this Ingress is not served"),
         ("whitelist-source-range", "203.0.113.0/24", "403"),
         ("whitelist-source-range", "192.0.2.0/24", "200"),
-        ("force-ssl-redirect", "true", "308 https://shop.example:8443/a?b"),
+        (
+            "force-ssl-redirect",
+            "true",
+            "308 https://shop.example:8443/a?b",
+        ),
     ] {
-        let site = Site::with(Pod::default(), json!({format!("nginx.ingress.kubernetes.io/{name}"): value}), &[]);
+        let site = Site::with(
+            Pod::default(),
+            json!({format!("nginx.ingress.kubernetes.io/{name}"): value}),
+            &[],
+        );
         let said = site.send(Request::get("/a?b")).await;
         assert!(said.starts_with(answer), "{name}: {said}");
     }

@@ -21,7 +21,10 @@ fn routes(ingresses: &[Value]) -> Routes {
         json!({"kind": "Service", "metadata": {"name": name, "namespace": "shop"},
             "spec": {"clusterIP": "10.43.0.5", "ports": [{"name": "http", "port": 80}]}})
     };
-    let mut objects = vec![class("coracle", CONTROLLER), class("other", "example.com/other")];
+    let mut objects = vec![
+        class("coracle", CONTROLLER),
+        class("other", "example.com/other"),
+    ];
     objects.extend(["a", "b", "c", "d", "e", "f"].map(service));
     objects.extend_from_slice(ingresses);
     Routes::of(&view_of(&objects))
@@ -35,7 +38,9 @@ fn rule(host: &str, paths: &[(&str, &str, &str)]) -> Value {
 
 #[track_caller]
 fn check(routes: &Routes, host: &str, path: &str, expected: Option<&str>) {
-    let found = routes.find(host, path).and_then(|target| target.service.as_ref());
+    let found = routes
+        .find(host, path)
+        .and_then(|target| target.service.as_ref());
     assert_eq!(found.map(|key| &*key.name), expected, "{host}{path}");
 }
 
@@ -85,7 +90,10 @@ fn of_two_that_want_the_same_the_older_has_it() {
 
 /// An Ingress of the namespace `intruder`, with the Service `x` behind every rule.
 fn intruder(created: &str, hosts: &[&str]) -> Value {
-    let rules: Vec<_> = hosts.iter().map(|host| rule(host, &[("/login", "Exact", "x")])).collect();
+    let rules: Vec<_> = hosts
+        .iter()
+        .map(|host| rule(host, &[("/login", "Exact", "x")]))
+        .collect();
     let tls = json!([{"hosts": ["shop.example", "*.example"], "secretName": "x"}]);
     let spec = json!({"ingressClassName": "coracle", "defaultBackend": backend("x"), "rules": rules, "tls": tls});
     let mut ingress = ingress("i", created, spec);
@@ -96,12 +104,21 @@ fn intruder(created: &str, hosts: &[&str]) -> Value {
 fn shop(created: &str) -> Value {
     let rule = rule("shop.example", &[("/api", "Prefix", "a")]);
     let tls = json!({"hosts": ["*.example"], "secretName": "a"});
-    ingress("i", created, json!({"ingressClassName": "coracle", "rules": [rule], "tls": [tls]}))
+    ingress(
+        "i",
+        created,
+        json!({"ingressClassName": "coracle", "rules": [rule], "tls": [tls]}),
+    )
 }
 
 #[test]
 fn no_rule_default_backend_or_certificate_of_another_namespace_counts_for_a_host() {
-    for (created, hosts) in [("09", &["shop.example"][..]), ("01", &["*.example"]), ("01", &[""]), ("01", &[])] {
+    for (created, hosts) in [
+        ("09", &["shop.example"][..]),
+        ("01", &["*.example"]),
+        ("01", &[""]),
+        ("01", &[]),
+    ] {
         let routes = routes(&[shop("05"), intruder(created, hosts)]);
         for host in ["shop.example", "SHOP.example."] {
             check(&routes, host, "/api", Some("a"));
@@ -109,19 +126,30 @@ fn no_rule_default_backend_or_certificate_of_another_namespace_counts_for_a_host
         }
         check(&routes, "other.example", "/login", Some("x"));
         assert_eq!(&*routes.secrets["shop.example"].name, "a", "{hosts:?}");
-        let is_told = routes.faults.iter().any(|fault| fault.reason == "HostAlreadyClaimed");
+        let is_told = routes
+            .faults
+            .iter()
+            .any(|fault| fault.reason == "HostAlreadyClaimed");
         assert_eq!(is_told, hosts == ["shop.example"]);
     }
 }
 
 #[test]
 fn an_administrator_shares_a_host_by_an_annotation_of_the_class() {
-    for (shared, service) in
-        [("a.example, shop.example", Some("x")), ("*.example", Some("x")), ("*", Some("x")), ("a.example", None)]
-    {
+    for (shared, service) in [
+        ("a.example, shop.example", Some("x")),
+        ("*.example", Some("x")),
+        ("*", Some("x")),
+        ("a.example", None),
+    ] {
         let class = json!({"kind": "IngressClass", "metadata": {"name": "second", "annotations": {SHARED_HOSTS: shared}},
             "spec": {"controller": CONTROLLER}});
-        check(&routes(&[class, shop("05"), intruder("09", &["shop.example"])]), "shop.example", "/login", service);
+        check(
+            &routes(&[class, shop("05"), intruder("09", &["shop.example"])]),
+            "shop.example",
+            "/login",
+            service,
+        );
     }
 }
 
@@ -129,19 +157,42 @@ fn an_administrator_shares_a_host_by_an_annotation_of_the_class() {
 fn a_host_has_the_default_backend_of_its_own_ingress() {
     let site = |name: &str, created| {
         let rules = [rule(&format!("{name}.example"), &[("/api", "Prefix", "f")])];
-        ingress(name, created, json!({"ingressClassName": "coracle", "defaultBackend": backend(name), "rules": rules}))
+        ingress(
+            name,
+            created,
+            json!({"ingressClassName": "coracle", "defaultBackend": backend(name), "rules": rules}),
+        )
     };
     let routes = routes(&[site("a", "01"), site("b", "02")]);
-    for (host, service) in [("a.example", "a"), ("b.example", "b"), ("other.example", "a")] {
+    for (host, service) in [
+        ("a.example", "a"),
+        ("b.example", "b"),
+        ("other.example", "a"),
+    ] {
         check(&routes, host, "/", Some(service));
     }
 }
 
 #[test]
 fn escapes_and_repeated_slashes_do_not_avoid_a_rule() {
-    let rules = [rule("h.example", &[("/", "Prefix", "a"), ("/admin/users", "Prefix", "b"), ("/a%20b", "Exact", "c")])];
-    let routes = routes(&[ingress("i", "00", json!({"ingressClassName": "coracle", "rules": rules}))]);
-    for (path, service) in [("/admin//users", "b"), ("/admin%2Fusers", "b"), ("/a%20b", "c")] {
+    let rules = [rule(
+        "h.example",
+        &[
+            ("/", "Prefix", "a"),
+            ("/admin/users", "Prefix", "b"),
+            ("/a%20b", "Exact", "c"),
+        ],
+    )];
+    let routes = routes(&[ingress(
+        "i",
+        "00",
+        json!({"ingressClassName": "coracle", "rules": rules}),
+    )]);
+    for (path, service) in [
+        ("/admin//users", "b"),
+        ("/admin%2Fusers", "b"),
+        ("/a%20b", "c"),
+    ] {
         check(&routes, "h.example", path, Some(service));
     }
 }
@@ -152,7 +203,11 @@ fn only_classes_of_this_controller_are_served() {
     let mut annotated = ingress("c", "00", spec(Value::Null));
     annotated["metadata"]["annotations"] = json!({CLASS_ANNOTATION: "coracle"});
     assert_eq!(
-        routes(&[ingress("a", "00", spec("other".into())), ingress("b", "00", spec(Value::Null))]).ingresses,
+        routes(&[
+            ingress("a", "00", spec("other".into())),
+            ingress("b", "00", spec(Value::Null))
+        ])
+        .ingresses,
         []
     );
     assert_eq!(routes(&[annotated]).ingresses.len(), 1);
@@ -168,10 +223,22 @@ fn what_is_missing_is_named() {
     let routes = routes(&[ingress("i", "00", spec)]);
     let mut reasons: Vec<&str> = routes.faults.iter().map(|fault| fault.reason).collect();
     reasons.sort_unstable();
-    assert_eq!(reasons, ["BackendNotSupported", "SecretNotFound", "ServiceNotFound", "ServicePortNotFound"]);
+    assert_eq!(
+        reasons,
+        [
+            "BackendNotSupported",
+            "SecretNotFound",
+            "ServiceNotFound",
+            "ServicePortNotFound"
+        ]
+    );
     let secret = |host: &str| routes.secrets.get(host).map(|key| &*key.name);
     assert_eq!(secret("h.example"), Some("cert"));
-    assert_eq!(secret("p.example"), Some("cert"), "who names no host means those of the rules");
+    assert_eq!(
+        secret("p.example"),
+        Some("cert"),
+        "who names no host means those of the rules"
+    );
     assert_eq!(secret("other.example"), None);
 }
 
@@ -183,25 +250,43 @@ fn a_path_that_looks_like_an_expression_is_a_prefix_and_its_ingress_is_told_so()
     let routes = routes(&[ingress("i", "00", spec)]);
     check(&routes, "h.example", "/(a|b/c", Some("a"));
     check(&routes, "h.example", "/a", None);
-    let told: Vec<&str> = routes.faults.iter().map(|fault| fault.message.as_str()).collect();
-    assert_eq!(told, ["path \"/(a|b\" is taken as a prefix, letter by letter: there are no regular expressions here"]);
+    let told: Vec<&str> = routes
+        .faults
+        .iter()
+        .map(|fault| fault.message.as_str())
+        .collect();
+    assert_eq!(
+        told,
+        [
+            "path \"/(a|b\" is taken as a prefix, letter by letter: there are no regular expressions here"
+        ]
+    );
 }
 
 fn site(name: &str, created: &str, path: &str, annotation: &str) -> Value {
     let rules = [rule("h.example", &[(path, "ImplementationSpecific", name)])];
-    let mut site = ingress(name, created, json!({"ingressClassName": "coracle", "rules": rules}));
+    let mut site = ingress(
+        name,
+        created,
+        json!({"ingressClassName": "coracle", "rules": rules}),
+    );
     site["metadata"]["annotations"] = json!({annotation: "192.0.2.1"});
     site
 }
 
 fn told(routes: &Routes) -> Vec<(&str, &str)> {
-    routes.faults.iter().map(|fault| (&*fault.ingress.name, fault.reason)).collect()
+    routes
+        .faults
+        .iter()
+        .map(|fault| (&*fault.ingress.name, fault.reason))
+        .collect()
 }
 
 #[test]
 fn a_default_backend_does_not_answer_for_the_hosts_of_another_ingress() {
     let with_default = |rules: Value| {
-        let spec = json!({"ingressClassName": "coracle", "defaultBackend": backend("d"), "rules": rules});
+        let spec =
+            json!({"ingressClassName": "coracle", "defaultBackend": backend("d"), "rules": rules});
         routes(&[ingress("d", "00", spec), site("a", "01", "/api", "plain")])
     };
     let routes = with_default(json!([rule("d.example", &[("/api", "Prefix", "f")])]));
@@ -218,11 +303,24 @@ fn a_protected_path_never_falls_to_an_open_rule() {
         ("/admin(/|$)", "whitelist-source-range", true),
         ("/admin", "auth-tls-secret", true),
     ] {
-        let guarded = site("b", "01", path, &format!("nginx.ingress.kubernetes.io/{name}"));
+        let guarded = site(
+            "b",
+            "01",
+            path,
+            &format!("nginx.ingress.kubernetes.io/{name}"),
+        );
         let routes = routes(&[site("a", "00", "/", "plain"), guarded]);
         let is_closed = |path| routes.find("h.example", path).unwrap().options.is_closed;
-        assert_eq!((is_closed("/admin/users"), is_closed("/")), (true, is_rest_closed), "{name}");
-        assert_eq!(told(&routes).contains(&("a", "ProtectionNotSupported")), is_rest_closed, "{name}");
+        assert_eq!(
+            (is_closed("/admin/users"), is_closed("/")),
+            (true, is_rest_closed),
+            "{name}"
+        );
+        assert_eq!(
+            told(&routes).contains(&("a", "ProtectionNotSupported")),
+            is_rest_closed,
+            "{name}"
+        );
     }
 }
 
@@ -233,23 +331,45 @@ fn a_host_with_protected_expressions_stays_closed_beside_open_rules_for_it_or_fo
         "01",
         json!({"ingressClassName": "coracle", "rules": [rule("h.example", &[("/admin", "Prefix", "b")])]}),
     );
-    guarded["metadata"]["annotations"] =
-        json!({"nginx.ingress.kubernetes.io/use-regex": "true", "nginx.ingress.kubernetes.io/auth-type": "basic"});
+    guarded["metadata"]["annotations"] = json!({"nginx.ingress.kubernetes.io/use-regex": "true", "nginx.ingress.kubernetes.io/auth-type": "basic"});
     for host in ["h.example", "*.example", ""] {
-        let open =
-            ingress("a", "00", json!({"ingressClassName": "coracle", "rules": [rule(host, &[("/", "Prefix", "a")])]}));
-        assert!(routes(&[open, guarded.clone()]).find("h.example", "/admin.php").unwrap().options.is_closed, "{host}");
+        let open = ingress(
+            "a",
+            "00",
+            json!({"ingressClassName": "coracle", "rules": [rule(host, &[("/", "Prefix", "a")])]}),
+        );
+        assert!(
+            routes(&[open, guarded.clone()])
+                .find("h.example", "/admin.php")
+                .unwrap()
+                .options
+                .is_closed,
+            "{host}"
+        );
     }
 }
 
 #[test]
 fn an_ingress_learns_that_nobody_has_its_class_or_that_an_older_one_hides_it() {
     let of_class = |name, class: Value| ingress(name, "00", json!({"ingressClassName": class}));
-    let routes_of = routes(&[of_class("a", "nginx".into()), of_class("b", Value::Null), of_class("c", "other".into())]);
-    assert_eq!(told(&routes_of), [("a", "IngressClassNotFound"), ("b", "IngressClassNotFound")]);
+    let routes_of = routes(&[
+        of_class("a", "nginx".into()),
+        of_class("b", Value::Null),
+        of_class("c", "other".into()),
+    ]);
+    assert_eq!(
+        told(&routes_of),
+        [("a", "IngressClassNotFound"), ("b", "IngressClassNotFound")]
+    );
     let mut sites = [site("a", "00", "/", "plain"), site("b", "01", "/", "plain")];
     for site in &mut sites {
         site["spec"]["defaultBackend"] = backend("d");
     }
-    assert_eq!(told(&routes(&sites)), [("b", "DefaultBackendAlreadyClaimed"), ("b", "PathAlreadyClaimed")]);
+    assert_eq!(
+        told(&routes(&sites)),
+        [
+            ("b", "DefaultBackendAlreadyClaimed"),
+            ("b", "PathAlreadyClaimed")
+        ]
+    );
 }

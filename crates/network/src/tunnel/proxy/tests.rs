@@ -28,10 +28,20 @@ struct Website(Arc<ServerConfig>);
 impl Website {
     fn new() -> Self {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let made = rcgen::CertificateParams::new(["elsewhere.example".to_owned()]).unwrap().self_signed(&key).unwrap();
-        let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+        let made = rcgen::CertificateParams::new(["elsewhere.example".to_owned()])
+            .unwrap()
+            .self_signed(&key)
+            .unwrap();
+        let config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .unwrap();
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-        Self(Arc::new(config.with_no_client_auth().with_single_cert(vec![made.der().clone()], key).unwrap()))
+        Self(Arc::new(
+            config
+                .with_no_client_auth()
+                .with_single_cert(vec![made.der().clone()], key)
+                .unwrap(),
+        ))
     }
 }
 
@@ -39,7 +49,9 @@ impl Runtime for Website {
     fn command(&self, _command: RuntimeCommand) {}
 
     fn open(&self, spec: StreamSpec) -> Connecting {
-        let StreamSpec::Port { port, .. } = spec else { panic!("no test sends datagrams") };
+        let StreamSpec::Port { port, .. } = spec else {
+            panic!("no test sends datagrams")
+        };
         let (ours, theirs) = duplex(64 << 10);
         let tls = TlsAcceptor::from(Arc::clone(&self.0));
         tokio::spawn(async move {
@@ -83,7 +95,8 @@ impl Pods for Website {
     }
 }
 
-/// Answers with the request. `/echo` upgrades to an echo, `/mute` upgrades and stays silent, and `/old` redirects to `/new`.
+/// Answers with the request. `/echo` upgrades to an echo, `/mute` upgrades and stays silent, and
+/// `/old` redirects to `/new`.
 async fn serve(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, scheme: &'static str) {
     let service = service_fn(move |mut request: Request<Incoming>| async move {
         let mut response = Response::new(Body::empty());
@@ -99,14 +112,18 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, sch
                     let _held = hyper::upgrade::on(&mut request).await.unwrap();
                     std::future::pending::<()>().await;
                 }
-                let (mut reader, mut writer) =
-                    tokio::io::split(TokioIo::new(hyper::upgrade::on(&mut request).await.unwrap()));
+                let (mut reader, mut writer) = tokio::io::split(TokioIo::new(
+                    hyper::upgrade::on(&mut request).await.unwrap(),
+                ));
                 tokio::io::copy(&mut reader, &mut writer).await.unwrap();
             });
             return Ok::<_, Infallible>(response);
         }
         if request.uri().path() == "/page" {
-            headers.insert("content-type", HeaderValue::from_static("text/html; charset=utf-8"));
+            headers.insert(
+                "content-type",
+                HeaderValue::from_static("text/html; charset=utf-8"),
+            );
         }
         if request.uri().path() == "/old" {
             headers.insert("location", HeaderValue::from_static("/new"));
@@ -117,7 +134,10 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, sch
         Ok(response.map(|_| Body::from(asked + &String::from_utf8_lossy(&body))))
     });
     let builder = hyper::server::conn::http1::Builder::new();
-    let _ = builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await;
+    let _ = builder
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades()
+        .await;
 }
 
 /// The pod `web` and a Service before it, both with an HTTP and an HTTPS port.
@@ -166,22 +186,40 @@ async fn ask(target: Target, request: Request<Body>) -> Response<Incoming> {
         async move {
             let (parts, body) = request.into_parts();
             let answered = respond(&plane, target, &parts, Body::new(body)).await;
-            Ok::<_, Infallible>(answered.unwrap_or_else(|status| Response::new(Body::from(status.message))))
+            Ok::<_, Infallible>(
+                answered.unwrap_or_else(|status| Response::new(Body::from(status.message))),
+            )
         }
     });
     let builder = hyper::server::conn::http1::Builder::new();
-    tokio::spawn(builder.serve_connection(TokioIo::new(server), service).with_upgrades());
+    tokio::spawn(
+        builder
+            .serve_connection(TokioIo::new(server), service)
+            .with_upgrades(),
+    );
     let (mut sender, connection) = http1::handshake(TokioIo::new(client)).await.unwrap();
     tokio::spawn(connection.with_upgrades());
     sender.send_request(request).await.unwrap()
 }
 
 fn get(path: &str) -> Request<Body> {
-    Request::get(path).header("host", "127.0.0.1:6443").body(Body::empty()).unwrap()
+    Request::get(path)
+        .header("host", "127.0.0.1:6443")
+        .body(Body::empty())
+        .unwrap()
 }
 
 async fn text(response: Response<Incoming>) -> String {
-    String::from_utf8(response.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap()
+    String::from_utf8(
+        response
+            .into_body()
+            .collect()
+            .await
+            .unwrap()
+            .to_bytes()
+            .to_vec(),
+    )
+    .unwrap()
 }
 
 fn parts(path: &str) -> Parts {
@@ -208,9 +246,11 @@ fn doubled_slashes_count_as_the_router_counts_them() {
 fn only_the_proxy_of_pods_and_services_gets_bodies() {
     assert!(is_proxy(PATH));
     assert!(is_proxy(POD));
-    for path in
-        ["/api/v1/namespaces/shop/pods/proxy", "/api/v1/namespaces/proxy", "/api/v1/namespaces/shop/pods/web/log"]
-    {
+    for path in [
+        "/api/v1/namespaces/shop/pods/proxy",
+        "/api/v1/namespaces/proxy",
+        "/api/v1/namespaces/shop/pods/web/log",
+    ] {
         assert!(!is_proxy(path), "{path}");
     }
 }
@@ -218,7 +258,14 @@ fn only_the_proxy_of_pods_and_services_gets_bodies() {
 #[test]
 fn a_request_is_passed_on_without_credentials_and_with_its_path_as_it_came() {
     let parts = parts(PATH);
-    let request = request(&parts, split(PATH).1, "web.shop.svc:80", None, Body::empty()).unwrap();
+    let request = request(
+        &parts,
+        split(PATH).1,
+        "web.shop.svc:80",
+        None,
+        Body::empty(),
+    )
+    .unwrap();
     assert_eq!(request.uri(), "/a%20b/c?q=1");
     let headers = request.headers();
     for dropped in ["authorization", "impersonate-user", "x-mine", "te"] {
@@ -233,10 +280,21 @@ fn a_request_is_passed_on_without_credentials_and_with_its_path_as_it_came() {
 fn the_target_hears_the_client_after_those_that_the_client_names_and_all_cookies_in_one_field() {
     let mut parts = parts(PATH);
     for cookie in ["a=1", "b=2"] {
-        parts.headers.append("cookie", HeaderValue::from_static(cookie));
+        parts
+            .headers
+            .append("cookie", HeaderValue::from_static(cookie));
     }
-    parts.headers.insert("x-forwarded-for", HeaderValue::from_static("127.0.0.1"));
-    let mut request = request(&parts, split(PATH).1, "web.shop.svc:80", None, Body::empty()).unwrap();
+    parts
+        .headers
+        .insert("x-forwarded-for", HeaderValue::from_static("127.0.0.1"));
+    let mut request = request(
+        &parts,
+        split(PATH).1,
+        "web.shop.svc:80",
+        None,
+        Body::empty(),
+    )
+    .unwrap();
     tell_client(request.headers_mut(), Some([192, 0, 2, 7].into()));
     assert_eq!(request.headers()["x-forwarded-for"], "127.0.0.1, 192.0.2.7");
     let cookies: Vec<_> = request.headers().get_all("cookie").iter().collect();
@@ -248,15 +306,24 @@ async fn a_question_may_have_a_body_of_unknown_length() {
     let pieces = futures_util::stream::iter([Ok::<_, Infallible>("a query")]);
     let mut request = get(&format!("{POD}/search"));
     *request.body_mut() = Body::from_stream(pieces);
-    request.headers_mut().insert("transfer-encoding", HeaderValue::from_static("chunked"));
-    assert_eq!(text(ask(target("pods", None, false), request).await).await, "GET /search by http: a query");
+    request
+        .headers_mut()
+        .insert("transfer-encoding", HeaderValue::from_static("chunked"));
+    assert_eq!(
+        text(ask(target("pods", None, false), request).await).await,
+        "GET /search by http: a query"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_its_client_closed_ends_though_the_target_says_nothing() {
     let mut request = get(&format!("{POD}/mute"));
-    request.headers_mut().insert("connection", HeaderValue::from_static("Upgrade"));
-    request.headers_mut().insert("upgrade", HeaderValue::from_static("websocket"));
+    request
+        .headers_mut()
+        .insert("connection", HeaderValue::from_static("Upgrade"));
+    request
+        .headers_mut()
+        .insert("upgrade", HeaderValue::from_static("websocket"));
     let permit = Arc::new(());
     let mut target = target("pods", None, false);
     target.permit = Some(Arc::clone(&permit) as _);
@@ -274,9 +341,14 @@ async fn a_path_without_a_slash_leads_to_the_one_with_it_for_requests_that_only_
     let sent = ask(target("pods", None, false), get(&format!("{POD}?q=1"))).await;
     assert_eq!(sent.status(), 301);
     assert_eq!(sent.headers()["location"], format!("{POD}/?q=1"));
-    let post = Request::post(format!("{POD}?q=1")).body(Body::from("an order")).unwrap();
+    let post = Request::post(format!("{POD}?q=1"))
+        .body(Body::from("an order"))
+        .unwrap();
     let posted = ask(target("pods", None, false), post).await;
-    assert_eq!((posted.status(), &*text(posted).await), (StatusCode::OK, "POST /?q=1 by http: an order"));
+    assert_eq!(
+        (posted.status(), &*text(posted).await),
+        (StatusCode::OK, "POST /?q=1 by http: an order")
+    );
 }
 
 #[tokio::test]
@@ -305,11 +377,21 @@ fn redirections_within_the_target_stay_behind_the_proxy() {
         ("login", None),
         ("?page=2", None),
     ] {
-        assert_eq!(relocated(to, POD, &hosts), expected.map(|path| format!("{POD}{path}")), "{to}");
+        assert_eq!(
+            relocated(to, POD, &hosts),
+            expected.map(|path| format!("{POD}{path}")),
+            "{to}"
+        );
     }
     // A target that knows of the proxy has said it itself.
-    assert_eq!(relocated(&format!("{POD}/login"), POD, &hosts), Some(format!("{POD}/login")));
-    assert_eq!(relocated(&format!("{POD}fish"), POD, &hosts), Some(format!("{POD}{POD}fish")));
+    assert_eq!(
+        relocated(&format!("{POD}/login"), POD, &hosts),
+        Some(format!("{POD}/login"))
+    );
+    assert_eq!(
+        relocated(&format!("{POD}fish"), POD, &hosts),
+        Some(format!("{POD}{POD}fish"))
+    );
 }
 
 #[tokio::test]
@@ -323,9 +405,17 @@ async fn tls_is_spoken_where_the_name_asks_for_it_and_the_certificate_is_not_che
         ("pods", None, false),
     ] {
         let response = ask(target(resource, port, https), get(PATH)).await;
-        assert!(!response.headers().contains_key("access-control-allow-origin"));
+        assert!(
+            !response
+                .headers()
+                .contains_key("access-control-allow-origin")
+        );
         let scheme = if https { "https" } else { "http" };
-        assert_eq!(text(response).await, format!("GET /a%20b/c by {scheme}: "), "{resource} {port:?}");
+        assert_eq!(
+            text(response).await,
+            format!("GET /a%20b/c by {scheme}: "),
+            "{resource} {port:?}"
+        );
     }
 }
 
@@ -335,7 +425,10 @@ async fn ports_that_a_service_does_not_have_are_told_in_kubernetes_words() {
         ("81", "no service port 81 found for service \"web\""),
         ("other", "no endpoints available for service \"web\""),
     ] {
-        assert_eq!(text(ask(target("services", Some(port), false), get(PATH)).await).await, expected);
+        assert_eq!(
+            text(ask(target("services", Some(port), false), get(PATH)).await).await,
+            expected
+        );
     }
 }
 
@@ -343,8 +436,12 @@ async fn ports_that_a_service_does_not_have_are_told_in_kubernetes_words() {
 async fn a_connection_may_switch_protocols_through_the_proxy() {
     for (port, https) in [("http", false), ("https", true)] {
         let mut request = get(&format!("{POD}/echo"));
-        request.headers_mut().insert("connection", HeaderValue::from_static("Upgrade"));
-        request.headers_mut().insert("upgrade", HeaderValue::from_static("websocket"));
+        request
+            .headers_mut()
+            .insert("connection", HeaderValue::from_static("Upgrade"));
+        request
+            .headers_mut()
+            .insert("upgrade", HeaderValue::from_static("websocket"));
         let mut response = ask(target("pods", Some(port), https), request).await;
         assert_eq!(response.status(), 101);
         assert_eq!(response.headers()["upgrade"], "websocket");
@@ -359,14 +456,19 @@ async fn a_connection_may_switch_protocols_through_the_proxy() {
 #[tokio::test]
 async fn links_of_a_page_stay_behind_the_proxy() {
     let echoed = async |path: &str, body: String| {
-        let request = Request::post(format!("{POD}/{path}")).body(Body::from(body)).unwrap();
+        let request = Request::post(format!("{POD}/{path}"))
+            .body(Body::from(body))
+            .unwrap();
         text(ask(target("pods", None, false), request).await).await
     };
     // Each `@` marks a link that moves.
     let page = r#"<a title="> href='/a'" HREF="@/b">href="/c"</a><img src=@/d><a href='e'><a href="//far.example/">
         <!-- <a href="/f"> --><script src='@/g'>write('<a href="/h">')</script><form action="@/"#;
     let plain = page.replace('@', "");
-    assert_eq!(echoed("page", plain.clone()).await, format!("POST /page by http: {}", page.replace('@', POD)));
+    assert_eq!(
+        echoed("page", plain.clone()).await,
+        format!("POST /page by http: {}", page.replace('@', POD))
+    );
     assert!(echoed("text", plain.clone()).await.ends_with(&plain));
     let large = plain + &" ".repeat(3 << 20);
     assert!(echoed("page", large.clone()).await.ends_with(&large));

@@ -5,12 +5,14 @@ use proptest::prelude::*;
 use super::*;
 
 /// Two header blocks of one session, made by zlib with the dictionary.
-const ERROR_BLOCK: &str =
-    "78f9e3c6a7c202253a703a2b294a4dcc851625aca9a0808614cb45a024cc64610024398b209198094adc8c0600000000ffff";
+const ERROR_BLOCK: &str = "78f9e3c6a7c202253a703a2b294a4dcc851625aca9a0808614cb45a024cc64610024398b209198094adc8c0600000000ffff";
 const DATA_BLOCK: &str = "c2aa15540a2512d209000000ffff";
 
 fn bytes(hex: &str) -> Vec<u8> {
-    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+    (0..hex.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+        .collect()
 }
 
 fn syn_stream(stream: u32, block: &str) -> Bytes {
@@ -26,7 +28,9 @@ fn frames(decoder: &mut Decoder) -> Vec<Frame> {
 }
 
 fn headers(kind: &str) -> Vec<(String, String)> {
-    [("streamtype", kind), ("port", "80"), ("requestid", "0")].map(|(n, v)| (n.into(), v.into())).into()
+    [("streamtype", kind), ("port", "80"), ("requestid", "0")]
+        .map(|(n, v)| (n.into(), v.into()))
+        .into()
 }
 
 fn session() -> Vec<u8> {
@@ -45,11 +49,27 @@ fn session() -> Vec<u8> {
 
 fn expected() -> Vec<Frame> {
     vec![
-        Frame::SynStream { stream: 1, fin: false, headers: headers("error") },
-        Frame::SynStream { stream: 3, fin: false, headers: headers("data") },
-        Frame::Data { stream: 3, fin: false, bytes: Bytes::from_static(b"GET / HTTP/1.1\r\n\r\n") },
+        Frame::SynStream {
+            stream: 1,
+            fin: false,
+            headers: headers("error"),
+        },
+        Frame::SynStream {
+            stream: 3,
+            fin: false,
+            headers: headers("data"),
+        },
+        Frame::Data {
+            stream: 3,
+            fin: false,
+            bytes: Bytes::from_static(b"GET / HTTP/1.1\r\n\r\n"),
+        },
         Frame::Ping(7),
-        Frame::Data { stream: 1, fin: true, bytes: Bytes::new() },
+        Frame::Data {
+            stream: 1,
+            fin: true,
+            bytes: Bytes::new(),
+        },
         Frame::Reset(3),
         Frame::GoAway,
     ]
@@ -82,14 +102,19 @@ fn frames_may_be_cut_anywhere_and_data_is_told_as_it_comes() {
     let of_three: Vec<u8> = seen
         .iter()
         .filter_map(|frame| match frame {
-            Frame::Data { stream: 3, bytes, .. } => Some(bytes.to_vec()),
+            Frame::Data {
+                stream: 3, bytes, ..
+            } => Some(bytes.to_vec()),
             _ => None,
         })
         .flatten()
         .collect();
     assert_eq!(of_three, b"GET / HTTP/1.1\r\n\r\n");
     let others = |frames: Vec<Frame>| -> Vec<Frame> {
-        frames.into_iter().filter(|frame| !matches!(frame, Frame::Data { stream: 3, .. })).collect()
+        frames
+            .into_iter()
+            .filter(|frame| !matches!(frame, Frame::Data { stream: 3, .. }))
+            .collect()
     };
     assert_eq!(others(seen), others(expected()));
 }
@@ -104,8 +129,15 @@ fn what_is_written_can_be_read_by_the_other_side() {
     decoder.feed(&data(3, true, b"x"));
     decoder.feed(&reset(5, ResetStatus::RefusedStream));
     decoder.feed(&ping(9));
-    let piece = Frame::Data { stream: 3, fin: true, bytes: Bytes::from_static(b"x") };
-    assert_eq!(frames(&mut decoder), [piece, Frame::Reset(5), Frame::Ping(9)]);
+    let piece = Frame::Data {
+        stream: 3,
+        fin: true,
+        bytes: Bytes::from_static(b"x"),
+    };
+    assert_eq!(
+        frames(&mut decoder),
+        [piece, Frame::Reset(5), Frame::Ping(9)]
+    );
 }
 
 #[test]
@@ -116,12 +148,18 @@ fn broken_frames_are_errors() {
         decoder.next().unwrap_err()
     };
     assert_eq!(error(&[0x80, 2, 0, 1, 0, 0, 0, 0]), SpdyError::Version(2));
-    assert_eq!(error(&[0x80, 3, 0, 4, 0, 0xff, 0xff, 0xff]), SpdyError::Length(4, 0x00ff_ffff));
+    assert_eq!(
+        error(&[0x80, 3, 0, 4, 0, 0xff, 0xff, 0xff]),
+        SpdyError::Length(4, 0x00ff_ffff)
+    );
     assert_eq!(error(&control(1, &[0; 4])), SpdyError::Length(1, 4));
     assert_eq!(error(&control(6, &[0])), SpdyError::Length(6, 1));
     assert_eq!(error(&syn_stream(1, "78f9e3c6a7c3")), SpdyError::Headers);
     assert_eq!(error(&syn_stream(1, "00ff00ff")), SpdyError::Headers);
-    assert_eq!(error(&syn_stream(1, "7801000400fbff7fffffff")), SpdyError::Headers);
+    assert_eq!(
+        error(&syn_stream(1, "7801000400fbff7fffffff")),
+        SpdyError::Headers
+    );
 }
 
 #[test]

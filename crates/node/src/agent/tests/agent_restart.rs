@@ -39,7 +39,10 @@ fn a_container_of_which_nothing_was_kept_or_told_is_taken_over() {
     "#]]);
     assert_eq!(h.running(), 1);
     assert_eq!(h.status("web")["containerStatuses"][0]["restartCount"], 0);
-    assert_eq!((h.last_phase("web"), h.node_ready().as_str()), ("Running", "True"));
+    assert_eq!(
+        (h.last_phase("web"), h.node_ready().as_str()),
+        ("Running", "True")
+    );
 }
 
 #[test]
@@ -162,16 +165,26 @@ fn the_runtimes_own_ids_are_told_and_outlast_the_agent() {
     h.advance(secs(7));
     let ids = |h: &Harness| {
         let told = &h.status("web")["containerStatuses"][0];
-        (told["containerID"].clone(), told["lastState"]["terminated"]["containerID"].clone())
+        (
+            told["containerID"].clone(),
+            told["lastState"]["terminated"]["containerID"].clone(),
+        )
     };
     let told = (json!("wasmtime://own-1"), json!("wasmtime://own-0"));
     assert_eq!(ids(&h), told);
     h.restart();
     h.run_until_idle();
-    assert_eq!(ids(&h), (json!("wasmtime://own-2"), json!("wasmtime://own-1")), "the one that was lost is the last");
+    assert_eq!(
+        ids(&h),
+        (json!("wasmtime://own-2"), json!("wasmtime://own-1")),
+        "the one that was lost is the last"
+    );
     h.restart_without_checkpoint();
     h.run_until_idle();
-    assert_eq!(ids(&h), (json!("wasmtime://own-3"), json!("wasmtime://own-2")));
+    assert_eq!(
+        ids(&h),
+        (json!("wasmtime://own-3"), json!("wasmtime://own-2"))
+    );
 }
 
 #[test]
@@ -201,7 +214,11 @@ fn job(name: &str) -> serde_json::Value {
 #[test]
 fn a_container_that_must_not_restart_runs_at_most_once_whenever_the_power_goes() {
     let with_init = json!([{"name": "init", "image": "init"}]);
-    for (container, init, reports) in [("c", json!([]), true), ("c", json!([]), false), ("init", with_init, true)] {
+    for (container, init, reports) in [
+        ("c", json!([]), true),
+        ("c", json!([]), false),
+        ("init", with_init, true),
+    ] {
         for inputs in 0..40 {
             let mut h = Harness::new();
             h.script("img", Script::exits(Duration::ZERO, 0));
@@ -215,7 +232,10 @@ fn a_container_that_must_not_restart_runs_at_most_once_whenever_the_power_goes()
             }
             h.restart();
             h.advance(secs(60));
-            assert!(h.starts_of(container) <= 1, "{container} ran twice after {inputs} inputs; reports: {reports}");
+            assert!(
+                h.starts_of(container) <= 1,
+                "{container} ran twice after {inputs} inputs; reports: {reports}"
+            );
         }
     }
 }
@@ -248,7 +268,11 @@ fn starts_at_the_same_time_share_a_checkpoint() {
     (0..50).for_each(|number| h.apply(job(&format!("job-{number}"))));
     h.run_until_idle();
     assert_eq!(h.running(), 50);
-    assert!(h.checkpoints - before < 10, "{} checkpoints", h.checkpoints - before);
+    assert!(
+        h.checkpoints - before < 10,
+        "{} checkpoints",
+        h.checkpoints - before
+    );
 }
 
 #[test]

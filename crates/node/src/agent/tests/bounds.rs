@@ -23,7 +23,8 @@ fn why_it_waits(h: &Harness) -> Value {
 #[test]
 fn a_container_waits_when_its_variables_or_arguments_multiply() {
     let source = json!({"configMapRef": {"name": "large"}});
-    let reference = json!({"name": "A", "valueFrom": {"configMapKeyRef": {"name": "large", "key": "k"}}});
+    let reference =
+        json!({"name": "A", "valueFrom": {"configMapKeyRef": {"name": "large", "key": "k"}}});
     for (field, item) in [
         ("env", json!({"name": "k", "value": "$(k)$(k)"})),
         ("env", reference),
@@ -34,7 +35,11 @@ fn a_container_waits_when_its_variables_or_arguments_multiply() {
             spec["containers"][0]["envFrom"] = json!([source]);
             spec["containers"][0][field] = vec![item; 4].into();
         });
-        assert_eq!(why_it_waits(&h), "the container's variables and arguments take more than 4194304 bytes", "{field}");
+        assert_eq!(
+            why_it_waits(&h),
+            "the container's variables and arguments take more than 4194304 bytes",
+            "{field}"
+        );
     }
 }
 
@@ -51,13 +56,19 @@ fn the_volumes_of_a_pod_share_one_bound() {
 fn a_path_of_too_many_levels_reaches_no_runtime() {
     let path = ["a"; 65].join("/");
     let items = json!([{"key": "k", "path": path}]);
-    let h = node_with(|spec| spec["volumes"] = json!([{"name": "v", "configMap": {"name": "large", "items": items}}]));
+    let h = node_with(|spec| {
+        spec["volumes"] = json!([{"name": "v", "configMap": {"name": "large", "items": items}}])
+    });
     assert_eq!(h.starts(), 0);
     let h = node_with(|spec| {
         spec["volumes"] = json!([{"name": "v", "emptyDir": {}}]);
-        spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v", "subPath": path}]);
+        spec["containers"][0]["volumeMounts"] =
+            json!([{"name": "v", "mountPath": "/v", "subPath": path}]);
     });
-    assert_eq!(why_it_waits(&h), "a path in a volume must have at most 64 levels");
+    assert_eq!(
+        why_it_waits(&h),
+        "a path in a volume must have at most 64 levels"
+    );
 }
 
 #[test]
@@ -73,7 +84,9 @@ fn an_idle_pod_keeps_no_decoded_spec() {
 
 #[test]
 fn a_pod_stays_decoded_between_its_probes() {
-    let mut h = node_with(|spec| spec["containers"][0]["livenessProbe"] = json!({"tcpSocket": {"port": 80}}));
+    let mut h = node_with(|spec| {
+        spec["containers"][0]["livenessProbe"] = json!({"tcpSocket": {"port": 80}})
+    });
     h.advance(secs(35));
     assert!(h.holds_decoded_spec());
 }

@@ -10,7 +10,10 @@ use crate::fake::Script;
 #[test]
 fn an_image_that_cannot_be_pulled_backs_off() {
     let mut h = Harness::new();
-    h.script("img", Script::pull_error("no such image; import it with: coracle image import img FILE"));
+    h.script(
+        "img",
+        Script::pull_error("no such image; import it with: coracle image import img FILE"),
+    );
     h.apply(pod("web"));
     h.run_until_idle();
     h.check_state("web", "c", expect![[r#"
@@ -38,7 +41,13 @@ fn an_image_that_cannot_be_pulled_backs_off() {
 #[test]
 fn an_image_that_may_not_be_pulled_is_named() {
     let mut h = Harness::new();
-    h.script("img", Script { pull: Some(ImageError::NeverPull), ..Script::runs() });
+    h.script(
+        "img",
+        Script {
+            pull: Some(ImageError::NeverPull),
+            ..Script::runs()
+        },
+    );
     let mut pod = pod("web");
     pod["spec"]["containers"][0]["imagePullPolicy"] = json!("Never");
     h.apply(pod);
@@ -55,7 +64,13 @@ fn an_image_that_may_not_be_pulled_is_named() {
 #[test]
 fn a_container_that_cannot_be_created_or_started_says_why() {
     let mut h = Harness::new();
-    h.script("img", Script { start: Some(ContainerError::Create("not a Wasm module".into())), ..Script::runs() });
+    h.script(
+        "img",
+        Script {
+            start: Some(ContainerError::Create("not a Wasm module".into())),
+            ..Script::runs()
+        },
+    );
     h.apply(pod("create"));
     h.run_until_idle();
     h.check_state(
@@ -83,8 +98,7 @@ fn a_container_that_cannot_be_created_or_started_says_why() {
 fn a_missing_config_map_key_holds_a_container_until_it_is_there() {
     let mut h = Harness::new();
     let mut pod = pod("web");
-    pod["spec"]["containers"][0]["env"] =
-        json!([{"name": "MODE", "valueFrom": {"configMapKeyRef": {"name": "settings", "key": "mode"}}}]);
+    pod["spec"]["containers"][0]["env"] = json!([{"name": "MODE", "valueFrom": {"configMapKeyRef": {"name": "settings", "key": "mode"}}}]);
     h.apply(pod);
     h.run_until_idle();
     h.check_state("web", "c", expect![[r#"
@@ -192,7 +206,10 @@ fn the_api_access_volume_has_the_certificate_and_the_namespace_and_no_token() {
         {"downwardAPI": {"items": [{"path": "namespace", "fieldRef": {"fieldPath": "metadata.namespace"}}]}}]}}]);
     h.apply(pod);
     h.run_until_idle();
-    assert_eq!(h.volume("kube-api-access-x"), ["ca.crt=PEM", "namespace=default"]);
+    assert_eq!(
+        h.volume("kube-api-access-x"),
+        ["ca.crt=PEM", "namespace=default"]
+    );
 }
 
 #[test]
@@ -276,7 +293,10 @@ fn an_ephemeral_container_runs_once_beside_the_others_and_decides_nothing_of_its
     assert_eq!(h.condition("web", "Ready"), "True");
     h.advance(secs(10));
     assert_eq!(state(&h)["terminated"]["exitCode"], 3);
-    assert_eq!((h.last_phase("web"), h.condition("web", "Ready").as_str()), ("Running", "True"));
+    assert_eq!(
+        (h.last_phase("web"), h.condition("web", "Ready").as_str()),
+        ("Running", "True")
+    );
     h.restart();
     h.advance(secs(10));
     h.check_timeline(expect![[r#"
@@ -292,13 +312,20 @@ fn an_ephemeral_container_runs_once_beside_the_others_and_decides_nothing_of_its
 fn files_of_the_downward_api_follow_the_pods_labels_and_annotations() {
     let mut h = Harness::new();
     let mut pod = pod("web");
-    let items = |name: &str| json!([{"path": name, "fieldRef": {"fieldPath": format!("metadata.{name}")}}]);
+    let items =
+        |name: &str| json!([{"path": name, "fieldRef": {"fieldPath": format!("metadata.{name}")}}]);
     pod["spec"]["volumes"] = json!([
         {"name": "own", "downwardAPI": {"items": items("labels")}},
         {"name": "all", "projected": {"sources": [{"downwardAPI": {"items": items("annotations")}}]}}]);
     h.apply(pod.clone());
     h.run_until_idle();
-    assert_eq!((h.volume("own"), h.volume("all")), (vec!["labels=app=\"web\"".into()], vec!["annotations=".into()]));
+    assert_eq!(
+        (h.volume("own"), h.volume("all")),
+        (
+            vec!["labels=app=\"web\"".into()],
+            vec!["annotations=".into()]
+        )
+    );
     pod["metadata"]["labels"]["tier"] = json!("front");
     pod["metadata"]["annotations"] = json!({"team": "shop"});
     h.apply(pod);
@@ -315,17 +342,29 @@ fn a_sub_path_that_names_what_has_no_value_or_leads_elsewhere_holds_the_containe
         let mut pod = pod("web");
         pod["spec"]["volumes"] = json!([{"name": "data", "emptyDir": {}}]);
         let container = &mut pod["spec"]["containers"][0];
-        container["env"] =
-            json!([{"name": "NAME", "value": "web-0"}, {"name": "UP", "value": "../x"}, {"name": "NONE"}]);
-        container["volumeMounts"] = json!([{"name": "data", "mountPath": "/data", "subPathExpr": expression}]);
+        container["env"] = json!([{"name": "NAME", "value": "web-0"}, {"name": "UP", "value": "../x"}, {"name": "NONE"}]);
+        container["volumeMounts"] =
+            json!([{"name": "data", "mountPath": "/data", "subPathExpr": expression}]);
         h.apply(pod);
         h.run_until_idle();
         let waiting = h.status("web")["containerStatuses"][0]["state"]["waiting"].clone();
-        assert!(waiting.is_null() || waiting["reason"] == "CreateContainerConfigError", "{waiting}");
+        assert!(
+            waiting.is_null() || waiting["reason"] == "CreateContainerConfigError",
+            "{waiting}"
+        );
         waiting["message"].as_str().unwrap_or("runs").to_owned()
     };
     assert_eq!(reason("logs/$(NAME)"), "runs");
-    assert_eq!(reason("$(POD)/$(NONE)/$(OTHER)"), "missing value for NONE, OTHER, POD");
-    assert_eq!(reason("/$(NAME)"), "error SubPath `/web-0` must not be an absolute path");
-    assert_eq!(reason("$(UP)"), "unable to provision SubPath `../x`: must not contain '..'");
+    assert_eq!(
+        reason("$(POD)/$(NONE)/$(OTHER)"),
+        "missing value for NONE, OTHER, POD"
+    );
+    assert_eq!(
+        reason("/$(NAME)"),
+        "error SubPath `/web-0` must not be an absolute path"
+    );
+    assert_eq!(
+        reason("$(UP)"),
+        "unable to provision SubPath `../x`: must not contain '..'"
+    );
 }

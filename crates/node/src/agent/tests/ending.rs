@@ -9,7 +9,11 @@ use crate::fake::Script;
 
 #[test]
 fn a_pod_that_is_not_restarted_ends_with_its_container() {
-    for (policy, code, phase) in [("Never", 0, "Succeeded"), ("Never", 3, "Failed"), ("OnFailure", 0, "Succeeded")] {
+    for (policy, code, phase) in [
+        ("Never", 0, "Succeeded"),
+        ("Never", 3, "Failed"),
+        ("OnFailure", 0, "Succeeded"),
+    ] {
         let mut h = Harness::new();
         h.script("img", Script::exits(secs(5), code));
         let mut pod = pod("job");
@@ -25,7 +29,13 @@ fn a_pod_that_is_not_restarted_ends_with_its_container() {
 #[test]
 fn a_deleted_pod_ends_gracefully_and_is_then_removed() {
     let mut h = Harness::new();
-    h.script("img", Script { stop_after: Some(secs(3)), ..Script::runs() });
+    h.script(
+        "img",
+        Script {
+            stop_after: Some(secs(3)),
+            ..Script::runs()
+        },
+    );
     let mut pod = pod("web");
     pod["spec"]["containers"][0]["lifecycle"] = json!({"preStop": {"sleep": {"seconds": 5}}});
     h.apply(pod);
@@ -47,7 +57,13 @@ fn a_deleted_pod_ends_gracefully_and_is_then_removed() {
 #[test]
 fn a_container_that_does_not_end_in_time_is_killed() {
     let mut h = Harness::new();
-    h.script("img", Script { stop_after: None, ..Script::runs() });
+    h.script(
+        "img",
+        Script {
+            stop_after: None,
+            ..Script::runs()
+        },
+    );
     h.apply(pod("web"));
     h.run_until_idle();
     h.delete("web", 30);
@@ -67,7 +83,9 @@ fn a_container_that_does_not_end_in_time_is_killed() {
 #[test]
 fn a_pre_stop_command_that_cannot_run_is_told_and_does_not_hold_the_end() {
     let mut h = Harness::new();
-    h.probe_answer(ProbeResult::Error("exec is not supported for Wasm containers".into()));
+    h.probe_answer(ProbeResult::Error(
+        "exec is not supported for Wasm containers".into(),
+    ));
     let mut pod = pod("web");
     pod["spec"]["containers"][0]["lifecycle"] = json!({"preStop": {"exec": {"command": ["bye"]}}});
     h.apply(pod);
@@ -91,7 +109,10 @@ fn a_pod_has_no_longer_than_its_active_deadline() {
     h.apply(pod);
     h.advance(secs(21));
     let status = h.status("web");
-    assert_eq!((&status["phase"], &status["reason"]), (&json!("Failed"), &json!("DeadlineExceeded")));
+    assert_eq!(
+        (&status["phase"], &status["reason"]),
+        (&json!("Failed"), &json!("DeadlineExceeded"))
+    );
     assert_eq!(h.running(), 0);
 }
 
@@ -139,7 +160,10 @@ fn a_pod_whose_volume_grows_beyond_its_limit_is_evicted() {
     h.advance(secs(20));
     assert_eq!(h.status("web")["phase"], "Failed");
     assert_eq!(h.status("web")["reason"], "Evicted");
-    assert_eq!(h.status("web")["message"], "Usage of EmptyDir volume \"data\" exceeds the limit \"1Mi\". ");
+    assert_eq!(
+        h.status("web")["message"],
+        "Usage of EmptyDir volume \"data\" exceeds the limit \"1Mi\". "
+    );
     assert_eq!(h.running(), 0);
 }
 
@@ -160,14 +184,26 @@ fn a_pod_that_has_more_on_the_disk_than_its_containers_may_is_evicted() {
 fn a_runtime_that_enforces_the_disk_limits_gets_them_and_its_pod_is_not_evicted() {
     let mut h = Harness::new();
     let mut pod = pod("web");
-    let container =
-        |name, limit| json!({"name": name, "image": "img", "resources": {"limits": {"ephemeral-storage": limit}}});
+    let container = |name, limit| json!({"name": name, "image": "img", "resources": {"limits": {"ephemeral-storage": limit}}});
     pod["spec"]["containers"] = json!([container("c", "1Mi"), container("d", "2Mi")]);
     h.apply(pod);
     h.advance(secs(5));
-    assert_eq!(h.storage_limits("c"), StorageLimits { container: Some(1 << 20), pod: Some(3 << 20) });
+    assert_eq!(
+        h.storage_limits("c"),
+        StorageLimits {
+            container: Some(1 << 20),
+            pod: Some(3 << 20)
+        }
+    );
     let containers = [("c".to_owned(), 4 << 20)].into();
-    h.reports_storage("web", StorageUse { containers, is_enforced: true, ..StorageUse::default() });
+    h.reports_storage(
+        "web",
+        StorageUse {
+            containers,
+            is_enforced: true,
+            ..StorageUse::default()
+        },
+    );
     h.advance(secs(20));
     assert_eq!(h.status("web")["phase"], "Running");
 }
@@ -178,7 +214,13 @@ fn files_that_cannot_be_measured_are_named_in_one_event() {
     h.apply(pod("web"));
     h.advance(secs(5));
     for _ in 0..3 {
-        h.reports_storage("web", StorageUse { error: Some("permission denied".into()), ..StorageUse::default() });
+        h.reports_storage(
+            "web",
+            StorageUse {
+                error: Some("permission denied".into()),
+                ..StorageUse::default()
+            },
+        );
     }
     let event = expect![[r"
         +5s Warning FailedMeasurement Some files do not count as the pod's disk usage: permission denied

@@ -61,20 +61,34 @@ fn a_pod_that_is_to_complete_does_so_after_a_second_or_as_its_annotations_say() 
     };
     h.apply(of("hook", "Never", json!({})));
     h.apply(of("task", "OnFailure", json!({})));
-    h.apply(of("long", "Never", json!({"pod-complete.stage.kwok.x-k8s.io/delay": "1m30s"})));
+    h.apply(of(
+        "long",
+        "Never",
+        json!({"pod-complete.stage.kwok.x-k8s.io/delay": "1m30s"}),
+    ));
     h.apply(of("wrong", "Never", json!({"coracle.dev/exit-code": "3"})));
     h.apply(of(
         "loop",
         "Always",
         json!({"coracle.dev/exit-code": "1", "pod-complete.stage.kwok.x-k8s.io/delay": "5s"}),
     ));
-    h.apply(of("typo", "Never", json!({"pod-complete.stage.kwok.x-k8s.io/delay": "soon"})));
+    h.apply(of(
+        "typo",
+        "Never",
+        json!({"pod-complete.stage.kwok.x-k8s.io/delay": "soon"}),
+    ));
     h.advance(std::time::Duration::from_millis(999));
     assert_eq!(h.status("hook")["phase"], "Running");
     h.advance(secs(30));
     let phase = |name: &str| h.status(name)["phase"].as_str().unwrap().to_owned();
-    assert_eq!(["hook", "task", "long", "wrong"].map(phase), ["Succeeded", "Succeeded", "Running", "Failed"]);
-    assert_eq!(h.status("wrong")["containerStatuses"][0]["state"]["terminated"]["exitCode"], 3);
+    assert_eq!(
+        ["hook", "task", "long", "wrong"].map(phase),
+        ["Succeeded", "Succeeded", "Running", "Failed"]
+    );
+    assert_eq!(
+        h.status("wrong")["containerStatuses"][0]["state"]["terminated"]["exitCode"],
+        3
+    );
     assert_eq!(h.status("loop")["containerStatuses"][0]["restartCount"], 2);
     assert_eq!(
         h.status("typo")["containerStatuses"][0]["state"]["waiting"]["message"],
@@ -88,22 +102,36 @@ fn a_pod_that_is_to_complete_does_so_after_a_second_or_as_its_annotations_say() 
 fn containers_use_what_their_pods_annotations_say_at_the_time() {
     let mut runtime = FakeRuntime::new();
     let mut now = coracle_base::Now::default();
-    let id = ContainerId { pod: "u".into(), container: "c".into(), instance: 0 };
-    let annotated = |cpu: &str| json!({"kwok.x-k8s.io/usage-cpu": cpu, "kwok.x-k8s.io/usage-memory": "64Mi"});
+    let id = ContainerId {
+        pod: "u".into(),
+        container: "c".into(),
+        instance: 0,
+    };
+    let annotated =
+        |cpu: &str| json!({"kwok.x-k8s.io/usage-cpu": cpu, "kwok.x-k8s.io/usage-memory": "64Mi"});
     let mut spec = ContainerSpec::new(id.clone(), "img");
     spec.pod.annotations = serde_json::from_value(annotated("250m")).unwrap();
     runtime.command(&RuntimeCommand::CreateContainer(Box::new(spec)), now);
     runtime.command(&RuntimeCommand::StartContainer(id.clone()), now);
     let usage = |runtime: &mut FakeRuntime, now| {
         let events = runtime.command(&RuntimeCommand::Stats, now);
-        let Some((_, RuntimeEvent::Stats(stats))) = events.into_iter().next() else { panic!("no stats") };
-        stats.get(&id.to_string()).map(|usage| (usage.cpu_nanos, usage.memory_bytes))
+        let Some((_, RuntimeEvent::Stats(stats))) = events.into_iter().next() else {
+            panic!("no stats")
+        };
+        stats
+            .get(&id.to_string())
+            .map(|usage| (usage.cpu_nanos, usage.memory_bytes))
     };
     now = now.after(secs(10));
     assert_eq!(usage(&mut runtime, now), Some((2_500_000_000, 64 << 20)));
     let changed = |annotations| {
         let pod = json!({"metadata": {"uid": "u", "annotations": annotations}});
-        Object::new(ObjectKey::new(PODS, "default", "p"), Revision(1), pod, Attributes::new())
+        Object::new(
+            ObjectKey::new(PODS, "default", "p"),
+            Revision(1),
+            pod,
+            Attributes::new(),
+        )
     };
     runtime.pod_changed(&changed(annotated("1")), now);
     now = now.after(secs(10));

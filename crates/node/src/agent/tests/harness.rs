@@ -1,4 +1,5 @@
-//! A world of one agent: a scripted runtime, an API server that stores every write, and a clock that the test moves.
+//! A world of one agent: a scripted runtime, an API server that stores every write, and a clock
+//! that the test moves.
 
 mod api_server;
 
@@ -9,11 +10,13 @@ use std::time::Duration;
 
 use coracle_api::events::EventType;
 use coracle_api::resources::{CONFIG_MAPS, NODES, PODS, SECRETS};
-use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Request, Revision, WatchEvent, resources, storage};
+use coracle_api::{
+    Attributes, GroupResource, Object, ObjectKey, Request, Revision, WatchEvent, resources, storage,
+};
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_runtime::{
-    ContainerId, ContainerSpec, Footprint, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, StorageUse,
-    StoredImage, Usage, VolumeSource,
+    ContainerId, ContainerSpec, Footprint, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind,
+    Sandbox, StorageUse, StoredImage, Usage, VolumeSource,
 };
 use expect_test::Expect;
 use serde_json::{Value, json};
@@ -30,7 +33,10 @@ pub(super) fn secs(seconds: u64) -> Duration {
 
 /// So many bytes in files of one block.
 fn small_files(bytes: u64) -> Footprint {
-    Footprint { bytes, inodes: bytes / 4_096 }
+    Footprint {
+        bytes,
+        inodes: bytes / 4_096,
+    }
 }
 
 /// A pod of one container `c` of the image `img`, bound to the node.
@@ -119,7 +125,9 @@ impl Harness {
     /// A node that runs containers beside WebAssembly.
     pub(super) fn with_containers() -> Self {
         let mut config = NodeConfig::new("node-1");
-        config.runtimes.insert(RuntimeKind::Container, RuntimeInfo::docker());
+        config
+            .runtimes
+            .insert(RuntimeKind::Container, RuntimeInfo::docker());
         let mut harness = Self::with(config);
         harness.synced();
         harness
@@ -140,7 +148,10 @@ impl Harness {
             agent: NodeAgent::new(config.clone(), None, Rng::seeded(1)),
             config,
             runtime: FakeRuntime::new(),
-            now: Now { mono: Instant::ZERO, wall: start },
+            now: Now {
+                mono: Instant::ZERO,
+                wall: start,
+            },
             start,
             pending: BTreeMap::new(),
             sequence: 0,
@@ -188,18 +199,28 @@ impl Harness {
     /// Sets every pod's usage of this volume.
     pub(super) fn stores(&mut self, volume: &str, bytes: u64) {
         let volumes = BTreeMap::from([(volume.to_owned(), bytes)]);
-        self.runtime.store(StorageUse { volumes, ..StorageUse::default() });
+        self.runtime.store(StorageUse {
+            volumes,
+            ..StorageUse::default()
+        });
     }
 
     /// The runtime reports a pod's disk usage.
     pub(super) fn reports_storage(&mut self, pod: &str, used: StorageUse) {
-        self.step(Input::Runtime(RuntimeEvent::StorageMeasured { pod: format!("uid-{pod}").as_str().into(), used }));
+        self.step(Input::Runtime(RuntimeEvent::StorageMeasured {
+            pod: format!("uid-{pod}").as_str().into(),
+            used,
+        }));
         self.run_until_idle();
     }
 
     /// The program of a pod's container says whether it is ready.
     pub(super) fn says_ready(&mut self, pod: &str, instance: u32, ready: bool) {
-        let id = ContainerId { pod: format!("uid-{pod}").as_str().into(), container: "c".into(), instance };
+        let id = ContainerId {
+            pod: format!("uid-{pod}").as_str().into(),
+            container: "c".into(),
+            instance,
+        };
         self.step(Input::Runtime(RuntimeEvent::ReadinessSaid { id, ready }));
     }
 
@@ -269,19 +290,27 @@ impl Harness {
     }
 
     pub(super) fn secret(&mut self, name: &str, kind: &str, data: Value) {
-        let value = json!({"metadata": {"name": name, "namespace": "default"}, "type": kind, "data": data});
+        let value =
+            json!({"metadata": {"name": name, "namespace": "default"}, "type": kind, "data": data});
         self.store(ObjectKey::new(SECRETS, "default", name), value);
     }
 
     /// A claim of the class `local`, and its volume on this node.
     pub(super) fn local_claim(&mut self, name: &str) {
-        let claim =
-            json!({"metadata": {"name": name, "namespace": "default", "uid": name}, "spec": {"volumeName": name}});
+        let claim = json!({"metadata": {"name": name, "namespace": "default", "uid": name}, "spec": {"volumeName": name}});
         let csi = json!({"driver": storage::LOCAL_DRIVER, "volumeAttributes": {"node": "node-1"}});
-        let metadata = json!({"name": name, "annotations": {storage::FOLDER: format!("/volumes/{name}")}});
-        let volume = json!({"metadata": metadata, "spec": {"csi": csi, "claimRef": claim["metadata"]}});
-        self.store(ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, "default", name), claim);
-        self.store(ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name), volume);
+        let metadata =
+            json!({"name": name, "annotations": {storage::FOLDER: format!("/volumes/{name}")}});
+        let volume =
+            json!({"metadata": metadata, "spec": {"csi": csi, "claimRef": claim["metadata"]}});
+        self.store(
+            ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, "default", name),
+            claim,
+        );
+        self.store(
+            ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name),
+            volume,
+        );
     }
 
     pub(super) fn cluster_object(&mut self, resource: GroupResource, name: &str, mut value: Value) {
@@ -293,7 +322,8 @@ impl Harness {
     pub(super) fn delete(&mut self, name: &str, grace: i64) {
         let key = ObjectKey::new(PODS, "default", name);
         let mut pod = self.objects[&key].clone();
-        pod["metadata"]["deletionTimestamp"] = json!((self.now.wall + secs(grace as u64)).rfc3339());
+        pod["metadata"]["deletionTimestamp"] =
+            json!((self.now.wall + secs(grace as u64)).rfc3339());
         pod["metadata"]["deletionGracePeriodSeconds"] = json!(grace);
         self.store(key, pod);
     }
@@ -315,12 +345,18 @@ impl Harness {
 
     /// Whether the agent asks for a tick at once.
     pub(super) fn is_due(&self) -> bool {
-        self.agent.next_wakeup().is_some_and(|wakeup| wakeup <= self.now.mono)
+        self.agent
+            .next_wakeup()
+            .is_some_and(|wakeup| wakeup <= self.now.mono)
     }
 
     pub(super) fn is_node_ready(&self) -> bool {
-        let conditions = self.objects[&ObjectKey::new(NODES, "", "node-1")]["status"]["conditions"].as_array().unwrap();
-        conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+        let conditions = self.objects[&ObjectKey::new(NODES, "", "node-1")]["status"]["conditions"]
+            .as_array()
+            .unwrap();
+        conditions
+            .iter()
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
     }
 
     pub(super) fn node_condition(&mut self, kind: &str, status: &str) {
@@ -346,7 +382,10 @@ impl Harness {
     }
 
     pub(super) fn stop_and_restart(&mut self) {
-        self.checkpoint = self.agent.final_checkpoint(self.now).or(self.checkpoint.take());
+        self.checkpoint = self
+            .agent
+            .final_checkpoint(self.now)
+            .or(self.checkpoint.take());
         self.restart();
     }
 
@@ -361,9 +400,13 @@ impl Harness {
         self.pending.clear();
         self.now.mono = Instant::ZERO;
         for (key, pod) in self.objects.iter().filter(|(key, _)| key.resource == PODS) {
-            for (delay, event) in self.runtime.resume(&object(key, pod.clone()), &self.config, self.now) {
+            for (delay, event) in
+                self.runtime
+                    .resume(&object(key, pod.clone()), &self.config, self.now)
+            {
                 self.sequence += 1;
-                self.pending.insert((self.now.mono + delay, self.sequence), event);
+                self.pending
+                    .insert((self.now.mono + delay, self.sequence), event);
             }
         }
         self.restart_agent_without_checkpoint();
@@ -382,7 +425,11 @@ impl Harness {
 
     /// The agent dies before it has kept or told anything, and its containers go on.
     pub(super) fn restart_agent_that_kept_nothing(&mut self) {
-        for (_, pod) in self.objects.iter_mut().filter(|(key, _)| key.resource == PODS) {
+        for (_, pod) in self
+            .objects
+            .iter_mut()
+            .filter(|(key, _)| key.resource == PODS)
+        {
             pod["status"] = json!({});
         }
         self.restart_agent_without_checkpoint();
@@ -419,8 +466,9 @@ impl Harness {
 
     fn begin_anew(&mut self, checkpoint: Option<Checkpoint>) {
         // A checkpoint must survive serialization.
-        let checkpoint =
-            checkpoint.map(|checkpoint| serde_json::from_slice(&serde_json::to_vec(&checkpoint).unwrap()).unwrap());
+        let checkpoint = checkpoint.map(|checkpoint| {
+            serde_json::from_slice(&serde_json::to_vec(&checkpoint).unwrap()).unwrap()
+        });
         self.sequence += 1;
         self.agent = NodeAgent::new(self.config.clone(), checkpoint, Rng::seeded(self.sequence));
         self.runtime.lose_containers();
@@ -437,7 +485,10 @@ impl Harness {
         self.step(Input::Listing);
         for (key, value) in self.objects.clone() {
             let event = WatchEvent::Added(object(&key, value));
-            self.step(Input::Watch { resource: key.resource, event });
+            self.step(Input::Watch {
+                resource: key.resource,
+                event,
+            });
         }
         self.step(Input::Synced);
     }
@@ -446,7 +497,10 @@ impl Harness {
 
     /// Lets everything happen that happens now.
     pub(super) fn run_until_idle(&mut self) {
-        assert!((0..STEPS_MAX).any(|_| !self.turn()), "the agent never becomes idle");
+        assert!(
+            (0..STEPS_MAX).any(|_| !self.turn()),
+            "the agent never becomes idle"
+        );
     }
 
     /// Gives the agent one input that is due; whether there was one.
@@ -457,7 +511,10 @@ impl Harness {
         } else if let Some(event) = self.due_event() {
             if self.runtime.is_current(&event) {
                 if let RuntimeEvent::ContainerExited { id, exit } = &event {
-                    self.note(&format!("{}/{} exits with {}", id.container, id.instance, exit.code));
+                    self.note(&format!(
+                        "{}/{} exits with {}",
+                        id.container, id.instance, exit.code
+                    ));
                 }
                 self.step(Input::Runtime(event));
             }
@@ -488,8 +545,13 @@ impl Harness {
         loop {
             self.run_until_idle();
             let event = self.pending.keys().next().map(|(instant, _)| *instant);
-            let next = [event, self.agent.next_wakeup()].into_iter().flatten().min();
-            let Some(next) = next.filter(|next| *next <= end.mono) else { break };
+            let next = [event, self.agent.next_wakeup()]
+                .into_iter()
+                .flatten()
+                .min();
+            let Some(next) = next.filter(|next| *next <= end.mono) else {
+                break;
+            };
             self.now = self.now.after(next.saturating_since(self.now.mono));
         }
         self.now = end;
@@ -520,13 +582,21 @@ impl Harness {
                 Output::Runtime(command) => self.command(&command),
                 Output::Checkpoint(checkpoint) => {
                     self.checkpoints += 1;
-                    assert!(self.unsaved.replace(checkpoint).is_none(), "the last checkpoint has no answer yet");
+                    assert!(
+                        self.unsaved.replace(checkpoint).is_none(),
+                        "the last checkpoint has no answer yet"
+                    );
                 }
                 Output::Event(event) => {
-                    let kind = if event.event_type == EventType::Normal { "Normal" } else { "Warning" };
+                    let kind = if event.event_type == EventType::Normal {
+                        "Normal"
+                    } else {
+                        "Warning"
+                    };
                     if event.regarding.resource == PODS {
                         let age = self.age();
-                        self.events.push(format!("{age} {kind} {} {}", event.reason, event.message));
+                        self.events
+                            .push(format!("{age} {kind} {} {}", event.reason, event.message));
                     }
                 }
                 Output::Heartbeat(_) => self.heartbeats += 1,
@@ -537,14 +607,23 @@ impl Harness {
 
     fn command(&mut self, command: &RuntimeCommand) {
         match command {
-            RuntimeCommand::StartContainer(id) => self.note(&format!("{}/{} starts", id.container, id.instance)),
-            RuntimeCommand::StopContainer(id) => self.note(&format!("{}/{} is stopped", id.container, id.instance)),
-            RuntimeCommand::KillContainer(id) => self.note(&format!("{}/{} is killed", id.container, id.instance)),
+            RuntimeCommand::StartContainer(id) => {
+                self.note(&format!("{}/{} starts", id.container, id.instance))
+            }
+            RuntimeCommand::StopContainer(id) => {
+                self.note(&format!("{}/{} is stopped", id.container, id.instance))
+            }
+            RuntimeCommand::KillContainer(id) => {
+                self.note(&format!("{}/{} is killed", id.container, id.instance))
+            }
             RuntimeCommand::PullImage { image, .. } => self.note(&format!("pull {image}")),
             RuntimeCommand::CreateContainer(spec) => {
-                self.specs.insert(spec.id.container.clone(), (**spec).clone());
+                self.specs
+                    .insert(spec.id.container.clone(), (**spec).clone());
             }
-            RuntimeCommand::ResizeContainer(id, limits) => self.specs.get_mut(&id.container).unwrap().limits = *limits,
+            RuntimeCommand::ResizeContainer(id, limits) => {
+                self.specs.get_mut(&id.container).unwrap().limits = *limits
+            }
             RuntimeCommand::CreateSandbox(sandbox) => {
                 self.sandboxes.push(sandbox.clone());
                 if self.sandboxes_wait {
@@ -557,31 +636,50 @@ impl Harness {
             _ => {}
         }
         for (delay, mut event) in self.runtime.command(command, self.now) {
-            if let (RuntimeEvent::Probed { result, .. }, Some(answer)) = (&mut event, &self.probe_answer) {
+            if let (RuntimeEvent::Probed { result, .. }, Some(answer)) =
+                (&mut event, &self.probe_answer)
+            {
                 result.clone_from(answer);
             }
-            if let RuntimeEvent::ContainerCreated { id, result: Ok(own) } = &mut event
+            if let RuntimeEvent::ContainerCreated {
+                id,
+                result: Ok(own),
+            } = &mut event
                 && self.has_own_ids
             {
                 *own = Some(format!("own-{}", id.instance));
             }
-            if let (RuntimeEvent::VolumeWritten { result, .. }, Some(why)) = (&mut event, &self.volume_refusal) {
+            if let (RuntimeEvent::VolumeWritten { result, .. }, Some(why)) =
+                (&mut event, &self.volume_refusal)
+            {
                 *result = Err(why.clone());
             }
             self.add_usage(&mut event);
             self.sequence += 1;
-            self.pending.insert((self.now.mono + delay, self.sequence), event);
+            self.pending
+                .insert((self.now.mono + delay, self.sequence), event);
         }
     }
 
     fn add_usage(&mut self, event: &mut RuntimeEvent) {
         match event {
             RuntimeEvent::Stats(usage) => usage.extend(self.used.iter().map(|(pod, &amount)| {
-                (format!("uid-{pod}/c/0"), Usage { memory_bytes: amount, processes: amount, ..Usage::default() })
+                (
+                    format!("uid-{pod}/c/0"),
+                    Usage {
+                        memory_bytes: amount,
+                        processes: amount,
+                        ..Usage::default()
+                    },
+                )
             })),
             RuntimeEvent::StorageMeasured { pod, used } => {
-                let bytes = pod.as_str().strip_prefix("uid-").and_then(|pod| self.used.get(pod));
-                used.containers.extend(bytes.map(|bytes| ("c".to_owned(), *bytes)));
+                let bytes = pod
+                    .as_str()
+                    .strip_prefix("uid-")
+                    .and_then(|pod| self.used.get(pod));
+                used.containers
+                    .extend(bytes.map(|bytes| ("c".to_owned(), *bytes)));
                 used.inodes = small_files(bytes.copied().unwrap_or(0)).inodes;
             }
             RuntimeEvent::ClaimsMeasured { pod, used } => {
@@ -611,7 +709,8 @@ impl Harness {
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.objects.contains_key(&ObjectKey::new(PODS, "default", name))
+        self.objects
+            .contains_key(&ObjectKey::new(PODS, "default", name))
     }
 
     pub(super) fn status(&self, name: &str) -> Value {
@@ -652,11 +751,18 @@ impl Harness {
     }
 
     pub(super) fn starts(&self) -> usize {
-        self.timeline.iter().filter(|line| line.ends_with(" starts")).count()
+        self.timeline
+            .iter()
+            .filter(|line| line.ends_with(" starts"))
+            .count()
     }
 
     pub(super) fn env(&self, container: &str) -> Vec<String> {
-        self.specs[container].env.iter().map(|(name, value)| format!("{name}={value}")).collect()
+        self.specs[container]
+            .env
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect()
     }
 
     /// The limits that the runtime was last given for a container.
@@ -673,8 +779,13 @@ impl Harness {
     }
 
     pub(super) fn volume(&self, name: &str) -> Vec<String> {
-        let VolumeSource::Files(files) = &self.volumes[name] else { panic!("{name} has no files") };
-        files.iter().map(|file| format!("{}={}", file.path, String::from_utf8_lossy(&file.contents))).collect()
+        let VolumeSource::Files(files) = &self.volumes[name] else {
+            panic!("{name} has no files")
+        };
+        files
+            .iter()
+            .map(|file| format!("{}={}", file.path, String::from_utf8_lossy(&file.contents)))
+            .collect()
     }
 
     #[track_caller]
@@ -684,7 +795,9 @@ impl Harness {
 
     #[track_caller]
     pub(super) fn check_starts(&self, expected: Expect) {
-        expected.assert_eq(&lines(&self.timeline, |line| line.ends_with("starts") || line.ends_with("restarts")));
+        expected.assert_eq(&lines(&self.timeline, |line| {
+            line.ends_with("starts") || line.ends_with("restarts")
+        }));
     }
 
     /// When pods turned ready, and when they no longer were.
@@ -705,16 +818,24 @@ impl Harness {
     /// The Events of one reason.
     #[track_caller]
     pub(super) fn check_event(&self, reason: &str, expected: Expect) {
-        expected.assert_eq(&lines(&self.events, |line| line.split(' ').nth(2) == Some(reason)));
+        expected.assert_eq(&lines(&self.events, |line| {
+            line.split(' ').nth(2) == Some(reason)
+        }));
     }
 
     #[track_caller]
     pub(super) fn check_state(&self, pod: &str, container: &str, expected: Expect) {
         let status = self.status(pod);
-        let found = status["containerStatuses"].as_array().into_iter().flatten().find(|c| c["name"] == container);
+        let found = status["containerStatuses"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|c| c["name"] == container);
         let found = found.expect("the container has a status");
-        let text =
-            format!("state={} lastState={} restarts={}\n", found["state"], found["lastState"], found["restartCount"]);
+        let text = format!(
+            "state={} lastState={} restarts={}\n",
+            found["state"], found["lastState"], found["restartCount"]
+        );
         expected.assert_eq(&text);
     }
 
@@ -726,8 +847,13 @@ impl Harness {
 
 fn condition(status: &Value, kind: &str) -> String {
     let conditions = status["conditions"].as_array().into_iter().flatten();
-    let found = conditions.into_iter().find(|condition| condition["type"] == kind);
-    found.and_then(|condition| condition["status"].as_str()).unwrap_or("absent").to_owned()
+    let found = conditions
+        .into_iter()
+        .find(|condition| condition["type"] == kind);
+    found
+        .and_then(|condition| condition["status"].as_str())
+        .unwrap_or("absent")
+        .to_owned()
 }
 
 fn lines(lines: &[String], wanted: impl Fn(&str) -> bool) -> String {
@@ -739,6 +865,9 @@ fn lines(lines: &[String], wanted: impl Fn(&str) -> bool) -> String {
 }
 
 fn object(key: &ObjectKey, value: Value) -> Arc<Object> {
-    let revision = value["metadata"]["resourceVersion"].as_str().and_then(Revision::parse).unwrap_or_default();
+    let revision = value["metadata"]["resourceVersion"]
+        .as_str()
+        .and_then(Revision::parse)
+        .unwrap_or_default();
     Arc::new(Object::new(key.clone(), revision, value, Attributes::new()))
 }

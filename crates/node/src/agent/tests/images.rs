@@ -11,7 +11,10 @@ use crate::fake::Script;
 /// A Secret's type and data with a user of a registry.
 fn pull_secret(server: &str, user: &str) -> (&'static str, Value) {
     let config = json!({"auths": {server: {"username": user, "password": "secret"}}}).to_string();
-    ("kubernetes.io/dockerconfigjson", json!({".dockerconfigjson": STANDARD.encode(config)}))
+    (
+        "kubernetes.io/dockerconfigjson",
+        json!({".dockerconfigjson": STANDARD.encode(config)}),
+    )
 }
 
 fn private_pod() -> Value {

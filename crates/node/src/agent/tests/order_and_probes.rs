@@ -12,7 +12,8 @@ fn init_containers_run_one_after_the_other_and_before_the_others() {
     let mut h = Harness::new();
     h.script("init", Script::exits(secs(5), 0));
     let mut pod = pod("web");
-    pod["spec"]["initContainers"] = json!([{"name": "one", "image": "init"}, {"name": "two", "image": "init"}]);
+    pod["spec"]["initContainers"] =
+        json!([{"name": "one", "image": "init"}, {"name": "two", "image": "init"}]);
     h.apply(pod);
     h.advance(secs(7));
     h.check_status(
@@ -161,7 +162,13 @@ fn a_failing_init_container_fails_a_pod_that_is_not_restarted() {
 fn a_sidecar_starts_first_is_restarted_and_ends_last() {
     let mut h = Harness::new();
     h.script("main", Script::exits(secs(30), 0));
-    h.script("proxy", Script { ready_after: secs(3), ..Script::exits(secs(10), 1) });
+    h.script(
+        "proxy",
+        Script {
+            ready_after: secs(3),
+            ..Script::exits(secs(10), 1)
+        },
+    );
     let mut pod = pod("job");
     pod["spec"]["containers"][0]["image"] = json!("main");
     pod["spec"]["restartPolicy"] = json!("Never");
@@ -211,12 +218,17 @@ fn a_container_is_ready_when_its_probe_and_its_program_say_so() {
     let mut h = Harness::new();
     h.script("img", Script::ready_after(secs(12)));
     let mut pod = pod("web");
-    pod["spec"]["containers"][0]["readinessProbe"] = json!({"tcpSocket": {"port": 80}, "periodSeconds": 5});
+    pod["spec"]["containers"][0]["readinessProbe"] =
+        json!({"tcpSocket": {"port": 80}, "periodSeconds": 5});
     h.apply(pod);
     h.advance(secs(1));
     h.says_ready("web", 0, false);
     h.advance(secs(20));
-    assert_eq!(h.condition("web", "Ready"), "False", "the probe alone is not enough");
+    assert_eq!(
+        h.condition("web", "Ready"),
+        "False",
+        "the probe alone is not enough"
+    );
     h.says_ready("web", 0, true);
     h.advance(secs(1));
     assert_eq!(h.condition("web", "Ready"), "True");
@@ -236,7 +248,10 @@ fn a_container_that_starts_anew_has_said_nothing_and_what_an_older_one_said_is_f
     h.advance(secs(1));
     assert_eq!(h.condition("web", "Ready"), "False");
     h.advance(secs(4));
-    assert_eq!((h.starts(), h.condition("web", "Ready").as_str()), (2, "True"));
+    assert_eq!(
+        (h.starts(), h.condition("web", "Ready").as_str()),
+        (2, "True")
+    );
     h.says_ready("web", 0, false);
     h.advance(secs(1));
     assert_eq!(h.condition("web", "Ready"), "True");
@@ -247,7 +262,8 @@ fn a_failing_liveness_probe_restarts_the_container() {
     let mut h = Harness::new();
     h.script("img", Script::ready_after(secs(10_000)));
     let mut pod = pod("web");
-    pod["spec"]["containers"][0]["livenessProbe"] = json!({"tcpSocket": {"port": 80}, "periodSeconds": 10});
+    pod["spec"]["containers"][0]["livenessProbe"] =
+        json!({"tcpSocket": {"port": 80}, "periodSeconds": 10});
     h.apply(pod);
     h.advance(secs(60));
     h.check_timeline(expect![[r#"
@@ -282,7 +298,9 @@ fn a_failing_startup_probe_restarts_the_container() {
 #[test]
 fn a_failing_post_start_hook_ends_the_container() {
     let mut h = Harness::new();
-    h.probe_answer(ProbeResult::Failure("HTTP probe failed with statuscode: 500".into()));
+    h.probe_answer(ProbeResult::Failure(
+        "HTTP probe failed with statuscode: 500".into(),
+    ));
     let mut pod = pod("web");
     pod["spec"]["containers"][0]["lifecycle"] = json!({"postStart": {"httpGet": {"port": 80}}});
     h.apply(pod);
@@ -315,6 +333,10 @@ fn all_containers_of_a_pod_with_init_containers_wait_for_it_to_initialize() {
     h.run_until_idle();
     let status = h.status("web");
     for list in ["initContainerStatuses", "containerStatuses"] {
-        assert_eq!(status[list][0]["state"], json!({"waiting": {"reason": "PodInitializing"}}), "{list}");
+        assert_eq!(
+            status[list][0]["state"],
+            json!({"waiting": {"reason": "PodInitializing"}}),
+            "{list}"
+        );
     }
 }

@@ -12,7 +12,16 @@ const MIB: u64 = 1 << 20;
 fn measure(h: &mut Harness, signal: Signal, available: u64, seconds: u64) {
     h.run_until_idle();
     for _ in 0..seconds {
-        h.step(Input::Measured([(signal, Supply { capacity: 1_000 * MIB, available })].into()));
+        h.step(Input::Measured(
+            [(
+                signal,
+                Supply {
+                    capacity: 1_000 * MIB,
+                    available,
+                },
+            )]
+            .into(),
+        ));
         h.advance(secs(1));
     }
 }
@@ -33,7 +42,9 @@ fn run(h: &mut Harness, name: &'static str, used: u64, request: Option<&str>, sp
 
 fn pressure(h: &Harness) -> Vec<&str> {
     let conditions = h.node_status()["conditions"].as_array().unwrap().iter();
-    let types = conditions.filter(|c| c["status"] == "True").filter_map(|c| c["type"].as_str());
+    let types = conditions
+        .filter(|c| c["status"] == "True")
+        .filter_map(|c| c["type"].as_str());
     types.filter(|kind| kind.ends_with("Pressure")).collect()
 }
 
@@ -42,7 +53,9 @@ fn evicted_by(h: &mut Harness, signal: Signal) -> Vec<&'static str> {
     let mut evicted = Vec::new();
     for _ in 0..60 {
         measure(h, signal, 0, 1);
-        let is_new = |name: &&str| h.has(name) && h.status(name)["reason"] == "Evicted" && !evicted.contains(name);
+        let is_new = |name: &&str| {
+            h.has(name) && h.status(name)["reason"] == "Evicted" && !evicted.contains(name)
+        };
         let new: Vec<_> = h.used.keys().copied().filter(is_new).collect();
         assert!(new.len() <= 1, "{new:?} went at once");
         evicted.extend(new);
@@ -87,8 +100,17 @@ fn pods_above_their_request_go_first_by_priority_and_then_by_excess_and_critical
     run(&mut h, "b-important", 300, None, json!({"priority": 10}));
     run(&mut h, "c-little-above", 210, Some("200Mi"), json!({}));
     run(&mut h, "d-far-above", 50, None, json!({}));
-    run(&mut h, "e-critical", 900, None, json!({"priority": 2_000_000_000}));
-    assert_eq!(evicted_by(&mut h, Signal::Memory), ["d-far-above", "c-little-above", "b-important", "a-within"]);
+    run(
+        &mut h,
+        "e-critical",
+        900,
+        None,
+        json!({"priority": 2_000_000_000}),
+    );
+    assert_eq!(
+        evicted_by(&mut h, Signal::Memory),
+        ["d-far-above", "c-little-above", "b-important", "a-within"]
+    );
 }
 
 #[test]
@@ -99,7 +121,14 @@ fn an_eviction_that_ends_the_shortage_is_the_only_one_and_its_pod_says_why() {
     measure(&mut h, Signal::Memory, 99 * MIB, 3);
     measure(&mut h, Signal::Memory, 699 * MIB, 60);
     let status = h.status("hog");
-    assert_eq!([&status["phase"], &status["reason"], &h.status("web")["phase"]], ["Failed", "Evicted", "Running"]);
+    assert_eq!(
+        [
+            &status["phase"],
+            &status["reason"],
+            &h.status("web")["phase"]
+        ],
+        ["Failed", "Evicted", "Running"]
+    );
     assert_eq!(
         status["message"],
         "The node was low on resource: memory. Threshold quantity: 102400Ki, available: 101376Ki. \
@@ -112,23 +141,46 @@ fn an_eviction_that_ends_the_shortage_is_the_only_one_and_its_pod_says_why() {
 fn a_long_grace_period_does_not_shield_a_deleted_pod() {
     let mut h = Harness::new();
     let stop = json!({"preStop": {"sleep": {"seconds": 3_600}}});
-    run(&mut h, "hog", 600, None, json!({"containers": [{"name": "c", "image": "img", "lifecycle": stop}]}));
+    run(
+        &mut h,
+        "hog",
+        600,
+        None,
+        json!({"containers": [{"name": "c", "image": "img", "lifecycle": stop}]}),
+    );
     run(&mut h, "web", 30, None, json!({}));
     h.advance(secs(2));
     h.delete("hog", 3_600);
     measure(&mut h, Signal::Memory, 0, 2);
     h.advance(secs(5));
-    assert_eq!((h.has("hog"), h.status("web")["phase"].as_str()), (false, Some("Running")));
+    assert_eq!(
+        (h.has("hog"), h.status("web")["phase"].as_str()),
+        (false, Some("Running"))
+    );
 }
 
 #[test]
 fn a_short_disk_loses_its_unused_images_before_any_pod() {
     let mut h = Harness::new();
     run(&mut h, "web", 30, None, json!({}));
-    let in_use = h.status("web")["containerStatuses"][0]["imageID"].as_str().unwrap().to_owned();
-    h.images = [&in_use, "unused"].map(|id| StoredImage { id: id.into(), size: 1 }).into();
+    let in_use = h.status("web")["containerStatuses"][0]["imageID"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    h.images = [&in_use, "unused"]
+        .map(|id| StoredImage {
+            id: id.into(),
+            size: 1,
+        })
+        .into();
     measure(&mut h, Signal::NodeDisk, 0, 1);
-    assert_eq!(h.images, [StoredImage { id: in_use, size: 1 }]);
+    assert_eq!(
+        h.images,
+        [StoredImage {
+            id: in_use,
+            size: 1
+        }]
+    );
     measure(&mut h, Signal::NodeDisk, 100 * MIB, 5);
     assert_eq!(h.running(), 1);
 }
@@ -136,7 +188,10 @@ fn a_short_disk_loses_its_unused_images_before_any_pod() {
 #[test]
 fn a_node_that_starts_on_a_short_disk_keeps_its_images_until_it_knows_its_pods() {
     let mut h = Harness::unsynced();
-    h.images = vec![StoredImage { id: "needed".into(), size: 1 }];
+    h.images = vec![StoredImage {
+        id: "needed".into(),
+        size: 1,
+    }];
     measure(&mut h, Signal::NodeDisk, 0, 2);
     assert_eq!(h.images.len(), 1);
 }
@@ -144,17 +199,30 @@ fn a_node_that_starts_on_a_short_disk_keeps_its_images_until_it_knows_its_pods()
 #[test]
 fn a_short_disk_spares_a_pod_without_files_but_not_one_that_may_fill_a_host_path() {
     let mut h = Harness::new();
-    run(&mut h, "host", 0, None, json!({"volumes": [{"name": "v", "hostPath": {"path": "/var"}}]}));
+    run(
+        &mut h,
+        "host",
+        0,
+        None,
+        json!({"volumes": [{"name": "v", "hostPath": {"path": "/var"}}]}),
+    );
     run(&mut h, "little", 2, None, json!({}));
     run(&mut h, "much", 500, None, json!({}));
     run(&mut h, "nothing", 0, None, json!({}));
-    assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["much", "little", "host"]);
+    assert_eq!(
+        evicted_by(&mut h, Signal::NodeDisk),
+        ["much", "little", "host"]
+    );
 }
 
 #[test]
 fn a_short_disk_evicts_the_pod_whose_claim_grows_and_spares_its_readers_and_a_larger_claim() {
     let mut h = Harness::new();
-    for (name, claim, size) in [("database", "database", 600), ("hog", "hog", 300), ("a-reader", "hog", 300)] {
+    for (name, claim, size) in [
+        ("database", "database", 600),
+        ("hog", "hog", 300),
+        ("a-reader", "hog", 300),
+    ] {
         h.local_claim(claim);
         h.claim_bytes.insert(name, size * MIB);
         let mount = json!({"name": "v", "mountPath": "/data", "readOnly": name != claim});
@@ -163,7 +231,8 @@ fn a_short_disk_evicts_the_pod_whose_claim_grows_and_spares_its_readers_and_a_la
         run(&mut h, name, 0, None, spec);
     }
     for second in 0..5 {
-        h.claim_bytes.extend(["hog", "a-reader"].map(|name| (name, (300 + 10 * second) * MIB)));
+        h.claim_bytes
+            .extend(["hog", "a-reader"].map(|name| (name, (300 + 10 * second) * MIB)));
         measure(&mut h, Signal::NodeDisk, 50 * MIB, 1);
     }
     assert_eq!(h.status("hog")["reason"], "Evicted");
@@ -172,9 +241,16 @@ fn a_short_disk_evicts_the_pod_whose_claim_grows_and_spares_its_readers_and_a_la
 
 /// Runs a pod that may write to a claim.
 fn run_with_claim(h: &mut Harness, name: &'static str, claim: &str) {
-    let container = json!({"name": "c", "image": "img", "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
+    let container =
+        json!({"name": "c", "image": "img", "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
     let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": claim}});
-    run(h, name, 0, None, json!({"containers": [container], "volumes": [volume]}));
+    run(
+        h,
+        name,
+        0,
+        None,
+        json!({"containers": [container], "volumes": [volume]}),
+    );
 }
 
 #[test]
@@ -200,8 +276,10 @@ fn of_two_pods_that_share_a_claim_only_the_one_that_fills_it_is_evicted() {
     run_with_claim(&mut h, "a-quiet", "shared");
     run_with_claim(&mut h, "hog", "shared");
     for second in 0..5 {
-        h.claim_bytes.extend(["a-quiet", "hog"].map(|name| (name, (500 + 10 * second) * MIB)));
-        h.added_bytes.extend([("a-quiet", 400 * MIB), ("hog", (100 + 10 * second) * MIB)]);
+        h.claim_bytes
+            .extend(["a-quiet", "hog"].map(|name| (name, (500 + 10 * second) * MIB)));
+        h.added_bytes
+            .extend([("a-quiet", 400 * MIB), ("hog", (100 + 10 * second) * MIB)]);
         measure(&mut h, Signal::NodeDisk, 0, 1);
     }
     assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["hog"]);
@@ -227,19 +305,43 @@ fn a_lack_of_process_ids_evicts_the_pods_with_the_most_processes_and_no_guest() 
 #[test]
 fn memory_pressure_refuses_only_best_effort_pods_and_disk_pressure_all_but_critical_ones() {
     let tolerations = json!([{"key": "node.kubernetes.io/memory-pressure", "operator": "Exists"}]);
-    for (signal, admitted) in
-        [(Signal::Memory, &["critical", "requests", "tolerates"][..]), (Signal::NodeDisk, &["critical"])]
-    {
+    for (signal, admitted) in [
+        (Signal::Memory, &["critical", "requests", "tolerates"][..]),
+        (Signal::NodeDisk, &["critical"]),
+    ] {
         let mut h = Harness::new();
         measure(&mut h, signal, 0, 2);
         run(&mut h, "plain", 0, None, json!({}));
         run(&mut h, "requests", 0, Some("1Mi"), json!({}));
-        run(&mut h, "tolerates", 0, None, json!({"tolerations": tolerations}));
-        run(&mut h, "critical", 0, None, json!({"priority": 2_000_001_000}));
-        let running: Vec<_> = h.used.keys().copied().filter(|name| h.status(name)["phase"] == "Running").collect();
+        run(
+            &mut h,
+            "tolerates",
+            0,
+            None,
+            json!({"tolerations": tolerations}),
+        );
+        run(
+            &mut h,
+            "critical",
+            0,
+            None,
+            json!({"priority": 2_000_001_000}),
+        );
+        let running: Vec<_> = h
+            .used
+            .keys()
+            .copied()
+            .filter(|name| h.status(name)["phase"] == "Running")
+            .collect();
         assert_eq!(running, admitted);
-        let message = format!("Pod was rejected: The node had condition: [{}]. ", signal.condition());
-        assert_eq!([&h.status("plain")["reason"], &h.status("plain")["message"]], ["Evicted", &message]);
+        let message = format!(
+            "Pod was rejected: The node had condition: [{}]. ",
+            signal.condition()
+        );
+        assert_eq!(
+            [&h.status("plain")["reason"], &h.status("plain")["message"]],
+            ["Evicted", &message]
+        );
     }
 }
 
@@ -251,6 +353,12 @@ fn reserved_memory_is_not_allocatable() {
     h.synced();
     run(&mut h, "large", 0, Some("769Mi"), json!({}));
     let status = h.node_status();
-    assert_eq!([&status["capacity"]["memory"], &status["allocatable"]["memory"]], ["1048576Ki", "786432Ki"]);
+    assert_eq!(
+        [
+            &status["capacity"]["memory"],
+            &status["allocatable"]["memory"]
+        ],
+        ["1048576Ki", "786432Ki"]
+    );
     assert_eq!(h.status("large")["reason"], "OutOfmemory");
 }

@@ -26,9 +26,19 @@ fn a_container_without_a_probe_is_ready_after_a_second_or_when_its_runtime_sees_
     assert_eq!((h.running(), h.readiness().len()), (2, 0));
     h.advance(Duration::from_millis(700));
     assert_eq!(h.readiness(), ["+0s seen True"]);
-    assert_ne!(h.status("blind")["phase"], "Running", "a kubelet reports Running and Ready in one status");
+    assert_ne!(
+        h.status("blind")["phase"],
+        "Running",
+        "a kubelet reports Running and Ready in one status"
+    );
     h.advance(Duration::from_millis(1));
-    assert_eq!((h.last_phase("blind"), h.condition("blind", "Ready").as_str()), ("Running", "True"));
+    assert_eq!(
+        (
+            h.last_phase("blind"),
+            h.condition("blind", "Ready").as_str()
+        ),
+        ("Running", "True")
+    );
     assert_eq!(h.readiness(), ["+0s seen True", "+1s blind True"]);
 }
 
@@ -59,11 +69,23 @@ fn a_container_that_crashes_at_once_is_never_ready() {
 #[test]
 fn a_pod_is_ready_since_its_last_start_even_if_nobody_heard_of_the_moment_without_it() {
     let mut h = Harness::new();
-    h.script("img", Script { ready_after: Duration::ZERO, ..Script::exits(secs(5), 1) });
+    h.script(
+        "img",
+        Script {
+            ready_after: Duration::ZERO,
+            ..Script::exits(secs(5), 1)
+        },
+    );
     h.apply(pod("web"));
     let since = |h: &Harness| {
-        let conditions = h.status("web")["conditions"].as_array().cloned().unwrap_or_default();
-        let ready = conditions.into_iter().find(|condition| condition["type"] == "Ready").unwrap();
+        let conditions = h.status("web")["conditions"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        let ready = conditions
+            .into_iter()
+            .find(|condition| condition["type"] == "Ready")
+            .unwrap();
         (ready["status"].clone(), ready["lastTransitionTime"].clone())
     };
     h.advance(secs(4));
@@ -73,7 +95,11 @@ fn a_pod_is_ready_since_its_last_start_even_if_nobody_heard_of_the_moment_withou
     assert_eq!(since(&h), (json!("True"), json!("2026-11-22T10:00:05Z")));
     h.restart_agent();
     h.advance(secs(2));
-    assert_eq!(since(&h), (json!("True"), json!("2026-11-22T10:00:05Z")), "a new agent changes nothing of it");
+    assert_eq!(
+        since(&h),
+        (json!("True"), json!("2026-11-22T10:00:05Z")),
+        "a new agent changes nothing of it"
+    );
 }
 
 #[test]

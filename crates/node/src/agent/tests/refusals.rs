@@ -32,7 +32,11 @@ fn a_pod_waits_for_a_runtime_that_the_node_has() {
     let mut h = Harness::new();
     h.cluster_object(RUNTIME_CLASSES, "gvisor", json!({"handler": "runsc"}));
     h.cluster_object(RUNTIME_CLASSES, "light", json!({"handler": "wasmtime"}));
-    for (name, class) in [("light", "light"), ("other", "gvisor"), ("unknown", "nobody")] {
+    for (name, class) in [
+        ("light", "light"),
+        ("other", "gvisor"),
+        ("unknown", "nobody"),
+    ] {
         let mut pod = pod(name);
         pod["spec"]["runtimeClassName"] = json!(class);
         h.apply(pod);
@@ -92,14 +96,21 @@ fn a_pod_bound_by_hand_fails_where_there_is_no_room() {
 #[test]
 fn a_node_takes_pods_that_ask_for_devices_which_it_does_not_manage() {
     let mut h = Harness::new();
-    for (name, resource) in [("gpu", "example.com/gpu"), ("pages", "hugepages-2Mi"), ("own", "node.kubernetes.io/x")] {
+    for (name, resource) in [
+        ("gpu", "example.com/gpu"),
+        ("pages", "hugepages-2Mi"),
+        ("own", "node.kubernetes.io/x"),
+    ] {
         let mut pod = pod(name);
         pod["spec"]["containers"][0]["resources"] = json!({"requests": {resource: "1"}});
         h.apply(pod);
     }
     h.run_until_idle();
     assert_eq!(h.status("gpu")["phase"], "Running");
-    assert_eq!((&h.status("pages")["phase"], &h.status("own")["phase"]), (&json!("Failed"), &json!("Failed")));
+    assert_eq!(
+        (&h.status("pages")["phase"], &h.status("own")["phase"]),
+        (&json!("Failed"), &json!("Failed"))
+    );
 }
 
 #[test]
@@ -143,8 +154,20 @@ fn what_a_failed_container_printed_is_its_message_only_where_that_is_asked_for()
     let message = |policy: &str, message: Option<&str>| {
         let mut h = Harness::new();
         let message = message.map(str::to_owned);
-        let exit = Exit { code: 1, signal: None, reason: None, message, log_tail: Some("no disk\n".into()) };
-        h.script("img", Script { exit: Some((secs(1), exit)), ..Script::runs() });
+        let exit = Exit {
+            code: 1,
+            signal: None,
+            reason: None,
+            message,
+            log_tail: Some("no disk\n".into()),
+        };
+        h.script(
+            "img",
+            Script {
+                exit: Some((secs(1), exit)),
+                ..Script::runs()
+            },
+        );
         let mut pod = pod("web");
         pod["spec"]["restartPolicy"] = json!("Never");
         pod["spec"]["containers"][0]["terminationMessagePolicy"] = json!(policy);
@@ -182,34 +205,61 @@ fn a_containers_own_restart_policy_comes_before_its_pods() {
 fn a_pods_hostname_is_what_its_spec_says() {
     let pod_of = |spec: serde_json::Value| {
         let mut pod = pod("a-name");
-        pod["spec"].as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
+        pod["spec"]
+            .as_object_mut()
+            .unwrap()
+            .extend(spec.as_object().unwrap().clone());
         crate::spec::pod_spec::PodView::of_value(pod).unwrap()
     };
     let hostname = |spec: serde_json::Value| pod_of(spec).hostname("cluster.local");
     assert_eq!(hostname(json!({})), Ok("a-name".into()));
-    assert_eq!(hostname(json!({"hostname": "h", "subdomain": "s"})), Ok("h".into()));
+    assert_eq!(
+        hostname(json!({"hostname": "h", "subdomain": "s"})),
+        Ok("h".into())
+    );
     let whole = json!({"hostname": "h", "subdomain": "s", "setHostnameAsFQDN": true});
     assert_eq!(hostname(whole), Ok("h.s.default.svc.cluster.local".into()));
-    assert_eq!(hostname(json!({"hostname": "h", "hostnameOverride": "o"})), Ok("o".into()));
+    assert_eq!(
+        hostname(json!({"hostname": "h", "hostnameOverride": "o"})),
+        Ok("o".into())
+    );
     let names = |spec: serde_json::Value| pod_of(spec).host_names("cluster.local");
     assert_eq!(names(json!({})), ["a-name"]);
-    assert_eq!(names(json!({"hostname": "h", "subdomain": "s"})), ["h.s.default.svc.cluster.local", "h"]);
-    assert_eq!(names(json!({"subdomain": "s", "hostnameOverride": "o"})), ["o"]);
+    assert_eq!(
+        names(json!({"hostname": "h", "subdomain": "s"})),
+        ["h.s.default.svc.cluster.local", "h"]
+    );
+    assert_eq!(
+        names(json!({"subdomain": "s", "hostnameOverride": "o"})),
+        ["o"]
+    );
     let long = json!({"hostname": "h".repeat(60), "subdomain": "s", "setHostnameAsFQDN": true});
-    assert!(hostname(long).unwrap_err().contains("is too long (64 characters is the max, 88 characters requested)"));
+    assert!(
+        hostname(long)
+            .unwrap_err()
+            .contains("is too long (64 characters is the max, 88 characters requested)")
+    );
 }
 
 #[test]
 fn a_pod_with_an_unsafe_sysctl_is_rejected() {
     let mut h = Harness::new();
-    for (name, sysctl) in
-        [("dots", "net.ipv4.tcp_syncookies"), ("slashes", "kernel/shm_rmid_forced"), ("unsafe", "kernel.msgmax")]
-    {
+    for (name, sysctl) in [
+        ("dots", "net.ipv4.tcp_syncookies"),
+        ("slashes", "kernel/shm_rmid_forced"),
+        ("unsafe", "kernel.msgmax"),
+    ] {
         let mut pod = pod(name);
         pod["spec"]["securityContext"] = json!({"sysctls": [{"name": sysctl, "value": "1"}]});
         h.apply(pod);
         h.advance(secs(1));
-        assert_eq!(h.status(name)["reason"].as_str(), (name == "unsafe").then_some("SysctlForbidden"));
+        assert_eq!(
+            h.status(name)["reason"].as_str(),
+            (name == "unsafe").then_some("SysctlForbidden")
+        );
     }
-    assert_eq!(h.status("unsafe")["message"], r#"Pod was rejected: forbidden sysctl: "kernel.msgmax" not allowlisted"#);
+    assert_eq!(
+        h.status("unsafe")["message"],
+        r#"Pod was rejected: forbidden sysctl: "kernel.msgmax" not allowlisted"#
+    );
 }

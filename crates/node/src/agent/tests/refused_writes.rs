@@ -2,7 +2,8 @@
 
 use super::harness::{Harness, pod, secs};
 
-/// A node with the ready pod `web`. The Node is not Ready, and the agent's patches of its status get this code and change nothing.
+/// A node with the ready pod `web`. The Node is not Ready, and the agent's patches of its status
+/// get this code and change nothing.
 fn refused_with(code: u16) -> Harness {
     let mut h = Harness::new();
     h.apply(pod("web"));
@@ -20,7 +21,11 @@ fn the_agent_backs_off_whatever_keeps_its_status_from_being_stored() {
         h.advance(secs(60));
         let before = h.node_writes();
         h.advance(secs(60));
-        assert!(h.node_writes() - before <= 9, "{code}: {} writes", h.node_writes() - before);
+        assert!(
+            h.node_writes() - before <= 9,
+            "{code}: {} writes",
+            h.node_writes() - before
+        );
         h.node_status_answer = None;
         h.advance(secs(31));
         assert_eq!(h.node_ready(), "True", "{code}");
@@ -32,7 +37,11 @@ fn a_pod_that_was_marked_unready_stays_so_until_its_node_is_ready() {
     let mut h = refused_with(403);
     h.pod_condition("web", "Ready", "False");
     h.advance(secs(60));
-    assert_eq!(h.condition("web", "Ready"), "False", "the control plane would undo the report");
+    assert_eq!(
+        h.condition("web", "Ready"),
+        "False",
+        "the control plane would undo the report"
+    );
     h.node_status_answer = None;
     h.advance(secs(31));
     assert_eq!(h.condition("web", "Ready"), "True");

@@ -25,13 +25,21 @@ fn actual(node: &Harness, name: &str, resource: &str) -> Value {
 #[test]
 fn a_container_restarts_only_for_the_resource_that_its_policy_names() {
     let mut node = Harness::new();
-    for (generation, cpu, memory, starts) in [(1, 100, 8, 1), (2, 200, 8, 1), (3, 200, 9, 2), (4, 200, 8, 3)] {
+    for (generation, cpu, memory, starts) in [
+        (1, 100, 8, 1),
+        (2, 200, 8, 1),
+        (3, 200, 9, 2),
+        (4, 200, 8, 3),
+    ] {
         let mut pod = sized("p", generation, &format!("{cpu}m"), &format!("{memory}Mi"));
         pod["spec"]["containers"][0]["resizePolicy"] =
             json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
         run(&mut node, pod);
         let limits = node.limits("c");
-        assert_eq!((limits.cpu_millis, limits.memory, node.starts()), (Some(cpu), Some(memory << 20), starts));
+        assert_eq!(
+            (limits.cpu_millis, limits.memory, node.starts()),
+            (Some(cpu), Some(memory << 20), starts)
+        );
         assert_eq!(actual(&node, "p", "cpu"), format!("{cpu}m"));
         assert_eq!(node.status("p")["observedGeneration"], generation);
     }
@@ -67,7 +75,10 @@ fn the_deferred_pod_of_the_highest_priority_gets_the_room_that_another_gives_up(
         }
     }
     run(&mut node, sized("big", 2, "100m", "8Mi"));
-    assert_eq!([actual(&node, "a", "cpu"), actual(&node, "b", "cpu")], ["100m", "600m"]);
+    assert_eq!(
+        [actual(&node, "a", "cpu"), actual(&node, "b", "cpu")],
+        ["100m", "600m"]
+    );
 }
 
 #[test]
@@ -81,10 +92,22 @@ fn a_limit_below_the_use_stays_in_progress_without_further_writes() {
     node.advance(secs(2));
     let writes = node.pod_writes();
     node.advance(secs(60));
-    assert_eq!((node.condition("p", "PodResizeInProgress").as_str(), node.pod_writes()), ("True", writes));
+    assert_eq!(
+        (
+            node.condition("p", "PodResizeInProgress").as_str(),
+            node.pod_writes()
+        ),
+        ("True", writes)
+    );
     assert_eq!(actual(&node, "p", "memory"), "64Mi");
     run(&mut node, sized("p", 3, "1", "64Mi"));
-    assert_eq!((node.condition("p", "PodResizeInProgress").as_str(), node.starts()), ("absent", 1));
+    assert_eq!(
+        (
+            node.condition("p", "PodResizeInProgress").as_str(),
+            node.starts()
+        ),
+        ("absent", 1)
+    );
 }
 
 #[test]
@@ -94,7 +117,10 @@ fn a_resize_ends_the_wait_of_a_crash_loop() {
     run(&mut node, sized("p", 1, "1", "8Mi"));
     node.script("img", Script::runs());
     run(&mut node, sized("p", 2, "1", "64Mi"));
-    assert_eq!((node.running(), node.limits("c").memory), (1, Some(64 << 20)));
+    assert_eq!(
+        (node.running(), node.limits("c").memory),
+        (1, Some(64 << 20))
+    );
 }
 
 #[test]
@@ -102,13 +128,19 @@ fn containers_share_the_limit_of_their_pod_and_inherit_it_where_they_have_none()
     let mut node = Harness::new();
     for (generation, memory) in [(1, 64), (2, 32)] {
         let mut pod = sized("p", generation, "1", "8Mi");
-        pod["spec"]["containers"].as_array_mut().unwrap().push(json!({"name": "d", "image": "img"}));
+        pod["spec"]["containers"]
+            .as_array_mut()
+            .unwrap()
+            .push(json!({"name": "d", "image": "img"}));
         pod["spec"]["resources"] = json!({"limits": {"memory": format!("{memory}Mi")}});
         run(&mut node, pod.clone());
         let own = node.limits("c");
         let none = node.limits("d");
         let whole = Some(memory << 20);
-        assert_eq!((own.memory, own.shared.memory, none.memory), (Some(8 << 20), whole, whole));
+        assert_eq!(
+            (own.memory, own.shared.memory, none.memory),
+            (Some(8 << 20), whole, whole)
+        );
         assert_eq!(node.status("p")["resources"], pod["spec"]["resources"]);
     }
 }

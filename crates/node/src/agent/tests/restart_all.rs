@@ -6,7 +6,8 @@ use serde_json::json;
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
 
-/// A pod that never restarts by its policy: five seconds of init, then a worker, and a watcher that exits after five more.
+/// A pod that never restarts by its policy: five seconds of init, then a worker, and a watcher that
+/// exits after five more.
 fn watched(exit_code: i32) -> Harness {
     let mut node = Harness::new();
     node.script("setup", Script::exits(secs(5), 0));
@@ -32,7 +33,10 @@ fn the_pod_begins_again_at_its_address_and_backs_off_the_second_time() {
     assert_eq!(node.condition("p", "AllContainersRestarting"), "True");
     node.advance(secs(10));
     assert_eq!(node.condition("p", "AllContainersRestarting"), "False");
-    assert_eq!((node.last_phase("p"), &node.status("p")["podIP"]), ("Running", &address));
+    assert_eq!(
+        (node.last_phase("p"), &node.status("p")["podIP"]),
+        ("Running", &address)
+    );
     node.check_starts(expect![[r#"
         +0s setup/0 starts
         +5s worker/0 starts
@@ -50,7 +54,11 @@ fn the_first_matching_rule_decides() {
         let mut node = watched(exit_code);
         node.advance(secs(11));
         let worker_runs = node.status("p")["containerStatuses"][0]["ready"] == true;
-        assert_eq!((node.starts(), worker_runs), (starts, exit_code != 2), "{exit_code}");
+        assert_eq!(
+            (node.starts(), worker_runs),
+            (starts, exit_code != 2),
+            "{exit_code}"
+        );
     }
 }
 

@@ -16,22 +16,32 @@ fn a_pod_that_says_nothing_waits_for_its_image_to_say_what_runs_it() {
     web["spec"]["containers"][0]["image"] = json!("example.com/web:1");
     h.apply(web);
     h.advance(secs(2));
-    assert_eq!(h.status("web")["containerStatuses"][0]["state"]["waiting"]["reason"], "ImagePullBackOff");
-    assert!(h.status("web")["podIP"].is_null(), "its address depends on what runs it");
+    assert_eq!(
+        h.status("web")["containerStatuses"][0]["state"]["waiting"]["reason"],
+        "ImagePullBackOff"
+    );
+    assert!(
+        h.status("web")["podIP"].is_null(),
+        "its address depends on what runs it"
+    );
     h.script("example.com/web:1", Script::runs());
     h.advance(secs(20));
     h.check_pulls(expect![[r#"
         +0s pull example.com/web:1
         +10s pull example.com/web:1
     "#]]);
-    assert_eq!((h.sandbox().runtime, h.last_phase("web")), (RuntimeKind::Wasm, "Running"));
+    assert_eq!(
+        (h.sandbox().runtime, h.last_phase("web")),
+        (RuntimeKind::Wasm, "Running")
+    );
     assert_eq!(h.status("web")["podIP"], "10.42.0.128");
 }
 
 /// A pod of one container for each image.
 fn pod_of(name: &str, images: &[&str]) -> Value {
     let mut pod = pod(name);
-    let container = |image: &&str| json!({"name": image, "image": image, "imagePullPolicy": "IfNotPresent"});
+    let container =
+        |image: &&str| json!({"name": image, "image": image, "imagePullPolicy": "IfNotPresent"});
     pod["spec"]["containers"] = images.iter().map(container).collect();
     pod
 }
@@ -42,15 +52,35 @@ fn webassembly_beside_a_container_of_processes_is_a_guest_in_its_sandbox() {
     h.script("proxy", Script::of_processes());
     h.apply(pod_of("web", &["app", "proxy", "late"]));
     h.run_until_idle();
-    assert_eq!((h.sandbox().runtime, h.last_phase("web")), (RuntimeKind::Container, "Running"));
+    assert_eq!(
+        (h.sandbox().runtime, h.last_phase("web")),
+        (RuntimeKind::Container, "Running")
+    );
     let status = h.status("web");
-    assert_eq!(status["podIP"], "10.42.0.2", "its address is one of the bridge");
-    let ids: Vec<&str> =
-        status["containerStatuses"].as_array().unwrap().iter().filter_map(|c| c["containerID"].as_str()).collect();
-    assert_eq!(ids, ["wasmtime://uid-web/app/0", "docker://uid-web/proxy/0", "wasmtime://uid-web/late/0"]);
+    assert_eq!(
+        status["podIP"], "10.42.0.2",
+        "its address is one of the bridge"
+    );
+    let ids: Vec<&str> = status["containerStatuses"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|c| c["containerID"].as_str())
+        .collect();
+    assert_eq!(
+        ids,
+        [
+            "wasmtime://uid-web/app/0",
+            "docker://uid-web/proxy/0",
+            "wasmtime://uid-web/late/0"
+        ]
+    );
     h.restart();
     h.advance(secs(1));
-    assert_eq!((h.sandbox().runtime, h.last_phase("web")), (RuntimeKind::Container, "Running"));
+    assert_eq!(
+        (h.sandbox().runtime, h.last_phase("web")),
+        (RuntimeKind::Container, "Running")
+    );
 }
 
 #[test]
@@ -59,10 +89,16 @@ fn a_pod_is_webassembly_alone_once_all_of_its_images_say_so() {
     h.script("late", Script::pull_error("no such host"));
     h.apply(pod_of("web", &["app", "late"]));
     h.advance(secs(2));
-    assert!(h.status("web")["podIP"].is_null(), "the other image may be one of processes");
+    assert!(
+        h.status("web")["podIP"].is_null(),
+        "the other image may be one of processes"
+    );
     h.script("late", Script::runs());
     h.advance(secs(20));
-    assert_eq!((h.sandbox().runtime, h.last_phase("web")), (RuntimeKind::Wasm, "Running"));
+    assert_eq!(
+        (h.sandbox().runtime, h.last_phase("web")),
+        (RuntimeKind::Wasm, "Running")
+    );
 }
 
 #[test]
@@ -72,7 +108,10 @@ fn nobody_waits_for_the_images_behind_a_container_of_processes() {
     h.script("late", Script::pull_error("no such host"));
     h.apply(pod_of("web", &["proxy", "late"]));
     h.advance(secs(2));
-    assert_eq!((h.sandbox().runtime, h.running()), (RuntimeKind::Container, 1));
+    assert_eq!(
+        (h.sandbox().runtime, h.running()),
+        (RuntimeKind::Container, 1)
+    );
 }
 
 #[test]
@@ -116,12 +155,14 @@ fn a_pod_on_the_hosts_network_has_its_address_and_takes_none() {
     assert_eq!(h.status("two")["podIP"], "10.42.0.2");
 }
 
-/// A probe that was due and could not be made kept the agent awake for ever, and nothing else was heard.
+/// A probe that was due and could not be made kept the agent awake for ever, and nothing else was
+/// heard.
 #[test]
 fn a_container_that_was_taken_over_is_not_probed_before_its_sandbox_is_there() {
     let mut h = Harness::new();
     let mut web = pod("web");
-    web["spec"]["containers"][0]["livenessProbe"] = json!({"tcpSocket": {"port": 80}, "periodSeconds": 1});
+    web["spec"]["containers"][0]["livenessProbe"] =
+        json!({"tcpSocket": {"port": 80}, "periodSeconds": 1});
     h.apply(web);
     h.advance(secs(10));
     h.sandboxes_wait();
@@ -139,6 +180,15 @@ fn a_container_of_processes_is_refused_in_a_pod_that_restricts_its_hosts() {
     h.apply(web);
     h.advance(secs(2));
     let waiting = &h.status("web")["containerStatuses"][1]["state"]["waiting"];
-    assert_eq!((waiting["reason"].as_str(), h.running()), (Some("CreateContainerConfigError"), 1));
-    assert!(waiting["message"].as_str().unwrap().contains("restricts only WebAssembly"), "{waiting}");
+    assert_eq!(
+        (waiting["reason"].as_str(), h.running()),
+        (Some("CreateContainerConfigError"), 1)
+    );
+    assert!(
+        waiting["message"]
+            .as_str()
+            .unwrap()
+            .contains("restricts only WebAssembly"),
+        "{waiting}"
+    );
 }

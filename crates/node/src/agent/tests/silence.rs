@@ -18,7 +18,13 @@ fn running() -> Harness {
 fn running_with(stop: u64, tolerations: Value) -> Harness {
     let mut h = Harness::new();
     let mut kept = pod("kept");
-    h.script("img", Script { stop_after: Some(secs(stop)), ..Script::runs() });
+    h.script(
+        "img",
+        Script {
+            stop_after: Some(secs(stop)),
+            ..Script::runs()
+        },
+    );
     kept["spec"]["tolerations"] = tolerations;
     h.apply(kept);
     h.apply(pod("replaced"));
@@ -38,9 +44,15 @@ fn lose(h: &mut Harness, grace: i64) {
 #[track_caller]
 fn check_order(h: &mut Harness) {
     h.advance(secs(4));
-    assert_eq!((h.node_ready().as_str(), h.has("replaced")), ("Unknown", true));
+    assert_eq!(
+        (h.node_ready().as_str(), h.has("replaced")),
+        ("Unknown", true)
+    );
     h.advance(secs(1));
-    assert_eq!((h.node_ready().as_str(), h.has("replaced")), ("True", false));
+    assert_eq!(
+        (h.node_ready().as_str(), h.has("replaced")),
+        ("True", false)
+    );
 }
 
 #[test]
@@ -104,7 +116,11 @@ fn the_other_pods_turn_ready_together_with_their_node() {
     for name in ["kept", "replaced"] {
         h.pod_condition(name, "Ready", "False");
         h.advance(secs(1));
-        assert_eq!(h.condition(name, "Ready"), "False", "the control plane would undo each report of {name}");
+        assert_eq!(
+            h.condition(name, "Ready"),
+            "False",
+            "the control plane would undo each report of {name}"
+        );
     }
     h.advance(secs(2));
     assert_eq!(h.condition("kept", "Ready"), "True");
@@ -123,7 +139,10 @@ fn a_pod_with_a_long_grace_period_delays_its_node_for_a_minute_at_most() {
 
 #[test]
 fn a_node_does_not_wait_while_its_taint_could_evict_another_pod() {
-    for tolerations in [json!([]), json!([{"key": UNREACHABLE, "operator": "Exists", "tolerationSeconds": 300}])] {
+    for tolerations in [
+        json!([]),
+        json!([{"key": UNREACHABLE, "operator": "Exists", "tolerationSeconds": 300}]),
+    ] {
         let mut h = running_with(5, tolerations);
         lose(&mut h, 30);
         h.resume_watch();

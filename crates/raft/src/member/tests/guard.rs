@@ -7,7 +7,11 @@ struct Forged {
     message: eraftpb::Message,
 }
 
-fn forged(what: &'static str, kind: MessageType, change: impl FnOnce(&mut eraftpb::Message)) -> Forged {
+fn forged(
+    what: &'static str,
+    kind: MessageType,
+    change: impl FnOnce(&mut eraftpb::Message),
+) -> Forged {
     let mut message = eraftpb::Message::default();
     message.set_msg_type(kind);
     change(&mut message);
@@ -15,7 +19,11 @@ fn forged(what: &'static str, kind: MessageType, change: impl FnOnce(&mut eraftp
 }
 
 fn entry(index: u64, term: u64) -> Entry {
-    Entry { index, term, ..Entry::default() }
+    Entry {
+        index,
+        term,
+        ..Entry::default()
+    }
 }
 
 /// Messages that are wrong in every state: `last` is the end of the log, `term` the term.
@@ -30,60 +38,120 @@ fn always_wrong(term: u64, last: u64) -> Vec<Forged> {
         })]
     };
     vec![
-        forged("asks for a vote in no term", MessageType::MsgRequestPreVote, |m| m.term = 0),
-        forged("stands in no term", MessageType::MsgRequestVote, |m| m.term = 0),
-        forged("stands behind all terms", MessageType::MsgRequestVote, |m| m.term = u64::MAX),
-        forged("stands with another right", MessageType::MsgRequestPreVote, |m| (m.term, m.priority) = (term, -1)),
-        forged("appends in no term", MessageType::MsgAppend, |m| m.commit = 1_000),
-        forged("appends behind a falling term", MessageType::MsgAppend, |m| {
-            m.index = last;
-            m.log_term = term + 1;
-            m.term = term;
+        forged(
+            "asks for a vote in no term",
+            MessageType::MsgRequestPreVote,
+            |m| m.term = 0,
+        ),
+        forged("stands in no term", MessageType::MsgRequestVote, |m| {
+            m.term = 0
         }),
-        forged("appends what a committed entry forbids", MessageType::MsgAppend, |m| {
-            m.term = term;
-            m.index = last;
-            m.log_term = 0;
-            m.set_entries(vec![entry(last + 1, 0)].into());
+        forged(
+            "stands behind all terms",
+            MessageType::MsgRequestVote,
+            |m| m.term = u64::MAX,
+        ),
+        forged(
+            "stands with another right",
+            MessageType::MsgRequestPreVote,
+            |m| (m.term, m.priority) = (term, -1),
+        ),
+        forged("appends in no term", MessageType::MsgAppend, |m| {
+            m.commit = 1_000
         }),
+        forged(
+            "appends behind a falling term",
+            MessageType::MsgAppend,
+            |m| {
+                m.index = last;
+                m.log_term = term + 1;
+                m.term = term;
+            },
+        ),
+        forged(
+            "appends what a committed entry forbids",
+            MessageType::MsgAppend,
+            |m| {
+                m.term = term;
+                m.index = last;
+                m.log_term = 0;
+                m.set_entries(vec![entry(last + 1, 0)].into());
+            },
+        ),
         forged("appends a gap", MessageType::MsgAppend, |m| {
             m.index = last;
             m.log_term = term;
             m.term = term;
             m.set_entries(vec![entry(last + 2, term)].into());
         }),
-        forged("changes the group unreadably", MessageType::MsgAppend, |m| {
-            m.index = last;
-            m.log_term = term;
-            m.term = term;
-            m.commit = last + 1;
-            m.set_entries(change(b"?").into());
-        }),
-        forged("ends a change that nobody began", MessageType::MsgAppend, |m| {
-            m.index = last;
-            m.log_term = term;
-            m.term = term;
-            m.commit = last + 1;
-            m.set_entries(change(&Step::leave().encode()).into());
-        }),
-        forged("knows of more than there is", MessageType::MsgHeartbeat, |m| (m.term, m.commit) = (term, 1_000)),
-        forged("has taken more than there is", MessageType::MsgAppendResponse, |m| (m.term, m.index) = (term, 1_000)),
-        forged("hints beyond all numbers", MessageType::MsgAppendResponse, |m| {
-            m.term = term;
-            m.reject = true;
-            m.reject_hint = u64::MAX;
-        }),
-        forged("wants a snapshot by number", MessageType::MsgAppendResponse, |m| {
-            m.term = term;
-            m.reject = true;
-            m.request_snapshot = 1_000;
-        }),
-        forged("forwards a read of nothing", MessageType::MsgReadIndex, |_| {}),
-        forged("forwards a read of a term", MessageType::MsgReadIndex, |m| {
-            m.term = term;
-            m.set_entries(vec![entry(0, 0)].into());
-        }),
-        forged("hands the lead over from outside", MessageType::MsgTransferLeader, |m| m.term = term),
+        forged(
+            "changes the group unreadably",
+            MessageType::MsgAppend,
+            |m| {
+                m.index = last;
+                m.log_term = term;
+                m.term = term;
+                m.commit = last + 1;
+                m.set_entries(change(b"?").into());
+            },
+        ),
+        forged(
+            "ends a change that nobody began",
+            MessageType::MsgAppend,
+            |m| {
+                m.index = last;
+                m.log_term = term;
+                m.term = term;
+                m.commit = last + 1;
+                m.set_entries(change(&Step::leave().encode()).into());
+            },
+        ),
+        forged(
+            "knows of more than there is",
+            MessageType::MsgHeartbeat,
+            |m| (m.term, m.commit) = (term, 1_000),
+        ),
+        forged(
+            "has taken more than there is",
+            MessageType::MsgAppendResponse,
+            |m| (m.term, m.index) = (term, 1_000),
+        ),
+        forged(
+            "hints beyond all numbers",
+            MessageType::MsgAppendResponse,
+            |m| {
+                m.term = term;
+                m.reject = true;
+                m.reject_hint = u64::MAX;
+            },
+        ),
+        forged(
+            "wants a snapshot by number",
+            MessageType::MsgAppendResponse,
+            |m| {
+                m.term = term;
+                m.reject = true;
+                m.request_snapshot = 1_000;
+            },
+        ),
+        forged(
+            "forwards a read of nothing",
+            MessageType::MsgReadIndex,
+            |_| {},
+        ),
+        forged(
+            "forwards a read of a term",
+            MessageType::MsgReadIndex,
+            |m| {
+                m.term = term;
+                m.set_entries(vec![entry(0, 0)].into());
+            },
+        ),
+        forged(
+            "hands the lead over from outside",
+            MessageType::MsgTransferLeader,
+            |m| m.term = term,
+        ),
         forged("is local", MessageType::MsgHup, |m| m.term = term),
     ]
 }
@@ -95,15 +163,26 @@ fn what_no_member_would_say_changes_nothing() {
     group.propose(1, "a");
     group.run_until(|group| (1..=3).all(|id| group.applied(MemberId(id)) == ["a"]));
     let leader = group.leader().unwrap();
-    let follower = [1, 2, 3].map(MemberId).into_iter().find(|id| *id != leader).unwrap();
+    let follower = [1, 2, 3]
+        .map(MemberId)
+        .into_iter()
+        .find(|id| *id != leader)
+        .unwrap();
     let term = group.members[&leader].term();
     let last = group.members[&leader].status().last;
     for (from, to) in [(leader, follower), (follower, leader)] {
         for Forged { what, mut message } in always_wrong(term, last) {
             message.from = from.0;
             message.to = to.0;
-            let outputs = group.members.get_mut(&to).unwrap().step(group.now, Input::Message(from, Message(message)));
-            assert!(outputs.is_empty(), "member {to:?} was told what {what}, and answers {outputs:?}");
+            let outputs = group
+                .members
+                .get_mut(&to)
+                .unwrap()
+                .step(group.now, Input::Message(from, Message(message)));
+            assert!(
+                outputs.is_empty(),
+                "member {to:?} was told what {what}, and answers {outputs:?}"
+            );
         }
     }
     assert_eq!(group.leader(), Some(leader));
@@ -117,13 +196,24 @@ fn what_another_says_in_a_members_name_is_ignored() {
     let mut group = Group::new(3);
     group.run_until(|group| group.leader().is_some());
     let leader = group.leader().unwrap();
-    let [one, two] = [1, 2, 3].map(MemberId).into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
+    let [one, two] = [1, 2, 3]
+        .map(MemberId)
+        .into_iter()
+        .filter(|id| *id != leader)
+        .collect::<Vec<_>>()[..]
+    else {
         panic!("two of three follow");
     };
     let term = group.members[&leader].term();
     for (from, to) in [(leader, one), (two, leader)] {
-        let said = forged("stands", MessageType::MsgRequestVote, |m| (m.term, m.from, m.to) = (term + 1, from.0, to.0));
-        let outputs = group.members.get_mut(&one).unwrap().step(group.now, Input::Message(two, Message(said.message)));
+        let said = forged("stands", MessageType::MsgRequestVote, |m| {
+            (m.term, m.from, m.to) = (term + 1, from.0, to.0)
+        });
+        let outputs = group
+            .members
+            .get_mut(&one)
+            .unwrap()
+            .step(group.now, Input::Message(two, Message(said.message)));
         assert!(outputs.is_empty(), "{outputs:?}");
     }
     assert_eq!(group.members[&one].term(), term);

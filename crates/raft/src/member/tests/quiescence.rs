@@ -14,11 +14,14 @@ fn quiescent(size: u64) -> Group {
 
 impl Group {
     fn running(&self) -> impl Iterator<Item = (&MemberId, &Member)> {
-        self.members.iter().filter(|(id, _)| !self.down.contains(id))
+        self.members
+            .iter()
+            .filter(|(id, _)| !self.down.contains(id))
     }
 
     fn needs_no_timer(&self) -> bool {
-        self.running().all(|(_, member)| member.next_wakeup().is_none())
+        self.running()
+            .all(|(_, member)| member.next_wakeup().is_none())
     }
 
     fn report_links(&mut self) {
@@ -28,11 +31,17 @@ impl Group {
     }
 
     fn follower(&self) -> MemberId {
-        *self.running().find(|(_, member)| !member.is_leader()).unwrap().0
+        *self
+            .running()
+            .find(|(_, member)| !member.is_leader())
+            .unwrap()
+            .0
     }
 
     fn delivers(&self, from: MemberId, to: MemberId) -> bool {
-        !self.down.contains(&from) && !self.down.contains(&to) && !self.one_way.contains(&(from, to))
+        !self.down.contains(&from)
+            && !self.down.contains(&to)
+            && !self.one_way.contains(&(from, to))
     }
 }
 
@@ -45,7 +54,9 @@ fn an_idle_group_sends_nothing_and_works_again_at_once() {
     assert_eq!(group.trace.len(), sent);
     group.propose(1, "a");
     group.step(group.follower(), Input::ReadIndex(ReadId(1)));
-    assert!((1..=3).all(|id| group.applied(MemberId(id)) == ["a"]) && group.readable == [ReadId(1)]);
+    assert!(
+        (1..=3).all(|id| group.applied(MemberId(id)) == ["a"]) && group.readable == [ReadId(1)]
+    );
     group.pass(11);
     assert!(group.needs_no_timer() && group.leader() == leader);
 }
@@ -57,7 +68,11 @@ fn a_quiescent_leader_that_is_cut_off_is_replaced_within_the_election_timeouts()
     group.cut = (1..=3).map(|id| (old, MemberId(id))).collect();
     group.report_links();
     group.pass(59);
-    assert!(group.running().all(|(id, member)| *id == old || member.leader() == Some(old)));
+    assert!(
+        group
+            .running()
+            .all(|(id, member)| *id == old || member.leader() == Some(old))
+    );
     group.pass(62);
     assert!(!group.members[&old].is_leader() && group.leader().is_some());
 }
@@ -100,7 +115,10 @@ fn under_random_faults_a_member_is_quiescent_only_while_heartbeats_would_change_
                 3 => group.step(one, Input::TransferLead(other)),
                 4 => group.step(one, Input::GiveUpLead),
                 5 => group.step(one, Input::HandOver),
-                _ => group.step(one, Input::Propose(ProposalId(round), Bytes::from_static(b"a"))),
+                _ => group.step(
+                    one,
+                    Input::Propose(ProposalId(round), Bytes::from_static(b"a")),
+                ),
             }
             if action <= 2 {
                 group.report_links();
@@ -110,12 +128,26 @@ fn under_random_faults_a_member_is_quiescent_only_while_heartbeats_would_change_
                 for (id, member) in group.running().filter(|(_, member)| member.is_quiescent()) {
                     quiescent_steps += 1;
                     let leader = member.leader().unwrap();
-                    let answers = |peer: &&MemberId| group.delivers(leader, **peer) && group.delivers(**peer, leader);
-                    let majority = group.members.keys().filter(|peer| **peer == leader || answers(peer)).count() as u64;
+                    let answers = |peer: &&MemberId| {
+                        group.delivers(leader, **peer) && group.delivers(**peer, leader)
+                    };
+                    let majority = group
+                        .members
+                        .keys()
+                        .filter(|peer| **peer == leader || answers(peer))
+                        .count() as u64;
                     let leading = &group.members[&leader];
-                    let is_led = leading.is_leader() && leading.is_quiescent() && leading.term() == member.term();
-                    assert!(is_led && majority > size / 2, "seed {seed}, round {round}: {member:?}, {leading:?}");
-                    assert!(*id == leader || group.delivers(leader, *id), "seed {seed}, round {round}");
+                    let is_led = leading.is_leader()
+                        && leading.is_quiescent()
+                        && leading.term() == member.term();
+                    assert!(
+                        is_led && majority > size / 2,
+                        "seed {seed}, round {round}: {member:?}, {leading:?}"
+                    );
+                    assert!(
+                        *id == leader || group.delivers(leader, *id),
+                        "seed {seed}, round {round}"
+                    );
                 }
             }
             group.trace.clear();
@@ -123,7 +155,13 @@ fn under_random_faults_a_member_is_quiescent_only_while_heartbeats_would_change_
         (group.down, group.one_way) = Default::default();
         group.report_links();
         group.run_until(Group::needs_no_timer);
-        assert!(group.members.keys().all(|id| group.applied(*id) == group.applied(MemberId(1))), "seed {seed}");
+        assert!(
+            group
+                .members
+                .keys()
+                .all(|id| group.applied(*id) == group.applied(MemberId(1))),
+            "seed {seed}"
+        );
     }
     assert!(quiescent_steps > 10_000, "{quiescent_steps}");
 }

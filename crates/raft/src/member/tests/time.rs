@@ -23,10 +23,18 @@ fn a_wrong_word_that_the_leader_is_gone_leaves_it_the_lead() {
     group.run_until(|group| group.leader().is_some());
     let leader = group.leader().unwrap();
     let term = group.members[&leader].term();
-    let other = [1, 2, 3].map(MemberId).into_iter().find(|id| *id != leader).unwrap();
+    let other = [1, 2, 3]
+        .map(MemberId)
+        .into_iter()
+        .find(|id| *id != leader)
+        .unwrap();
     group.step(other, Input::Gone(leader));
     group.pass(300);
-    assert_eq!(group.leader(), Some(leader), "the third member hears it and grants no vote");
+    assert_eq!(
+        group.leader(),
+        Some(leader),
+        "the third member hears it and grants no vote"
+    );
     assert_eq!(group.members[&leader].term(), term);
 }
 
@@ -46,8 +54,15 @@ fn members_wake_for_what_is_due_and_for_nothing_else() {
         group.step(id, Input::Tick);
     }
     assert_eq!(group.leader(), Some(leader), "nobody falls silent");
-    assert_eq!(woken, BTreeMap::from([(leader, woken[&leader])]), "who hears its leader has nothing to wake for");
-    assert!((99..=101).contains(&woken[&leader]), "once a heartbeat: {woken:?}");
+    assert_eq!(
+        woken,
+        BTreeMap::from([(leader, woken[&leader])]),
+        "who hears its leader has nothing to wake for"
+    );
+    assert!(
+        (99..=101).contains(&woken[&leader]),
+        "once a heartbeat: {woken:?}"
+    );
 }
 
 #[test]
@@ -57,12 +72,20 @@ fn a_follower_whose_process_stood_still_hears_the_leader_before_it_doubts_it() {
     group.pass(10);
     let leader = group.leader().unwrap();
     let term = group.members[&leader].term();
-    let still = [1, 2, 3].map(MemberId).into_iter().find(|id| *id != leader).unwrap();
+    let still = [1, 2, 3]
+        .map(MemberId)
+        .into_iter()
+        .find(|id| *id != leader)
+        .unwrap();
     for _ in 0..20 {
         // The member sleeps for a second while the leader's messages queue up.
         for _ in 0..100 {
             group.now = group.now.after(Duration::from_millis(10));
-            for id in [1, 2, 3].map(MemberId).into_iter().filter(|id| *id != still) {
+            for id in [1, 2, 3]
+                .map(MemberId)
+                .into_iter()
+                .filter(|id| *id != still)
+            {
                 group.cut = vec![(leader, still)];
                 group.step(id, Input::Tick);
             }
@@ -93,7 +116,10 @@ fn a_leader_whose_disk_hangs_is_replaced_and_catches_up_when_it_answers_again() 
     for other in others {
         group.run_until(|group| group.applied(other) == ["a", "b"]);
     }
-    assert!(group.applied(old).is_empty(), "nothing that is not durable here");
+    assert!(
+        group.applied(old).is_empty(),
+        "nothing that is not durable here"
+    );
     group.stuck = None;
     let owed = group.owed.take().unwrap();
     group.step(old, Input::Persisted(owed));
@@ -116,7 +142,12 @@ fn a_leader_whose_disk_hangs_keeps_its_lead_where_nobody_could_decide_without_it
 fn pair() -> (Group, MemberId, MemberId) {
     let mut group = Group::new(2);
     for (id, member) in &mut group.members {
-        *member = Member::new(group.now, member.config.clone().lan(), None, Rng::seeded(id.0));
+        *member = Member::new(
+            group.now,
+            member.config.clone().lan(),
+            None,
+            Rng::seeded(id.0),
+        );
     }
     group.run_until(|group| group.leader().is_some());
     group.pass(10);
@@ -132,7 +163,10 @@ fn a_slow_sync_of_a_follower_stops_neither_the_lead_nor_reads() {
     group.pass(200);
     group.step(leader, Input::ReadIndex(ReadId(1)));
     assert_eq!(group.readable, [ReadId(1)]);
-    assert!(group.applied(leader).is_empty(), "the entry still waits for the disk");
+    assert!(
+        group.applied(leader).is_empty(),
+        "the entry still waits for the disk"
+    );
     group.run_until(|group| group.leader().is_none());
 }
 

@@ -1,5 +1,6 @@
-//! The log of a container that has a terminal. Docker sends it without frames. The client of its API waits for the ends of lines, which a
-//! program that draws over its line never writes. So it is asked for here, and cut where Docker cut it.
+//! The log of a container that has a terminal. Docker sends it without frames. The client of its
+//! API waits for the ends of lines, which a program that draws over its line never writes. So it is
+//! asked for here, and cut where Docker cut it.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +26,13 @@ pub(super) fn pieces(
     follows: bool,
 ) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
     let query = format!("follow={follows}&stdout=true&stderr=true&since={since}&timestamps=true");
-    stream::try_unfold(State::Asking(socket.to_owned(), format!("/containers/{docker}/logs?{query}")), next)
+    stream::try_unfold(
+        State::Asking(
+            socket.to_owned(),
+            format!("/containers/{docker}/logs?{query}"),
+        ),
+        next,
+    )
 }
 
 enum State {
@@ -39,7 +46,9 @@ enum State {
 async fn next(mut state: State) -> Result<Option<(Bytes, State)>, Error> {
     loop {
         state = match state {
-            State::Asking(socket, path) => State::Reading(ask(&socket, path).await?, BytesMut::new()),
+            State::Asking(socket, path) => {
+                State::Reading(ask(&socket, path).await?, BytesMut::new())
+            }
             State::Reading(mut body, mut read) => {
                 if let Some(piece) = cut(&mut read, false) {
                     return Ok(Some((piece, State::Reading(body, read))));
@@ -52,7 +61,9 @@ async fn next(mut state: State) -> Result<Option<(Bytes, State)>, Error> {
                     None => State::Ended(read),
                 }
             }
-            State::Ended(mut read) => return Ok(cut(&mut read, true).map(|piece| (piece, State::Ended(read)))),
+            State::Ended(mut read) => {
+                return Ok(cut(&mut read, true).map(|piece| (piece, State::Ended(read))));
+            }
         }
     }
 }
@@ -62,13 +73,18 @@ async fn ask(socket: &Path, path: String) -> Result<Incoming, Error> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
     // It ends with the answer, or with the answer's reader.
     tokio::spawn(connection);
-    let request = Request::get(path).header(hyper::header::HOST, "docker").body(Empty::<Bytes>::new())?;
+    let request = Request::get(path)
+        .header(hyper::header::HOST, "docker")
+        .body(Empty::<Bytes>::new())?;
     let response = sender.send_request(request).await?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
         status => {
             let message = "the log is refused".to_owned();
-            Err(Error::DockerResponseServerError { status_code: status.as_u16(), message })
+            Err(Error::DockerResponseServerError {
+                status_code: status.as_u16(),
+                message,
+            })
         }
     }
 }
@@ -77,7 +93,10 @@ async fn ask(socket: &Path, path: String) -> Result<Incoming, Error> {
 fn cut(read: &mut BytesMut, is_end: bool) -> Option<Bytes> {
     let text = read.get(STAMP_BYTES..).unwrap_or_default();
     let part = &text[..text.len().min(PIECE_BYTES)];
-    let line = part.iter().position(|byte| *byte == b'\n').map(|newline| newline + 1);
+    let line = part
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .map(|newline| newline + 1);
     let length = match line.or((part.len() == PIECE_BYTES).then_some(PIECE_BYTES)) {
         Some(length) => STAMP_BYTES + length,
         None if is_end && !read.is_empty() => read.len(),

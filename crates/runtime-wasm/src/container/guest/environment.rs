@@ -25,8 +25,8 @@ use crate::wasi::sockets::GuestNetwork;
 use crate::wasi::sockets::wasi1::Descriptors;
 use crate::wasi::stdio::{Log, Outputs};
 
-/// The most handles of an instance: open files, sockets and their streams, tasks that wait. Their host memory, a few megabytes at most, does not
-/// count as the guest's.
+/// The most handles of an instance: open files, sockets and their streams, tasks that wait. Their
+/// host memory, a few megabytes at most, does not count as the guest's.
 const HANDLES_MAX: usize = 4_096;
 
 /// The initial environment of every instance of a container.
@@ -51,29 +51,57 @@ pub(crate) enum Stdio {
     /// The same, with an input that attached clients write.
     Open(GuestIn),
     /// To and from a client.
-    Streams { stdin: GuestIn, stdout: GuestOut, stderr: GuestOut },
+    Streams {
+        stdin: GuestIn,
+        stdout: GuestOut,
+        stderr: GuestOut,
+    },
 }
 
 impl Environment {
-    fn context(&self, code: &Code, files: &OpenFiles, shared: &Shared) -> wasmtime::Result<(WasiP1Ctx, ModuleFiles)> {
+    fn context(
+        &self,
+        code: &Code,
+        files: &OpenFiles,
+        shared: &Shared,
+    ) -> wasmtime::Result<(WasiP1Ctx, ModuleFiles)> {
         let mut builder: WasiCtxBuilder = WasiCtx::builder();
         match &self.stdio {
             Stdio::Log | Stdio::Open(_) => {
-                let log =
-                    |stream| Log::new(Arc::clone(&shared.host), self.id.clone(), stream, Arc::clone(&self.outputs));
-                builder.stdout(log(LogStream::Stdout)).stderr(log(LogStream::Stderr));
+                let log = |stream| {
+                    Log::new(
+                        Arc::clone(&shared.host),
+                        self.id.clone(),
+                        stream,
+                        Arc::clone(&self.outputs),
+                    )
+                };
+                builder
+                    .stdout(log(LogStream::Stdout))
+                    .stderr(log(LogStream::Stderr));
                 if let Stdio::Open(stdin) = &self.stdio {
                     builder.stdin(stdin.clone());
                 }
             }
-            Stdio::Streams { stdin, stdout, stderr } => {
-                builder.stdin(stdin.clone()).stdout(stdout.clone()).stderr(stderr.clone());
+            Stdio::Streams {
+                stdin,
+                stdout,
+                stderr,
+            } => {
+                builder
+                    .stdin(stdin.clone())
+                    .stdout(stdout.clone())
+                    .stderr(stderr.clone());
             }
         }
-        // A component that has files runs where it may wait for them. A module would wait for the time in the same way.
+        // A component that has files runs where it may wait for them. A module would wait for the
+        // time in the same way.
         builder.allow_blocking_current_thread(!code.is_module());
         // The operating system's network is out of reach.
-        builder.allow_tcp(false).allow_udp(false).allow_ip_name_lookup(false);
+        builder
+            .allow_tcp(false)
+            .allow_udp(false)
+            .allow_ip_name_lookup(false);
         if let Some(inline) = &shared.inline {
             inline.furnish(&mut builder);
         }
@@ -87,10 +115,18 @@ impl Environment {
     }
 
     /// A store for a new instance, bound to the container's account.
-    pub(crate) fn store(&self, code: &Code, account: &Arc<Account>, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
+    pub(crate) fn store(
+        &self,
+        code: &Code,
+        account: &Arc<Account>,
+        shared: &Shared,
+    ) -> wasmtime::Result<Store<Guest>> {
         let host = &shared.host;
         let uid = self.id.pod.clone();
-        let pod = shared.network.pod(&uid).ok_or_else(|| wasmtime::Error::msg("the pod has no sandbox"))?;
+        let pod = shared
+            .network
+            .pod(&uid)
+            .ok_or_else(|| wasmtime::Error::msg("the pod has no sandbox"))?;
         let (wasi, module_files) = self.context(code, &pod.files, shared)?;
         let network = GuestNetwork {
             network: Arc::clone(&shared.network),
@@ -101,10 +137,11 @@ impl Environment {
             memory: Arc::clone(&account.memory),
             platform: Arc::clone(&self.platform),
         };
-        let states = self
-            .states
-            .as_ref()
-            .map(|states| states.upgrade().ok_or_else(|| wasmtime::Error::msg("the container has ended")));
+        let states = self.states.as_ref().map(|states| {
+            states
+                .upgrade()
+                .ok_or_else(|| wasmtime::Error::msg("the container has ended"))
+        });
         let guest = PodGuest {
             states: states.transpose()?,
             wasi,
@@ -125,8 +162,13 @@ impl Environment {
             tasks.set_max_capacity(HANDLES_MAX);
         }
         if let Some(limit) = account.memory.limit() {
-            // The host copies a call's arguments. This limit keeps a guest from multiplying its memory by naming the same bytes repeatedly.
-            store.set_hostcall_fuel(store.hostcall_fuel().min(usize::try_from(limit).unwrap_or(usize::MAX)));
+            // The host copies a call's arguments. This limit keeps a guest from multiplying its
+            // memory by naming the same bytes repeatedly.
+            store.set_hostcall_fuel(
+                store
+                    .hostcall_fuel()
+                    .min(usize::try_from(limit).unwrap_or(usize::MAX)),
+            );
         }
         if account.has_tank() {
             store.fuel_async_yield_interval(Some(account.fuel_interval))?;
@@ -135,7 +177,11 @@ impl Environment {
         store.set_epoch_deadline(1);
         store.epoch_deadline_callback(move |context| {
             charge_fuel(context)?;
-            Ok(if slices::is_over() { UpdateDeadline::Yield(1) } else { UpdateDeadline::Continue(1) })
+            Ok(if slices::is_over() {
+                UpdateDeadline::Yield(1)
+            } else {
+                UpdateDeadline::Continue(1)
+            })
         });
         Ok(store)
     }

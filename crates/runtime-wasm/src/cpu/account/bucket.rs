@@ -1,4 +1,5 @@
-//! A quota as a token bucket that may go into debt: the guest waits off an overrun before its next slice.
+//! A quota as a token bucket that may go into debt: the guest waits off an overrun before its next
+//! slice.
 
 use std::time::{Duration, Instant};
 
@@ -20,12 +21,20 @@ impl Bucket {
     /// A full bucket.
     pub(super) fn new(per_second: u64, period: Duration, now: Instant) -> Self {
         let capacity = i128::from(per_second) * period.as_nanos() as i128;
-        Self { per_second, capacity, level: capacity, filled: now }
+        Self {
+            per_second,
+            capacity,
+            level: capacity,
+            filled: now,
+        }
     }
 
     /// Changes the rate. The level stays, so a resize forgives no debt.
     pub(super) fn set_rate(&mut self, per_second: u64, period: Duration) {
-        *self = Self { level: self.level, ..Self::new(per_second, period, self.filled) };
+        *self = Self {
+            level: self.level,
+            ..Self::new(per_second, period, self.filled)
+        };
     }
 
     pub(super) fn spend(&mut self, units: u64) {
@@ -34,7 +43,8 @@ impl Bucket {
 
     /// How long until it is half full, if it is empty.
     ///
-    /// Half, not full: a timer that fires late must not spill tokens, or the long-run rate would be too low.
+    /// Half, not full: a timer that fires late must not spill tokens, or the long-run rate would be
+    /// too low.
     pub(super) fn pause(&mut self, now: Instant) -> Option<Duration> {
         let elapsed = now.saturating_duration_since(self.filled).as_nanos() as i128;
         self.filled = now;
@@ -44,7 +54,9 @@ impl Bucket {
         }
         let missing = self.capacity / 2 - self.level;
         let nanos = (missing / i128::from(self.per_second)).max(1);
-        Some(Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)))
+        Some(Duration::from_nanos(
+            u64::try_from(nanos).unwrap_or(u64::MAX),
+        ))
     }
 }
 

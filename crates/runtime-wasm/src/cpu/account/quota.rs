@@ -18,13 +18,20 @@ impl Quota {
     /// Sets the limit in thousandths of a core.
     pub(super) fn set(&self, millis: Option<u64>, now: Instant) {
         if let Some(rate) = millis.map(|millis| millis.max(1).saturating_mul(NANOS_A_MILLI)) {
-            let bucket = self.bucket.get_or_init(|| Mutex::new(Bucket::new(rate, PERIOD, now)));
-            bucket.lock().unwrap_or_else(PoisonError::into_inner).set_rate(rate, PERIOD);
+            let bucket = self
+                .bucket
+                .get_or_init(|| Mutex::new(Bucket::new(rate, PERIOD, now)));
+            bucket
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .set_rate(rate, PERIOD);
         }
         self.applies.store(millis.is_some(), Ordering::Relaxed);
     }
 
     pub(super) fn bucket(&self) -> Option<&Mutex<Bucket>> {
-        self.bucket.get().filter(|_| self.applies.load(Ordering::Relaxed))
+        self.bucket
+            .get()
+            .filter(|_| self.applies.load(Ordering::Relaxed))
     }
 }

@@ -24,7 +24,10 @@ pub(crate) struct Listing {
 
 /// Parses the arguments of `ls`.
 pub(super) fn ls(arguments: &[String]) -> Result<Tool, String> {
-    let (options, mut paths): (Vec<_>, Vec<_>) = arguments.iter().cloned().partition(|word| word.starts_with('-'));
+    let (options, mut paths): (Vec<_>, Vec<_>) = arguments
+        .iter()
+        .cloned()
+        .partition(|word| word.starts_with('-'));
     let mut listing = Listing::default();
     for letter in options.iter().flat_map(|option| option.chars().skip(1)) {
         match letter {
@@ -63,10 +66,16 @@ pub(super) fn cat(mounts: &Mounts, path: &str, stdout: &mut dyn Write) -> io::Re
 
 /// The names in a folder, sorted.
 pub(super) fn names(folder: &Location) -> io::Result<Vec<OsString>> {
-    let names = folder.open_dir()?.entries()?.take(NAMES_MAX + 1).map(|entry| Ok(entry?.file_name()));
+    let names = folder
+        .open_dir()?
+        .entries()?
+        .take(NAMES_MAX + 1)
+        .map(|entry| Ok(entry?.file_name()));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;
     if names.len() > NAMES_MAX {
-        return Err(io::Error::other(format!("the folder has more than {NAMES_MAX} entries")));
+        return Err(io::Error::other(format!(
+            "the folder has more than {NAMES_MAX} entries"
+        )));
     }
     names.sort();
     Ok(names)
@@ -74,7 +83,13 @@ pub(super) fn names(folder: &Location) -> io::Result<Vec<OsString>> {
 
 impl Listing {
     /// Lists a file or a folder, the latter under a heading if `headed`.
-    pub(super) fn list(self, mounts: &Mounts, path: &str, headed: bool, stdout: &mut dyn Write) -> io::Result<()> {
+    pub(super) fn list(
+        self,
+        mounts: &Mounts,
+        path: &str,
+        headed: bool,
+        stdout: &mut dyn Write,
+    ) -> io::Result<()> {
         let at = locate(mounts, path)?;
         let found = at.metadata()?;
         if !found.is_dir() {
@@ -85,9 +100,15 @@ impl Listing {
         if headed {
             writeln!(stdout, "{path}:")?;
         }
-        for name in names.iter().filter(|name| self.all || !name.as_encoded_bytes().starts_with(b".")) {
+        for name in names
+            .iter()
+            .filter(|name| self.all || !name.as_encoded_bytes().starts_with(b"."))
+        {
             // The guest may have removed the file since, or the node hides it.
-            if let Ok(found) = mounts.locate(&folder.join(name), Access::NoFollow).and_then(|at| at.metadata()) {
+            if let Ok(found) = mounts
+                .locate(&folder.join(name), Access::NoFollow)
+                .and_then(|at| at.metadata())
+            {
                 self.line(&name.to_string_lossy(), &found, stdout)?;
             }
         }
@@ -103,7 +124,13 @@ impl Listing {
             () if found.is_symlink() => 'l',
             () => '-',
         };
-        let shown = |(index, letter)| if mode_of(found) & (0o400_u32 >> index) == 0_u32 { '-' } else { letter };
+        let shown = |(index, letter)| {
+            if mode_of(found) & (0o400_u32 >> index) == 0_u32 {
+                '-'
+            } else {
+                letter
+            }
+        };
         let mode: String = "rwxrwxrwx".char_indices().map(shown).collect();
         writeln!(stdout, "{kind}{mode} {:>10} {name}", found.len())
     }

@@ -1,4 +1,5 @@
-//! The HTTP client of one container: hyper-util's pool over the host's connections, with the guest's timeouts.
+//! The HTTP client of one container: hyper-util's pool over the host's connections, with the
+//! guest's timeouts.
 
 use std::error::Error as _;
 use std::io;
@@ -33,19 +34,24 @@ use crate::wasi::sockets::Fault;
 
 /// How long each part of a request may take where the guest sets no limit: wasmtime's own default.
 const TIMEOUT: Duration = Duration::from_mins(10);
-/// How long a connection waits for the next request. Most servers wait longer, so the client closes first.
+/// How long a connection waits for the next request. Most servers wait longer, so the client closes
+/// first.
 const IDLE_TIME: Duration = Duration::from_secs(30);
-/// How long an HTTP/2 connection with a request may be silent before a ping, and how long the answer may take. Both are client-go's.
+/// How long an HTTP/2 connection with a request may be silent before a ping, and how long the
+/// answer may take. Both are client-go's.
 const PING_AFTER: Duration = Duration::from_secs(30);
 const PING_WAIT: Duration = Duration::from_secs(15);
-/// The most connections that a container keeps. hyper bounds them only for each host, and a guest chooses the hosts.
+/// The most connections that a container keeps. hyper bounds them only for each host, and a guest
+/// chooses the hosts.
 const KEPT_MAX: usize = 128;
 /// The most bytes of a response that the host reads ahead of the guest.
 const READ_AHEAD_BYTES: u32 = 256 << 10;
-/// The window of an HTTP/2 connection. It has room for all of a pod's requests, so an unread response stalls no other.
+/// The window of an HTTP/2 connection. It has room for all of a pod's requests, so an unread
+/// response stalls no other.
 const CONNECTION_WINDOW_BYTES: u32 = READ_AHEAD_BYTES * 1_024;
 
-/// The host and port of a URI, and whether it asks for TLS. `None` if the authority has a user or an impossible port.
+/// The host and port of a URI, and whether it asks for TLS. `None` if the authority has a user or
+/// an impossible port.
 pub(super) fn destination(uri: &Uri) -> Option<(Destination, bool)> {
     let is_tls = uri.scheme() == Some(&Scheme::HTTPS);
     let after_host = uri.authority()?.as_str().strip_prefix(uri.host()?)?;
@@ -55,7 +61,11 @@ pub(super) fn destination(uri: &Uri) -> Option<(Destination, bool)> {
         port => port.strip_prefix(':')?.parse().ok()?,
     };
     // An IPv6 address stands in brackets in a URI, and without them in a destination.
-    let host = uri.host()?.trim_start_matches('[').trim_end_matches(']').to_owned();
+    let host = uri
+        .host()?
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+        .to_owned();
     Some((Destination { host, port }, is_tls))
 }
 
@@ -67,7 +77,8 @@ pub(crate) struct HttpClient {
 
 struct Pool {
     client: Client<Dialer, WasiBody>,
-    /// For gRPC without TLS, which needs HTTP/2 and cannot negotiate it. It begins with the first such request.
+    /// For gRPC without TLS, which needs HTTP/2 and cannot negotiate it. It begins with the first
+    /// such request.
     cleartext_http2: Option<Client<Dialer, WasiBody>>,
     /// Each kept connection holds a clone.
     connections: Arc<()>,
@@ -83,14 +94,27 @@ pub(super) struct Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self { error, explanation: None }
+        Self {
+            error,
+            explanation: None,
+        }
     }
 }
 
 impl HttpClient {
-    /// A client without connections. They will run on `io`, because a guest's thread may block or end.
+    /// A client without connections. They will run on `io`, because a guest's thread may block or
+    /// end.
     pub(super) fn new(host: Arc<dyn RuntimeHost>, pod: Uid, files: OpenFiles, io: Spawner) -> Self {
-        Self { dialer: Dialer { host, pod, files, io, connections: Weak::new() }, pool: Mutex::default() }
+        Self {
+            dialer: Dialer {
+                host,
+                pod,
+                files,
+                io,
+                connections: Weak::new(),
+            },
+            pool: Mutex::default(),
+        }
     }
 
     /// Sends a request with an absolute URI. The response's body keeps `permit`.
@@ -100,7 +124,8 @@ impl HttpClient {
         options: RequestOptions,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response<WasiBody>, Failure> {
-        // hyper sets the header again for HTTP/1. Some HTTP/2 servers refuse it beside `:authority`.
+        // hyper sets the header again for HTTP/1. Some HTTP/2 servers refuse it beside
+        // `:authority`.
         request.headers_mut().remove(header::HOST);
         let mut connection = capture_connection(&mut request);
         let mut response = self.request(request);
@@ -114,20 +139,36 @@ impl HttpClient {
         let early = timeout(options.connect_timeout.unwrap_or(TIMEOUT), connecting).await;
         let response = match early.map_err(|_| Error::ConnectionTimeout)? {
             Some(response) => response,
-            None => timeout(options.first_byte_timeout.unwrap_or(TIMEOUT), response).await.map_err(|_| {
-                // The connection may be dead, and an HTTP/2 connection would take the next request as well.
-                connection.connection_metadata().iter().for_each(Connected::poison);
-                Error::ConnectionReadTimeout
-            })?,
+            None => timeout(options.first_byte_timeout.unwrap_or(TIMEOUT), response)
+                .await
+                .map_err(|_| {
+                    // The connection may be dead, and an HTTP/2 connection would take the next
+                    // request as well.
+                    connection
+                        .connection_metadata()
+                        .iter()
+                        .for_each(Connected::poison);
+                    Error::ConnectionReadTimeout
+                })?,
         };
-        let response = response.map_err(|error| failure(&error)).inspect_err(|failure| {
-            // Idle connections may hold the descriptors that this request lacks.
-            if matches!(failure.error, Error::ConnectionLimitReached) {
-                self.pool().take();
-            }
-        })?;
+        let response = response
+            .map_err(|error| failure(&error))
+            .inspect_err(|failure| {
+                // Idle connections may hold the descriptors that this request lacks.
+                if matches!(failure.error, Error::ConnectionLimitReached) {
+                    self.pool().take();
+                }
+            })?;
         let gap_max = options.between_bytes_timeout.unwrap_or(TIMEOUT);
-        Ok(response.map(|incoming| TimedBody { incoming, gap_max, gap: None, _permit: permit }.boxed_unsync()))
+        Ok(response.map(|incoming| {
+            TimedBody {
+                incoming,
+                gap_max,
+                gap: None,
+                _permit: permit,
+            }
+            .boxed_unsync()
+        }))
     }
 
     fn pool(&self) -> MutexGuard<'_, Option<Pool>> {
@@ -135,17 +176,28 @@ impl HttpClient {
     }
 
     fn request(&self, request: Request<WasiBody>) -> legacy::ResponseFuture {
-        let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let is_grpc = content_type.and_then(|text| text.split(['+', ';']).next()) == Some("application/grpc");
+        let content_type = request
+            .headers()
+            .get(header::CONTENT_TYPE)
+            .and_then(|value| value.to_str().ok());
+        let is_grpc =
+            content_type.and_then(|text| text.split(['+', ';']).next()) == Some("application/grpc");
         let mut pool = self.pool();
         // A dropped pool closes its idle connections at once, and the others after their responses.
         pool.take_if(|pool| Arc::strong_count(&pool.connections) > KEPT_MAX);
         let pool = pool.get_or_insert_with(|| {
             let connections = Arc::new(());
-            Pool { client: self.client(&connections, false), cleartext_http2: None, connections }
+            Pool {
+                client: self.client(&connections, false),
+                cleartext_http2: None,
+                connections,
+            }
         });
         if is_grpc && request.uri().scheme() != Some(&Scheme::HTTPS) {
-            return pool.cleartext_http2.get_or_insert_with(|| self.client(&pool.connections, true)).request(request);
+            return pool
+                .cleartext_http2
+                .get_or_insert_with(|| self.client(&pool.connections, true))
+                .request(request);
         }
         pool.client.request(request)
     }
@@ -161,13 +213,19 @@ impl HttpClient {
             .http1_max_buf_size(READ_AHEAD_BYTES as usize)
             .http2_initial_stream_window_size(READ_AHEAD_BYTES)
             .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .build(Dialer { connections: Arc::downgrade(connections), ..self.dialer.clone() })
+            .build(Dialer {
+                connections: Arc::downgrade(connections),
+                ..self.dialer.clone()
+            })
     }
 }
 
 fn failure(error: &legacy::Error) -> Failure {
     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-    let explained = |error, why: &String| Failure { error, explanation: Some(why.clone()) };
+    let explained = |error, why: &String| Failure {
+        error,
+        explanation: Some(why.clone()),
+    };
     match causes.clone().find_map(|cause| cause.downcast_ref()) {
         Some(HttpConnectError::Open(error)) => open_error(error).into(),
         Some(HttpConnectError::Configuration(why)) => explained(Error::ConfigurationError, why),
@@ -183,7 +241,10 @@ fn failure(error: &legacy::Error) -> Failure {
 
 fn open_error(error: &OpenError) -> Error {
     match Fault::from(error) {
-        _ if error.0.contains("no such host") => Error::DnsError { rcode: Some(error.0.clone()), info_code: None },
+        _ if error.0.contains("no such host") => Error::DnsError {
+            rcode: Some(error.0.clone()),
+            info_code: None,
+        },
         Fault::TooMany => Error::ConnectionLimitReached,
         _ => Error::ConnectionRefused,
     }
@@ -219,18 +280,38 @@ impl tower::Service<Uri> for Dialer {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Self { host, pod, files, io, connections } = self.clone();
+        let Self {
+            host,
+            pod,
+            files,
+            io,
+            connections,
+        } = self.clone();
         Box::pin(async move {
             let failed = |error: &dyn ToString| OpenError(error.to_string());
             let (to, is_tls) = destination(&uri).ok_or_else(|| failed(&"no such host"))?;
             let descriptor = files.acquire().map_err(|error| failed(&error))?;
-            // hyper finishes a dial whose request took another connection, so the dial needs its own bound.
+            // hyper finishes a dial whose request took another connection, so the dial needs its
+            // own bound.
             let connecting = host.connect_http(&pod, to, is_tls);
-            let connecting = AbortOnDropHandle::new(io.spawn(async move { timeout(TIMEOUT, connecting).await }));
-            let connected = connecting.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
-            let HttpConnection { stream, is_http2, is_reusable } = connected?;
+            let connecting =
+                AbortOnDropHandle::new(io.spawn(async move { timeout(TIMEOUT, connecting).await }));
+            let connected = connecting
+                .await
+                .map_err(|error| failed(&error))?
+                .map_err(|error| failed(&error))?;
+            let HttpConnection {
+                stream,
+                is_http2,
+                is_reusable,
+            } = connected?;
             let kept = connections.upgrade().filter(|_| is_reusable);
-            Ok(Stream { io: TokioIo::new(Inside(stream)), is_http2, kept, _descriptor: descriptor })
+            Ok(Stream {
+                io: TokioIo::new(Inside(stream)),
+                is_http2,
+                kept,
+                _descriptor: descriptor,
+            })
         })
     }
 }
@@ -246,7 +327,11 @@ struct Stream {
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {
-        let connected = if self.is_http2 { Connected::new().negotiated_h2() } else { Connected::new() };
+        let connected = if self.is_http2 {
+            Connected::new().negotiated_h2()
+        } else {
+            Connected::new()
+        };
         if self.kept.is_none() {
             connected.poison();
         }
@@ -255,13 +340,21 @@ impl Connection for Stream {
 }
 
 impl Read for Stream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.io).poll_read(cx, buffer)
     }
 }
 
 impl Write for Stream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, bytes)
     }
 
@@ -274,7 +367,8 @@ impl Write for Stream {
     }
 }
 
-/// Waits for an answer from inside the process, as long as for one from a server. The response's body keeps `permit`.
+/// Waits for an answer from inside the process, as long as for one from a server. The response's
+/// body keeps `permit`.
 pub(super) async fn within_timeouts(
     response: impl Future<Output = Response<WasiBody>>,
     options: RequestOptions,
@@ -283,14 +377,23 @@ pub(super) async fn within_timeouts(
     let response = timeout(options.first_byte_timeout.unwrap_or(TIMEOUT), response).await;
     let response = response.map_err(|_| Error::ConnectionReadTimeout)?;
     let gap_max = options.between_bytes_timeout.unwrap_or(TIMEOUT);
-    Ok(response.map(|incoming| TimedBody { incoming, gap_max, gap: None, _permit: permit }.boxed_unsync()))
+    Ok(response.map(|incoming| {
+        TimedBody {
+            incoming,
+            gap_max,
+            gap: None,
+            _permit: permit,
+        }
+        .boxed_unsync()
+    }))
 }
 
 /// A response's body that fails when the guest waits too long for its next bytes.
 struct TimedBody<B> {
     incoming: B,
     gap_max: Duration,
-    /// The end of the current wait. It begins when the guest asks, so a slow guest causes no timeout.
+    /// The end of the current wait. It begins when the guest asks, so a slow guest causes no
+    /// timeout.
     gap: Option<Pin<Box<Sleep>>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -299,13 +402,25 @@ impl<B: Body<Data = Bytes, Error: Into<Error>> + Unpin> Body for TimedBody<B> {
     type Data = Bytes;
     type Error = Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        let Self { incoming, gap_max, gap, .. } = &mut *self;
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        let Self {
+            incoming,
+            gap_max,
+            gap,
+            ..
+        } = &mut *self;
         if let Poll::Ready(frame) = Pin::new(incoming).poll_frame(cx) {
             *gap = None;
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        ready!(gap.get_or_insert_with(|| Box::pin(tokio::time::sleep(*gap_max))).as_mut().poll(cx));
+        ready!(
+            gap.get_or_insert_with(|| Box::pin(tokio::time::sleep(*gap_max)))
+                .as_mut()
+                .poll(cx)
+        );
         Poll::Ready(Some(Err(Error::ConnectionReadTimeout)))
     }
 

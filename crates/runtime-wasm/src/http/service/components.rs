@@ -1,4 +1,5 @@
-//! Serves an application: the router chooses a component, and each component is a service without ports.
+//! Serves an application: the router chooses a component, and each component is a service without
+//! ports.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -20,10 +21,19 @@ impl Service {
     /// Adds the components of the container's application, if it has one.
     pub(super) fn with_components(self) -> Arc<Self> {
         let container = Arc::clone(&self.container);
-        let Some(application) = &container.application else { return Arc::new(self) };
-        let components = application.components.iter().map(|component| self.of_component(component)).collect();
+        let Some(application) = &container.application else {
+            return Arc::new(self);
+        };
+        let components = application
+            .components
+            .iter()
+            .map(|component| self.of_component(component))
+            .collect();
         let service = Arc::new(Self { components, ..self });
-        application.routing.running.get_or_init(|| Arc::downgrade(&service) as Weak<dyn Components>);
+        application
+            .routing
+            .running
+            .get_or_init(|| Arc::downgrade(&service) as Weak<dyn Components>);
         service
     }
 
@@ -55,25 +65,45 @@ impl Service {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "the pod has ended\n");
         };
         let (mut head, body) = request.into_parts();
-        let route = application.routing.router.incoming(&mut head, pod.named(from));
-        self.follow(route, Request::from_parts(head, body), true).await
+        let route = application
+            .routing
+            .router
+            .incoming(&mut head, pod.named(from));
+        self.follow(route, Request::from_parts(head, body), true)
+            .await
     }
 
-    /// A component's request may not wait for an instance, because the waiting callers could hold all of them.
-    async fn follow(&self, route: Route, request: Request<Asked>, may_wait: bool) -> Response<WasiBody> {
+    /// A component's request may not wait for an instance, because the waiting callers could hold
+    /// all of them.
+    async fn follow(
+        &self,
+        route: Route,
+        request: Request<Asked>,
+        may_wait: bool,
+    ) -> Response<WasiBody> {
         let component = match route {
             Route::Component(index) => self.components.get(index),
             Route::Answer(answer) => {
-                return answer.map(|body| Full::new(body).map_err(|never| match never {}).boxed_unsync());
+                return answer.map(|body| {
+                    Full::new(body)
+                        .map_err(|never| match never {})
+                        .boxed_unsync()
+                });
             }
         };
         match component {
-            None => plain(StatusCode::INTERNAL_SERVER_ERROR, "the router chose no component\n"),
-            Some(component) if component.reuses_instances() => component.respond_among_others(request).await,
+            None => plain(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the router chose no component\n",
+            ),
+            Some(component) if component.reuses_instances() => {
+                component.respond_among_others(request).await
+            }
             Some(component) => match self.instances.try_acquire() {
-                None if !may_wait => {
-                    plain(StatusCode::SERVICE_UNAVAILABLE, "the application runs as many instances as it may\n")
-                }
+                None if !may_wait => plain(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "the application runs as many instances as it may\n",
+                ),
                 permit => component.respond_alone(request, permit).await,
             },
         }
@@ -81,9 +111,14 @@ impl Service {
 }
 
 impl Components for Service {
-    fn call(self: Arc<Self>, route: Route, request: Request<WasiBody>) -> BoxFuture<'static, Response<WasiBody>> {
-        let request =
-            request.map(|body| Arc::<Exchanges>::default().request(Source::Caller(Box::pin(body.map_err(Into::into)))));
+    fn call(
+        self: Arc<Self>,
+        route: Route,
+        request: Request<WasiBody>,
+    ) -> BoxFuture<'static, Response<WasiBody>> {
+        let request = request.map(|body| {
+            Arc::<Exchanges>::default().request(Source::Caller(Box::pin(body.map_err(Into::into))))
+        });
         Box::pin(async move { self.follow(route, request, false).await })
     }
 }

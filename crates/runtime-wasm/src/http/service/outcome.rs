@@ -1,4 +1,5 @@
-//! Writes a line with the request's path to the container's log whenever a handler does not finish its answer.
+//! Writes a line with the request's path to the container's log whenever a handler does not finish
+//! its answer.
 
 use std::fmt;
 use std::pin::Pin;
@@ -29,7 +30,12 @@ impl Outcome {
     pub(super) fn of<B>(service: &Arc<Service>, request: &Request<B>) -> Self {
         let method = request.method().clone();
         let uri = request.uri().clone();
-        Self { service: Arc::clone(service), method, uri, is_accounted_for: false }
+        Self {
+            service: Arc::clone(service),
+            method,
+            uri,
+            is_accounted_for: false,
+        }
     }
 
     /// The response for the client. `None`: the handler ended without an answer.
@@ -40,16 +46,31 @@ impl Outcome {
         match answer {
             Some(Ok(response)) => {
                 let length = response.headers().get(http::header::CONTENT_LENGTH);
-                let missing = length.and_then(|length| length.to_str().ok()?.parse().ok()).unwrap_or(0);
-                response.map(|body| Watched { body, missing, outcome: self }.boxed_unsync())
+                let missing = length
+                    .and_then(|length| length.to_str().ok()?.parse().ok())
+                    .unwrap_or(0);
+                response.map(|body| {
+                    Watched {
+                        body,
+                        missing,
+                        outcome: self,
+                    }
+                    .boxed_unsync()
+                })
             }
             Some(Err(code)) => {
                 self.fail(&format!("the guest answered with an error: {code}"));
-                plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest answered with an error\n")
+                plain(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "the guest answered with an error\n",
+                )
             }
             None => {
                 self.fail("the guest ended without an answer");
-                plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest ended without an answer\n")
+                plain(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "the guest ended without an answer\n",
+                )
             }
         }
     }
@@ -57,8 +78,15 @@ impl Outcome {
     /// The line leaves the query out, which may hold secrets.
     fn fail(&mut self, why: &str) {
         if !std::mem::replace(&mut self.is_accounted_for, true) {
-            let line = format!("{:.PATH_MAX$} {:.PATH_MAX$}: {why}", self.method.as_str(), self.uri.path());
-            self.service.container.stderr(&self.service.shared).line(&line);
+            let line = format!(
+                "{:.PATH_MAX$} {:.PATH_MAX$}: {why}",
+                self.method.as_str(),
+                self.uri.path()
+            );
+            self.service
+                .container
+                .stderr(&self.service.shared)
+                .line(&line);
         }
     }
 }
@@ -83,12 +111,21 @@ impl Body for Watched {
     type Data = Bytes;
     type Error = <WasiBody as Body>::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         match &frame {
-            Some(Ok(frame)) => self.missing = self.missing.saturating_sub(frame.data_ref().map_or(0, Bytes::len)),
+            Some(Ok(frame)) => {
+                self.missing = self
+                    .missing
+                    .saturating_sub(frame.data_ref().map_or(0, Bytes::len))
+            }
             None if self.missing == 0 => self.outcome.is_accounted_for = true,
-            Some(Err(_)) | None => self.outcome.fail("the answer broke off: the guest did not finish the body"),
+            Some(Err(_)) | None => self
+                .outcome
+                .fail("the answer broke off: the guest did not finish the body"),
         }
         Poll::Ready(frame)
     }

@@ -1,6 +1,7 @@
 //! `wasi:config/store`: the container's environment, by its names and in its order.
 //!
-//! Its functions cannot fail here: the environment, ConfigMaps and Secrets by `envFrom` included, was made before the container was.
+//! Its functions cannot fail here: the environment, ConfigMaps and Secrets by `envFrom` included,
+//! was made before the container was.
 
 use wasmtime::component::{ComponentType, Linker, Lower};
 
@@ -32,10 +33,16 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<Config>) -> wasmtime::Result<
     let mut store = linker.instance(NAME)?;
     store.func_wrap("get", move |mut guest, (key,): (String,)| {
         let env = caller(guest.data_mut()).container.env();
-        let value = env.iter().rev().find(|(name, _)| *name == key).map(|(_, value)| value.clone());
+        let value = env
+            .iter()
+            .rev()
+            .find(|(name, _)| *name == key)
+            .map(|(_, value)| value.clone());
         Ok((Ok::<_, Error>(value),))
     })?;
     store.func_wrap("get-all", move |mut guest, (): ()| {
-        Ok((Ok::<_, Error>(caller(guest.data_mut()).container.env().to_vec()),))
+        Ok((Ok::<_, Error>(
+            caller(guest.data_mut()).container.env().to_vec(),
+        ),))
     })
 }

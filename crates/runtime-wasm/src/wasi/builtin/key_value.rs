@@ -90,10 +90,16 @@ where
 
 fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Result<()> {
     let mut store = linker.instance(STORE)?;
-    store.resource("bucket", ResourceType::host::<Bucket>(), move |mut guest, handle| {
-        caller(guest.data_mut()).table.delete(Resource::<Bucket>::new_own(handle))?;
-        Ok(())
-    })?;
+    store.resource(
+        "bucket",
+        ResourceType::host::<Bucket>(),
+        move |mut guest, handle| {
+            caller(guest.data_mut())
+                .table
+                .delete(Resource::<Bucket>::new_own(handle))?;
+            Ok(())
+        },
+    )?;
     store.func_wrap_async("open", move |mut guest: Context<'_>, (name,): (String,)| {
         Box::new(async move {
             let caller = caller(guest.data_mut());
@@ -103,44 +109,117 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Resul
             Ok((Ok(caller.table.push(Bucket { name })?),))
         })
     })?;
-    link_call((&mut store, caller), "[method]bucket.get", |(bucket, key)| {
-        (bucket, Ok(KeyValueCall::Get(vec![key])), |answer: KeyValueAnswer| Ok(answer.value()?.map(Vec::from)))
-    })?;
-    link_call((&mut store, caller), "[method]bucket.set", |(bucket, key, value): (_, _, Vec<u8>)| {
-        (bucket, Ok(KeyValueCall::Set(vec![(key, value.into())])), KeyValueAnswer::done)
-    })?;
-    link_call((&mut store, caller), "[method]bucket.delete", |(bucket, key)| {
-        (bucket, Ok(KeyValueCall::Delete(vec![key])), KeyValueAnswer::done)
-    })?;
-    link_call((&mut store, caller), "[method]bucket.exists", |(bucket, key)| {
-        (bucket, Ok(KeyValueCall::Get(vec![key])), |answer: KeyValueAnswer| Ok(answer.value()?.is_some()))
-    })?;
-    link_call((&mut store, caller), "[method]bucket.list-keys", |(bucket, after)| {
-        let convert = |answer: KeyValueAnswer| answer.page().map(|(keys, cursor)| KeyResponse { keys, cursor });
-        (bucket, Ok(KeyValueCall::Keys { after }), convert)
-    })?;
+    link_call(
+        (&mut store, caller),
+        "[method]bucket.get",
+        |(bucket, key)| {
+            (
+                bucket,
+                Ok(KeyValueCall::Get(vec![key])),
+                |answer: KeyValueAnswer| Ok(answer.value()?.map(Vec::from)),
+            )
+        },
+    )?;
+    link_call(
+        (&mut store, caller),
+        "[method]bucket.set",
+        |(bucket, key, value): (_, _, Vec<u8>)| {
+            (
+                bucket,
+                Ok(KeyValueCall::Set(vec![(key, value.into())])),
+                KeyValueAnswer::done,
+            )
+        },
+    )?;
+    link_call(
+        (&mut store, caller),
+        "[method]bucket.delete",
+        |(bucket, key)| {
+            (
+                bucket,
+                Ok(KeyValueCall::Delete(vec![key])),
+                KeyValueAnswer::done,
+            )
+        },
+    )?;
+    link_call(
+        (&mut store, caller),
+        "[method]bucket.exists",
+        |(bucket, key)| {
+            (
+                bucket,
+                Ok(KeyValueCall::Get(vec![key])),
+                |answer: KeyValueAnswer| Ok(answer.value()?.is_some()),
+            )
+        },
+    )?;
+    link_call(
+        (&mut store, caller),
+        "[method]bucket.list-keys",
+        |(bucket, after)| {
+            let convert = |answer: KeyValueAnswer| {
+                answer
+                    .page()
+                    .map(|(keys, cursor)| KeyResponse { keys, cursor })
+            };
+            (bucket, Ok(KeyValueCall::Keys { after }), convert)
+        },
+    )?;
 
-    link_call((&mut linker.instance(ATOMICS)?, caller), "increment", |(bucket, key, delta): (_, _, u64)| {
-        let delta = i64::try_from(delta).map_err(|_| KeyValueError::Other(format!("a delta is at most {}", i64::MAX)));
-        (bucket, delta.map(|delta| KeyValueCall::Increment { key, delta }), |answer: KeyValueAnswer| {
-            let sum = answer.number()?;
-            let negative =
-                |_| KeyValueError::Other(format!("the value is now {sum}, and {ATOMICS} has no negative numbers"));
-            u64::try_from(sum).map_err(negative)
-        })
-    })?;
+    link_call(
+        (&mut linker.instance(ATOMICS)?, caller),
+        "increment",
+        |(bucket, key, delta): (_, _, u64)| {
+            let delta = i64::try_from(delta)
+                .map_err(|_| KeyValueError::Other(format!("a delta is at most {}", i64::MAX)));
+            (
+                bucket,
+                delta.map(|delta| KeyValueCall::Increment { key, delta }),
+                |answer: KeyValueAnswer| {
+                    let sum = answer.number()?;
+                    let negative = |_| {
+                        KeyValueError::Other(format!(
+                            "the value is now {sum}, and {ATOMICS} has no negative numbers"
+                        ))
+                    };
+                    u64::try_from(sum).map_err(negative)
+                },
+            )
+        },
+    )?;
 
     let mut batch = linker.instance(BATCH)?;
-    link_call((&mut batch, caller), "get-many", |(bucket, keys): (_, Vec<String>)| {
-        (bucket, Ok(KeyValueCall::Get(keys.clone())), |answer: KeyValueAnswer| {
-            let pair = |(key, value): (String, Option<Bytes>)| value.map(|value| (key, Vec::from(value)));
-            Ok(keys.into_iter().zip(answer.values()?).map(pair).collect::<Vec<_>>())
-        })
-    })?;
-    link_call((&mut batch, caller), "set-many", |(bucket, pairs): (_, Vec<(String, Vec<u8>)>)| {
-        let pairs = pairs.into_iter().map(|(key, value)| (key, Bytes::from(value))).collect();
-        (bucket, Ok(KeyValueCall::Set(pairs)), KeyValueAnswer::done)
-    })?;
+    link_call(
+        (&mut batch, caller),
+        "get-many",
+        |(bucket, keys): (_, Vec<String>)| {
+            (
+                bucket,
+                Ok(KeyValueCall::Get(keys.clone())),
+                |answer: KeyValueAnswer| {
+                    let pair = |(key, value): (String, Option<Bytes>)| {
+                        value.map(|value| (key, Vec::from(value)))
+                    };
+                    Ok(keys
+                        .into_iter()
+                        .zip(answer.values()?)
+                        .map(pair)
+                        .collect::<Vec<_>>())
+                },
+            )
+        },
+    )?;
+    link_call(
+        (&mut batch, caller),
+        "set-many",
+        |(bucket, pairs): (_, Vec<(String, Vec<u8>)>)| {
+            let pairs = pairs
+                .into_iter()
+                .map(|(key, value)| (key, Bytes::from(value)))
+                .collect();
+            (bucket, Ok(KeyValueCall::Set(pairs)), KeyValueAnswer::done)
+        },
+    )?;
     link_call((&mut batch, caller), "delete-many", |(bucket, keys)| {
         (bucket, Ok(KeyValueCall::Delete(keys)), KeyValueAnswer::done)
     })

@@ -1,6 +1,8 @@
-//! `coracle:pod/lifecycle`: a guest learns that it is to end, says whether it is ready, and reads its pod's metadata.
+//! `coracle:pod/lifecycle`: a guest learns that it is to end, says whether it is ready, and reads
+//! its pod's metadata.
 //!
-//! `wit/lifecycle.wit` describes it to guests of WASI 0.2, `wit/lifecycle-0.3.wit` to those of 0.3, where waiting is a function that takes its time.
+//! `wit/lifecycle.wit` describes it to guests of WASI 0.2, `wit/lifecycle-0.3.wit` to those of 0.3,
+//! where waiting is a function that takes its time.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -53,39 +55,54 @@ impl Pollable for Termination {
 }
 
 pub(super) fn interfaces() -> [Interface; 2] {
-    [Interface::new([WASI2], link, |_| Wasi2), Interface::new([WASI3], link_concurrent, |_| Wasi3)]
+    [
+        Interface::new([WASI2], link, |_| Wasi2),
+        Interface::new([WASI3], link_concurrent, |_| Wasi3),
+    ]
 }
 
 fn link(linker: &mut Linker<Guest>, caller: Getter<Wasi2>) -> wasmtime::Result<()> {
     let mut lifecycle = linker.instance(WASI2)?;
-    lifecycle.func_wrap("termination", move |mut guest: StoreContextMut<'_, Guest>, (): ()| {
-        let caller = caller(guest.data_mut());
-        let termination = caller.table.push(Termination(caller.container.clone()))?;
-        Ok((subscribe(caller.table, termination)?,))
-    })?;
+    lifecycle.func_wrap(
+        "termination",
+        move |mut guest: StoreContextMut<'_, Guest>, (): ()| {
+            let caller = caller(guest.data_mut());
+            let termination = caller.table.push(Termination(caller.container.clone()))?;
+            Ok((subscribe(caller.table, termination)?,))
+        },
+    )?;
     link_shared(&mut lifecycle, caller)?;
-    lifecycle.func_wrap_async("set-ready", move |mut guest: StoreContextMut<'_, Guest>, (ready,): (bool,)| {
-        Box::new(async move {
-            caller(guest.data_mut()).container.set_ready(ready).await;
-            Ok(())
-        })
-    })
+    lifecycle.func_wrap_async(
+        "set-ready",
+        move |mut guest: StoreContextMut<'_, Guest>, (ready,): (bool,)| {
+            Box::new(async move {
+                caller(guest.data_mut()).container.set_ready(ready).await;
+                Ok(())
+            })
+        },
+    )
 }
 
 /// Links the functions that both versions share.
-fn link_shared<S: 'static>(lifecycle: &mut LinkerInstance<'_, Guest>, caller: Getter<S>) -> wasmtime::Result<()> {
+fn link_shared<S: 'static>(
+    lifecycle: &mut LinkerInstance<'_, Guest>,
+    caller: Getter<S>,
+) -> wasmtime::Result<()> {
     lifecycle.func_wrap("terminating", move |mut guest, (): ()| {
         Ok((caller(guest.data_mut()).container.is_terminating(),))
     })?;
-    lifecycle.func_wrap("pod", move |mut guest, (): ()| Ok((Metadata::from(caller(guest.data_mut()).container),)))
+    lifecycle.func_wrap("pod", move |mut guest, (): ()| {
+        Ok((Metadata::from(caller(guest.data_mut()).container),))
+    })
 }
 
 /// The same for guests of WASI 0.3, which do other things while they wait.
 fn link_concurrent(linker: &mut Linker<Guest>, caller: Getter<Wasi3>) -> wasmtime::Result<()> {
     let mut lifecycle = linker.instance(WASI3)?;
     link_shared(&mut lifecycle, caller)?;
-    let container =
-        move |accessor: &Accessor<Guest>| accessor.with(|mut access| caller(access.data_mut()).container.clone());
+    let container = move |accessor: &Accessor<Guest>| {
+        accessor.with(|mut access| caller(access.data_mut()).container.clone())
+    };
     lifecycle.func_wrap_concurrent("termination", move |accessor, (): ()| {
         let container = container(accessor);
         Box::pin(async move {

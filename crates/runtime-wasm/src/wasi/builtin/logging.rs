@@ -46,9 +46,13 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<Logging>) -> wasmtime::Result
         let mut logging = linker.instance(name)?;
         logging.func_wrap_async(
             "log",
-            move |mut guest: StoreContextMut<'_, Guest>, (level, context, message): (Level, String, String)| {
+            move |mut guest: StoreContextMut<'_, Guest>,
+                  (level, context, message): (Level, String, String)| {
                 Box::new(async move {
-                    caller(guest.data_mut()).container.log(&line(level, &context, &message)).await;
+                    caller(guest.data_mut())
+                        .container
+                        .log(&line(level, &context, &message))
+                        .await;
                     Ok(())
                 })
             },
@@ -77,7 +81,8 @@ fn line(level: Level, context: &str, message: &str) -> String {
     line
 }
 
-/// Appends a text as far as it fits; a control character, line ends among them, is written as its escape.
+/// Appends a text as far as it fits; a control character, line ends among them, is written as its
+/// escape.
 fn push(line: &mut String, text: &str, max: usize) {
     let end = line.len() + max;
     for character in text.chars() {
@@ -103,14 +108,28 @@ mod tests {
 
     #[test]
     fn a_line_has_its_level_and_context() {
-        assert_eq!(line(Level::Warn, "database", "connection lost\n"), "WARN database: connection lost");
+        assert_eq!(
+            line(Level::Warn, "database", "connection lost\n"),
+            "WARN database: connection lost"
+        );
         assert_eq!(line(Level::Critical, "", "fire"), "CRITICAL: fire");
     }
 
     #[test]
     fn a_message_is_one_line_of_bounded_length() {
-        assert_eq!(line(Level::Info, "a\nb", "one\r\ntwo\u{1b}[0m"), "INFO a\\nb: one\\r\\ntwo\\u{1b}[0m");
-        let long = line(Level::Trace, &"é".repeat(1_000), &"\n".repeat(100_000).replace('\n', "\nx"));
-        assert!(long.len() < 16 << 10 && long.contains('…'), "{}", long.len());
+        assert_eq!(
+            line(Level::Info, "a\nb", "one\r\ntwo\u{1b}[0m"),
+            "INFO a\\nb: one\\r\\ntwo\\u{1b}[0m"
+        );
+        let long = line(
+            Level::Trace,
+            &"é".repeat(1_000),
+            &"\n".repeat(100_000).replace('\n', "\nx"),
+        );
+        assert!(
+            long.len() < 16 << 10 && long.contains('…'),
+            "{}",
+            long.len()
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The calls that change a guest's disk usage, as all versions of WASI share them.
 //!
-//! The node carries these calls out itself, in the place of wasmtime, so that each one is counted and fails at a limit.
-//! All functions here wait for the disk.
+//! The node carries these calls out itself, in the place of wasmtime, so that each one is counted
+//! and fails at a limit. All functions here wait for the disk.
 
 use std::fs::File;
 use std::io;
@@ -34,9 +34,11 @@ impl Metered {
     /// A path below this descriptor.
     pub(super) fn path(&self, descriptor: &Descriptor, path: String) -> io::Result<GuestPath> {
         match (self, descriptor) {
-            (Self::Directory(meter), Descriptor::Dir(start)) => {
-                Ok(GuestPath { start: start.clone(), meter: meter.clone(), path })
-            }
+            (Self::Directory(meter), Descriptor::Dir(start)) => Ok(GuestPath {
+                start: start.clone(),
+                meter: meter.clone(),
+                path,
+            }),
             _ => Err(io::Error::from_raw_os_error(ENOTDIR)),
         }
     }
@@ -44,10 +46,13 @@ impl Metered {
     /// The means to write to this descriptor.
     pub(super) fn writer(&self, descriptor: &Descriptor) -> io::Result<Writer> {
         match (self, descriptor) {
-            (_, Descriptor::File(file)) if file.perms.write_not_permitted() => Err(io::Error::from_raw_os_error(EPERM)),
-            (Self::File(meter), Descriptor::File(file)) => {
-                Ok(Writer { file: Arc::clone(&file.file), meter: meter.clone() })
+            (_, Descriptor::File(file)) if file.perms.write_not_permitted() => {
+                Err(io::Error::from_raw_os_error(EPERM))
             }
+            (Self::File(meter), Descriptor::File(file)) => Ok(Writer {
+                file: Arc::clone(&file.file),
+                meter: meter.clone(),
+            }),
             _ => Err(io::Error::from_raw_os_error(EBADF)),
         }
     }
@@ -63,7 +68,10 @@ pub(crate) struct Writer {
 impl Writer {
     /// For a file that was just opened at `location`.
     pub(crate) fn new(location: &Location, file: &Arc<File>) -> io::Result<Self> {
-        Ok(Self { file: Arc::clone(file), meter: FileMeter::new(location.meter.as_ref(), file)? })
+        Ok(Self {
+            file: Arc::clone(file),
+            meter: FileMeter::new(location.meter.as_ref(), file)?,
+        })
     }
 
     /// Writes all bytes or fails, and returns the offset after them.
@@ -77,7 +85,10 @@ impl Writer {
 
     /// Consecutive writes from a position on.
     pub(crate) fn cursor(self, position: Position) -> Cursor {
-        Cursor { writer: self, position }
+        Cursor {
+            writer: self,
+            position,
+        }
     }
 }
 
@@ -113,16 +124,32 @@ impl GuestPath {
     pub(super) fn locate(&self, mounts: &Mounts, access: Access) -> io::Result<Location> {
         let start = cap_std::fs::Dir::from_std_file(self.start.dir.try_clone()?);
         let read_only = self.start.perms.write_not_permitted();
-        mounts.resolve(start, read_only, self.meter.as_ref(), Path::new(&self.path), access)
+        mounts.resolve(
+            start,
+            read_only,
+            self.meter.as_ref(),
+            Path::new(&self.path),
+            access,
+        )
     }
 }
 
 /// A call that adds, moves or removes a name.
 pub(super) enum NameChange {
     CreateDirectory(GuestPath),
-    Symlink { target: String, at: GuestPath },
-    Link { from: GuestPath, to: GuestPath, follows: bool },
-    Rename { from: GuestPath, to: GuestPath },
+    Symlink {
+        target: String,
+        at: GuestPath,
+    },
+    Link {
+        from: GuestPath,
+        to: GuestPath,
+        follows: bool,
+    },
+    Rename {
+        from: GuestPath,
+        to: GuestPath,
+    },
     RemoveDirectory(GuestPath),
     Unlink(GuestPath),
 }
@@ -192,7 +219,14 @@ impl OpenRequest {
             (true, true) => Creation::Always,
         };
         let location = path.locate(mounts, self.access())?;
-        let file = location.open_for_writing(Opening { creation, truncates: self.truncates, reads: self.reads })?;
-        Ok(OpenedFile { file, meter: location.meter })
+        let file = location.open_for_writing(Opening {
+            creation,
+            truncates: self.truncates,
+            reads: self.reads,
+        })?;
+        Ok(OpenedFile {
+            file,
+            meter: location.meter,
+        })
     }
 }

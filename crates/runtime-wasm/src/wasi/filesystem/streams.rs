@@ -1,4 +1,5 @@
-//! The streams through which components write to files. Each write blocks its thread, as a component's other calls on files do.
+//! The streams through which components write to files. Each write blocks its thread, as a
+//! component's other calls on files do.
 
 use std::io::{
     Write as _, {self},
@@ -22,13 +23,15 @@ use super::{Handle, wasi3_code, writer};
 use crate::container::guest::Guest;
 use crate::container::platform::Platform;
 
-/// The bytes that a stream takes at once, so that one write holds the lock of its volume only briefly.
+/// The bytes that a stream takes at once, so that one write holds the lock of its volume only
+/// briefly.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
 /// A stream of WASI 0.2.
 ///
-/// Unlike wasmtime's, it stays open after a failed write. wasi-libc keeps one stream for each descriptor, so a program could
-/// otherwise never write to that descriptor again, even after it has made room.
+/// Unlike wasmtime's, it stays open after a failed write. wasi-libc keeps one stream for each
+/// descriptor, so a program could otherwise never write to that descriptor again, even after it has
+/// made room.
 pub(super) struct Wasi2Stream {
     pub(super) cursor: Cursor,
     pub(super) platform: Arc<Platform>,
@@ -57,7 +60,8 @@ impl Pollable for Wasi2Stream {
     async fn ready(&mut self) {}
 }
 
-/// Writes a stream of WASI 0.3 to a file. The future has the result, once the stream has ended or a write has failed.
+/// Writes a stream of WASI 0.3 to a file. The future has the result, once the stream has ended or a
+/// write has failed.
 pub(super) fn write_wasi3_stream(
     mut store: StoreContextMut<'_, Guest>,
     file: &Handle,
@@ -67,7 +71,13 @@ pub(super) fn write_wasi3_stream(
     let platform = Arc::clone(&store.data().network.platform);
     let (failed, failure) = oneshot::channel();
     match writer(store.data_mut(), file) {
-        Ok(writer) => data.pipe(&mut store, Wasi3Consumer { cursor: writer.cursor(position), failed: Some(failed) })?,
+        Ok(writer) => data.pipe(
+            &mut store,
+            Wasi3Consumer {
+                cursor: writer.cursor(position),
+                failed: Some(failed),
+            },
+        )?,
         Err(error) => {
             data.close(&mut store)?;
             let _ = failed.send(error.downcast::<io::Error>()?);
@@ -81,7 +91,9 @@ async fn result_of(
     failure: oneshot::Receiver<io::Error>,
     platform: Arc<Platform>,
 ) -> wasmtime::Result<Result<(), ErrorCode>> {
-    Ok(failure.await.map_or(Ok(()), |error| Err(wasi3_code(&platform, &error))))
+    Ok(failure
+        .await
+        .map_or(Ok(()), |error| Err(wasi3_code(&platform, &error))))
 }
 
 struct Wasi3Consumer {

@@ -1,8 +1,9 @@
 //! The calls of WASI 0.1 that take a path.
 //!
-//! The node itself carries out those that change the disk usage, and wasmtime the others.
-//! wasmtime takes only a guest's descriptor and a path in a guest's memory. So a resolved call gets a temporary descriptor for its
-//! folder, and a small memory for its name and its results. A module beyond its pod's budget of descriptors gets `EMFILE`.
+//! The node itself carries out those that change the disk usage, and wasmtime the others. wasmtime
+//! takes only a guest's descriptor and a path in a guest's memory. So a resolved call gets a
+//! temporary descriptor for its folder, and a small memory for its name and its results. A module
+//! beyond its pod's budget of descriptors gets `EMFILE`.
 
 pub(crate) mod descriptors;
 
@@ -29,7 +30,8 @@ use crate::wasi::sockets::wasi1::{MODULE, enter, errno};
 /// The alignment of every value in a call's own memory.
 const ALIGN: usize = 8;
 
-/// Replaces the functions of WASI 0.1 that take a path or write to a file. The linker must allow shadowing.
+/// Replaces the functions of WASI 0.1 that take a path or write to a file. The linker must allow
+/// shadowing.
 pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     // Links a function whose body has the guest and its memory under these names.
     macro_rules! link {
@@ -70,7 +72,8 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
         }
     );
 
-    // Each row has a function and its change. `at` reads a path below a descriptor, and `text` any text.
+    // Each row has a function and its change. `at` reads a path below a descriptor, and `text` any
+    // text.
     macro_rules! name_changes {
         ($at:ident, $text:ident; $($name:ident($($argument:ident: $type:ty),*) => $change:expr;)*) => {$(
             link!($name($($argument: $type),*), |guest, memory| {
@@ -150,10 +153,15 @@ fn error_of(guest: &PodGuest, error: &io::Error) -> Error {
     wasi2_code(&guest.network.platform, error).into()
 }
 
-async fn change_names(guest: &mut PodGuest, change: Result<NameChange, Error>) -> Result<(), Error> {
+async fn change_names(
+    guest: &mut PodGuest,
+    change: Result<NameChange, Error>,
+) -> Result<(), Error> {
     let change = change?;
     let mounts = Arc::clone(&guest.surroundings.mounts);
-    spawn_blocking(move || change.carry_out(&mounts)).await.map_err(|error| error_of(guest, &error))
+    spawn_blocking(move || change.carry_out(&mounts))
+        .await
+        .map_err(|error| error_of(guest, &error))
 }
 
 /// The arguments of `path_open`.
@@ -177,30 +185,53 @@ impl OpenArguments {
             truncates: self.how.contains(Oflags::TRUNC),
             wants_directory: self.how.contains(Oflags::DIRECTORY),
             reads: self.rights.contains(Rights::FD_READ) || !self.rights.contains(Rights::FD_WRITE),
-            syncs: self.mode.intersects(Fdflags::SYNC | Fdflags::DSYNC | Fdflags::RSYNC),
+            syncs: self
+                .mode
+                .intersects(Fdflags::SYNC | Fdflags::DSYNC | Fdflags::RSYNC),
         }
     }
 }
 
 /// `path_open`, with the new descriptor in the module's table and in the pod's budget.
-async fn open(guest: &mut PodGuest, memory: &mut GuestMemory<'_>, arguments: OpenArguments) -> Result<Fd, Error> {
-    let permit = guest.network.pod.files.acquire().map_err(|_| Errno::Mfile)?;
-    let path = guest.module_files.path(arguments.fd, read_text(memory, arguments.path)?)?;
+async fn open(
+    guest: &mut PodGuest,
+    memory: &mut GuestMemory<'_>,
+    arguments: OpenArguments,
+) -> Result<Fd, Error> {
+    let permit = guest
+        .network
+        .pod
+        .files
+        .acquire()
+        .map_err(|_| Errno::Mfile)?;
+    let path = guest
+        .module_files
+        .path(arguments.fd, read_text(memory, arguments.path)?)?;
     let (fd, meter) = if arguments.request().changes_usage() {
         create_and_open(guest, memory, arguments, &path).await?
     } else {
         open_existing(guest, memory, arguments, &path).await?
     };
-    let descriptor = just_opened(guest.wasi.ctx().table).ok_or(Errno::Badf)?.clone();
+    let descriptor = just_opened(guest.wasi.ctx().table)
+        .ok_or(Errno::Badf)?
+        .clone();
     permit.keep_for(file_of(&descriptor));
     // wasmtime has the descriptor by now, so the guest must not go on without its meter.
     let metered = Metered::new(&descriptor, meter).map_err(|error| Error::trap(error.into()))?;
     let appends = arguments.mode.contains(Fdflags::APPEND);
-    guest.module_files.insert(fd.into(), Open { descriptor, metered, appends });
+    guest.module_files.insert(
+        fd.into(),
+        Open {
+            descriptor,
+            metered,
+            appends,
+        },
+    );
     Ok(fd)
 }
 
-/// The node creates or truncates the file. Only wasmtime can give it a descriptor's number, so wasmtime then opens it again.
+/// The node creates or truncates the file. Only wasmtime can give it a descriptor's number, so
+/// wasmtime then opens it again.
 async fn create_and_open(
     guest: &mut PodGuest,
     memory: &mut GuestMemory<'_>,
@@ -208,8 +239,16 @@ async fn create_and_open(
     path: &GuestPath,
 ) -> Result<(Fd, Option<Meter>), Error> {
     let request = arguments.request();
-    let reading = if request.reads { Rights::FD_READ } else { Rights::empty() };
-    let existing = OpenArguments { how: Oflags::empty(), rights: reading | Rights::FD_WRITE, ..arguments };
+    let reading = if request.reads {
+        Rights::FD_READ
+    } else {
+        Rights::empty()
+    };
+    let existing = OpenArguments {
+        how: Oflags::empty(),
+        rights: reading | Rights::FD_WRITE,
+        ..arguments
+    };
     for _ in 0..OPEN_ATTEMPTS_MAX {
         let mounts = Arc::clone(&guest.surroundings.mounts);
         let own = path.clone();
@@ -231,17 +270,42 @@ async fn open_existing(
     arguments: OpenArguments,
     path: &GuestPath,
 ) -> Result<(Fd, Option<Meter>), Error> {
-    let OpenArguments { fd, flags, path: name, how, rights, inherited, mode } = arguments;
+    let OpenArguments {
+        fd,
+        flags,
+        path: name,
+        how,
+        rights,
+        inherited,
+        mode,
+    } = arguments;
     if guest.surroundings.mounts.is_plain() {
-        let opened = guest.wasi.path_open(memory, fd.into(), flags, name, how, rights, inherited, mode).await?;
+        let opened = guest
+            .wasi
+            .path_open(memory, fd.into(), flags, name, how, rights, inherited, mode)
+            .await?;
         return Ok((opened, path.meter.clone()));
     }
     let mut call = Call::new(guest, memory);
     let opening = async {
-        let (fd, name, len) = call.resolve_path(fd, path.clone(), arguments.request().access()).await?;
+        let (fd, name, len) = call
+            .resolve_path(fd, path.clone(), arguments.request().access())
+            .await?;
         let name = GuestPtr::new((name as u32, len as u32));
         let mut own = call.own.memory();
-        call.guest.wasi.path_open(&mut own, fd.into(), Lookupflags::empty(), name, how, rights, inherited, mode).await
+        call.guest
+            .wasi
+            .path_open(
+                &mut own,
+                fd.into(),
+                Lookupflags::empty(),
+                name,
+                how,
+                rights,
+                inherited,
+                mode,
+            )
+            .await
     };
     let opened = opening.await;
     let meter = call.meter.take();
@@ -277,7 +341,8 @@ impl OwnMemory {
     /// Stores bytes, and returns their address.
     fn put(&mut self, bytes: &[u8]) -> Result<u32, Error> {
         let at = self.used as u32;
-        self.memory().copy_from_slice(bytes, GuestPtr::new((at, bytes.len() as u32)))?;
+        self.memory()
+            .copy_from_slice(bytes, GuestPtr::new((at, bytes.len() as u32)))?;
         self.used = (self.used + bytes.len()).next_multiple_of(ALIGN);
         Ok(at)
     }
@@ -286,21 +351,43 @@ impl OwnMemory {
 impl<'a, 'memory> Call<'a, 'memory> {
     fn new(guest: &'a mut PodGuest, memory: &'a mut GuestMemory<'memory>) -> Self {
         // A call has a path, the target of a link, and a few small values.
-        let own = OwnMemory { bytes: vec![0; 3 * PATH_MAX], used: 0 };
-        Self { guest, memory, meter: None, own, folders: Vec::new(), buffers: Vec::new() }
+        let own = OwnMemory {
+            bytes: vec![0; 3 * PATH_MAX],
+            used: 0,
+        };
+        Self {
+            guest,
+            memory,
+            meter: None,
+            own,
+            folders: Vec::new(),
+            buffers: Vec::new(),
+        }
     }
 
     /// The descriptor, the address and the length that stand for a guest's path.
-    async fn resolve(&mut self, fd: i32, path: i32, len: i32, access: Access) -> Result<(i32, i32, i32), Error> {
+    async fn resolve(
+        &mut self,
+        fd: i32,
+        path: i32,
+        len: i32,
+        access: Access,
+    ) -> Result<(i32, i32, i32), Error> {
         let path = read_text(self.memory, GuestPtr::new((path as u32, len as u32)))?;
         let path = self.guest.module_files.path(fd, path)?;
         self.resolve_path(fd, path, access).await
     }
 
     /// The same for a path that was read already.
-    async fn resolve_path(&mut self, fd: i32, path: GuestPath, access: Access) -> Result<(i32, i32, i32), Error> {
+    async fn resolve_path(
+        &mut self,
+        fd: i32,
+        path: GuestPath,
+        access: Access,
+    ) -> Result<(i32, i32, i32), Error> {
         let mounts = Arc::clone(&self.guest.surroundings.mounts);
-        let found = spawn_blocking(move || for_wasmtime(path.locate(&mounts, access)?, false)).await;
+        let found =
+            spawn_blocking(move || for_wasmtime(path.locate(&mounts, access)?, false)).await;
         let found = found.map_err(|error| error_of(self.guest, &error))?;
         self.meter = found.meter;
         let here = GuestPtr::new((self.own.put(b".")?, 1));
@@ -308,12 +395,25 @@ impl<'a, 'memory> Call<'a, 'memory> {
         let mut own = self.own.memory();
         let wasi = &mut self.guest.wasi;
         let fd = wasi
-            .path_open(&mut own, fd.into(), Lookupflags::empty(), here, Oflags::DIRECTORY, none, none, Fdflags::empty())
+            .path_open(
+                &mut own,
+                fd.into(),
+                Lookupflags::empty(),
+                here,
+                Oflags::DIRECTORY,
+                none,
+                none,
+                Fdflags::empty(),
+            )
             .await?;
         let entry = just_opened(wasi.ctx().table).ok_or(Errno::Badf)?;
         *entry = found.dir;
         self.folders.push((fd, Arc::downgrade(file_of(entry))));
-        Ok((fd.into(), self.own.put(found.name.as_bytes())? as i32, found.name.len() as i32))
+        Ok((
+            fd.into(),
+            self.own.put(found.name.as_bytes())? as i32,
+            found.name.len() as i32,
+        ))
     }
 
     /// The address of a copy of a guest's buffer. The guest gets the copy's contents at the end.
@@ -331,12 +431,19 @@ impl<'a, 'memory> Call<'a, 'memory> {
             errno(self.guest.wasi.fd_close(&mut own, fd).await)?;
         }
         for (buffer, copy) in self.buffers {
-            self.memory.copy_from_slice(&own.to_vec(GuestPtr::<[u8]>::new((copy, buffer.len())))?, buffer)?;
+            self.memory.copy_from_slice(
+                &own.to_vec(GuestPtr::<[u8]>::new((copy, buffer.len())))?,
+                buffer,
+            )?;
         }
         Ok(())
     }
 }
 
 fn short(len: u32) -> Result<u32, Errno> {
-    if len as usize <= PATH_MAX { Ok(len) } else { Err(Errno::Nametoolong) }
+    if len as usize <= PATH_MAX {
+        Ok(len)
+    } else {
+        Err(Errno::Nametoolong)
+    }
 }

@@ -3,7 +3,9 @@
 use super::*;
 
 fn offered() -> Vec<String> {
-    core().chain(["wasi:keyvalue/store@0.2.0-draft".to_owned()]).collect()
+    core()
+        .chain(["wasi:keyvalue/store@0.2.0-draft".to_owned()])
+        .collect()
 }
 
 fn lacks(text: &str) -> Vec<String> {
@@ -51,21 +53,29 @@ fn compatible_versions_are_one_and_prereleases_are_themselves() {
 
 #[test]
 fn the_nearest_version_on_offer_is_named() {
-    assert_eq!(why("wasi:http/types@0.2.0-rc-2023-11-10"), "this node offers wasi:http/types@0.2.12");
-    assert_eq!(why("wasi:keyvalue/store@0.2.0-draft2"), "this node offers wasi:keyvalue/store@0.2.0-draft");
+    assert_eq!(
+        why("wasi:http/types@0.2.0-rc-2023-11-10"),
+        "this node offers wasi:http/types@0.2.12"
+    );
+    assert_eq!(
+        why("wasi:keyvalue/store@0.2.0-draft2"),
+        "this node offers wasi:keyvalue/store@0.2.0-draft"
+    );
     assert_eq!(
         why("wasi:clocks/timezone@0.2.0"),
         "this node offers wasi:clocks@0.2.12 without an interface \"timezone\""
     );
-    assert_eq!(why("wasi:nn/tensor@0.2.0-rc-2024-10-28"), "this node offers nothing of wasi:nn");
+    assert_eq!(
+        why("wasi:nn/tensor@0.2.0-rc-2024-10-28"),
+        "this node offers nothing of wasi:nn"
+    );
 }
 
 #[test]
 fn what_belongs_to_another_platform_is_told_so() {
     assert!(why("fermyon:spin/sqlite@2.0.0").starts_with("it is an interface of Spin"));
     assert!(why("wasmcloud:messaging/consumer@0.2.0").contains("need a wasmCloud host"));
-    let wat =
-        r#"(module (import "env" "teleport" (func)) (import "wasi_snapshot_preview1" "proc_exit" (func (param i32))))"#;
+    let wat = r#"(module (import "env" "teleport" (func)) (import "wasi_snapshot_preview1" "proc_exit" (func (param i32))))"#;
     assert_eq!(lacks(wat), ["env::teleport"]);
     assert!(why_not_module("env").starts_with("module \"env\" is "));
 }
@@ -81,7 +91,10 @@ fn interfaces_of_types_alone_and_what_is_inside_need_nobody() {
         assert!(lacks(text).is_empty(), "{text}");
     }
     assert_eq!(lacks(r#"(component (import "f" (func)))"#), ["f"]);
-    assert!(missing(b"\0asm\x0d\0\x01\0broken", &[]).is_empty(), "compiling says what is wrong with it");
+    assert!(
+        missing(b"\0asm\x0d\0\x01\0broken", &[]).is_empty(),
+        "compiling says what is wrong with it"
+    );
 }
 
 #[test]
@@ -90,5 +103,8 @@ fn only_what_is_asynchronous_is_at_several_calls_at_once() {
     assert_eq!(asked("(module)"), Calls::Single);
     assert_eq!(asked(&importing("wasi:cli/stdin@0.2.12")), Calls::Single);
     assert_eq!(asked(&importing("wasi:cli/stdin@0.3.0")), Calls::Concurrent);
-    assert_eq!(asked(r#"(component (import "f" (func async)))"#), Calls::Concurrent);
+    assert_eq!(
+        asked(r#"(component (import "f" (func async)))"#),
+        Calls::Concurrent
+    );
 }

@@ -1,4 +1,5 @@
-//! The two directions of a connection. Guests read and write without blocking, and poll for readiness.
+//! The two directions of a connection. Guests read and write without blocking, and poll for
+//! readiness.
 
 use std::io;
 use std::pin::Pin;
@@ -56,8 +57,21 @@ enum Writing {
 pub(super) fn split(stream: Box<dyn Stream>, held: Held, io: &Spawner) -> (Reader, Writer) {
     let (from, to) = tokio::io::split(stream);
     let held = Arc::new(held);
-    let reader = Reader { half: Some(from), ahead: Bytes::new(), broken: false, _held: Arc::clone(&held) };
-    (reader, Writer { state: Writing::Idle(to), has_lost_bytes: false, io: io.clone(), held })
+    let reader = Reader {
+        half: Some(from),
+        ahead: Bytes::new(),
+        broken: false,
+        _held: Arc::clone(&held),
+    };
+    (
+        reader,
+        Writer {
+            state: Writing::Idle(to),
+            has_lost_bytes: false,
+            io: io.clone(),
+            held,
+        },
+    )
 }
 
 impl Reader {
@@ -66,7 +80,9 @@ impl Reader {
         if !self.ahead.is_empty() {
             return Poll::Ready(());
         }
-        let Some(half) = &mut self.half else { return Poll::Ready(()) };
+        let Some(half) = &mut self.half else {
+            return Poll::Ready(());
+        };
         let mut room = BytesMut::zeroed(BUFFER);
         let mut buffer = ReadBuf::new(&mut room);
         let read = ready!(Pin::new(half).poll_read(cx, &mut buffer));
@@ -86,7 +102,11 @@ impl Reader {
     }
 
     /// Takes at most `max` bytes; an empty result is the end.
-    pub(crate) fn poll_take(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Bytes, Fault>> {
+    pub(crate) fn poll_take(
+        &mut self,
+        cx: &mut Context<'_>,
+        max: usize,
+    ) -> Poll<Result<Bytes, Fault>> {
         ready!(self.poll_fill(cx));
         if self.ahead.is_empty() && self.broken {
             return Poll::Ready(Err(Fault::Broken));
@@ -132,7 +152,11 @@ impl Writer {
         let mut half = match std::mem::replace(&mut self.state, Writing::Closed) {
             Writing::Idle(half) => half,
             other => {
-                let fault = if matches!(other, Writing::Broken) { Fault::BrokenPipe } else { Fault::InvalidState };
+                let fault = if matches!(other, Writing::Broken) {
+                    Fault::BrokenPipe
+                } else {
+                    Fault::InvalidState
+                };
                 self.state = other;
                 return Err(fault);
             }
@@ -164,15 +188,23 @@ impl Writer {
     }
 
     /// Writes as much as is taken at once.
-    pub(crate) fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize, Fault>> {
+    pub(crate) fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<Result<usize, Fault>> {
         ready!(self.poll_idle(cx))?;
-        let Writing::Idle(half) = &mut self.state else { return Poll::Ready(Err(Fault::BrokenPipe)) };
+        let Writing::Idle(half) = &mut self.state else {
+            return Poll::Ready(Err(Fault::BrokenPipe));
+        };
         match ready!(Pin::new(&mut *half).poll_write(cx, bytes)) {
             Ok(count) if count > 0 => {
                 let _ = Pin::new(half).poll_flush(cx);
                 Poll::Ready(Ok(count))
             }
-            Err(error) if is_first_loss(&mut self.has_lost_bytes, &error) => Poll::Ready(Ok(bytes.len())),
+            Err(error) if is_first_loss(&mut self.has_lost_bytes, &error) => {
+                Poll::Ready(Ok(bytes.len()))
+            }
             _ => {
                 self.state = Writing::Broken;
                 Poll::Ready(Err(Fault::BrokenPipe))
@@ -209,8 +241,8 @@ impl Drop for Writer {
     }
 }
 
-/// Whether a failed write counts as a success. TCP learns of a closed peer only from the answer to a write, and programs rely on that.
-/// An error of the operating system comes after such a write.
+/// Whether a failed write counts as a success. TCP learns of a closed peer only from the answer to
+/// a write, and programs rely on that. An error of the operating system comes after such a write.
 fn is_first_loss(has_lost_bytes: &mut bool, error: &io::Error) -> bool {
     error.raw_os_error().is_none() && !std::mem::replace(has_lost_bytes, true)
 }

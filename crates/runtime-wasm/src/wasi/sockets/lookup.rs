@@ -43,7 +43,10 @@ impl Lookup {
     /// Begins to look a name up; an address stands for itself.
     pub(crate) fn new(net: &GuestNetwork, name: &str) -> Result<Self, LookupFault> {
         let name = name.trim();
-        if name.is_empty() || name.trim_end_matches('.').len() > NAME_MAX || name.contains(['/', '\0', ' ']) {
+        if name.is_empty()
+            || name.trim_end_matches('.').len() > NAME_MAX
+            || name.contains(['/', '\0', ' '])
+        {
             return Err(LookupFault::InvalidName);
         }
         let permit = net.pod.socket().ok_or(LookupFault::TooMany)?;
@@ -64,20 +67,27 @@ impl Lookup {
                 Ok(addresses)
             }))
         };
-        Ok(Self { state, _permit: permit })
+        Ok(Self {
+            state,
+            _permit: permit,
+        })
     }
 
     /// Ready when the answer is there.
     pub(crate) fn poll_found(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let State::Asking(task) = &mut self.state {
-            let answered = ready!(Pin::new(task).poll(cx)).unwrap_or(Err(LookupFault::Unresolvable));
+            let answered =
+                ready!(Pin::new(task).poll(cx)).unwrap_or(Err(LookupFault::Unresolvable));
             self.state = State::Found(answered.map(Vec::into_iter));
         }
         Poll::Ready(())
     }
 
     /// The next address.
-    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<IpAddr>, LookupFault>> {
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<IpAddr>, LookupFault>> {
         ready!(self.poll_found(cx));
         Poll::Ready(match &mut self.state {
             State::Found(Ok(addresses)) => Ok(addresses.next()),

@@ -21,10 +21,11 @@ use crate::memory::{Held, MemoryAccount};
 use crate::network::pipe::Inside;
 use crate::network::{Claim, Holder, Side, sides};
 
-/// The most connections that wait to be accepted; as many as a guest gets that asks for no number, which is the standard library's.
+/// The most connections that wait to be accepted; as many as a guest gets that asks for no number,
+/// which is the standard library's.
 const BACKLOG_MAX: usize = 128;
-/// How long a connection waits for room in the backlog. A slow guest makes room sooner. If the guest hangs, the refused client tries the next
-/// endpoint.
+/// How long a connection waits for room in the backlog. A slow guest makes room sooner. If the
+/// guest hangs, the refused client tries the next endpoint.
 const PLACE_WAIT: Duration = Duration::from_secs(1);
 
 /// Where connections to a bound socket arrive.
@@ -52,23 +53,36 @@ impl Arrivals {
         Arc::new(Mutex::new(queue))
     }
 
-    /// Queues a connection, and waits briefly if the backlog is full. `None`: the listener is gone, or has no room or memory.
+    /// Queues a connection, and waits briefly if the backlog is full. `None`: the listener is gone,
+    /// or has no room or memory.
     pub(crate) fn connect(
         &self,
         at: SocketAddr,
         from: SocketAddr,
     ) -> impl Future<Output = Option<ByteStream>> + Send + use<> {
-        let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let queue = self
+            .queue
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         let memory = Arc::clone(&self.memory);
         async move {
             let place = match queue?.try_reserve_owned() {
                 Ok(place) => place,
-                Err(TrySendError::Full(queue)) => timeout(PLACE_WAIT, queue.reserve_owned()).await.ok()?.ok()?,
+                Err(TrySendError::Full(queue)) => timeout(PLACE_WAIT, queue.reserve_owned())
+                    .await
+                    .ok()?
+                    .ok()?,
                 Err(TrySendError::Closed(_)) => return None,
             };
             let held = memory.hold(ACCEPTED_BYTES).ok()?;
             let (theirs, stream) = tokio::io::duplex(BUFFER);
-            place.send(Arrived { stream, at, from, held });
+            place.send(Arrived {
+                stream,
+                at,
+                from,
+                held,
+            });
             Some(Box::pin(theirs.compat()) as ByteStream)
         }
     }
@@ -91,7 +105,11 @@ impl Accepting {
     /// Ready when there is a connection to accept.
     pub(crate) fn poll_arrived(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.ahead.is_none() {
-            let next = self.queue.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(cx);
+            let next = self
+                .queue
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .poll_recv(cx);
             match ready!(next) {
                 Some(arrived) => self.ahead = Some(arrived),
                 // The socket is gone, so no caller will poll again.
@@ -104,11 +122,32 @@ impl Accepting {
     /// The next connection. One for which there is no socket left stays in the queue.
     pub(crate) fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<Result<TcpSocket, Fault>> {
         ready!(self.poll_arrived(cx));
-        let Some(permit) = self.net.pod.socket() else { return Poll::Ready(Err(Fault::TooMany)) };
-        let Some(Arrived { stream, at, from, held }) = self.ahead.take() else { return Poll::Pending };
+        let Some(permit) = self.net.pod.socket() else {
+            return Poll::Ready(Err(Fault::TooMany));
+        };
+        let Some(Arrived {
+            stream,
+            at,
+            from,
+            held,
+        }) = self.ahead.take()
+        else {
+            return Poll::Pending;
+        };
         let (reader, writer) = split(Box::new(stream), held, &self.net.io);
-        let connected = Connected { at, peer: from, reader: Some(reader), writer: Some(writer), _claim: None };
-        Poll::Ready(Ok(TcpSocket::with(self.net.clone(), self.family, permit, State::Connected(connected))))
+        let connected = Connected {
+            at,
+            peer: from,
+            reader: Some(reader),
+            writer: Some(writer),
+            _claim: None,
+        };
+        Poll::Ready(Ok(TcpSocket::with(
+            self.net.clone(),
+            self.family,
+            permit,
+            State::Connected(connected),
+        )))
     }
 
     /// Turns the next connection away.
@@ -117,7 +156,8 @@ impl Accepting {
     }
 }
 
-/// Options that the runtime only stores. The virtual network loses nothing, so it needs no keepalive or hop count.
+/// Options that the runtime only stores. The virtual network loses nothing, so it needs no
+/// keepalive or hop count.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) keep_alive: bool,
@@ -139,7 +179,15 @@ impl Default for Options {
         let send_buffer = BUFFER as u64;
         let idle = 7_200 * second;
         let interval = 75 * second;
-        Self { keep_alive: false, idle, interval, count: 9, hops: 64, receive_buffer, send_buffer }
+        Self {
+            keep_alive: false,
+            idle,
+            interval,
+            count: 9,
+            hops: 64,
+            receive_buffer,
+            send_buffer,
+        }
     }
 }
 
@@ -156,7 +204,8 @@ pub(crate) struct TcpSocket {
 enum State {
     New,
     Bound(Bound),
-    /// The socket shares the backlog, because it still listens after a WASI 0.3 guest has dropped the stream of connections.
+    /// The socket shares the backlog, because it still listens after a WASI 0.3 guest has dropped
+    /// the stream of connections.
     Listening {
         bound: Bound,
         _backlog: Backlog,
@@ -170,7 +219,8 @@ enum State {
 struct Bound {
     at: SocketAddr,
     arrivals: Arc<Arrivals>,
-    /// The connections from before `listen`. In a shared sandbox the kernel accepts clients from `bind` on.
+    /// The connections from before `listen`. In a shared sandbox the kernel accepts clients from
+    /// `bind` on.
     early: Option<Backlog>,
     claim: Claim,
 }
@@ -205,7 +255,14 @@ impl TcpSocket {
     }
 
     fn with(net: GuestNetwork, family: Family, permit: OwnedSemaphorePermit, state: State) -> Self {
-        Self { net, family, options: Options::default(), backlog: BACKLOG_MAX, state, _permit: permit }
+        Self {
+            net,
+            family,
+            options: Options::default(),
+            backlog: BACKLOG_MAX,
+            state,
+            _permit: permit,
+        }
     }
 
     /// Binds to a port; 0 picks a free one.
@@ -217,13 +274,24 @@ impl TcpSocket {
             return Err(Fault::InvalidArgument);
         }
         let sides = sides(&self.net.pod, at.ip()).ok_or(Fault::NotBindable)?;
-        let arrivals = Arc::new(Arrivals { queue: Mutex::default(), memory: Arc::clone(&self.net.memory) });
+        let arrivals = Arc::new(Arrivals {
+            queue: Mutex::default(),
+            memory: Arc::clone(&self.net.memory),
+        });
         let early = self.net.pod.is_shared.then(|| arrivals.open(self.backlog));
         let holder = Holder::Stream(Arc::clone(&arrivals));
-        let claim =
-            self.net.network.claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder).ok_or(Fault::InUse)?;
+        let claim = self
+            .net
+            .network
+            .claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder)
+            .ok_or(Fault::InUse)?;
         let at = SocketAddr::new(at.ip(), claim.port);
-        self.state = State::Bound(Bound { at, arrivals, early, claim });
+        self.state = State::Bound(Bound {
+            at,
+            arrivals,
+            early,
+            claim,
+        });
         Ok(())
     }
 
@@ -251,7 +319,9 @@ impl TcpSocket {
         }
         match self.state {
             State::New | State::Bound(_) => {
-                self.backlog = usize::try_from(wanted).unwrap_or(BACKLOG_MAX).min(BACKLOG_MAX);
+                self.backlog = usize::try_from(wanted)
+                    .unwrap_or(BACKLOG_MAX)
+                    .min(BACKLOG_MAX);
                 Ok(())
             }
             // A listening socket keeps its backlog.
@@ -264,12 +334,23 @@ impl TcpSocket {
     pub(crate) fn listen(&mut self) -> Result<Accepting, Fault> {
         match std::mem::replace(&mut self.state, State::New) {
             State::Bound(mut bound) => {
-                let queue = bound.early.take().unwrap_or_else(|| bound.arrivals.open(self.backlog));
+                let queue = bound
+                    .early
+                    .take()
+                    .unwrap_or_else(|| bound.arrivals.open(self.backlog));
                 if !bound.at.ip().is_loopback() {
                     self.net.platform.listens_on(bound.at.port());
                 }
-                self.state = State::Listening { bound, _backlog: Arc::clone(&queue) };
-                Ok(Accepting { net: self.net.clone(), family: self.family, queue, ahead: None })
+                self.state = State::Listening {
+                    bound,
+                    _backlog: Arc::clone(&queue),
+                };
+                Ok(Accepting {
+                    net: self.net.clone(),
+                    family: self.family,
+                    queue,
+                    ahead: None,
+                })
             }
             other => {
                 self.state = other;
@@ -300,18 +381,47 @@ impl TcpSocket {
         };
         let dial = SocketAddr::new(to.ip(), to.port());
         let side = self.net.pod.side(dial.ip());
-        let at = SocketAddr::new(self.net.pod.address_at(side.unwrap_or(Side::Own), dial.is_ipv6()), port);
+        let at = SocketAddr::new(
+            self.net
+                .pod
+                .address_at(side.unwrap_or(Side::Own), dial.is_ipv6()),
+            port,
+        );
         let dialing = self.dial(dial, side, at);
-        self.state = State::Connecting(Connecting { at, peer: to, dialing, held: Some(held), claim });
+        self.state = State::Connecting(Connecting {
+            at,
+            peer: to,
+            dialing,
+            held: Some(held),
+            claim,
+        });
         Ok(())
     }
 
-    fn dial(&self, to: SocketAddr, side: Option<Side>, at: SocketAddr) -> JoinHandle<Result<ByteStream, OpenError>> {
+    fn dial(
+        &self,
+        to: SocketAddr,
+        side: Option<Side>,
+        at: SocketAddr,
+    ) -> JoinHandle<Result<ByteStream, OpenError>> {
         if side.is_some() {
-            return self.net.io.spawn(self.net.network.connect(&*self.net.host, &self.net.uid, to, Some(at)));
+            return self.net.io.spawn(self.net.network.connect(
+                &*self.net.host,
+                &self.net.uid,
+                to,
+                Some(at),
+            ));
         }
-        let destination = Destination { host: to.ip().to_string(), port: to.port() };
-        self.net.io.spawn(self.net.pod.files.dial(|| self.net.host.connect(&self.net.uid, destination)))
+        let destination = Destination {
+            host: to.ip().to_string(),
+            port: to.port(),
+        };
+        self.net.io.spawn(
+            self.net
+                .pod
+                .files
+                .dial(|| self.net.host.connect(&self.net.uid, destination)),
+        )
     }
 
     /// Ready when it is connected, or not to be.
@@ -333,7 +443,16 @@ impl TcpSocket {
                 let (reader, writer) = split(stream, held, &self.net.io);
                 let reader = Some(reader);
                 let writer = Some(writer);
-                (State::Connected(Connected { at, peer, reader, writer, _claim: claim }), Ok(()))
+                (
+                    State::Connected(Connected {
+                        at,
+                        peer,
+                        reader,
+                        writer,
+                        _claim: claim,
+                    }),
+                    Ok(()),
+                )
             }
             (Ok(Err(error)), _) => {
                 let fault = Fault::from(&error);
@@ -389,9 +508,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_waits_a_while_for_a_place_where_as_many_wait_as_may() {
-        let memory = Arc::new(MemoryAccount::new(None, Arc::new(NodeMemory::new(u64::MAX))));
+        let memory = Arc::new(MemoryAccount::new(
+            None,
+            Arc::new(NodeMemory::new(u64::MAX)),
+        ));
         let (sender, mut queue) = mpsc::channel(1);
-        let arrivals = Arrivals { queue: Mutex::new(Some(sender)), memory };
+        let arrivals = Arrivals {
+            queue: Mutex::new(Some(sender)),
+            memory,
+        };
         let here = SocketAddr::from(([127, 0, 0, 1], 1));
         let connect = || Box::pin(arrivals.connect(here, here));
         assert!(connect().await.is_some());
@@ -402,6 +527,11 @@ mod tests {
         // The backlog stays full for this connection.
         assert!(connect().await.is_none());
         drop(queue);
-        assert!(connect().now_or_never().expect("nobody listens any more").is_none());
+        assert!(
+            connect()
+                .now_or_never()
+                .expect("nobody listens any more")
+                .is_none()
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! UDP sockets. Within a pod a datagram moves from queue to queue. For any other peer a socket has a flow, which is a stream of framed
-//! datagrams. An idle flow ends.
+//! UDP sockets. Within a pod a datagram moves from queue to queue. For any other peer a socket has
+//! a flow, which is a stream of framed datagrams. An idle flow ends.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -57,7 +57,12 @@ struct Flows {
 impl Mailbox {
     fn new(net: GuestNetwork) -> (Arc<Self>, mpsc::Receiver<Datagram>) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        let new = |itself: &Weak<Self>| Self { net, queue, flows: Mutex::default(), itself: itself.clone() };
+        let new = |itself: &Weak<Self>| Self {
+            net,
+            queue,
+            flows: Mutex::default(),
+            itself: itself.clone(),
+        };
         (Arc::new_cyclic(new), waiting)
     }
 
@@ -66,8 +71,16 @@ impl Mailbox {
     }
 
     fn datagram(&self, bytes: Bytes, peer: SocketAddr) -> Option<Datagram> {
-        let held = self.net.memory.hold(bytes.len() + size_of::<Datagram>()).ok()?;
-        Some(Datagram { bytes, peer, _held: held })
+        let held = self
+            .net
+            .memory
+            .hold(bytes.len() + size_of::<Datagram>())
+            .ok()?;
+        Some(Datagram {
+            bytes,
+            peer,
+            _held: held,
+        })
     }
 
     /// Queues a datagram, or drops it if there is no room.
@@ -93,7 +106,8 @@ impl Mailbox {
 
     fn begin(&self, peer: SocketAddr) -> Option<(u64, mpsc::Receiver<Datagram>)> {
         let mut flows = self.flows();
-        if flows.closed || (flows.by_peer.len() >= FLOWS_MAX && !flows.by_peer.contains_key(&peer)) {
+        if flows.closed || (flows.by_peer.len() >= FLOWS_MAX && !flows.by_peer.contains_key(&peer))
+        {
             return None;
         }
         flows.count += 1;
@@ -105,15 +119,25 @@ impl Mailbox {
 
     fn end(&self, peer: SocketAddr, number: u64) {
         let mut flows = self.flows();
-        if flows.by_peer.get(&peer).is_some_and(|(current, _)| *current == number) {
+        if flows
+            .by_peer
+            .get(&peer)
+            .is_some_and(|(current, _)| *current == number)
+        {
             flows.by_peer.remove(&peer);
         }
     }
 
     /// Sends a datagram to a peer outside of the pod.
     fn send_out(&self, bytes: Bytes, to: SocketAddr, port: u16) {
-        let Some(mut datagram) = self.datagram(bytes, to) else { return };
-        let flow = self.flows().by_peer.get(&to).map(|(_, sender)| sender.clone());
+        let Some(mut datagram) = self.datagram(bytes, to) else {
+            return;
+        };
+        let flow = self
+            .flows()
+            .by_peer
+            .get(&to)
+            .map(|(_, sender)| sender.clone());
         if let Some(flow) = flow {
             match flow.try_send(datagram) {
                 Err(mpsc::error::TrySendError::Closed(back)) => datagram = back,
@@ -124,13 +148,23 @@ impl Mailbox {
         if !self.net.platform.hosts.allows_socket(to) {
             return;
         }
-        let Ok(held) = self.net.memory.hold(2 * FLOW_BUFFER) else { return };
-        let Some((number, outgoing)) = self.begin(to) else { return };
-        let Some(mailbox) = self.itself.upgrade() else { return };
+        let Ok(held) = self.net.memory.hold(2 * FLOW_BUFFER) else {
+            return;
+        };
+        let Some((number, outgoing)) = self.begin(to) else {
+            return;
+        };
+        let Some(mailbox) = self.itself.upgrade() else {
+            return;
+        };
         if let Some((_, sender)) = self.flows().by_peer.get(&to) {
             let _ = sender.try_send(datagram);
         }
-        let dialing = self.net.pod.files.dial(|| self.net.host.datagrams(&self.net.uid, port, to));
+        let dialing = self
+            .net
+            .pod
+            .files
+            .dial(|| self.net.host.datagrams(&self.net.uid, port, to));
         self.net.io.spawn(async move {
             match dialing.await {
                 Ok(stream) => mailbox.carry(to, stream.compat(), outgoing).await,
@@ -164,7 +198,12 @@ impl Mailbox {
                 }
             }
         };
-        let silence = async { while tokio::time::timeout(IDLE_MAX, active.notified()).await.is_ok() {} };
+        let silence = async {
+            while tokio::time::timeout(IDLE_MAX, active.notified())
+                .await
+                .is_ok()
+            {}
+        };
         tokio::select! {
             () = incoming => {}
             () = sending => {}
@@ -203,7 +242,11 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     /// Ready when a datagram has arrived. With `only`, drops the datagrams of other peers.
-    pub(crate) fn poll_arrived(&mut self, cx: &mut Context<'_>, only: Option<SocketAddr>) -> Poll<()> {
+    pub(crate) fn poll_arrived(
+        &mut self,
+        cx: &mut Context<'_>,
+        only: Option<SocketAddr>,
+    ) -> Poll<()> {
         loop {
             if let Some(datagram) = &self.ahead {
                 if only.is_none_or(|only| only == datagram.peer) {
@@ -219,7 +262,11 @@ impl Inbox {
     }
 
     /// The next datagram, and its sender.
-    pub(crate) fn poll_receive(&mut self, cx: &mut Context<'_>, only: Option<SocketAddr>) -> Poll<(Bytes, SocketAddr)> {
+    pub(crate) fn poll_receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        only: Option<SocketAddr>,
+    ) -> Poll<(Bytes, SocketAddr)> {
         std::task::ready!(self.poll_arrived(cx, only));
         match self.ahead.take() {
             Some(datagram) => Poll::Ready((datagram.bytes, datagram.peer)),
@@ -266,8 +313,13 @@ impl Drop for Claimed {
 impl Port {
     /// Sends a datagram without any guarantee of delivery.
     pub(crate) fn send(&self, bytes: Bytes, to: SocketAddr) -> Result<(), Fault> {
-        let Claimed { claim, mailbox, family } = &*self.0;
-        // A socket at `[::]` sees its IPv4 clients as mapped addresses, and must be able to answer them.
+        let Claimed {
+            claim,
+            mailbox,
+            family,
+        } = &*self.0;
+        // A socket at `[::]` sees its IPv4 clients as mapped addresses, and must be able to answer
+        // them.
         if !is_remote(to) || !family.has(to.ip()) {
             return Err(Fault::InvalidArgument);
         }
@@ -276,14 +328,22 @@ impl Port {
         }
         let to = SocketAddr::new(to.ip().to_canonical(), to.port());
         let net = &mailbox.net;
-        if !net.platform.hosts.router_allows(to, |host, port| SocketUse::Udp(host, port)) {
+        if !net
+            .platform
+            .hosts
+            .router_allows(to, |host, port| SocketUse::Udp(host, port))
+        {
             return Err(Fault::Denied);
         }
         let side = net.pod.side(to.ip());
-        let other = side.and_then(|side| Some((side, net.network.mailbox(&net.uid, to.port(), side)?)));
+        let other =
+            side.and_then(|side| Some((side, net.network.mailbox(&net.uid, to.port(), side)?)));
         match other {
             Some((side, other)) => {
-                other.put(bytes, SocketAddr::new(net.pod.address_at(side, to.is_ipv6()), claim.port));
+                other.put(
+                    bytes,
+                    SocketAddr::new(net.pod.address_at(side, to.is_ipv6()), claim.port),
+                );
             }
             // No socket has that port.
             None if side.is_some() && !net.pod.is_shared => {}
@@ -320,11 +380,25 @@ impl UdpSocket {
         let sides = sides(&self.net.pod, at.ip()).ok_or(Fault::NotBindable)?;
         let (mailbox, waiting) = Mailbox::new(self.net.clone());
         let holder = Holder::Datagrams(Arc::clone(&mailbox));
-        let claim =
-            self.net.network.claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder).ok_or(Fault::InUse)?;
+        let claim = self
+            .net
+            .network
+            .claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder)
+            .ok_or(Fault::InUse)?;
         let at = SocketAddr::new(at.ip(), claim.port);
-        let port = Port(Arc::new(Claimed { claim, mailbox, family: self.family }));
-        self.bound = Some(Bound { at, port, inbox: Arc::new(Mutex::new(Inbox { waiting, ahead: None })) });
+        let port = Port(Arc::new(Claimed {
+            claim,
+            mailbox,
+            family: self.family,
+        }));
+        self.bound = Some(Bound {
+            at,
+            port,
+            inbox: Arc::new(Mutex::new(Inbox {
+                waiting,
+                ahead: None,
+            })),
+        });
         Ok(())
     }
 
@@ -353,12 +427,18 @@ impl UdpSocket {
 
     /// The port that it sends from.
     pub(crate) fn port(&self) -> Result<Port, Fault> {
-        self.bound.as_ref().map(|bound| bound.port.clone()).ok_or(Fault::InvalidState)
+        self.bound
+            .as_ref()
+            .map(|bound| bound.port.clone())
+            .ok_or(Fault::InvalidState)
     }
 
     /// The socket's queue of received datagrams.
     pub(crate) fn inbox(&self) -> Result<Arc<Mutex<Inbox>>, Fault> {
-        self.bound.as_ref().map(|bound| Arc::clone(&bound.inbox)).ok_or(Fault::InvalidState)
+        self.bound
+            .as_ref()
+            .map(|bound| Arc::clone(&bound.inbox))
+            .ok_or(Fault::InvalidState)
     }
 
     pub(crate) fn local_address(&self) -> Result<SocketAddr, Fault> {

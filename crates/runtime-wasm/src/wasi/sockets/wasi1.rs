@@ -1,7 +1,9 @@
-//! Listening sockets for core modules, so that the stock toolchains of Go, C and zig can build servers.
+//! Listening sockets for core modules, so that the stock toolchains of Go, C and zig can build
+//! servers.
 //!
-//! WASI 0.1 can accept connections but cannot bind: the host has to supply the listener. Here the descriptor `100000 + PORT` is a TCP
-//! listener at that port of the pod. It opens at its first use. Calls about lower descriptors go to `filesystem/wasi1.rs` or to wasmtime.
+//! WASI 0.1 can accept connections but cannot bind: the host has to supply the listener. Here the
+//! descriptor `100000 + PORT` is a TCP listener at that port of the pod. It opens at its first use.
+//! Calls about lower descriptors go to `filesystem/wasi1.rs` or to wasmtime.
 
 mod descriptors;
 
@@ -30,7 +32,8 @@ const SUBSCRIPTIONS_MAX: u32 = 16_384;
 
 /// Replaces the functions of WASI 0.1 that apply to sockets. The linker must allow shadowing.
 pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
-    // Each row has a function, its arguments after the descriptor, and how to call it for a socket and for any other descriptor.
+    // Each row has a function, its arguments after the descriptor, and how to call it for a socket
+    // and for any other descriptor.
     macro_rules! by_descriptor {
         ($($name:ident($($argument:ident: $type:ty),*) => ours $(.$ours:tt)?, $others:ident $([$state:ident])? $(.$theirs:tt)?;)*) => {$(
             linker.func_wrap_async(MODULE, stringify!($name), |mut caller, (fd, $($argument),*): (i32, $($type),*)| {
@@ -67,7 +70,15 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
                 let export = caller.get_export("memory");
                 let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
                 let Some(read) = with_sockets(&memory, pointer(wanted), count as u32) else {
-                    return abi::poll_oneoff(&mut guest.wasi, &mut memory, wanted, events, count, out).await;
+                    return abi::poll_oneoff(
+                        &mut guest.wasi,
+                        &mut memory,
+                        wanted,
+                        events,
+                        count,
+                        out,
+                    )
+                    .await;
                 };
                 errno(Box::pin(wait(guest, read)).await.and_then(|happened| {
                     memory.write(pointer(out), happened.len() as u32)?;
@@ -94,14 +105,18 @@ pub(crate) fn enter<'a>(
             let (bytes, guest) = memory.data_and_store_mut(caller);
             Ok((GuestMemory::Unshared(bytes), guest))
         }
-        Some(Extern::SharedMemory(memory)) => Ok((GuestMemory::Shared(memory.data()), caller.data_mut())),
+        Some(Extern::SharedMemory(memory)) => {
+            Ok((GuestMemory::Shared(memory.data()), caller.data_mut()))
+        }
         _ => Err(wasmtime::Error::msg("the module exports no `memory`")),
     }
 }
 
 /// The number that a call returns, or the trap that ends the guest.
 pub(crate) fn errno(result: Result<(), Error>) -> wasmtime::Result<i32> {
-    result.map_or_else(Error::downcast, |()| Ok(Errno::Success)).map(|errno| errno as i32)
+    result
+        .map_or_else(Error::downcast, |()| Ok(Errno::Success))
+        .map(|errno| errno as i32)
 }
 
 fn socket_of(subscription: &Subscription) -> Option<(u32, Eventtype)> {
@@ -113,10 +128,19 @@ fn socket_of(subscription: &Subscription) -> Option<(u32, Eventtype)> {
     is_socket(fd).then_some((fd, kind))
 }
 
-/// The subscriptions of a wait that includes a socket. `None` leaves the call to wasmtime, and a plain sleep allocates nothing here.
-fn with_sockets(memory: &GuestMemory<'_>, first: GuestPtr<Subscription>, count: u32) -> Option<Vec<Subscription>> {
+/// The subscriptions of a wait that includes a socket. `None` leaves the call to wasmtime, and a
+/// plain sleep allocates nothing here.
+fn with_sockets(
+    memory: &GuestMemory<'_>,
+    first: GuestPtr<Subscription>,
+    count: u32,
+) -> Option<Vec<Subscription>> {
     let read = |index: u32| memory.read(first.add(index).ok()?).ok();
-    if count > SUBSCRIPTIONS_MAX || (0..count).map_while(read).all(|wanted| socket_of(&wanted).is_none()) {
+    if count > SUBSCRIPTIONS_MAX
+        || (0..count)
+            .map_while(read)
+            .all(|wanted| socket_of(&wanted).is_none())
+    {
         return None;
     }
     (0..count).map(read).collect()
@@ -124,7 +148,11 @@ fn with_sockets(memory: &GuestMemory<'_>, first: GuestPtr<Subscription>, count: 
 
 /// Waits for sockets, clocks and other descriptors together.
 async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec<Event>, Error> {
-    let others = subscriptions.iter().filter(|wanted| socket_of(wanted).is_none()).cloned().collect();
+    let others = subscriptions
+        .iter()
+        .filter(|wanted| socket_of(wanted).is_none())
+        .cloned()
+        .collect();
     let guest = &mut **guest;
     let mut others = pin!(wait_in_wasmtime(&mut guest.wasi, others));
     poll_fn(|cx| {
@@ -134,18 +162,32 @@ async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec
         };
         for wanted in &subscriptions {
             if let Some((fd, type_)) = socket_of(wanted)
-                && let Poll::Ready(error) = guest.descriptors.poll_ready(&guest.network, fd, type_, cx)
+                && let Poll::Ready(error) =
+                    guest.descriptors.poll_ready(&guest.network, fd, type_, cx)
             {
-                let fd_readwrite = EventFdReadwrite { nbytes: 1, flags: Eventrwflags::empty() };
-                events.push(Event { userdata: wanted.userdata, error, type_, fd_readwrite });
+                let fd_readwrite = EventFdReadwrite {
+                    nbytes: 1,
+                    flags: Eventrwflags::empty(),
+                };
+                events.push(Event {
+                    userdata: wanted.userdata,
+                    error,
+                    type_,
+                    fd_readwrite,
+                });
             }
         }
-        if is_over || !events.is_empty() { Poll::Ready(Ok(events)) } else { Poll::Pending }
+        if is_over || !events.is_empty() {
+            Poll::Ready(Ok(events))
+        } else {
+            Poll::Pending
+        }
     })
     .await
 }
 
-/// wasmtime reads subscriptions from a guest's memory only, so it gets a small memory that holds its part of them.
+/// wasmtime reads subscriptions from a guest's memory only, so it gets a small memory that holds
+/// its part of them.
 async fn wait_in_wasmtime(
     wasi: &mut wasmtime_wasi::p1::WasiP1Ctx,
     wanted: Vec<Subscription>,
@@ -155,7 +197,8 @@ async fn wait_in_wasmtime(
     }
     let count = wanted.len() as u32;
     let align = Subscription::guest_align();
-    let mut bytes = vec![0_u8; (count * (Subscription::guest_size() + Event::guest_size())) as usize + align];
+    let mut bytes =
+        vec![0_u8; (count * (Subscription::guest_size() + Event::guest_size())) as usize + align];
     let start = bytes.as_ptr().align_offset(align);
     let mut memory = GuestMemory::Unshared(&mut bytes[start..]);
     let first = GuestPtr::<Subscription>::new(0);
@@ -164,5 +207,7 @@ async fn wait_in_wasmtime(
         memory.write(first.add(index)?, subscription)?;
     }
     let happened = wasi.poll_oneoff(&mut memory, first, events, count).await?;
-    (0..happened).map(|index| Ok(memory.read(events.add(index)?)?)).collect()
+    (0..happened)
+        .map(|index| Ok(memory.read(events.add(index)?)?))
+        .collect()
 }

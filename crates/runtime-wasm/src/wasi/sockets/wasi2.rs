@@ -1,5 +1,5 @@
-//! `wasi:sockets` 0.2. Handles of guests name resources of ours. The types in wasmtime's bindings only tell kinds of handles apart, and no
-//! socket of the operating system is behind them.
+//! `wasi:sockets` 0.2. Handles of guests name resources of ours. The types in wasmtime's bindings
+//! only tell kinds of handles apart, and no socket of the operating system is behind them.
 
 mod streams;
 mod tcp;
@@ -39,8 +39,15 @@ impl network::Host for Sockets<'_> {
     }
 
     /// Streams of sockets fail with a code of ours, or not in a way that has a code.
-    fn network_error_code(&mut self, error: Resource<wasmtime::Error>) -> wasmtime::Result<Option<ErrorCode>> {
-        Ok(self.table.get(&error)?.downcast_ref::<Fault>().map(|fault| code(*fault)))
+    fn network_error_code(
+        &mut self,
+        error: Resource<wasmtime::Error>,
+    ) -> wasmtime::Result<Option<ErrorCode>> {
+        Ok(self
+            .table
+            .get(&error)?
+            .downcast_ref::<Fault>()
+            .map(|fault| code(*fault)))
     }
 }
 
@@ -127,7 +134,10 @@ impl ip_name_lookup::Host for Sockets<'_> {
 }
 
 impl ip_name_lookup::HostResolveAddressStream for Sockets<'_> {
-    fn resolve_next_address(&mut self, stream: Resource<ResolveAddressStream>) -> SocketResult<Option<IpAddress>> {
+    fn resolve_next_address(
+        &mut self,
+        stream: Resource<ResolveAddressStream>,
+    ) -> SocketResult<Option<IpAddress>> {
         let lookup: &mut Lookup = self.table.get_mut(&own(&stream))?;
         match now(|cx| lookup.poll_next(cx)) {
             Poll::Ready(Ok(address)) => Ok(address.map(IpAddr::into)),
@@ -136,7 +146,10 @@ impl ip_name_lookup::HostResolveAddressStream for Sockets<'_> {
         }
     }
 
-    fn subscribe(&mut self, stream: Resource<ResolveAddressStream>) -> wasmtime::Result<Resource<DynPollable>> {
+    fn subscribe(
+        &mut self,
+        stream: Resource<ResolveAddressStream>,
+    ) -> wasmtime::Result<Resource<DynPollable>> {
         subscribe::<Lookup>(self.table, own(&stream))
     }
 

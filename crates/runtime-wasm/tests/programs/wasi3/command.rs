@@ -6,7 +6,9 @@ use wasi3::say;
 use wasip3::cli::terminal_stdout::get_terminal_stdout;
 use wasip3::clocks::monotonic_clock;
 use wasip3::sockets::ip_name_lookup::resolve_addresses;
-use wasip3::sockets::types::{IpAddress, IpAddressFamily, IpSocketAddress, Ipv4SocketAddress, TcpSocket, UdpSocket};
+use wasip3::sockets::types::{
+    IpAddress, IpAddressFamily, IpSocketAddress, Ipv4SocketAddress, TcpSocket, UdpSocket,
+};
 use wasip3::wit_stream;
 
 wasip3::cli::command::export!(Command);
@@ -57,14 +59,17 @@ impl wasip3::exports::cli::run::Guest for Command {
                 }
             }
             ["never-accept"] => {
-                let [server, client] = [(); 2].map(|()| TcpSocket::create(IpAddressFamily::Ipv4).unwrap());
+                let [server, client] =
+                    [(); 2].map(|()| TcpSocket::create(IpAddressFamily::Ipv4).unwrap());
                 server.bind(at((127, 0, 0, 1), 7000)).unwrap();
                 drop(server.listen().unwrap());
                 let connected = client.connect(at((127, 0, 0, 1), 7000)).await;
                 say(format!("{connected:?}\n")).await;
             }
             ["udp-serve", port] => udp_serve(port.parse().unwrap()).await,
-            ["udp-ask", name, port, question] => udp_ask(name, port.parse().unwrap(), question).await,
+            ["udp-ask", name, port, question] => {
+                udp_ask(name, port.parse().unwrap(), question).await
+            }
             other => panic!("no such task: {other:?}"),
         }
         Ok(())
@@ -142,7 +147,13 @@ async fn udp_serve(port: u16) {
 
 async fn udp_ask(name: &str, port: u16, question: &str) {
     let socket = UdpSocket::create(IpAddressFamily::Ipv4).unwrap();
-    socket.send(question.as_bytes().to_vec(), Some(address_of(name, port).await)).await.unwrap();
+    socket
+        .send(
+            question.as_bytes().to_vec(),
+            Some(address_of(name, port).await),
+        )
+        .await
+        .unwrap();
     let (bytes, _) = socket.receive().await.unwrap();
     say(format!("heard {:?}\n", String::from_utf8(bytes).unwrap())).await;
 }

@@ -96,7 +96,8 @@ fn text(status: u16, words: String) -> Response {
 }
 
 fn grpc(request: Request, times: usize) -> Response {
-    let field = |name: &str, value: &str| Fields::from_list(&[(name.to_owned(), value.into())]).unwrap();
+    let field =
+        |name: &str, value: &str| Fields::from_list(&[(name.to_owned(), value.into())]).unwrap();
     let (mut asked, _) = Request::consume_body(request, wit_future::new(|| Ok(())).1);
     let (mut to, body) = wit_stream::new();
     let (end, trailers) = wit_future::new(|| Ok(None));
@@ -105,21 +106,32 @@ fn grpc(request: Request, times: usize) -> Response {
         let mut message = Vec::new();
         while let Some(byte) = asked.next().await {
             message.push(byte);
-            if message.get(1..5).is_some_and(|length| *length == (message.len() as u32 - 5).to_be_bytes()) {
-                to.write_all(std::mem::take(&mut message).repeat(times)).await;
+            if message
+                .get(1..5)
+                .is_some_and(|length| *length == (message.len() as u32 - 5).to_be_bytes())
+            {
+                to.write_all(std::mem::take(&mut message).repeat(times))
+                    .await;
             }
         }
         drop(to);
         let _ = end.write(Ok(Some(field("grpc-status", "0")))).await;
     });
-    Response::new(field("content-type", "application/grpc"), Some(body), trailers).0
+    Response::new(
+        field("content-type", "application/grpc"),
+        Some(body),
+        trailers,
+    )
+    .0
 }
 
 async fn fetch(authority: &str) -> Result<u16, ErrorCode> {
     let (_, trailers) = wit_future::new(|| Ok(None));
     let (request, _) = Request::new(Fields::new(), None, trailers, None);
     request.set_scheme(Some(&Scheme::Http)).unwrap();
-    request.set_authority(Some(authority).filter(|named| !named.is_empty())).unwrap();
+    request
+        .set_authority(Some(authority).filter(|named| !named.is_empty()))
+        .unwrap();
     request.set_path_with_query(Some("/count")).unwrap();
     Ok(client::send(request).await?.get_status_code())
 }

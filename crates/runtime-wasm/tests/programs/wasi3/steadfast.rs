@@ -1,4 +1,5 @@
-//! A command of WASI 0.3 that ends by itself when it is asked to, with 7, and does something else meanwhile. It is not ready until then.
+//! A command of WASI 0.3 that ends by itself when it is asked to, with 7, and does something else
+//! meanwhile. It is not ready until then.
 
 use wasi3::pod::lifecycle;
 use wasi3::say;
@@ -13,7 +14,12 @@ impl wasip3::exports::cli::run::Guest for Steadfast {
     async fn run() -> Result<(), ()> {
         let pod = lifecycle::pod();
         lifecycle::set_ready(false).await;
-        say(format!("{} is asked to end: {}\n", pod.uid, lifecycle::terminating())).await;
+        say(format!(
+            "{} is asked to end: {}\n",
+            pod.uid,
+            lifecycle::terminating()
+        ))
+        .await;
         wit_bindgen::spawn_local(async {
             loop {
                 say("it works\n".to_owned()).await;
@@ -22,7 +28,11 @@ impl wasip3::exports::cli::run::Guest for Steadfast {
         });
         lifecycle::termination().await;
         lifecycle::set_ready(true).await;
-        say(format!("it is asked to end: {}\n", lifecycle::terminating())).await;
+        say(format!(
+            "it is asked to end: {}\n",
+            lifecycle::terminating()
+        ))
+        .await;
         wasip3::cli::exit::exit_with_code(7);
         Ok(())
     }

@@ -38,7 +38,11 @@ fn at(path: &str) -> (Descriptor, String) {
         let rest = path.strip_prefix(name.trim_end_matches('/'))?;
         (rest.is_empty() || rest.starts_with('/')).then(|| (dir, format!(".{rest}")))
     };
-    get_directories().into_iter().filter_map(rest).min_by_key(|(_, rest)| rest.len()).unwrap()
+    get_directories()
+        .into_iter()
+        .filter_map(rest)
+        .min_by_key(|(_, rest)| rest.len())
+        .unwrap()
 }
 
 async fn one(words: &[&str], held: &mut Vec<Descriptor>) -> Result<String, ErrorCode> {
@@ -46,14 +50,29 @@ async fn one(words: &[&str], held: &mut Vec<Descriptor>) -> Result<String, Error
     let open = |how, mode| dir.open_at(PathFlags::SYMLINK_FOLLOW, path.clone(), how, mode);
     match *words {
         ["read", _] => {
-            let (bytes, _) = open(OpenFlags::empty(), DescriptorFlags::READ).await?.read_via_stream(0);
+            let (bytes, _) = open(OpenFlags::empty(), DescriptorFlags::READ)
+                .await?
+                .read_via_stream(0);
             return Ok(String::from_utf8(bytes.collect().await).unwrap());
         }
-        ["size", _] => return Ok(dir.stat_at(PathFlags::SYMLINK_FOLLOW, path).await?.size.to_string()),
+        ["size", _] => {
+            return Ok(dir
+                .stat_at(PathFlags::SYMLINK_FOLLOW, path)
+                .await?
+                .size
+                .to_string());
+        }
         ["readlink", _] => return dir.readlink_at(path).await,
         ["list", _] => {
-            let (entries, result) = open(OpenFlags::DIRECTORY, DescriptorFlags::READ).await?.read_directory();
-            let mut names: Vec<_> = entries.collect().await.into_iter().map(|entry| entry.name).collect();
+            let (entries, result) = open(OpenFlags::DIRECTORY, DescriptorFlags::READ)
+                .await?
+                .read_directory();
+            let mut names: Vec<_> = entries
+                .collect()
+                .await
+                .into_iter()
+                .map(|entry| entry.name)
+                .collect();
             names.sort();
             return result.await.map(|()| names.join(" "));
         }
@@ -67,20 +86,45 @@ async fn one(words: &[&str], held: &mut Vec<Descriptor>) -> Result<String, Error
             file.sync().await?;
         }
         ["write", size, _] => {
-            let file = open(OpenFlags::CREATE | OpenFlags::TRUNCATE, DescriptorFlags::WRITE).await?;
+            let file = open(
+                OpenFlags::CREATE | OpenFlags::TRUNCATE,
+                DescriptorFlags::WRITE,
+            )
+            .await?;
             write(file, Some(0), bytes(size)).await?;
         }
         ["extend", size, _] => {
-            write(open(OpenFlags::empty(), DescriptorFlags::WRITE).await?, None, bytes(size)).await?
+            write(
+                open(OpenFlags::empty(), DescriptorFlags::WRITE).await?,
+                None,
+                bytes(size),
+            )
+            .await?
         }
         ["pwrite", offset, _] => {
-            write(open(OpenFlags::empty(), DescriptorFlags::WRITE).await?, Some(bytes(offset)), 1).await?;
+            write(
+                open(OpenFlags::empty(), DescriptorFlags::WRITE).await?,
+                Some(bytes(offset)),
+                1,
+            )
+            .await?;
         }
-        ["resize", size, _] => open(OpenFlags::empty(), DescriptorFlags::WRITE).await?.set_size(bytes(size)).await?,
+        ["resize", size, _] => {
+            open(OpenFlags::empty(), DescriptorFlags::WRITE)
+                .await?
+                .set_size(bytes(size))
+                .await?
+        }
         ["touch", count, _] => {
             for number in 0..count.parse::<u32>().unwrap() {
                 let how = OpenFlags::CREATE | OpenFlags::EXCLUSIVE;
-                dir.open_at(PathFlags::empty(), format!("{path}{number}"), how, DescriptorFlags::WRITE).await?;
+                dir.open_at(
+                    PathFlags::empty(),
+                    format!("{path}{number}"),
+                    how,
+                    DescriptorFlags::WRITE,
+                )
+                .await?;
             }
         }
         ["hold", _] => held.push(open(OpenFlags::empty(), DescriptorFlags::READ).await?),
@@ -89,11 +133,20 @@ async fn one(words: &[&str], held: &mut Vec<Descriptor>) -> Result<String, Error
         ["rmdir", _] => dir.remove_directory_at(path).await?,
         ["remove", _] => dir.unlink_file_at(path).await?,
         ["rename", from, _] => at(from).0.rename_at(at(from).1, &dir, path).await?,
-        ["link", from, _] => at(from).0.link_at(PathFlags::empty(), at(from).1, &dir, path).await?,
+        ["link", from, _] => {
+            at(from)
+                .0
+                .link_at(PathFlags::empty(), at(from).1, &dir, path)
+                .await?
+        }
         ["symlink", target, _] => dir.symlink_at(target.into(), path).await?,
         // Only the streams are kept, and no handle of a file.
         ["hoard", _] => loop {
-            std::mem::forget(open(OpenFlags::empty(), DescriptorFlags::READ).await?.read_via_stream(0));
+            std::mem::forget(
+                open(OpenFlags::empty(), DescriptorFlags::READ)
+                    .await?
+                    .read_via_stream(0),
+            );
             std::mem::forget(dir.read_directory());
         },
         _ => panic!("no such step: {words:?}"),

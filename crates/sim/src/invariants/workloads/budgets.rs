@@ -1,7 +1,7 @@
 //! Evictions take no more ready pods than a budget's `minAvailable` can spare.
 //!
-//! As in Kubernetes, the budget's status decides, and it lags behind pods that fail. So a pod that was spare once stays spare until an
-//! eviction takes it, or the status says that none is spare.
+//! As in Kubernetes, the budget's status decides, and it lags behind pods that fail. So a pod that
+//! was spare once stays spare until an eviction takes it, or the status says that none is spare.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,12 +26,22 @@ impl Budgets {
         for budget in view.list(&POD_DISRUPTION_BUDGETS, None) {
             let value = budget.value(None);
             let spare = self.0.entry(budget.key().clone()).or_default();
-            for pod in changes.iter().filter_map(evicted).filter(|pod| protects(view, &value, pod)) {
-                require(*spare > 0, "evictions keep a budget", || format!("{} needs {}", budget.key(), pod.key()))?;
+            for pod in changes
+                .iter()
+                .filter_map(evicted)
+                .filter(|pod| protects(view, &value, pod))
+            {
+                require(*spare > 0, "evictions keep a budget", || {
+                    format!("{} needs {}", budget.key(), pod.key())
+                })?;
                 *spare -= 1;
             }
             let now = healthy(view, &value).saturating_sub(number(&value["spec"]["minAvailable"]));
-            *spare = if value["status"]["disruptionsAllowed"] == 0 { now } else { now.max(*spare) };
+            *spare = if value["status"]["disruptionsAllowed"] == 0 {
+                now
+            } else {
+                now.max(*spare)
+            };
         }
         Ok(())
     }
@@ -39,7 +49,9 @@ impl Budgets {
 
 /// How many ready pods a budget selects.
 pub(super) fn healthy(view: &View, budget: &Value) -> usize {
-    view.list(&PODS, budget["metadata"]["namespace"].as_str()).filter(|pod| protects(view, budget, pod)).count()
+    view.list(&PODS, budget["metadata"]["namespace"].as_str())
+        .filter(|pod| protects(view, budget, pod))
+        .count()
 }
 
 fn protects(view: &View, budget: &Value, pod: &Arc<Object>) -> bool {
@@ -47,13 +59,17 @@ fn protects(view: &View, budget: &Value, pod: &Arc<Object>) -> bool {
     budget["metadata"]["namespace"] == *pod.key().namespace
         && selector.is_ok_and(|selector| selector.matches(&pod.metadata().labels))
         && !is_terminating(pod)
-        && view.decode::<Value>(pod).is_some_and(|pod| condition(&pod, "Ready").is_some())
+        && view
+            .decode::<Value>(pod)
+            .is_some_and(|pod| condition(&pod, "Ready").is_some())
 }
 
 /// The pod that a change evicts, as it was before.
 pub(super) fn evicted(change: &Change) -> Option<&Arc<Object>> {
     let (old, new) = change.old.as_ref().zip(change.new.as_ref())?;
-    let is_evicted =
-        |pod: Value| condition(&pod, "DisruptionTarget").is_some_and(|why| why["reason"] == "EvictionByEvictionAPI");
+    let is_evicted = |pod: Value| {
+        condition(&pod, "DisruptionTarget")
+            .is_some_and(|why| why["reason"] == "EvictionByEvictionAPI")
+    };
     (!is_terminating(old) && is_terminating(new) && is_evicted(new.value(None))).then_some(old)
 }

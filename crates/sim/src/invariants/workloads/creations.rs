@@ -24,47 +24,89 @@ pub(super) struct Creations {
 
 impl Creations {
     pub(super) fn changed(&mut self, view: &View, change: &Change) -> Checked {
-        let Some(object) = &change.new else { return Ok(()) };
+        let Some(object) = &change.new else {
+            return Ok(());
+        };
         if change.old.is_some() {
             self.note_success(object);
             return Ok(());
         }
         for (used, hard) in quotas(view, object) {
-            require(used <= hard, "no quota is exceeded", || format!("{} is one of {used} for {hard}", object.key()))?;
+            require(used <= hard, "no quota is exceeded", || {
+                format!("{} is one of {used} for {hard}", object.key())
+            })?;
         }
-        let Some(uid) = object.metadata().controller().map(|owner| &owner.uid) else { return Ok(()) };
-        let Some(owner) = view.by_uid(uid) else { return Ok(()) };
-        let siblings = view.owned_by(uid).filter(|other| other.key().resource == object.key().resource);
+        let Some(uid) = object.metadata().controller().map(|owner| &owner.uid) else {
+            return Ok(());
+        };
+        let Some(owner) = view.by_uid(uid) else {
+            return Ok(());
+        };
+        let siblings = view
+            .owned_by(uid)
+            .filter(|other| other.key().resource == object.key().resource);
         let siblings = siblings.filter(|other| other.key() != object.key());
         match controller_kind(object) {
             "Job" => self.pod_of_job(object, uid, &owner.value(None), siblings),
-            "CronJob" if object.key().resource == JOBS => self.run(object, uid, &owner.value(None), siblings),
+            "CronJob" if object.key().resource == JOBS => {
+                self.run(object, uid, &owner.value(None), siblings)
+            }
             "DaemonSet" if object.key().resource == PODS => daemon(object, siblings),
             _ => Ok(()),
         }
     }
 
-    /// As in Kubernetes, a Job does not count the success of a pod that it has given up: one that terminates, or lacks the finalizer.
+    /// As in Kubernetes, a Job does not count the success of a pod that it has given up: one that
+    /// terminates, or lacks the finalizer.
     fn note_success(&mut self, pod: &Object) {
-        let counts = controller_kind(pod) == "Job" && !is_terminating(pod) && !pod.metadata().finalizers.is_empty();
-        if let Some(job) =
-            pod.metadata().controller().filter(|_| counts && pod.attribute("status.phase") == "Succeeded")
+        let counts = controller_kind(pod) == "Job"
+            && !is_terminating(pod)
+            && !pod.metadata().finalizers.is_empty();
+        if let Some(job) = pod
+            .metadata()
+            .controller()
+            .filter(|_| counts && pod.attribute("status.phase") == "Succeeded")
         {
-            self.succeeded.entry(job.uid.clone()).or_default().insert(pod.metadata().uid.clone(), index(pod));
+            self.succeeded
+                .entry(job.uid.clone())
+                .or_default()
+                .insert(pod.metadata().uid.clone(), index(pod));
         }
     }
 
-    fn pod_of_job<'a>(&self, pod: &Object, uid: &Uid, job: &Value, siblings: impl Objects<'a>) -> Checked {
-        let active: Vec<Value> = siblings.filter(|pod| is_active(pod)).map(|pod| index(pod)).collect();
-        let succeeded: Vec<&Value> = self.succeeded.get(uid).into_iter().flat_map(BTreeMap::values).collect();
+    fn pod_of_job<'a>(
+        &self,
+        pod: &Object,
+        uid: &Uid,
+        job: &Value,
+        siblings: impl Objects<'a>,
+    ) -> Checked {
+        let active: Vec<Value> = siblings
+            .filter(|pod| is_active(pod))
+            .map(|pod| index(pod))
+            .collect();
+        let succeeded: Vec<&Value> = self
+            .succeeded
+            .get(uid)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .collect();
         let spec = &job["spec"];
         let own = index(pod);
         let is_index_taken = !own.is_null() && (active.contains(&own) || succeeded.contains(&&own));
-        let is_decided = ["SuccessCriteriaMet", "FailureTarget"].iter().any(|name| condition(job, name).is_some());
+        let is_decided = ["SuccessCriteriaMet", "FailureTarget"]
+            .iter()
+            .any(|name| condition(job, name).is_some());
         let bounds = [
             ("parallelism", active.len() >= number(&spec["parallelism"])),
-            ("completions", active.len() + succeeded.len() >= number(&spec["completions"])),
-            ("backoffLimit", number(&job["status"]["failed"]) > number(&spec["backoffLimit"])),
+            (
+                "completions",
+                active.len() + succeeded.len() >= number(&spec["completions"]),
+            ),
+            (
+                "backoffLimit",
+                number(&job["status"]["failed"]) > number(&spec["backoffLimit"]),
+            ),
             ("indexes", is_index_taken),
             ("end", is_decided),
         ];
@@ -75,12 +117,24 @@ impl Creations {
         })
     }
 
-    fn run<'a>(&mut self, job: &Object, uid: &Uid, cron_job: &Value, siblings: impl Objects<'a>) -> Checked {
+    fn run<'a>(
+        &mut self,
+        job: &Object,
+        uid: &Uid,
+        cron_job: &Value,
+        siblings: impl Objects<'a>,
+    ) -> Checked {
         let is_first = self.runs.insert((uid.clone(), job.key().name.to_string()));
-        require(is_first, JOB_BOUNDS, || format!("the run {} started twice", job.key()))?;
-        let running = siblings.filter(|job| !is_terminating(job) && !is_finished(&job.value(None))).count();
+        require(is_first, JOB_BOUNDS, || {
+            format!("the run {} started twice", job.key())
+        })?;
+        let running = siblings
+            .filter(|job| !is_terminating(job) && !is_finished(&job.value(None)))
+            .count();
         let policy = &cron_job["spec"]["concurrencyPolicy"];
-        require(running == 0 || policy == "Allow", JOB_BOUNDS, || format!("{} is concurrent under {policy}", job.key()))
+        require(running == 0 || policy == "Allow", JOB_BOUNDS, || {
+            format!("{} is concurrent under {policy}", job.key())
+        })
     }
 }
 
@@ -97,16 +151,32 @@ fn index(pod: &Object) -> Value {
 fn daemon<'a>(pod: &Object, mut siblings: impl Objects<'a>) -> Checked {
     let node = |pod: &Object| pod.value(None)["spec"]["affinity"]["nodeAffinity"].clone();
     let is_second = siblings.any(|other| is_active(other) && node(other) == node(pod));
-    require(!is_second, "one daemon for a node", || format!("{} is the second for {}", pod.key(), node(pod)))
+    require(!is_second, "one daemon for a node", || {
+        format!("{} is the second for {}", pod.key(), node(pod))
+    })
 }
 
-/// The use and the limit of each quota that counts objects like this one. An ended or terminating pod may have given its share back.
-pub(super) fn quotas<'a>(view: &'a View, object: &'a Object) -> impl Iterator<Item = (usize, usize)> + 'a {
+/// The use and the limit of each quota that counts objects like this one. An ended or terminating
+/// pod may have given its share back.
+pub(super) fn quotas<'a>(
+    view: &'a View,
+    object: &'a Object,
+) -> impl Iterator<Item = (usize, usize)> + 'a {
     let resource = &object.key().resource;
     let namespace = Some(&*object.key().namespace);
-    view.list(&RESOURCE_QUOTAS, namespace).filter_map(move |quota| {
-        let name = if *resource == PODS { "pods".to_owned() } else { format!("count/{resource}") };
-        let hard = number(view.decode::<Value>(quota)?["spec"]["hard"].get(name)?);
-        Some((view.list(resource, namespace).filter(|one| *resource != PODS || is_active(one)).count(), hard))
-    })
+    view.list(&RESOURCE_QUOTAS, namespace)
+        .filter_map(move |quota| {
+            let name = if *resource == PODS {
+                "pods".to_owned()
+            } else {
+                format!("count/{resource}")
+            };
+            let hard = number(view.decode::<Value>(quota)?["spec"]["hard"].get(name)?);
+            Some((
+                view.list(resource, namespace)
+                    .filter(|one| *resource != PODS || is_active(one))
+                    .count(),
+                hard,
+            ))
+        })
 }

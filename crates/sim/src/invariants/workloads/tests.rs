@@ -19,7 +19,10 @@ const CRON_JOB: &str = r#"cronjob/c spec.schedule=@hourly spec.concurrencyPolicy
 
 /// A cluster with these objects, 15 seconds after their creation.
 fn cluster(lines: &str) -> TestCluster {
-    let mut c = TestCluster::members(1).nodes(2).script("ends", Script::exits(Duration::from_secs(10), 0)).build();
+    let mut c = TestCluster::members(1)
+        .nodes(2)
+        .script("ends", Script::exits(Duration::from_secs(10), 0))
+        .build();
     c.script("v1", Script::runs());
     c.world.invariants.workloads = Some(super::Workloads::default());
     c.apply(lines);
@@ -31,13 +34,16 @@ fn cluster(lines: &str) -> TestCluster {
 #[track_caller]
 fn breaks(words: &str, scenario: impl FnOnce() + UnwindSafe) {
     let panic = catch_unwind(scenario).expect_err("every invariant held");
-    let message = panic.downcast_ref::<String>().expect("the panic has a message");
+    let message = panic
+        .downcast_ref::<String>()
+        .expect("the panic has a message");
     assert!(message.contains(words), "{message}");
 }
 
 /// Writes a status, and keeps controllers from correcting it.
 fn falsify(c: &mut TestCluster, path: &str, patch: Value) {
-    let only_admin = |request: &Value| json!({"allowed": request["userInfo"]["username"] == "admin"});
+    let only_admin =
+        |request: &Value| json!({"allowed": request["userInfo"]["username"] == "admin"});
     c.webhook("a.example.com", WebhookScript::respond(only_admin));
     c.apply(
         "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: a}, webhooks: [{
@@ -45,23 +51,36 @@ fn falsify(c: &mut TestCluster, path: &str, patch: Value) {
           rules: [{operations: ['*'], apiGroups: ['*'], apiVersions: ['*'], resources: ['*/status']}]}]}",
     );
     let request = Request::new(Method::Patch, path, UserInfo::default());
-    assert!(c.request(request.content_type("application/merge-patch+json").json(patch)).is_success());
+    assert!(
+        c.request(
+            request
+                .content_type("application/merge-patch+json")
+                .json(patch)
+        )
+        .is_success()
+    );
 }
 
 /// Creates a copy of the first object of a resource, with the same owner.
 fn copy(c: &mut TestCluster, path: &str, name: &str) {
     let mut object = c.list(path.rsplit('/').next().unwrap()).remove(0);
     let old = object["metadata"].take();
-    object["metadata"] =
-        json!({"name": name, "annotations": old["annotations"], "ownerReferences": old["ownerReferences"]});
+    object["metadata"] = json!({"name": name, "annotations": old["annotations"], "ownerReferences": old["ownerReferences"]});
     object["spec"]["manualSelector"] = true.into();
-    assert!(c.request(Request::new(Method::Post, path, UserInfo::default()).json(object)).is_success());
+    assert!(
+        c.request(Request::new(Method::Post, path, UserInfo::default()).json(object))
+            .is_success()
+    );
 }
 
 /// Removes an object from the store, past the API server.
 fn remove(c: &mut TestCluster, key: ObjectKey) {
-    let transaction = Transaction { writes: vec![Write::Delete { key }], ..Transaction::default() };
-    c.world.tell_member(0, Input::Submit(ProposalId(u64::MAX), transaction));
+    let transaction = Transaction {
+        writes: vec![Write::Delete { key }],
+        ..Transaction::default()
+    };
+    c.world
+        .tell_member(0, Input::Submit(ProposalId(u64::MAX), transaction));
     c.advance(Duration::from_secs(1));
 }
 
@@ -69,11 +88,15 @@ fn remove(c: &mut TestCluster, key: ObjectKey) {
 fn a_forced_deletion_on_a_lost_node_runs_an_ordinal_twice() {
     breaks("one pod for an ordinal", || {
         let mut c = cluster("sts/db");
-        let node = c.list("pods")[0]["spec"]["nodeName"].as_str().unwrap().to_owned();
+        let node = c.list("pods")[0]["spec"]["nodeName"]
+            .as_str()
+            .unwrap()
+            .to_owned();
         c.cut_node(&node);
         c.apply(&format!("node/{node} spec.unschedulable=true"));
         c.request(
-            Request::new(Method::Delete, format!("{PODS}/db-0"), UserInfo::default()).query("gracePeriodSeconds", "0"),
+            Request::new(Method::Delete, format!("{PODS}/db-0"), UserInfo::default())
+                .query("gracePeriodSeconds", "0"),
         );
         c.advance(Duration::from_secs(5));
     });
@@ -89,14 +112,20 @@ fn a_second_pod_exceeds_the_parallelism() {
 #[test]
 fn a_pod_for_work_that_is_done_exceeds_the_completions() {
     breaks("beyond its Job's completions", || {
-        copy(&mut cluster(&format!("{JOB} image=ends spec.parallelism=2")), PODS, "third");
+        copy(
+            &mut cluster(&format!("{JOB} image=ends spec.parallelism=2")),
+            PODS,
+            "third",
+        );
     });
 }
 
 #[test]
 fn a_second_pod_for_an_index_is_found() {
     breaks("beyond its Job's indexes", || {
-        let mut c = cluster(&format!("{JOB} image=v1 spec.completionMode=Indexed spec.completions=9"));
+        let mut c = cluster(&format!(
+            "{JOB} image=v1 spec.completionMode=Indexed spec.completions=9"
+        ));
         c.apply("job/j spec.parallelism=5");
         copy(&mut c, PODS, "second");
     });
@@ -129,12 +158,17 @@ fn the_deletion_of_a_retained_claim_is_found() {
 #[test]
 fn a_released_claim_must_outlive_its_containers() {
     breaks("went while pod", || {
-        let mut c = cluster(&format!("{SET} spec.persistentVolumeClaimRetentionPolicy.whenDeleted=Delete"));
+        let mut c = cluster(&format!(
+            "{SET} spec.persistentVolumeClaimRetentionPolicy.whenDeleted=Delete"
+        ));
         c.cut_node("node-1");
         c.cut_node("node-2");
         c.delete("sts/db", Propagation::Background);
         c.advance(Duration::from_secs(1));
-        remove(&mut c, ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "default", "data-db-0"));
+        remove(
+            &mut c,
+            ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "default", "data-db-0"),
+        );
     });
 }
 
@@ -157,7 +191,14 @@ fn a_false_status_lets_an_eviction_break_the_budget() {
         let mut c = cluster("pod/a\npdb/b spec.selector={} spec.minAvailable=1");
         let path = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/b/status";
         falsify(&mut c, path, json!({"status": {"disruptionsAllowed": 1}}));
-        c.request(Request::new(Method::Post, format!("{PODS}/a/eviction"), UserInfo::default()).json(json!({})));
+        c.request(
+            Request::new(
+                Method::Post,
+                format!("{PODS}/a/eviction"),
+                UserInfo::default(),
+            )
+            .json(json!({})),
+        );
     });
 }
 
@@ -177,10 +218,20 @@ fn an_object_whose_controller_has_work_left_is_not_at_rest() {
         (format!("ds/agent {nowhere}"), Some("agent")),
         (format!("{JOB} image=v1"), Some("j")),
         (CRON_JOB.to_owned(), Some("c")),
-        (format!("{SET}\nds/agent\nquota/q spec.hard.pods=9\npdb/b spec.selector={{}} spec.minAvailable=1"), None),
+        (
+            format!(
+                "{SET}\nds/agent\nquota/q spec.hard.pods=9\npdb/b spec.selector={{}} spec.minAvailable=1"
+            ),
+            None,
+        ),
     ] {
         let c = cluster(&lines);
         let found = unfinished(c.view(), c.world.now.wall + Duration::from_mins(1));
-        assert_eq!(found.as_ref().and_then(|object| object["metadata"]["name"].as_str()), name);
+        assert_eq!(
+            found
+                .as_ref()
+                .and_then(|object| object["metadata"]["name"].as_str()),
+            name
+        );
     }
 }

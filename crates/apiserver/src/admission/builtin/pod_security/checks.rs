@@ -1,7 +1,7 @@
 //! The checks of the levels `baseline` and `restricted`, version by version.
 //!
-//! `CHECKS` says for each check of which level it is and since which version it holds. A restricted check may take the place of a
-//! baseline one.
+//! `CHECKS` says for each check of which level it is and since which version it holds. A restricted
+//! check may take the place of a baseline one.
 
 use std::collections::BTreeSet;
 
@@ -36,12 +36,26 @@ struct Check {
     find: fn(&Pod<'_>, Version) -> Option<Violation>,
 }
 
-const fn baseline(since: Since, replaced: Option<Since>, find: fn(&Pod<'_>, Version) -> Option<Violation>) -> Check {
-    Check { level: Level::Baseline, since, replaced, find }
+const fn baseline(
+    since: Since,
+    replaced: Option<Since>,
+    find: fn(&Pod<'_>, Version) -> Option<Violation>,
+) -> Check {
+    Check {
+        level: Level::Baseline,
+        since,
+        replaced,
+        find,
+    }
 }
 
 const fn restricted(since: Since, find: fn(&Pod<'_>, Version) -> Option<Violation>) -> Check {
-    Check { level: Level::Restricted, since, replaced: None, find }
+    Check {
+        level: Level::Restricted,
+        since,
+        replaced: None,
+        find,
+    }
 }
 
 /// All checks, in the order in which Kubernetes names violations.
@@ -53,7 +67,13 @@ const CHECKS: [Check; 19] = [
     baseline(0, None, host_ports),
     baseline(34, None, hosts_of_probes),
     baseline(0, None, privileged),
-    baseline(0, Some(35), |pod, version| if pod.has_own_users(version) { None } else { proc_mounts(pod, version) }),
+    baseline(0, Some(35), |pod, version| {
+        if pod.has_own_users(version) {
+            None
+        } else {
+            proc_mounts(pod, version)
+        }
+    }),
     baseline(0, None, se_linux),
     baseline(0, Some(19), seccomp),
     baseline(0, None, sysctls),
@@ -74,12 +94,20 @@ pub(super) fn violations(standard: LevelVersion, pod: &Pod<'_>) -> Vec<Violation
         let is_replaced = standard.level == Level::Restricted && check.replaced.is_some_and(holds);
         check.level <= standard.level && holds(check.since) && !is_replaced
     };
-    CHECKS.iter().filter(applies).filter_map(|check| (check.find)(pod, standard.version)).collect()
+    CHECKS
+        .iter()
+        .filter(applies)
+        .filter_map(|check| (check.find)(pod, standard.version))
+        .collect()
 }
 
 /// The reasons alone.
 pub(super) fn reasons(violations: &[Violation]) -> String {
-    violations.iter().map(|violation| violation.reason).collect::<Vec<_>>().join(", ")
+    violations
+        .iter()
+        .map(|violation| violation.reason)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// The reasons with their details.
@@ -90,7 +118,10 @@ pub(super) fn details(violations: &[Violation]) -> String {
 
 impl<'a> Pod<'a> {
     pub(super) fn of(template: &'a Value) -> Self {
-        Self { metadata: &template["metadata"], spec: &template["spec"] }
+        Self {
+            metadata: &template["metadata"],
+            spec: &template["spec"],
+        }
     }
 
     fn containers(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
@@ -100,29 +131,41 @@ impl<'a> Pod<'a> {
     }
 
     fn annotations(&self) -> impl Iterator<Item = (&'a String, &'a str)> + use<'a> {
-        let annotations = self.metadata["annotations"].as_object().into_iter().flatten();
+        let annotations = self.metadata["annotations"]
+            .as_object()
+            .into_iter()
+            .flatten();
         annotations.map(|(name, value)| (name, value.as_str().unwrap_or_default()))
     }
 
     /// The names of the containers for which something holds.
     fn names(&self, mut is_bad: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
-        self.containers().filter(|&container| is_bad(container)).map(name).collect()
+        self.containers()
+            .filter(|&container| is_bad(container))
+            .map(name)
+            .collect()
     }
 
-    /// The pod and the containers whose security context is bad: `pod and container "a"`; empty where there is none.
+    /// The pod and the containers whose security context is bad: `pod and container "a"`; empty
+    /// where there is none.
     fn setters(&self, mut is_bad: impl FnMut(&'a Value) -> bool) -> String {
         let pod = is_bad(&self.spec["securityContext"]).then(|| "pod".to_owned());
         let containers = self.names(|container| is_bad(&container["securityContext"]));
         let containers = (!containers.is_empty()).then(|| many("container", &containers));
-        pod.into_iter().chain(containers).collect::<Vec<_>>().join(" and ")
+        pod.into_iter()
+            .chain(containers)
+            .collect::<Vec<_>>()
+            .join(" and ")
     }
 
-    /// Whether users in the pod are others than those of the node: since version 1.35 such a pod may run as root.
+    /// Whether users in the pod are others than those of the node: since version 1.35 such a pod
+    /// may run as root.
     fn has_own_users(&self, version: Version) -> bool {
         version >= Version::Minor(35) && self.spec["hostUsers"] == false
     }
 
-    /// Whether the pod is for Windows, where some fields do not exist: versions since 1.25 know the field `os`.
+    /// Whether the pod is for Windows, where some fields do not exist: versions since 1.25 know the
+    /// field `os`.
     fn is_for_windows(&self, version: Version) -> bool {
         version >= Version::Minor(25) && self.spec["os"]["name"] == "windows"
     }
@@ -134,7 +177,11 @@ fn name(object: &Value) -> &str {
 
 /// `"a", "b"`.
 fn quoted(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    names.into_iter().map(|name| format!("\"{}\"", name.as_ref())).collect::<Vec<_>>().join(", ")
+    names
+        .into_iter()
+        .map(|name| format!("\"{}\"", name.as_ref()))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn plural<'a>(one: &'a str, more: &'a str, count: usize) -> &'a str {
@@ -146,7 +193,10 @@ fn many(what: &str, names: &[&str]) -> String {
     format!("{what}{} {}", plural("", "s", names.len()), quoted(names))
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "each check ends with it, and gives an option")]
+#[expect(
+    clippy::unnecessary_wraps,
+    reason = "each check ends with it, and gives an option"
+)]
 fn violation(reason: &'static str, detail: String) -> Option<Violation> {
     Some(Violation { reason, detail })
 }
@@ -156,31 +206,56 @@ fn app_armor(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let mut values = BTreeSet::new();
     let mut setters = pod.setters(|context| {
         let profile = &context["appArmorProfile"];
-        let is_bad = !profile.is_null() && !matches!(text(profile, "type"), "RuntimeDefault" | "Localhost");
+        let is_bad =
+            !profile.is_null() && !matches!(text(profile, "type"), "RuntimeDefault" | "Localhost");
         if is_bad {
             values.insert(text(profile, "type").to_owned());
         }
         is_bad
     });
-    let is_allowed = |value: &str| matches!(value, "" | "runtime/default") || value.starts_with("localhost/");
-    let annotations = pod.annotations().filter(|(name, value)| name.starts_with(ANNOTATION) && !is_allowed(value));
-    let annotations: BTreeSet<String> = annotations.map(|(name, value)| format!("{name}={value:?}")).collect();
+    let is_allowed =
+        |value: &str| matches!(value, "" | "runtime/default") || value.starts_with("localhost/");
+    let annotations = pod
+        .annotations()
+        .filter(|(name, value)| name.starts_with(ANNOTATION) && !is_allowed(value));
+    let annotations: BTreeSet<String> = annotations
+        .map(|(name, value)| format!("{name}={value:?}"))
+        .collect();
     if !annotations.is_empty() {
         let and = if setters.is_empty() { "" } else { " and " };
-        setters = format!("{setters}{and}{}", plural("annotation", "annotations", annotations.len()));
+        setters = format!(
+            "{setters}{and}{}",
+            plural("annotation", "annotations", annotations.len())
+        );
     }
     let values: Vec<String> = values.into_iter().chain(annotations).collect();
-    let reason = plural("forbidden AppArmor profile", "forbidden AppArmor profiles", values.len());
-    let detail = format!("{setters} must not set AppArmor profile type to {}", quoted(&values));
-    if setters.is_empty() { None } else { violation(reason, detail) }
+    let reason = plural(
+        "forbidden AppArmor profile",
+        "forbidden AppArmor profiles",
+        values.len(),
+    );
+    let detail = format!(
+        "{setters} must not set AppArmor profile type to {}",
+        quoted(&values)
+    );
+    if setters.is_empty() {
+        None
+    } else {
+        violation(reason, detail)
+    }
 }
 
-/// The containers that add capabilities which are not allowed, as a text; `None` where there is none.
+/// The containers that add capabilities which are not allowed, as a text; `None` where there is
+/// none.
 fn added(pod: &Pod<'_>, allowed: &[&str]) -> Option<String> {
     let mut found = BTreeSet::new();
     let containers = pod.names(|container| {
-        let added = items(&container["securityContext"]["capabilities"], "add").iter().filter_map(Value::as_str);
-        let bad: Vec<&str> = added.filter(|capability| !allowed.contains(capability)).collect();
+        let added = items(&container["securityContext"]["capabilities"], "add")
+            .iter()
+            .filter_map(Value::as_str);
+        let bad: Vec<&str> = added
+            .filter(|capability| !allowed.contains(capability))
+            .collect();
         found.extend(bad.iter().copied());
         !bad.is_empty()
     });
@@ -218,31 +293,59 @@ fn restricted_capabilities(pod: &Pod<'_>, version: Version) -> Option<Violation>
         return None;
     }
     let keeping = pod.names(|container| {
-        !items(&container["securityContext"]["capabilities"], "drop").iter().any(|capability| capability == "ALL")
+        !items(&container["securityContext"]["capabilities"], "drop")
+            .iter()
+            .any(|capability| capability == "ALL")
     });
-    let keeping = (!keeping.is_empty())
-        .then(|| format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", many("container", &keeping)));
-    let details: Vec<String> = keeping.into_iter().chain(added(pod, &["NET_BIND_SERVICE"])).collect();
-    if details.is_empty() { None } else { violation("unrestricted capabilities", details.join("; ")) }
+    let keeping = (!keeping.is_empty()).then(|| {
+        format!(
+            "{} must set securityContext.capabilities.drop=[\"ALL\"]",
+            many("container", &keeping)
+        )
+    });
+    let details: Vec<String> = keeping
+        .into_iter()
+        .chain(added(pod, &["NET_BIND_SERVICE"]))
+        .collect();
+    if details.is_empty() {
+        None
+    } else {
+        violation("unrestricted capabilities", details.join("; "))
+    }
 }
 
 fn host_namespaces(pod: &Pod<'_>, _: Version) -> Option<Violation> {
-    let shared = ["hostNetwork", "hostPID", "hostIPC"].into_iter().filter(|field| pod.spec[*field] == true);
+    let shared = ["hostNetwork", "hostPID", "hostIPC"]
+        .into_iter()
+        .filter(|field| pod.spec[*field] == true);
     let shared: Vec<String> = shared.map(|field| format!("{field}=true")).collect();
-    if shared.is_empty() { None } else { violation("host namespaces", shared.join(", ")) }
+    if shared.is_empty() {
+        None
+    } else {
+        violation("host namespaces", shared.join(", "))
+    }
 }
 
 fn host_paths(pod: &Pod<'_>, _: Version) -> Option<Violation> {
-    let volumes: Vec<&str> =
-        items(pod.spec, "volumes").iter().filter(|volume| !volume["hostPath"].is_null()).map(name).collect();
-    if volumes.is_empty() { None } else { violation("hostPath volumes", many("volume", &volumes)) }
+    let volumes: Vec<&str> = items(pod.spec, "volumes")
+        .iter()
+        .filter(|volume| !volume["hostPath"].is_null())
+        .map(name)
+        .collect();
+    if volumes.is_empty() {
+        None
+    } else {
+        violation("hostPath volumes", many("volume", &volumes))
+    }
 }
 
 fn host_ports(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let mut ports = BTreeSet::new();
     let containers = pod.names(|container| {
-        let used =
-            items(container, "ports").iter().filter_map(|port| port["hostPort"].as_i64()).filter(|port| *port != 0);
+        let used = items(container, "ports")
+            .iter()
+            .filter_map(|port| port["hostPort"].as_i64())
+            .filter(|port| *port != 0);
         let used: Vec<String> = used.map(|port| port.to_string()).collect();
         let is_bad = !used.is_empty();
         ports.extend(used);
@@ -254,17 +357,29 @@ fn host_ports(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let uses = plural("uses", "use", containers.len());
     let what = plural("hostPort", "hostPorts", ports.len());
     let ports = ports.into_iter().collect::<Vec<_>>().join(", ");
-    violation("hostPort", format!("{} {uses} {what} {ports}", many("container", &containers)))
+    violation(
+        "hostPort",
+        format!("{} {uses} {what} {ports}", many("container", &containers)),
+    )
 }
 
 fn hosts_of_probes(pod: &Pod<'_>, _: Version) -> Option<Violation> {
-    const HANDLERS: [&str; 5] =
-        ["/livenessProbe", "/readinessProbe", "/startupProbe", "/lifecycle/postStart", "/lifecycle/preStop"];
+    const HANDLERS: [&str; 5] = [
+        "/livenessProbe",
+        "/readinessProbe",
+        "/startupProbe",
+        "/lifecycle/postStart",
+        "/lifecycle/preStop",
+    ];
     let mut hosts = BTreeSet::new();
     let containers: BTreeSet<&str> = pod
         .names(|container| {
-            let handlers = HANDLERS.iter().filter_map(|handler| container.pointer(handler));
-            let named = handlers.flat_map(|handler| ["httpGet", "tcpSocket"].map(|way| text(&handler[way], "host")));
+            let handlers = HANDLERS
+                .iter()
+                .filter_map(|handler| container.pointer(handler));
+            let named = handlers.flat_map(|handler| {
+                ["httpGet", "tcpSocket"].map(|way| text(&handler[way], "host"))
+            });
             let named: Vec<&str> = named.filter(|host| !host.is_empty()).collect();
             hosts.extend(named.iter().copied());
             !named.is_empty()
@@ -276,28 +391,53 @@ fn hosts_of_probes(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     }
     let containers: Vec<&str> = containers.into_iter().collect();
     let uses = plural("uses", "use", containers.len());
-    let what = plural("probe or lifecycle host", "probe or lifecycle hosts", hosts.len());
-    violation("probe or lifecycle host", format!("{} {uses} {what} {}", many("container", &containers), quoted(hosts)))
+    let what = plural(
+        "probe or lifecycle host",
+        "probe or lifecycle hosts",
+        hosts.len(),
+    );
+    violation(
+        "probe or lifecycle host",
+        format!(
+            "{} {uses} {what} {}",
+            many("container", &containers),
+            quoted(hosts)
+        ),
+    )
 }
 
 fn privileged(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let containers = pod.names(|container| container["securityContext"]["privileged"] == true);
-    let detail = || format!("{} must not set securityContext.privileged=true", many("container", &containers));
-    if containers.is_empty() { None } else { violation("privileged", detail()) }
+    let detail = || {
+        format!(
+            "{} must not set securityContext.privileged=true",
+            many("container", &containers)
+        )
+    };
+    if containers.is_empty() {
+        None
+    } else {
+        violation("privileged", detail())
+    }
 }
 
 fn proc_mounts(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let mut mounts = BTreeSet::new();
     let containers = pod.names(|container| {
-        let mount = container["securityContext"]["procMount"].as_str().filter(|mount| *mount != "Default");
+        let mount = container["securityContext"]["procMount"]
+            .as_str()
+            .filter(|mount| *mount != "Default");
         mounts.extend(mount);
         mount.is_some()
     });
     if containers.is_empty() {
         return None;
     }
-    let detail =
-        format!("{} must not set securityContext.procMount to {}", many("container", &containers), quoted(mounts));
+    let detail = format!(
+        "{} must not set securityContext.procMount to {}",
+        many("container", &containers),
+        quoted(mounts)
+    );
     violation("procMount", detail)
 }
 
@@ -329,28 +469,54 @@ fn se_linux(pod: &Pod<'_>, version: Version) -> Option<Violation> {
     let types = (!types.is_empty()).then(|| many("type", &types));
     let user = has_user.then(|| "user may not be set".to_owned());
     let role = has_role.then(|| "role may not be set".to_owned());
-    let what = types.into_iter().chain(user).chain(role).collect::<Vec<_>>().join("; ");
-    violation("seLinuxOptions", format!("{setters} set forbidden securityContext.seLinuxOptions: {what}"))
+    let what = types
+        .into_iter()
+        .chain(user)
+        .chain(role)
+        .collect::<Vec<_>>()
+        .join("; ");
+    violation(
+        "seLinuxOptions",
+        format!("{setters} set forbidden securityContext.seLinuxOptions: {what}"),
+    )
 }
 
 fn seccomp(pod: &Pod<'_>, version: Version) -> Option<Violation> {
-    if version >= Version::Minor(19) { bad_seccomp(pod) } else { old_seccomp(pod) }
+    if version >= Version::Minor(19) {
+        bad_seccomp(pod)
+    } else {
+        old_seccomp(pod)
+    }
 }
 
 /// Before version 1.19 annotations named the profiles.
 fn old_seccomp(pod: &Pod<'_>) -> Option<Violation> {
     let names: Vec<String> = std::iter::once("seccomp.security.alpha.kubernetes.io/pod".to_owned())
-        .chain(pod.containers().map(|c| format!("container.seccomp.security.alpha.kubernetes.io/{}", name(c))))
+        .chain(
+            pod.containers()
+                .map(|c| format!("container.seccomp.security.alpha.kubernetes.io/{}", name(c))),
+        )
         .collect();
-    let is_allowed =
-        |value: &str| matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/");
-    let bad = pod.annotations().filter(|(name, value)| names.contains(name) && !is_allowed(value));
-    let bad: BTreeSet<String> = bad.map(|(name, value)| format!("{name}={value:?}")).collect();
+    let is_allowed = |value: &str| {
+        matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/")
+    };
+    let bad = pod
+        .annotations()
+        .filter(|(name, value)| names.contains(name) && !is_allowed(value));
+    let bad: BTreeSet<String> = bad
+        .map(|(name, value)| format!("{name}={value:?}"))
+        .collect();
     if bad.is_empty() {
         return None;
     }
     let what = plural("annotation", "annotations", bad.len());
-    violation("seccompProfile", format!("forbidden {what} {}", bad.into_iter().collect::<Vec<_>>().join(", ")))
+    violation(
+        "seccompProfile",
+        format!(
+            "forbidden {what} {}",
+            bad.into_iter().collect::<Vec<_>>().join(", ")
+        ),
+    )
 }
 
 fn is_allowed_seccomp(profile: &Value) -> bool {
@@ -367,8 +533,17 @@ fn bad_seccomp(pod: &Pod<'_>) -> Option<Violation> {
         }
         is_bad
     });
-    let detail = || format!("{setters} must not set securityContext.seccompProfile.type to {}", quoted(values));
-    if setters.is_empty() { None } else { violation("seccompProfile", detail()) }
+    let detail = || {
+        format!(
+            "{setters} must not set securityContext.seccompProfile.type to {}",
+            quoted(values)
+        )
+    };
+    if setters.is_empty() {
+        None
+    } else {
+        violation("seccompProfile", detail())
+    }
 }
 
 fn restricted_seccomp(pod: &Pod<'_>, version: Version) -> Option<Violation> {
@@ -376,36 +551,57 @@ fn restricted_seccomp(pod: &Pod<'_>, version: Version) -> Option<Violation> {
         return None;
     }
     let of_pod = is_allowed_seccomp(&pod.spec["securityContext"]["seccompProfile"]);
-    let without = pod.names(|container| !of_pod && container["securityContext"]["seccompProfile"].is_null());
+    let without =
+        pod.names(|container| !of_pod && container["securityContext"]["seccompProfile"].is_null());
     let missing = || {
         let containers = many("container", &without);
         let allowed = "\"RuntimeDefault\" or \"Localhost\"";
-        let detail = format!("pod or {containers} must set securityContext.seccompProfile.type to {allowed}");
+        let detail = format!(
+            "pod or {containers} must set securityContext.seccompProfile.type to {allowed}"
+        );
         violation("seccompProfile", detail)
     };
     bad_seccomp(pod).or_else(|| if without.is_empty() { None } else { missing() })
 }
 
 fn sysctls(pod: &Pod<'_>, version: Version) -> Option<Violation> {
-    let is_allowed =
-        |name: &str| SAFE_SYSCTLS.iter().any(|(allowed, since)| *allowed == name && Version::Minor(*since) <= version);
-    let set = items(&pod.spec["securityContext"], "sysctls").iter().map(name);
+    let is_allowed = |name: &str| {
+        SAFE_SYSCTLS
+            .iter()
+            .any(|(allowed, since)| *allowed == name && Version::Minor(*since) <= version)
+    };
+    let set = items(&pod.spec["securityContext"], "sysctls")
+        .iter()
+        .map(name);
     let forbidden: Vec<&str> = set.filter(|name| !is_allowed(name)).collect();
-    if forbidden.is_empty() { None } else { violation("forbidden sysctls", forbidden.join(", ")) }
+    if forbidden.is_empty() {
+        None
+    } else {
+        violation("forbidden sysctls", forbidden.join(", "))
+    }
 }
 
 fn windows_host_process(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let setters = pod.setters(|context| context["windowsOptions"]["hostProcess"] == true);
-    let detail = || format!("{setters} must not set securityContext.windowsOptions.hostProcess=true");
-    if setters.is_empty() { None } else { violation("hostProcess", detail()) }
+    let detail =
+        || format!("{setters} must not set securityContext.windowsOptions.hostProcess=true");
+    if setters.is_empty() {
+        None
+    } else {
+        violation("hostProcess", detail())
+    }
 }
 
 fn privilege_escalation(pod: &Pod<'_>, version: Version) -> Option<Violation> {
-    let containers = pod.names(|container| container["securityContext"]["allowPrivilegeEscalation"] != false);
+    let containers =
+        pod.names(|container| container["securityContext"]["allowPrivilegeEscalation"] != false);
     if containers.is_empty() || pod.is_for_windows(version) {
         return None;
     }
-    let detail = format!("{} must set securityContext.allowPrivilegeEscalation=false", many("container", &containers));
+    let detail = format!(
+        "{} must set securityContext.allowPrivilegeEscalation=false",
+        many("container", &containers)
+    );
     violation("allowPrivilegeEscalation != false", detail)
 }
 
@@ -437,8 +633,19 @@ fn volumes(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let volumes: Vec<&str> = bad.iter().map(|(name, _)| *name).collect();
     let types: BTreeSet<&str> = bad.iter().map(|(_, source)| source.as_str()).collect();
     let uses = plural("uses", "use", volumes.len());
-    let what = plural("restricted volume type", "restricted volume types", types.len());
-    violation("restricted volume types", format!("{} {uses} {what} {}", many("volume", &volumes), quoted(types)))
+    let what = plural(
+        "restricted volume type",
+        "restricted volume types",
+        types.len(),
+    );
+    violation(
+        "restricted volume types",
+        format!(
+            "{} {uses} {what} {}",
+            many("volume", &volumes),
+            quoted(types)
+        ),
+    )
 }
 
 fn run_as_non_root(pod: &Pod<'_>, version: Version) -> Option<Violation> {
@@ -448,12 +655,25 @@ fn run_as_non_root(pod: &Pod<'_>, version: Version) -> Option<Violation> {
     }
     let setters = pod.setters(|context| context["runAsNonRoot"] == false);
     if !setters.is_empty() {
-        return violation(REASON, format!("{setters} must not set securityContext.runAsNonRoot=false"));
+        return violation(
+            REASON,
+            format!("{setters} must not set securityContext.runAsNonRoot=false"),
+        );
     }
     let of_pod = pod.spec["securityContext"]["runAsNonRoot"] == true;
-    let without = pod.names(|container| !of_pod && container["securityContext"]["runAsNonRoot"].is_null());
-    let detail = || format!("pod or {} must set securityContext.runAsNonRoot=true", many("container", &without));
-    if without.is_empty() { None } else { violation(REASON, detail()) }
+    let without =
+        pod.names(|container| !of_pod && container["securityContext"]["runAsNonRoot"].is_null());
+    let detail = || {
+        format!(
+            "pod or {} must set securityContext.runAsNonRoot=true",
+            many("container", &without)
+        )
+    };
+    if without.is_empty() {
+        None
+    } else {
+        violation(REASON, detail())
+    }
 }
 
 fn run_as_root(pod: &Pod<'_>, version: Version) -> Option<Violation> {
@@ -473,14 +693,18 @@ mod tests {
     #[track_caller]
     fn check(level: Level, version: Version, pod: &Value, expected: &[&str]) {
         let found = violations(LevelVersion { level, version }, &Pod::of(pod));
-        let found: Vec<String> = found.iter().map(|one| details(std::slice::from_ref(one))).collect();
+        let found: Vec<String> = found
+            .iter()
+            .map(|one| details(std::slice::from_ref(one)))
+            .collect();
         assert_eq!(found, expected);
     }
 
     /// A pod of two containers that holds to the level `restricted`, with changes at pointers.
     fn pod(changes: &[(&str, Value)]) -> Value {
         let context = json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
-        let container = |name: &str| json!({"name": name, "image": "i", "securityContext": context});
+        let container =
+            |name: &str| json!({"name": name, "image": "i", "securityContext": context});
         let own = json!({"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}});
         let spec = json!({"containers": [container("a"), container("b")], "securityContext": own});
         let mut pod = json!({"metadata": {"name": "p", "annotations": {}}, "spec": spec});
@@ -508,7 +732,12 @@ mod tests {
                  \"Localhost\")",
             ],
         );
-        check(Level::Privileged, Version::Latest, &pod(&[("/spec/hostPID", json!(true))]), &[]);
+        check(
+            Level::Privileged,
+            Version::Latest,
+            &pod(&[("/spec/hostPID", json!(true))]),
+            &[],
+        );
     }
 
     #[test]
@@ -518,31 +747,49 @@ mod tests {
         let cases: [(&[(&str, Value)], &str); 13] = [
             (
                 &[
-                    ("/spec/containers/0/securityContext/appArmorProfile", json!({"type": "Unconfined"})),
+                    (
+                        "/spec/containers/0/securityContext/appArmorProfile",
+                        json!({"type": "Unconfined"}),
+                    ),
                     ("/metadata/annotations", json!({beta: "unconfined"})),
                 ],
                 "forbidden AppArmor profiles (container \"a\" and annotation must not set AppArmor profile type to \"Unconfined\", \
                  \"container.apparmor.security.beta.kubernetes.io/a=\"unconfined\"\")",
             ),
             (
-                &[("/spec/containers/0/securityContext/capabilities/add", json!(["NET_RAW", "CHOWN", "BPF"]))],
+                &[(
+                    "/spec/containers/0/securityContext/capabilities/add",
+                    json!(["NET_RAW", "CHOWN", "BPF"]),
+                )],
                 "non-default capabilities (container \"a\" must not include \"BPF\", \"NET_RAW\" in \
                  securityContext.capabilities.add)",
             ),
             (
-                &[("/spec/hostNetwork", json!(true)), ("/spec/hostIPC", json!(true))],
+                &[
+                    ("/spec/hostNetwork", json!(true)),
+                    ("/spec/hostIPC", json!(true)),
+                ],
                 "host namespaces (hostNetwork=true, hostIPC=true)",
             ),
             (
-                &[("/spec/volumes", json!([{"name": "v", "hostPath": {"path": "/"}}]))],
+                &[(
+                    "/spec/volumes",
+                    json!([{"name": "v", "hostPath": {"path": "/"}}]),
+                )],
                 "hostPath volumes (volume \"v\")",
             ),
             (
-                &[("/spec/containers/0/ports", port(80)), ("/spec/containers/1/ports", port(443))],
+                &[
+                    ("/spec/containers/0/ports", port(80)),
+                    ("/spec/containers/1/ports", port(443)),
+                ],
                 "hostPort (containers \"a\", \"b\" use hostPorts 443, 80)",
             ),
             (
-                &[("/spec/containers/0/livenessProbe", json!({"httpGet": {"host": "10.0.0.1", "port": 80}}))],
+                &[(
+                    "/spec/containers/0/livenessProbe",
+                    json!({"httpGet": {"host": "10.0.0.1", "port": 80}}),
+                )],
                 "probe or lifecycle host (container \"a\" uses probe or lifecycle host \"10.0.0.1\")",
             ),
             (
@@ -550,29 +797,48 @@ mod tests {
                 "privileged (container \"a\" must not set securityContext.privileged=true)",
             ),
             (
-                &[("/spec/containers/0/securityContext/procMount", json!("Unmasked"))],
+                &[(
+                    "/spec/containers/0/securityContext/procMount",
+                    json!("Unmasked"),
+                )],
                 "procMount (container \"a\" must not set securityContext.procMount to \"Unmasked\")",
             ),
             (
-                &[("/spec/securityContext/seLinuxOptions", json!({"type": "spc_t", "user": "u"}))],
+                &[(
+                    "/spec/securityContext/seLinuxOptions",
+                    json!({"type": "spc_t", "user": "u"}),
+                )],
                 "seLinuxOptions (pod set forbidden securityContext.seLinuxOptions: type \"spc_t\"; user may not be set)",
             ),
             (
-                &[("/spec/securityContext/seccompProfile", json!({"type": "Unconfined"}))],
+                &[(
+                    "/spec/securityContext/seccompProfile",
+                    json!({"type": "Unconfined"}),
+                )],
                 "seccompProfile (pod must not set securityContext.seccompProfile.type to \"Unconfined\")",
             ),
             (
-                &[("/spec/securityContext/sysctls", json!([{"name": "kernel.msgmax"}]))],
+                &[(
+                    "/spec/securityContext/sysctls",
+                    json!([{"name": "kernel.msgmax"}]),
+                )],
                 "forbidden sysctls (kernel.msgmax)",
             ),
             (
-                &[("/spec/containers/0/securityContext/windowsOptions", json!({"hostProcess": true}))],
+                &[(
+                    "/spec/containers/0/securityContext/windowsOptions",
+                    json!({"hostProcess": true}),
+                )],
                 "hostProcess (container \"a\" must not set securityContext.windowsOptions.hostProcess=true)",
             ),
             (&[("/spec/securityContext/runAsUser", json!(0))], ""),
         ];
         for (changes, expected) in cases {
-            let expected: &[&str] = if expected.is_empty() { &[] } else { &[expected] };
+            let expected: &[&str] = if expected.is_empty() {
+                &[]
+            } else {
+                &[expected]
+            };
             check(Level::Baseline, Version::Latest, &pod(changes), expected);
         }
     }
@@ -582,12 +848,18 @@ mod tests {
         let nfs = json!([{"name": "v", "hostPath": {"path": "/"}}, {"name": "w", "nfs": {}}]);
         let context = "/spec/containers/0/securityContext";
         let changes = [
-            (format!("{context}/capabilities"), json!({"drop": ["ALL"], "add": ["NET_BIND_SERVICE", "CHOWN"]})),
+            (
+                format!("{context}/capabilities"),
+                json!({"drop": ["ALL"], "add": ["NET_BIND_SERVICE", "CHOWN"]}),
+            ),
             ("/spec/volumes".to_owned(), nfs),
             ("/spec/securityContext/runAsUser".to_owned(), json!(0)),
             (format!("{context}/runAsNonRoot"), json!(false)),
         ];
-        let changes: Vec<(&str, Value)> = changes.iter().map(|(at, value)| (at.as_str(), value.clone())).collect();
+        let changes: Vec<(&str, Value)> = changes
+            .iter()
+            .map(|(at, value)| (at.as_str(), value.clone()))
+            .collect();
         check(
             Level::Restricted,
             Version::Latest,
@@ -603,8 +875,16 @@ mod tests {
 
     #[test]
     fn a_version_has_the_rules_of_its_time() {
-        let rooted = pod(&[("/spec/hostUsers", json!(false)), ("/spec/securityContext/runAsUser", json!(0))]);
-        check(Level::Restricted, Version::Minor(34), &rooted, &["runAsUser=0 (pod must not set runAsUser=0)"]);
+        let rooted = pod(&[
+            ("/spec/hostUsers", json!(false)),
+            ("/spec/securityContext/runAsUser", json!(0)),
+        ]);
+        check(
+            Level::Restricted,
+            Version::Minor(34),
+            &rooted,
+            &["runAsUser=0 (pod must not set runAsUser=0)"],
+        );
         check(Level::Restricted, Version::Minor(35), &rooted, &[]);
         check(Level::Restricted, Version::Minor(22), &rooted, &[]);
         let name = "seccomp.security.alpha.kubernetes.io/pod";

@@ -50,26 +50,37 @@ impl Version {
             return Some(Self::Latest);
         }
         let minor = text.strip_prefix("v1.")?;
-        let is_number = minor.bytes().all(|byte| byte.is_ascii_digit()) && (minor == "0" || !minor.starts_with('0'));
+        let is_number = minor.bytes().all(|byte| byte.is_ascii_digit())
+            && (minor == "0" || !minor.starts_with('0'));
         minor.parse().ok().filter(|_| is_number).map(Self::Minor)
     }
 }
 
 impl Policy {
-    /// Reads labels. An invalid label counts as the strictest level to enforce, and as none to audit or to warn about.
+    /// Reads labels. An invalid label counts as the strictest level to enforce, and as none to
+    /// audit or to warn about.
     ///
     /// `default` is the level to enforce where the labels name none.
-    pub(super) fn of<'a>(default: Level, label: impl Fn(&str) -> Option<&'a str>) -> (Self, Vec<Cause>) {
+    pub(super) fn of<'a>(
+        default: Level,
+        label: impl Fn(&str) -> Option<&'a str>,
+    ) -> (Self, Vec<Cause>) {
         let mut causes = Causes::new();
         let labels = FieldPath::new("metadata").child("labels");
         let mut level = |mode: &str, fallback: Level| {
             let name = format!("pod-security.kubernetes.io/{mode}");
             let text = label(&name)?;
-            let level = text.parse::<Level>().inspect_err(|why| causes.invalid(&labels.key(&name), text, why));
+            let level = text
+                .parse::<Level>()
+                .inspect_err(|why| causes.invalid(&labels.key(&name), text, why));
             Some((level.unwrap_or(fallback), level.is_ok()))
         };
         let enforce = level("enforce", Level::Restricted).or(Some((default, true)));
-        let levels = [enforce, level("audit", Level::Privileged), level("warn", Level::Privileged)];
+        let levels = [
+            enforce,
+            level("audit", Level::Privileged),
+            level("warn", Level::Privileged),
+        ];
         let mut version = |mode: &str| {
             let name = format!("pod-security.kubernetes.io/{mode}-version");
             let text = label(&name)?;
@@ -88,11 +99,20 @@ impl Policy {
         let audit = standard(1);
         let mut warn = standard(2);
         // Enforcing a level implies warnings about templates that violate it.
-        if levels[2].is_none() && levels[0].is_some_and(|(level, is_valid)| is_valid && level > warn.level) {
+        if levels[2].is_none()
+            && levels[0].is_some_and(|(level, is_valid)| is_valid && level > warn.level)
+        {
             warn.level = enforce.level;
             warn.version = versions[2].unwrap_or(enforce.version);
         }
-        (Self { enforce, audit, warn }, in_order(causes.into_vec()))
+        (
+            Self {
+                enforce,
+                audit,
+                warn,
+            },
+            in_order(causes.into_vec()),
+        )
     }
 
     /// Whether nothing is asked of a pod, or of a template.
@@ -104,7 +124,11 @@ impl Policy {
 
 /// Kubernetes lists the causes by mode: its level, then its version.
 fn in_order(mut causes: Vec<Cause>) -> Vec<Cause> {
-    let mode = |cause: &Cause| ["/enforce", "/audit", "/warn"].iter().position(|mode| cause.field.contains(mode));
+    let mode = |cause: &Cause| {
+        ["/enforce", "/audit", "/warn"]
+            .iter()
+            .position(|mode| cause.field.contains(mode))
+    };
     causes.sort_by_key(mode);
     causes
 }
@@ -116,23 +140,39 @@ mod tests {
     fn read(labels: &[(&str, &str)]) -> (String, Vec<String>) {
         let find = |name: &str| {
             let short = name.strip_prefix("pod-security.kubernetes.io/").unwrap();
-            labels.iter().find(|(label, _)| *label == short).map(|(_, value)| *value)
+            labels
+                .iter()
+                .find(|(label, _)| *label == short)
+                .map(|(_, value)| *value)
         };
         let (policy, causes) = Policy::of(Level::Privileged, find);
         (
             format!("{} {} {}", policy.enforce, policy.audit, policy.warn),
-            causes.iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect(),
+            causes
+                .iter()
+                .map(|cause| format!("{}: {}", cause.field, cause.message))
+                .collect(),
         )
     }
 
     #[test]
     fn clients_are_warned_of_what_is_enforced_unless_another_level_is_named() {
         let policy = |labels: &[(&str, &str)]| read(labels).0;
-        assert_eq!(policy(&[]), "privileged:latest privileged:latest privileged:latest");
-        let enforce = ("enforce", "baseline");
-        assert_eq!(policy(&[enforce]), "baseline:latest privileged:latest baseline:latest");
         assert_eq!(
-            policy(&[enforce, ("enforce-version", "v1.20"), ("audit", "restricted")]),
+            policy(&[]),
+            "privileged:latest privileged:latest privileged:latest"
+        );
+        let enforce = ("enforce", "baseline");
+        assert_eq!(
+            policy(&[enforce]),
+            "baseline:latest privileged:latest baseline:latest"
+        );
+        assert_eq!(
+            policy(&[
+                enforce,
+                ("enforce-version", "v1.20"),
+                ("audit", "restricted")
+            ]),
             "baseline:v1.20 restricted:latest baseline:v1.20"
         );
         assert_eq!(
@@ -143,17 +183,32 @@ mod tests {
 
     #[test]
     fn labels_that_cannot_be_read_enforce_the_most_and_warn_of_nothing() {
-        let (policy, wrong) =
-            read(&[("enforce", "none"), ("enforce-version", "1.20"), ("warn", "x"), ("audit-version", "v1.01")]);
-        assert_eq!(policy, "restricted:latest privileged:latest privileged:latest");
+        let (policy, wrong) = read(&[
+            ("enforce", "none"),
+            ("enforce-version", "1.20"),
+            ("warn", "x"),
+            ("audit-version", "v1.01"),
+        ]);
+        assert_eq!(
+            policy,
+            "restricted:latest privileged:latest privileged:latest"
+        );
         let at = "metadata.labels[pod-security.kubernetes.io/";
         assert_eq!(
             wrong,
             [
-                format!("{at}enforce]: Invalid value: \"none\": must be one of privileged, baseline, restricted"),
-                format!("{at}enforce-version]: Invalid value: \"1.20\": must be \"latest\" or \"v1.x\""),
-                format!("{at}audit-version]: Invalid value: \"v1.01\": must be \"latest\" or \"v1.x\""),
-                format!("{at}warn]: Invalid value: \"x\": must be one of privileged, baseline, restricted"),
+                format!(
+                    "{at}enforce]: Invalid value: \"none\": must be one of privileged, baseline, restricted"
+                ),
+                format!(
+                    "{at}enforce-version]: Invalid value: \"1.20\": must be \"latest\" or \"v1.x\""
+                ),
+                format!(
+                    "{at}audit-version]: Invalid value: \"v1.01\": must be \"latest\" or \"v1.x\""
+                ),
+                format!(
+                    "{at}warn]: Invalid value: \"x\": must be one of privileged, baseline, restricted"
+                ),
             ]
         );
     }

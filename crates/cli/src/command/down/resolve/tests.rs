@@ -8,7 +8,8 @@ use super::*;
 use crate::args::{Args, Command};
 use crate::server_file::ServerLock;
 
-/// A cluster that has left its context in the kubeconfig. A name is also a directory and a host; `main` is the default directory.
+/// A cluster that has left its context in the kubeconfig. A name is also a directory and a host;
+/// `main` is the default directory.
 #[derive(Clone, Copy, Debug)]
 enum Cluster {
     Running(&'static str),
@@ -22,7 +23,8 @@ enum Cluster {
     /// It runs, and this user cannot read its directory.
     OfRoot(&'static str),
     Memory,
-    /// A cluster of another machine, whose kubeconfig was copied. Its directory there has this name.
+    /// A cluster of another machine, whose kubeconfig was copied. Its directory there has this
+    /// name.
     Copied(&'static str),
     /// The same for another member of the cluster that has this name here.
     CopiedPeer(&'static str),
@@ -32,7 +34,8 @@ enum Cluster {
 }
 
 use Cluster::{
-    Copied, CopiedMemory, CopiedPeer, Damaged, Memory, OfRoot, Printed, Running, Stopped, Switched, WithoutContext,
+    Copied, CopiedMemory, CopiedPeer, Damaged, Memory, OfRoot, Printed, Running, Stopped, Switched,
+    WithoutContext,
 };
 
 fn entry(host: &str, authority: &str) -> Entry {
@@ -48,14 +51,24 @@ fn entry(host: &str, authority: &str) -> Entry {
 fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
     let config = home.join("config");
     let write = |entry: &Entry, directory: Option<&str>| {
-        kubeconfig::write(&config, entry, &Owner::new(directory.map(|name| home.join(name)).as_deref()))
-            .unwrap()
-            .context
+        kubeconfig::write(
+            &config,
+            entry,
+            &Owner::new(directory.map(|name| home.join(name)).as_deref()),
+        )
+        .unwrap()
+        .context
     };
     let copy = |entry: &Entry, directory: Option<&str>| {
         let _ = fs::remove_file(&config);
         write(entry, directory);
-        fs::write(&config, fs::read_to_string(&config).unwrap().replace("boot=", "boot=other-")).unwrap();
+        fs::write(
+            &config,
+            fs::read_to_string(&config)
+                .unwrap()
+                .replace("boot=", "boot=other-"),
+        )
+        .unwrap();
     };
     match cluster {
         Running(name) | Stopped(name) | WithoutContext(name) | Switched(name) | Damaged(name) => {
@@ -64,9 +77,12 @@ fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
             fs::write(directory.join("ca.crt"), name).unwrap();
             fs::write(directory.join("admin.token"), "t").unwrap();
             let lock = ServerLock::take(&directory, &[entry(name, name).server]).unwrap();
-            let context = (!matches!(cluster, WithoutContext(_))).then(|| write(&entry(name, name), Some(name)));
+            let context = (!matches!(cluster, WithoutContext(_)))
+                .then(|| write(&entry(name, name), Some(name)));
             match cluster {
-                Switched(_) => kubeconfig::update(&config, &context.unwrap(), &entry("remote", name)).unwrap(),
+                Switched(_) => {
+                    kubeconfig::update(&config, &context.unwrap(), &entry("remote", name)).unwrap()
+                }
                 Damaged(_) => fs::write(server_file::path(&directory), "").unwrap(),
                 _ => {}
             }
@@ -87,15 +103,25 @@ fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
     None
 }
 
-/// The outcome of a command line, in which `~` is the home: the server that it stops and the directory that it deletes, or its error.
+/// The outcome of a command line, in which `~` is the home: the server that it stops and the
+/// directory that it deletes, or its error.
 fn outcome(home: &Path, line: &str) -> String {
     let home_text = home.to_str().unwrap();
     let line = format!("coracle down {line}").replace('~', home_text);
-    let Command::Down(down) = Args::parse_from(line.split_whitespace()).command else { unreachable!() };
+    let Command::Down(down) = Args::parse_from(line.split_whitespace()).command else {
+        unreachable!()
+    };
     let text = match resolve(&down, &home.join("config"), &home.join("main")) {
-        Ok(Target { data_dir, running, .. }) => {
-            let stops = running.map_or_else(|| "nothing".into(), |entry| entry.server.replace("https://", ""));
-            let deletes = data_dir.filter(|_| down.delete_data).map(|path| format!(", deletes {}", path.display()));
+        Ok(Target {
+            data_dir, running, ..
+        }) => {
+            let stops = running.map_or_else(
+                || "nothing".into(),
+                |entry| entry.server.replace("https://", ""),
+            );
+            let deletes = data_dir
+                .filter(|_| down.delete_data)
+                .map(|path| format!(", deletes {}", path.display()));
             format!("stops {stops}{}", deletes.unwrap_or_default())
         }
         Err(error) => format!("error: {error}"),
@@ -112,41 +138,101 @@ const CASES: &[(&[Cluster], &str, &str)] = &[
     (&[], "", "stops nothing"),
     (&[], FILE, "stops nothing"),
     (&[Running("main")], "", "stops main"),
-    (&[Running("main")], "--delete-data", "stops main, deletes ~/main"),
-    (&[Running("main")], "--delete-data --kubeconfig ~/config", "stops main, deletes ~/main"),
+    (
+        &[Running("main")],
+        "--delete-data",
+        "stops main, deletes ~/main",
+    ),
+    (
+        &[Running("main")],
+        "--delete-data --kubeconfig ~/config",
+        "stops main, deletes ~/main",
+    ),
     (&[Running("main")], "--data-dir ~/lab", "stops nothing"),
-    (&[Running("main")], "--context other", "error: ~/config has no context \"other\""),
-    (&[Stopped("main")], "--delete-data", "stops nothing, deletes ~/main"),
+    (
+        &[Running("main")],
+        "--context other",
+        "error: ~/config has no context \"other\"",
+    ),
+    (
+        &[Stopped("main")],
+        "--delete-data",
+        "stops nothing, deletes ~/main",
+    ),
     (&[WithoutContext("main")], "", "stops main"),
-    (&[WithoutContext("main")], "--delete-data --kubeconfig ~/config", "stops nothing"),
+    (
+        &[WithoutContext("main")],
+        "--delete-data --kubeconfig ~/config",
+        "stops nothing",
+    ),
     (&[Damaged("main")], "", "stops main"),
     (&[Switched("main")], FILE, "stops main"),
     (&[OfRoot("root")], "", "stops root"),
-    (&[OfRoot("root")], "--delete-data", "error: the cluster has its data in ~/root"),
+    (
+        &[OfRoot("root")],
+        "--delete-data",
+        "error: the cluster has its data in ~/root",
+    ),
     // Several clusters on this machine.
     (&[Stopped("main"), Running("lab")], "", "stops lab"),
-    (&[Stopped("main"), Running("lab")], "--delete-data", "error: the cluster has its data in ~/lab"),
-    (&[Stopped("main"), Running("lab")], "--delete-data --data-dir ~/main", "stops nothing, deletes ~/main"),
-    (&[WithoutContext("main"), Stopped("lab")], FILE, "stops nothing"),
+    (
+        &[Stopped("main"), Running("lab")],
+        "--delete-data",
+        "error: the cluster has its data in ~/lab",
+    ),
+    (
+        &[Stopped("main"), Running("lab")],
+        "--delete-data --data-dir ~/main",
+        "stops nothing, deletes ~/main",
+    ),
+    (
+        &[WithoutContext("main"), Stopped("lab")],
+        FILE,
+        "stops nothing",
+    ),
     (&[WithoutContext("main"), Running("lab")], FILE, "stops lab"),
     (&[Running("main"), Running("lab")], "", TWO),
     (&[Running("main"), Running("lab")], FILE, TWO),
-    (&[Running("main"), Running("lab")], "--data-dir ~/lab", "stops lab"),
+    (
+        &[Running("main"), Running("lab")],
+        "--data-dir ~/lab",
+        "stops lab",
+    ),
     (&[Running("main"), OfRoot("root")], "", TWO),
     (&[Memory], "", "stops memory"),
     (&[Running("main"), Memory], "", TWO),
-    (&[Running("main"), Memory], "--context coracle-memory", "stops memory"),
-    (&[Running("main"), Memory], "--context coracle-memory --delete-data", "stops memory"),
-    (&[Running("main"), Memory], "--context coracle", "stops main"),
+    (
+        &[Running("main"), Memory],
+        "--context coracle-memory",
+        "stops memory",
+    ),
+    (
+        &[Running("main"), Memory],
+        "--context coracle-memory --delete-data",
+        "stops memory",
+    ),
+    (
+        &[Running("main"), Memory],
+        "--context coracle",
+        "stops main",
+    ),
     (&[Stopped("main"), Memory], "", "stops memory"),
-    (&[Stopped("main"), Memory], "--delete-data", "error: the running cluster is in memory"),
+    (
+        &[Stopped("main"), Memory],
+        "--delete-data",
+        "error: the running cluster is in memory",
+    ),
     // Clusters of other machines.
     (&[Copied("main")], "", "stops nothing"),
     (&[Copied("main")], FILE, ELSEWHERE),
     (&[Copied("main")], "--context coracle", ELSEWHERE),
     (&[Running("main"), Copied("main")], "", "stops main"),
     (&[Running("main"), Copied("main")], FILE, ELSEWHERE),
-    (&[Stopped("main"), Copied("main")], "--delete-data --kubeconfig ~/config", ELSEWHERE),
+    (
+        &[Stopped("main"), Copied("main")],
+        "--delete-data --kubeconfig ~/config",
+        ELSEWHERE,
+    ),
     (&[Running("main"), CopiedPeer("main")], "", "stops main"),
     (&[Running("main"), CopiedPeer("main")], FILE, ELSEWHERE),
     (&[CopiedMemory], "", "stops nothing"),
@@ -160,9 +246,16 @@ fn down_takes_the_cluster_that_its_arguments_mean_or_none() {
     for (clusters, line, expected) in CASES {
         let folder = tempfile::tempdir().unwrap();
         let home = folder.path().canonicalize().unwrap();
-        let _locks: Vec<_> = clusters.iter().map(|cluster| make(&home, *cluster)).collect();
+        let _locks: Vec<_> = clusters
+            .iter()
+            .map(|cluster| make(&home, *cluster))
+            .collect();
         let found = outcome(&home, line);
-        let fits = if expected.starts_with("error: ") { found.starts_with(expected) } else { found == *expected };
+        let fits = if expected.starts_with("error: ") {
+            found.starts_with(expected)
+        } else {
+            found == *expected
+        };
         assert!(fits, "{clusters:?}, `down {line}`: {found}");
     }
 }
@@ -173,7 +266,9 @@ fn the_commands_that_a_refusal_offers_stop_one_cluster_each() {
     let home = folder.path().canonicalize().unwrap();
     let _locks = [Running("main"), Memory, Running("lab")].map(|cluster| make(&home, cluster));
     let refusal = outcome(&home, "");
-    let offered = refusal.split('`').filter_map(|part| part.strip_prefix("coracle down "));
+    let offered = refusal
+        .split('`')
+        .filter_map(|part| part.strip_prefix("coracle down "));
     let outcomes: Vec<String> = offered.map(|line| outcome(&home, line)).collect();
     assert_eq!(outcomes, ["stops memory", "stops lab", "stops main"]);
 }

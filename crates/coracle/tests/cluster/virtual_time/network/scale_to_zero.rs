@@ -18,7 +18,8 @@ fn web(idle: &str, task: &str) -> String {
 
 async fn expose(cluster: &Cluster, protocol: &str) {
     let spec = json!({"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 7000, "protocol": protocol}]});
-    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec});
+    let service =
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec});
     cluster.apply(&service.to_string()).await.unwrap();
 }
 
@@ -29,7 +30,11 @@ async fn replicas_after(cluster: &Cluster, seconds: u64) -> Value {
 
 async fn has_event(cluster: &Cluster, reason: &str) -> bool {
     let events = read(cluster, "/api/v1/namespaces/default/events").await;
-    events["items"].as_array().unwrap().iter().any(|event| event["reason"] == reason)
+    events["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .any(|event| event["reason"] == reason)
 }
 
 #[needs_wasm_targets]
@@ -37,19 +42,31 @@ async fn has_event(cluster: &Cluster, reason: &str) -> bool {
 async fn an_idle_deployment_stops_and_answers_a_guests_first_connection_or_datagram() {
     let cluster = cluster().await;
     for (protocol, server, client) in [("TCP", "serve", "ask"), ("UDP", "udp-serve", "udp-ask")] {
-        cluster.request(Request::new(Method::Delete, WEB, UserInfo::default())).await;
+        cluster
+            .request(Request::new(Method::Delete, WEB, UserInfo::default()))
+            .await;
         expose(&cluster, protocol).await;
         cluster.apply(&web("1m", server)).await.unwrap();
         assert_eq!(replicas_after(&cluster, 59).await, 2);
         assert_eq!(replicas_after(&cluster, 40).await, 0);
         for name in [format!("{client}-first"), format!("{client}-second")] {
             run(&cluster, &name, &[client, "web:80", "hello"], "Never").await;
-            assert!(said(&cluster, &name, "Succeeded").await.contains("heard \"hello\""));
-            assert_eq!(replicas_after(&cluster, 55).await, 2, "each call starts the idle time anew");
+            assert!(
+                said(&cluster, &name, "Succeeded")
+                    .await
+                    .contains("heard \"hello\"")
+            );
+            assert_eq!(
+                replicas_after(&cluster, 55).await,
+                2,
+                "each call starts the idle time anew"
+            );
         }
         assert_eq!(replicas_after(&cluster, 10).await, 0);
     }
-    assert!(has_event(&cluster, "ScaledToZero").await && has_event(&cluster, "ScaledFromZero").await);
+    assert!(
+        has_event(&cluster, "ScaledToZero").await && has_event(&cluster, "ScaledFromZero").await
+    );
     cluster.shutdown().await;
 }
 
@@ -57,8 +74,15 @@ async fn an_idle_deployment_stops_and_answers_a_guests_first_connection_or_datag
 async fn a_deployment_without_a_service_keeps_running_and_a_new_leader_takes_over() {
     let cluster = virtual_cluster().members(3).nodes(0).start().await.unwrap();
     for wrong in ["true", "0s", "-5m", "25h"] {
-        let error = cluster.apply(&web(wrong, "serve")).await.unwrap_err().to_string();
-        assert!(error.contains("must be a duration from 1s to 24h"), "{error}");
+        let error = cluster
+            .apply(&web(wrong, "serve"))
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("must be a duration from 1s to 24h"),
+            "{error}"
+        );
     }
     cluster.apply(&web("10s", "serve")).await.unwrap();
     assert_eq!(replicas_after(&cluster, 15).await, 2);

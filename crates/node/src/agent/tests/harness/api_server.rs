@@ -13,7 +13,10 @@ impl Harness {
         self.revision += 1;
         value["metadata"]["resourceVersion"] = json!(self.revision.to_string());
         self.objects.insert(key.clone(), value.clone());
-        self.tell(key.resource.clone(), WatchEvent::Modified(object(&key, value)));
+        self.tell(
+            key.resource.clone(),
+            WatchEvent::Modified(object(&key, value)),
+        );
     }
 
     fn tell(&mut self, resource: GroupResource, event: WatchEvent) {
@@ -25,25 +28,34 @@ impl Harness {
     }
 
     pub(super) fn remove(&mut self, key: &ObjectKey) {
-        let Some(value) = self.objects.remove(key) else { return };
+        let Some(value) = self.objects.remove(key) else {
+            return;
+        };
         self.revision += 1;
         let mut value = value;
         value["metadata"]["resourceVersion"] = json!(self.revision.to_string());
-        self.tell(key.resource.clone(), WatchEvent::Deleted(object(key, value)));
+        self.tell(
+            key.resource.clone(),
+            WatchEvent::Deleted(object(key, value)),
+        );
     }
 
     pub(super) fn serve(&mut self, request: &Request) -> Response {
         if !self.connected {
             return Response::text(503, Bytes::from_static(b"nobody is there"));
         }
-        let Body::Value(body) = &request.body else { panic!("{request:?} has no body") };
+        let Body::Value(body) = &request.body else {
+            panic!("{request:?} has no body")
+        };
         if request.path.ends_with("/token") {
             return self.give_token(&request.path, body);
         }
         let parts: Vec<&str> = request.path.split('/').collect();
         let key = match parts.as_slice() {
             ["", "api", "v1", "nodes", ..] => ObjectKey::new(NODES, "", "node-1"),
-            ["", "api", "v1", "namespaces", namespace, "pods", name, ..] => ObjectKey::new(PODS, namespace, name),
+            ["", "api", "v1", "namespaces", namespace, "pods", name, ..] => {
+                ObjectKey::new(PODS, namespace, name)
+            }
             _ => panic!("unexpected path {}", request.path),
         };
         if key.resource == NODES {
@@ -76,11 +88,14 @@ impl Harness {
                     }
                 }
                 let ready = condition(&known["status"], "Ready");
-                if key.resource == PODS && ready != before && (ready == "True" || before == "True") {
-                    self.readiness.push(format!("{} {} {ready}", self.age(), key.name));
+                if key.resource == PODS && ready != before && (ready == "True" || before == "True")
+                {
+                    self.readiness
+                        .push(format!("{} {} {ready}", self.age(), key.name));
                 }
                 if let Some(phase) = known["status"]["phase"].as_str() {
-                    self.last_phases.insert(key.name.to_string(), phase.to_owned());
+                    self.last_phases
+                        .insert(key.name.to_string(), phase.to_owned());
                 }
                 self.store(key.clone(), known);
             }
@@ -89,14 +104,21 @@ impl Harness {
     }
 
     fn give_token(&mut self, path: &str, body: &Value) -> Response {
-        assert_eq!(path, "/api/v1/namespaces/default/serviceaccounts/default/token");
+        assert_eq!(
+            path,
+            "/api/v1/namespaces/default/serviceaccounts/default/token"
+        );
         if let Some(why) = self.token_refusal {
             return coracle_api::Status::bad_request(why).into();
         }
         self.tokens += 1;
         let pod = &body["spec"]["boundObjectRef"]["name"];
         let seconds = &body["spec"]["expirationSeconds"];
-        let token = format!("token {} of {} for {seconds} s", self.tokens, pod.as_str().unwrap());
+        let token = format!(
+            "token {} of {} for {seconds} s",
+            self.tokens,
+            pod.as_str().unwrap()
+        );
         Response::json(201, json!({"status": {"token": token}}).to_string())
     }
 }
@@ -106,7 +128,10 @@ fn merge_conditions(stored: &mut Value, patch: &Value) {
     let stored = stored.as_array_mut().unwrap();
     for new in patch.as_array().unwrap() {
         match stored.iter_mut().find(|old| old["type"] == new["type"]) {
-            Some(old) => old.as_object_mut().unwrap().extend(new.as_object().unwrap().clone()),
+            Some(old) => old
+                .as_object_mut()
+                .unwrap()
+                .extend(new.as_object().unwrap().clone()),
             None => stored.push(new.clone()),
         }
     }

@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use coracle_runtime::{Connecting, ConnectingHttp, ContainerId, LogStream, Resolving, RuntimeEvent};
+use coracle_runtime::{
+    Connecting, ConnectingHttp, ContainerId, LogStream, Resolving, RuntimeEvent,
+};
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{Empty, StreamBody};
 use hyper::body::Incoming;
@@ -16,7 +18,8 @@ use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Servers that answer with the number of the connection and the version. The host's name and the path choose their behaviour.
+/// Servers that answer with the number of the connection and the version. The host's name and the
+/// path choose their behaviour.
 #[derive(Debug, Default)]
 struct Servers {
     opened: AtomicUsize,
@@ -42,44 +45,79 @@ impl RuntimeHost for Servers {
         let open = Arc::clone(&self.open);
         let answer = hyper::service::service_fn(move |request: Request<Incoming>| async move {
             let path = request.uri().path();
-            sleep(if path == "/late" { 5 * SECOND } else { Duration::ZERO }).await;
+            sleep(if path == "/late" {
+                5 * SECOND
+            } else {
+                Duration::ZERO
+            })
+            .await;
             let host = request.headers().get(header::HOST);
             let text = Bytes::from(format!("{number} {:?} {host:?}", request.version()));
-            let gap = if path == "/gap" { 5 * SECOND } else { Duration::ZERO };
-            let body = stream::iter([text]).chain(stream::once(sleep(gap)).map(|()| Bytes::from_static(b".")));
-            Ok::<_, Infallible>(Response::new(StreamBody::new(body.map(|text| Ok::<_, Infallible>(Frame::data(text))))))
+            let gap = if path == "/gap" {
+                5 * SECOND
+            } else {
+                Duration::ZERO
+            };
+            let body = stream::iter([text])
+                .chain(stream::once(sleep(gap)).map(|()| Bytes::from_static(b".")));
+            Ok::<_, Infallible>(Response::new(StreamBody::new(
+                body.map(|text| Ok::<_, Infallible>(Frame::data(text))),
+            )))
         });
         Box::pin(async move {
             match to.host.as_str() {
                 "slow" => sleep(5 * SECOND).await,
-                "stranger" => return Err(HttpConnectError::Certificate("unknown authority".into())),
+                "stranger" => {
+                    return Err(HttpConnectError::Certificate("unknown authority".into()));
+                }
                 _ => {}
             }
             let (near, far) = tokio::io::duplex(4_096);
             let is_dead = to.host == "dead-at-first" && number == 1;
             tokio::spawn(async move {
-                sleep(if is_dead { 10 * TIMEOUT } else { Duration::ZERO }).await;
+                sleep(if is_dead {
+                    10 * TIMEOUT
+                } else {
+                    Duration::ZERO
+                })
+                .await;
                 let server = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
                 let _open = open;
                 server.serve_connection(TokioIo::new(far), answer).await
             });
-            Ok(HttpConnection { stream: Box::pin(near.compat()), is_http2: is_tls, is_reusable: to.host != "service" })
+            Ok(HttpConnection {
+                stream: Box::pin(near.compat()),
+                is_http2: is_tls,
+                is_reusable: to.host != "service",
+            })
         })
     }
 }
 
 fn client(servers: &Arc<Servers>) -> HttpClient {
     let io = Spawner::on(&tokio::runtime::Handle::current());
-    HttpClient::new(Arc::clone(servers) as _, "pod".into(), OpenFiles::default(), io)
+    HttpClient::new(
+        Arc::clone(servers) as _,
+        "pod".into(),
+        OpenFiles::default(),
+        io,
+    )
 }
 
 async fn fetch(client: &HttpClient, uri: &str, options: RequestOptions) -> String {
     send(client, Request::get(uri), options).await
 }
 
-async fn send(client: &HttpClient, request: http::request::Builder, options: RequestOptions) -> String {
+async fn send(
+    client: &HttpClient,
+    request: http::request::Builder,
+    options: RequestOptions,
+) -> String {
     let body = Empty::new().map_err(Error::from).boxed_unsync();
-    let request = request.header(header::HOST, "as wasmtime sets it").body(body).unwrap();
+    let request = request
+        .header(header::HOST, "as wasmtime sets it")
+        .body(body)
+        .unwrap();
     let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
     let text = match client.send(request, options, permit).await {
         Ok(response) => match response.into_body().collect().await {
@@ -103,7 +141,10 @@ async fn a_client_reuses_its_own_connections_until_they_were_idle_for_long() {
     let one = client(&servers);
     let other = client(&servers);
     for _ in 0..2 {
-        assert_eq!(get(&one, "http://outside/").await, r#"1 HTTP/1.1 Some("outside")."#);
+        assert_eq!(
+            get(&one, "http://outside/").await,
+            r#"1 HTTP/1.1 Some("outside")."#
+        );
         assert_eq!(get(&one, "https://outside/").await, "2 HTTP/2.0 None.");
         assert_eq!(get(&other, "https://outside/").await, "3 HTTP/2.0 None.");
     }
@@ -140,7 +181,11 @@ async fn requests_to_many_hosts_leave_a_bounded_number_of_connections() {
     let client = client(&servers);
     for number in 0..3 * KEPT_MAX {
         let scheme = if number % 2 == 0 { "http" } else { "https" };
-        assert!(get(&client, &format!("{scheme}://host-{number}/")).await.ends_with('.'));
+        assert!(
+            get(&client, &format!("{scheme}://host-{number}/"))
+                .await
+                .ends_with('.')
+        );
         assert!(Arc::strong_count(&servers.open) - 1 <= KEPT_MAX);
     }
 }
@@ -148,13 +193,30 @@ async fn requests_to_many_hosts_leave_a_bounded_number_of_connections() {
 #[tokio::test(start_paused = true)]
 async fn each_timeout_bounds_its_own_part_of_a_request() {
     let client = client(&Arc::default());
-    let connect = RequestOptions { connect_timeout: Some(SECOND), ..RequestOptions::default() };
-    let first_byte = RequestOptions { first_byte_timeout: Some(SECOND), ..RequestOptions::default() };
-    let between_bytes = RequestOptions { between_bytes_timeout: Some(SECOND), ..RequestOptions::default() };
+    let connect = RequestOptions {
+        connect_timeout: Some(SECOND),
+        ..RequestOptions::default()
+    };
+    let first_byte = RequestOptions {
+        first_byte_timeout: Some(SECOND),
+        ..RequestOptions::default()
+    };
+    let between_bytes = RequestOptions {
+        between_bytes_timeout: Some(SECOND),
+        ..RequestOptions::default()
+    };
     let parts = [
         ("http://slow/", connect, "ConnectionTimeout None"),
-        ("http://outside/late", first_byte, "ConnectionReadTimeout None"),
-        ("http://outside/gap", between_bytes, "body: ConnectionReadTimeout"),
+        (
+            "http://outside/late",
+            first_byte,
+            "ConnectionReadTimeout None",
+        ),
+        (
+            "http://outside/gap",
+            between_bytes,
+            "body: ConnectionReadTimeout",
+        ),
     ];
     for (slow, _, error) in parts {
         for (bounded, options, _) in parts {
@@ -180,16 +242,32 @@ async fn a_dead_http2_connection_is_replaced_with_and_without_a_timeout_of_the_g
     for first_byte_timeout in [None, Some(SECOND)] {
         let client = client(&Arc::default());
         let began = Instant::now();
-        let options = RequestOptions { first_byte_timeout, ..RequestOptions::default() };
-        assert!(!fetch(&client, "https://dead-at-first/", options).await.ends_with('.'));
+        let options = RequestOptions {
+            first_byte_timeout,
+            ..RequestOptions::default()
+        };
+        assert!(
+            !fetch(&client, "https://dead-at-first/", options)
+                .await
+                .ends_with('.')
+        );
         assert!(began.elapsed() < 60 * SECOND, "{:?}", began.elapsed());
-        assert_eq!(fetch(&client, "https://dead-at-first/", options).await, "2 HTTP/2.0 None.");
+        assert_eq!(
+            fetch(&client, "https://dead-at-first/", options).await,
+            "2 HTTP/2.0 None."
+        );
     }
 }
 
 #[test]
 fn an_authority_with_a_user_or_an_impossible_port_has_no_destination() {
     let port = |uri: &str| destination(&uri.parse().unwrap()).map(|(to, _)| to.port);
-    assert_eq!(["https://a/", "http://[::1]/", "http://a:81/"].map(port), [Some(443), Some(80), Some(81)]);
-    assert_eq!(["https://a:65979/", "https://user:word@a/"].map(port), [None, None]);
+    assert_eq!(
+        ["https://a/", "http://[::1]/", "http://a:81/"].map(port),
+        [Some(443), Some(80), Some(81)]
+    );
+    assert_eq!(
+        ["https://a:65979/", "https://user:word@a/"].map(port),
+        [None, None]
+    );
 }

@@ -1,7 +1,8 @@
 //! The open files and directories of a core module, and the calls of WASI 0.1 that write to one.
 //!
-//! wasmtime does not tell which file a descriptor's number stands for. So this table follows each call that opens, closes or renumbers one.
-//! The functions with WASI's names take and return what wasmtime's do.
+//! wasmtime does not tell which file a descriptor's number stands for. So this table follows each
+//! call that opens, closes or renumbers one. The functions with WASI's names take and return what
+//! wasmtime's do.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,8 +42,16 @@ pub(super) struct Open {
 impl ModuleFiles {
     /// The table of a new instance, with its preopens in order.
     pub(crate) fn new(preopens: Vec<(Descriptor, Metered)>) -> Self {
-        let open = |(descriptor, metered)| Open { descriptor, metered, appends: false };
-        Self((FIRST_PREOPEN..).zip(preopens.into_iter().map(open)).collect())
+        let open = |(descriptor, metered)| Open {
+            descriptor,
+            metered,
+            appends: false,
+        };
+        Self(
+            (FIRST_PREOPEN..)
+                .zip(preopens.into_iter().map(open))
+                .collect(),
+        )
     }
 
     pub(super) fn insert(&mut self, fd: i32, open: Open) {
@@ -52,11 +61,18 @@ impl ModuleFiles {
     /// A path below a descriptor.
     pub(super) fn path(&self, fd: i32, path: String) -> Result<GuestPath, Error> {
         let open = self.0.get(&fd).ok_or(Errno::Badf)?;
-        Ok(open.metered.path(&open.descriptor, path).map_err(|_| Errno::Notdir)?)
+        Ok(open
+            .metered
+            .path(&open.descriptor, path)
+            .map_err(|_| Errno::Notdir)?)
     }
 }
 
-pub(crate) async fn fd_close(guest: &mut PodGuest, memory: &mut GuestMemory<'_>, fd: i32) -> wasmtime::Result<i32> {
+pub(crate) async fn fd_close(
+    guest: &mut PodGuest,
+    memory: &mut GuestMemory<'_>,
+    fd: i32,
+) -> wasmtime::Result<i32> {
     guest.module_files.0.remove(&fd);
     abi::fd_close(&mut guest.wasi, memory, fd).await
 }
@@ -99,7 +115,9 @@ pub(super) async fn fd_filestat_set_size(
     fd: i32,
     size: i64,
 ) -> wasmtime::Result<i32> {
-    let Some(open) = guest.module_files.0.get(&fd) else { return Ok(Errno::Badf as i32) };
+    let Some(open) = guest.module_files.0.get(&fd) else {
+        return Ok(Errno::Badf as i32);
+    };
     let writer = open.metered.writer(&open.descriptor);
     let resized = spawn_blocking(move || writer?.set_len(size as u64)).await;
     errno(resized.map_err(|error| error_of(guest, &error)))
@@ -118,8 +136,18 @@ pub(crate) async fn fd_write(
     }
     let call = async {
         let offset = guest.wasi.fd_tell(memory, fd.into())?;
-        let written = write(guest, memory, fd, GuestPtr::new((buffers as u32, count as u32)), offset).await?;
-        guest.wasi.fd_seek(memory, fd.into(), written.end as i64, Whence::Set).await?;
+        let written = write(
+            guest,
+            memory,
+            fd,
+            GuestPtr::new((buffers as u32, count as u32)),
+            offset,
+        )
+        .await?;
+        guest
+            .wasi
+            .fd_seek(memory, fd.into(), written.end as i64, Whence::Set)
+            .await?;
         Ok(memory.write(GuestPtr::new(out as u32), written.count)?)
     };
     errno(call.await)
@@ -137,7 +165,14 @@ pub(super) async fn fd_pwrite(
     if !guest.module_files.0.contains_key(&fd) {
         return abi::fd_pwrite(&mut guest.wasi, memory, fd, buffers, count, offset, out).await;
     }
-    let written = write(guest, memory, fd, GuestPtr::new((buffers as u32, count as u32)), offset as u64).await;
+    let written = write(
+        guest,
+        memory,
+        fd,
+        GuestPtr::new((buffers as u32, count as u32)),
+        offset as u64,
+    )
+    .await;
     errno(written.and_then(|written| Ok(memory.write(GuestPtr::new(out as u32), written.count)?)))
 }
 
@@ -148,7 +183,8 @@ struct Written {
     end: u64,
 }
 
-/// Writes the first buffer that is not empty, as wasmtime does. As on Linux, a descriptor that appends ignores the offset.
+/// Writes the first buffer that is not empty, as wasmtime does. As on Linux, a descriptor that
+/// appends ignores the offset.
 async fn write(
     guest: &mut PodGuest,
     memory: &mut GuestMemory<'_>,
@@ -158,15 +194,32 @@ async fn write(
 ) -> Result<Written, Error> {
     let open = guest.module_files.0.get(&fd).ok_or(Errno::Badf)?;
     let appends = open.appends;
-    let writer = open.metered.writer(&open.descriptor).map_err(|error| error_of(guest, &error))?;
-    let mut written = Written { count: 0, end: offset };
-    let Some(Ciovec { buf, buf_len }) = first_buffer(memory, buffers)? else { return Ok(written) };
+    let writer = open
+        .metered
+        .writer(&open.descriptor)
+        .map_err(|error| error_of(guest, &error))?;
+    let mut written = Written {
+        count: 0,
+        end: offset,
+    };
+    let Some(Ciovec { buf, buf_len }) = first_buffer(memory, buffers)? else {
+        return Ok(written);
+    };
     while written.count < buf_len {
         let length = (buf_len - written.count).min(CHUNK_BYTES_MAX);
         let bytes = memory.to_vec(buf.add(written.count)?.as_array(length))?;
-        let position = if appends { Position::End } else { Position::At(written.end) };
+        let position = if appends {
+            Position::End
+        } else {
+            Position::At(written.end)
+        };
         match write_chunk(writer.clone(), position, bytes).await {
-            Ok(end) => written = Written { count: written.count + length, end },
+            Ok(end) => {
+                written = Written {
+                    count: written.count + length,
+                    end,
+                }
+            }
             Err(error) if written.count == 0 => return Err(error_of(guest, &error)),
             // The guest gets the error when it writes the rest.
             Err(_) => break,
@@ -179,7 +232,10 @@ async fn write_chunk(writer: Writer, position: Position, bytes: Vec<u8>) -> io::
     spawn_blocking(move || writer.write_at(position, &bytes)).await
 }
 
-fn first_buffer(memory: &GuestMemory<'_>, buffers: GuestPtr<[Ciovec]>) -> Result<Option<Ciovec>, Error> {
+fn first_buffer(
+    memory: &GuestMemory<'_>,
+    buffers: GuestPtr<[Ciovec]>,
+) -> Result<Option<Ciovec>, Error> {
     for buffer in buffers.iter().take(BUFFERS_MAX) {
         let buffer = memory.read(buffer?)?;
         if buffer.buf_len > 0 {

@@ -6,13 +6,16 @@ use std::future::poll_fn;
 use std::net::Ipv4Addr;
 use std::task::{Context, Poll};
 
-use wasmtime_wasi::p1::types::{Errno, Error, Eventtype, Fdflags, Fdstat, Filestat, Filetype, Iovec, Rights, Sdflags};
+use wasmtime_wasi::p1::types::{
+    Errno, Error, Eventtype, Fdflags, Fdstat, Filestat, Filetype, Iovec, Rights, Sdflags,
+};
 use wiggle::{GuestMemory, GuestPtr};
 
 use crate::wasi::sockets::connection::{Reader, Writer};
 use crate::wasi::sockets::{Accepting, BUFFER, Family, Fault, GuestNetwork, TcpSocket};
 
-/// A listener's descriptor is this number plus its port. The bound on an instance's handles keeps files far below it.
+/// A listener's descriptor is this number plus its port. The bound on an instance's handles keeps
+/// files far below it.
 const LISTENERS: u32 = 100_000;
 /// The first descriptor of an accepted connection.
 const CONNECTIONS: u32 = 200_000;
@@ -56,7 +59,11 @@ fn errno_of(fault: Fault) -> Errno {
 fn listen(net: &GuestNetwork, port: u16) -> Result<Socket, Fault> {
     let mut tcp = TcpSocket::new(net, Family::V4)?;
     tcp.bind((Ipv4Addr::UNSPECIFIED, port).into())?;
-    Ok(Socket { role: Role::Listener(tcp.listen()?), flags: Fdflags::empty(), _tcp: tcp })
+    Ok(Socket {
+        role: Role::Listener(tcp.listen()?),
+        flags: Fdflags::empty(),
+        _tcp: tcp,
+    })
 }
 
 /// Waits for an operation, or fails with `EAGAIN` on a socket that does not block.
@@ -84,7 +91,12 @@ impl Descriptors {
 
     /// Gives a connection the lowest free descriptor.
     fn insert(&mut self, connection: Socket) -> u32 {
-        let taken = self.0.range(CONNECTIONS..).zip(CONNECTIONS..).take_while(|((fd, _), next)| *fd == next).count();
+        let taken = self
+            .0
+            .range(CONNECTIONS..)
+            .zip(CONNECTIONS..)
+            .take_while(|((fd, _), next)| *fd == next)
+            .count();
         let fd = CONNECTIONS + taken as u32;
         self.0.insert(fd, connection);
         fd
@@ -109,7 +121,8 @@ impl Descriptors {
     }
 }
 
-/// A guest's call about one socket. The methods have WASI's names and raw arguments; `out` is the address of the result.
+/// A guest's call about one socket. The methods have WASI's names and raw arguments; `out` is the
+/// address of the result.
 pub(super) struct Call<'a> {
     pub(super) open: &'a mut Descriptors,
     pub(super) net: &'a GuestNetwork,
@@ -124,7 +137,11 @@ impl Call<'_> {
 
     fn connection(&mut self) -> Result<(&mut Reader, &mut Writer, Fdflags), Errno> {
         match self.socket()? {
-            Socket { role: Role::Connection(reader, writer), flags, .. } => Ok((reader, writer, *flags)),
+            Socket {
+                role: Role::Connection(reader, writer),
+                flags,
+                ..
+            } => Ok((reader, writer, *flags)),
             _ => Err(Errno::Notconn),
         }
     }
@@ -135,7 +152,10 @@ impl Call<'_> {
             return Err(Errno::Inval.into());
         }
         let list = pointer::<Iovec>(list).as_array(count as u32);
-        let mut buffers = list.iter().map(|at| self.memory.read(at?)).collect::<Result<Vec<_>, _>>()?;
+        let mut buffers = list
+            .iter()
+            .map(|at| self.memory.read(at?))
+            .collect::<Result<Vec<_>, _>>()?;
         buffers.retain(|buffer| buffer.buf_len > 0);
         Ok(buffers)
     }
@@ -155,7 +175,12 @@ impl Call<'_> {
             | Rights::SOCK_SHUTDOWN;
         let fs_filetype = Filetype::SocketStream;
         let fs_flags = self.socket()?.flags;
-        let stat = Fdstat { fs_filetype, fs_flags, fs_rights_base: rights, fs_rights_inheriting: rights };
+        let stat = Fdstat {
+            fs_filetype,
+            fs_flags,
+            fs_rights_base: rights,
+            fs_rights_inheriting: rights,
+        };
         Ok(self.memory.write(pointer(out), stat)?)
     }
 
@@ -168,7 +193,16 @@ impl Call<'_> {
         self.socket()?;
         let filetype = Filetype::SocketStream;
         let ino = self.fd.into();
-        let stat = Filestat { dev: 0, ino, filetype, nlink: 1, size: 0, atim: 0, mtim: 0, ctim: 0 };
+        let stat = Filestat {
+            dev: 0,
+            ino,
+            filetype,
+            nlink: 1,
+            size: 0,
+            atim: 0,
+            mtim: 0,
+            ctim: 0,
+        };
         Ok(self.memory.write(pointer(out), stat)?)
     }
 
@@ -191,7 +225,9 @@ impl Call<'_> {
         'buffers: for Iovec { buf, buf_len } in self.buffers(list, count)? {
             for start in (0..buf_len).step_by(BUFFER) {
                 let length = (buf_len - start).min(BUFFER as u32);
-                let Some(sum) = written.checked_add(length) else { break 'buffers };
+                let Some(sum) = written.checked_add(length) else {
+                    break 'buffers;
+                };
                 let bytes = self.memory.to_vec(buf.add(start)?.as_array(length))?;
                 let (_, writer, flags) = self.connection()?;
                 let idle = attempt(flags, |cx| writer.poll_idle(cx)).await;
@@ -207,12 +243,24 @@ impl Call<'_> {
 
     pub(super) async fn sock_accept(&mut self, flags: i32, out: i32) -> Result<(), Error> {
         let flags = Fdflags::try_from(flags)?;
-        let Socket { role: Role::Listener(queue), flags: own, .. } = self.socket()? else {
+        let Socket {
+            role: Role::Listener(queue),
+            flags: own,
+            ..
+        } = self.socket()?
+        else {
             return Err(Errno::Inval.into());
         };
         let mut tcp = attempt(*own, |cx| queue.poll_accept(cx)).await?;
-        let role = Role::Connection(tcp.take_reader().map_err(errno_of)?, tcp.take_writer().map_err(errno_of)?);
-        let fd = self.open.insert(Socket { role, flags, _tcp: tcp });
+        let role = Role::Connection(
+            tcp.take_reader().map_err(errno_of)?,
+            tcp.take_writer().map_err(errno_of)?,
+        );
+        let fd = self.open.insert(Socket {
+            role,
+            flags,
+            _tcp: tcp,
+        });
         Ok(self.memory.write(pointer(out), fd)?)
     }
 
@@ -233,7 +281,13 @@ impl Call<'_> {
     }
 
     /// WASI defines no flags for sending.
-    pub(super) async fn sock_send(&mut self, list: i32, count: i32, _flags: i32, out: i32) -> Result<(), Error> {
+    pub(super) async fn sock_send(
+        &mut self,
+        list: i32,
+        count: i32,
+        _flags: i32,
+        out: i32,
+    ) -> Result<(), Error> {
         self.fd_write(list, count, out).await
     }
 

@@ -81,7 +81,9 @@ impl OutputStream for Out {
     fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
         let mut writer = self.lock();
         if bytes.len() > writer.room().map_err(failed)? {
-            return Err(StreamError::Trap(wasmtime::Error::msg("the guest writes more than it may at once")));
+            return Err(StreamError::Trap(wasmtime::Error::msg(
+                "the guest writes more than it may at once",
+            )));
         }
         writer.write(bytes).map_err(failed)
     }
@@ -102,6 +104,8 @@ impl Pollable for Out {
         'life: 'future,
         Self: 'future,
     {
-        Box::pin(std::future::poll_fn(|cx| self.lock().poll_idle(cx).map(drop)))
+        Box::pin(std::future::poll_fn(|cx| {
+            self.lock().poll_idle(cx).map(drop)
+        }))
     }
 }

@@ -6,7 +6,8 @@ use wasmtime::component::Resource;
 use wasmtime_wasi::p2::bindings::sockets::network::{ErrorCode, IpAddressFamily, IpSocketAddress};
 use wasmtime_wasi::p2::bindings::sockets::{tcp, tcp_create_socket};
 use wasmtime_wasi::p2::{
-    DynInputStream, DynOutputStream, DynPollable, Network, Pollable, SocketResult, TcpSocket as Handle, subscribe,
+    DynInputStream, DynOutputStream, DynPollable, Network, Pollable, SocketResult,
+    TcpSocket as Handle, subscribe,
 };
 
 use super::streams::{In, Out};
@@ -30,7 +31,12 @@ enum Underway {
 
 impl Socket {
     fn new(socket: TcpSocket) -> Self {
-        Self { tcp: socket, underway: None, accepting: None, ways: None }
+        Self {
+            tcp: socket,
+            underway: None,
+            accepting: None,
+            ways: None,
+        }
     }
 
     fn begin(&mut self, operation: Underway) -> SocketResult<()> {
@@ -68,10 +74,12 @@ impl Pollable for Socket {
         'life: 'future,
         Self: 'future,
     {
-        Box::pin(std::future::poll_fn(|cx| match (self.underway, &mut self.accepting) {
-            (Some(Underway::Connect), _) => self.tcp.poll_connected(cx).map(drop),
-            (None, Some(accepting)) => accepting.poll_arrived(cx),
-            _ => Poll::Ready(()),
+        Box::pin(std::future::poll_fn(|cx| {
+            match (self.underway, &mut self.accepting) {
+                (Some(Underway::Connect), _) => self.tcp.poll_connected(cx).map(drop),
+                (None, Some(accepting)) => accepting.poll_arrived(cx),
+                _ => Poll::Ready(()),
+            }
         }))
     }
 }
@@ -84,7 +92,11 @@ impl Sockets<'_> {
 
 /// A number of nanoseconds or of tries, which has to be one.
 fn positive<T: Default + PartialEq>(value: T) -> SocketResult<T> {
-    if value == T::default() { Err(ErrorCode::InvalidArgument.into()) } else { Ok(value) }
+    if value == T::default() {
+        Err(ErrorCode::InvalidArgument.into())
+    } else {
+        Ok(value)
+    }
 }
 
 impl tcp_create_socket::Host for Sockets<'_> {
@@ -144,7 +156,10 @@ impl tcp::HostTcpSocket for Sockets<'_> {
         connected?;
         let (from, to) = socket.ways()?;
         let parent = own::<_, Socket>(&this);
-        Ok((self.table.push_child(from, &parent)?, self.table.push_child(to, &parent)?))
+        Ok((
+            self.table.push_child(from, &parent)?,
+            self.table.push_child(to, &parent)?,
+        ))
     }
 
     async fn start_listen(&mut self, this: Resource<Handle>) -> SocketResult<()> {
@@ -162,8 +177,16 @@ impl tcp::HostTcpSocket for Sockets<'_> {
     fn accept(
         &mut self,
         this: Resource<Handle>,
-    ) -> SocketResult<(Resource<Handle>, Resource<DynInputStream>, Resource<DynOutputStream>)> {
-        let accepting = self.tcp(&this)?.accepting.as_mut().ok_or(Fault::InvalidState)?;
+    ) -> SocketResult<(
+        Resource<Handle>,
+        Resource<DynInputStream>,
+        Resource<DynOutputStream>,
+    )> {
+        let accepting = self
+            .tcp(&this)?
+            .accepting
+            .as_mut()
+            .ok_or(Fault::InvalidState)?;
         let Poll::Ready(accepted) = now(|cx| accepting.poll_accept(cx)) else {
             return Err(ErrorCode::WouldBlock.into());
         };

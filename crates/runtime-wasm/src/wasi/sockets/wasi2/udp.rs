@@ -10,7 +10,9 @@ use wasmtime_wasi::p2::bindings::sockets::udp::{
     IncomingDatagram, IncomingDatagramStream, OutgoingDatagram, OutgoingDatagramStream, {self},
 };
 use wasmtime_wasi::p2::bindings::sockets::udp_create_socket;
-use wasmtime_wasi::p2::{DynPollable, Network, Pollable, SocketError, SocketResult, UdpSocket as Handle, subscribe};
+use wasmtime_wasi::p2::{
+    DynPollable, Network, Pollable, SocketError, SocketResult, UdpSocket as Handle, subscribe,
+};
 
 use super::{Waiting, family, family_of, handle, now, own, taken, told};
 use crate::wasi::sockets::{Family, Fault, Inbox, Port, Sockets, UdpSocket};
@@ -52,7 +54,10 @@ impl Pollable for In {
         Self: 'future,
     {
         Box::pin(std::future::poll_fn(|cx| {
-            self.inbox.lock().unwrap_or_else(PoisonError::into_inner).poll_arrived(cx, self.only)
+            self.inbox
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .poll_arrived(cx, self.only)
         }))
     }
 }
@@ -77,7 +82,10 @@ impl Sockets<'_> {
 impl udp_create_socket::Host for Sockets<'_> {
     async fn create_udp_socket(&mut self, kind: IpAddressFamily) -> SocketResult<Resource<Handle>> {
         let socket = UdpSocket::new(self.net, family(kind))?;
-        Ok(handle(&self.table.push(Socket { socket, binding: false })?))
+        Ok(handle(&self.table.push(Socket {
+            socket,
+            binding: false,
+        })?))
     }
 }
 
@@ -112,10 +120,19 @@ impl udp::HostUdpSocket for Sockets<'_> {
         &mut self,
         this: Resource<Handle>,
         remote_address: Option<IpSocketAddress>,
-    ) -> SocketResult<(Resource<IncomingDatagramStream>, Resource<OutgoingDatagramStream>)> {
+    ) -> SocketResult<(
+        Resource<IncomingDatagramStream>,
+        Resource<OutgoingDatagramStream>,
+    )> {
         let parent = own::<_, Socket>(&this);
-        if self.table.iter_children(&parent)?.any(|child| child.is::<In>() || child.is::<Out>()) {
-            return Err(SocketError::trap(wasmtime::Error::msg("the socket's streams are not dropped yet")));
+        if self
+            .table
+            .iter_children(&parent)?
+            .any(|child| child.is::<In>() || child.is::<Out>())
+        {
+            return Err(SocketError::trap(wasmtime::Error::msg(
+                "the socket's streams are not dropped yet",
+            )));
         }
         let socket = &mut self.udp(&this)?.socket;
         let inbox = socket.inbox()?;
@@ -124,8 +141,22 @@ impl udp::HostUdpSocket for Sockets<'_> {
         let to = socket.remote();
         let family = socket.family;
         let only = to.map(|to| SocketAddr::new(to.ip(), to.port()));
-        let from = self.table.push_child(In { inbox, only, family }, &parent)?;
-        let to = self.table.push_child(Out { port, to, permitted: 0 }, &parent)?;
+        let from = self.table.push_child(
+            In {
+                inbox,
+                only,
+                family,
+            },
+            &parent,
+        )?;
+        let to = self.table.push_child(
+            Out {
+                port,
+                to,
+                permitted: 0,
+            },
+            &parent,
+        )?;
         Ok((handle(&from), handle(&to)))
     }
 
@@ -138,7 +169,9 @@ impl udp::HostUdpSocket for Sockets<'_> {
     }
 
     fn address_family(&mut self, this: Resource<Handle>) -> wasmtime::Result<IpAddressFamily> {
-        Ok(family_of(self.table.get::<Socket>(&own(&this))?.socket.family))
+        Ok(family_of(
+            self.table.get::<Socket>(&own(&this))?.socket.family,
+        ))
     }
 
     fn unicast_hop_limit(&mut self, this: Resource<Handle>) -> SocketResult<u8> {
@@ -197,14 +230,22 @@ impl udp::HostIncomingDatagramStream for Sockets<'_> {
         let mut inbox = stream.inbox.lock().unwrap_or_else(PoisonError::into_inner);
         let mut received = Vec::new();
         while (received.len() as u64) < max_results.min(AT_ONCE) {
-            let Poll::Ready((bytes, from)) = now(|cx| inbox.poll_receive(cx, stream.only)) else { break };
+            let Poll::Ready((bytes, from)) = now(|cx| inbox.poll_receive(cx, stream.only)) else {
+                break;
+            };
             let remote_address = stream.family.show(from).into();
-            received.push(IncomingDatagram { data: bytes.into(), remote_address });
+            received.push(IncomingDatagram {
+                data: bytes.into(),
+                remote_address,
+            });
         }
         Ok(received)
     }
 
-    fn subscribe(&mut self, this: Resource<IncomingDatagramStream>) -> wasmtime::Result<Resource<DynPollable>> {
+    fn subscribe(
+        &mut self,
+        this: Resource<IncomingDatagramStream>,
+    ) -> wasmtime::Result<Resource<DynPollable>> {
         subscribe::<In>(self.table, own(&this))
     }
 
@@ -220,13 +261,23 @@ impl udp::HostOutgoingDatagramStream for Sockets<'_> {
         Ok(AT_ONCE)
     }
 
-    fn send(&mut self, this: Resource<OutgoingDatagramStream>, datagrams: Vec<OutgoingDatagram>) -> SocketResult<u64> {
+    fn send(
+        &mut self,
+        this: Resource<OutgoingDatagramStream>,
+        datagrams: Vec<OutgoingDatagram>,
+    ) -> SocketResult<u64> {
         let stream: &mut Out = self.table.get_mut(&own(&this))?;
         if datagrams.len() as u64 > std::mem::take(&mut stream.permitted) && !datagrams.is_empty() {
-            return Err(SocketError::trap(wasmtime::Error::msg("the guest sends more than it may at once")));
+            return Err(SocketError::trap(wasmtime::Error::msg(
+                "the guest sends more than it may at once",
+            )));
         }
         let mut sent = 0;
-        for OutgoingDatagram { data, remote_address } in datagrams {
+        for OutgoingDatagram {
+            data,
+            remote_address,
+        } in datagrams
+        {
             let named = remote_address.map(SocketAddr::from);
             let to = match (named, stream.to) {
                 (Some(named), Some(to)) if named != to => Err(Fault::InvalidArgument),
@@ -242,7 +293,10 @@ impl udp::HostOutgoingDatagramStream for Sockets<'_> {
         Ok(sent)
     }
 
-    fn subscribe(&mut self, this: Resource<OutgoingDatagramStream>) -> wasmtime::Result<Resource<DynPollable>> {
+    fn subscribe(
+        &mut self,
+        this: Resource<OutgoingDatagramStream>,
+    ) -> wasmtime::Result<Resource<DynPollable>> {
         subscribe::<Out>(self.table, own(&this))
     }
 

@@ -7,12 +7,13 @@ use std::task::{Context, Poll};
 
 use tokio::sync::oneshot;
 use wasmtime::component::{
-    Access, Accessor, Destination, FutureReader, Resource, Source, StreamConsumer, StreamProducer, StreamReader,
-    StreamResult,
+    Access, Accessor, Destination, FutureReader, Resource, Source, StreamConsumer, StreamProducer,
+    StreamReader, StreamResult,
 };
 use wasmtime::{AsContextMut as _, StoreContextMut};
 use wasmtime_wasi::p3::bindings::sockets::types::{
-    Duration, ErrorCode, HostTcpSocket, HostTcpSocketWithStore, IpAddressFamily, IpSocketAddress, TcpSocket as Handle,
+    Duration, ErrorCode, HostTcpSocket, HostTcpSocketWithStore, IpAddressFamily, IpSocketAddress,
+    TcpSocket as Handle,
 };
 use wasmtime_wasi::p3::sockets::SocketResult;
 
@@ -34,7 +35,11 @@ struct Arriving<T> {
 
 /// Stays pending unless the guest cancels its call.
 fn unless_taken_back(finish: bool) -> Poll<wasmtime::Result<StreamResult>> {
-    if finish { Poll::Ready(Ok(StreamResult::Cancelled)) } else { Poll::Pending }
+    if finish {
+        Poll::Ready(Ok(StreamResult::Cancelled))
+    } else {
+        Poll::Pending
+    }
 }
 
 impl<T: 'static> StreamProducer<T> for Arriving<T> {
@@ -62,7 +67,8 @@ impl<T: 'static> StreamProducer<T> for Arriving<T> {
                     destination.set_buffer(Some(whole(&sockets.table.push(socket)?)));
                     return Poll::Ready(Ok(StreamResult::Completed));
                 }
-                // A stream of sockets cannot say that there are too many: the new client is turned away.
+                // A stream of sockets cannot say that there are too many: the new client is turned
+                // away.
                 Poll::Ready(Err(_)) => self.accepting.refuse(),
                 Poll::Pending => return unless_taken_back(finish),
             }
@@ -101,7 +107,9 @@ impl<T: 'static> StreamProducer<T> for Incoming {
         destination: Destination<'a, Self::Item, Self::Buffer>,
         finish: bool,
     ) -> Poll<wasmtime::Result<StreamResult>> {
-        let Some((reader, _)) = &mut self.0 else { return Poll::Ready(Ok(StreamResult::Dropped)) };
+        let Some((reader, _)) = &mut self.0 else {
+            return Poll::Ready(Ok(StreamResult::Dropped));
+        };
         if destination.remaining(store.as_context_mut()) == Some(0) {
             return match reader.poll_fill(cx) {
                 Poll::Ready(()) => Poll::Ready(Ok(StreamResult::Completed)),
@@ -152,7 +160,9 @@ impl<T: 'static> StreamConsumer<T> for Outgoing {
         source: Source<'_, Self::Item>,
         finish: bool,
     ) -> Poll<wasmtime::Result<StreamResult>> {
-        let Some((writer, _)) = &mut self.0 else { return Poll::Ready(Ok(StreamResult::Dropped)) };
+        let Some((writer, _)) = &mut self.0 else {
+            return Poll::Ready(Ok(StreamResult::Dropped));
+        };
         let mut source = source.as_direct(store);
         let bytes = source.remaining();
         if bytes.is_empty() {
@@ -178,8 +188,14 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
         socket: Resource<Handle>,
         remote_address: IpSocketAddress,
     ) -> SocketResult<()> {
-        store
-            .with(|mut access| SocketResult::Ok(access.get().stream(&socket)?.start_connect(remote_address.into())?))?;
+        store.with(|mut access| {
+            SocketResult::Ok(
+                access
+                    .get()
+                    .stream(&socket)?
+                    .start_connect(remote_address.into())?,
+            )
+        })?;
         poll_fn(|cx| {
             store.with(|mut access| match access.get().stream(&socket) {
                 Ok(socket) => socket.poll_connected(cx).map_err(Into::into),
@@ -209,7 +225,11 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
         socket: Resource<Handle>,
         mut data: StreamReader<u8>,
     ) -> wasmtime::Result<FutureReader<Result<(), ErrorCode>>> {
-        let writer = store.get().table.get_mut::<TcpSocket>(&own(&socket))?.take_writer();
+        let writer = store
+            .get()
+            .table
+            .get_mut::<TcpSocket>(&own(&socket))?
+            .take_writer();
         match writer {
             Ok(writer) => {
                 let (told, result) = oneshot::channel();
@@ -227,14 +247,21 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
         mut store: Access<'_, T, Self>,
         socket: Resource<Handle>,
     ) -> wasmtime::Result<(StreamReader<u8>, FutureReader<Result<(), ErrorCode>>)> {
-        let reader = store.get().table.get_mut::<TcpSocket>(&own(&socket))?.take_reader();
+        let reader = store
+            .get()
+            .table
+            .get_mut::<TcpSocket>(&own(&socket))?
+            .take_reader();
         match reader {
             Ok(reader) => {
                 let (told, result) = oneshot::channel();
                 let stream = StreamReader::new(&mut store, Incoming(Some((reader, told))))?;
                 Ok((stream, FutureReader::new(&mut store, result)?))
             }
-            Err(fault) => Ok((StreamReader::new(&mut store, iter::empty())?, failed(&mut store, fault)?)),
+            Err(fault) => Ok((
+                StreamReader::new(&mut store, iter::empty())?,
+                failed(&mut store, fault)?,
+            )),
         }
     }
 }
@@ -243,16 +270,27 @@ fn failed<T: 'static>(
     store: &mut Access<'_, T, HasSockets>,
     fault: Fault,
 ) -> wasmtime::Result<FutureReader<Result<(), ErrorCode>>> {
-    FutureReader::new(store, async move { Ok::<_, wasmtime::Error>(Err(code(fault))) })
+    FutureReader::new(
+        store,
+        async move { Ok::<_, wasmtime::Error>(Err(code(fault))) },
+    )
 }
 
 /// A number that has to be one.
 fn positive<N: Default + PartialEq>(value: N) -> SocketResult<N> {
-    if value == N::default() { Err(ErrorCode::InvalidArgument.into()) } else { Ok(value) }
+    if value == N::default() {
+        Err(ErrorCode::InvalidArgument.into())
+    } else {
+        Ok(value)
+    }
 }
 
 impl HostTcpSocket for Sockets<'_> {
-    async fn bind(&mut self, socket: Resource<Handle>, local_address: IpSocketAddress) -> SocketResult<()> {
+    async fn bind(
+        &mut self,
+        socket: Resource<Handle>,
+        local_address: IpSocketAddress,
+    ) -> SocketResult<()> {
         Ok(self.stream(&socket)?.bind(local_address.into())?)
     }
 
@@ -273,11 +311,20 @@ impl HostTcpSocket for Sockets<'_> {
         Ok(self.table.get::<TcpSocket>(&own(&socket))?.is_listening())
     }
 
-    fn get_address_family(&mut self, socket: Resource<Handle>) -> wasmtime::Result<IpAddressFamily> {
-        Ok(family_of(self.table.get::<TcpSocket>(&own(&socket))?.family))
+    fn get_address_family(
+        &mut self,
+        socket: Resource<Handle>,
+    ) -> wasmtime::Result<IpAddressFamily> {
+        Ok(family_of(
+            self.table.get::<TcpSocket>(&own(&socket))?.family,
+        ))
     }
 
-    fn set_listen_backlog_size(&mut self, socket: Resource<Handle>, value: u64) -> SocketResult<()> {
+    fn set_listen_backlog_size(
+        &mut self,
+        socket: Resource<Handle>,
+        value: u64,
+    ) -> SocketResult<()> {
         Ok(self.stream(&socket)?.set_backlog(value)?)
     }
 
@@ -285,7 +332,11 @@ impl HostTcpSocket for Sockets<'_> {
         Ok(self.stream(&socket)?.options.keep_alive)
     }
 
-    fn set_keep_alive_enabled(&mut self, socket: Resource<Handle>, value: bool) -> SocketResult<()> {
+    fn set_keep_alive_enabled(
+        &mut self,
+        socket: Resource<Handle>,
+        value: bool,
+    ) -> SocketResult<()> {
         self.stream(&socket)?.options.keep_alive = value;
         Ok(())
     }
@@ -294,7 +345,11 @@ impl HostTcpSocket for Sockets<'_> {
         Ok(self.stream(&socket)?.options.idle)
     }
 
-    fn set_keep_alive_idle_time(&mut self, socket: Resource<Handle>, value: Duration) -> SocketResult<()> {
+    fn set_keep_alive_idle_time(
+        &mut self,
+        socket: Resource<Handle>,
+        value: Duration,
+    ) -> SocketResult<()> {
         self.stream(&socket)?.options.idle = positive(value)?;
         Ok(())
     }
@@ -303,7 +358,11 @@ impl HostTcpSocket for Sockets<'_> {
         Ok(self.stream(&socket)?.options.interval)
     }
 
-    fn set_keep_alive_interval(&mut self, socket: Resource<Handle>, value: Duration) -> SocketResult<()> {
+    fn set_keep_alive_interval(
+        &mut self,
+        socket: Resource<Handle>,
+        value: Duration,
+    ) -> SocketResult<()> {
         self.stream(&socket)?.options.interval = positive(value)?;
         Ok(())
     }
@@ -330,7 +389,11 @@ impl HostTcpSocket for Sockets<'_> {
         Ok(self.stream(&socket)?.options.receive_buffer)
     }
 
-    fn set_receive_buffer_size(&mut self, socket: Resource<Handle>, value: u64) -> SocketResult<()> {
+    fn set_receive_buffer_size(
+        &mut self,
+        socket: Resource<Handle>,
+        value: u64,
+    ) -> SocketResult<()> {
         self.stream(&socket)?.options.receive_buffer = positive(value)?;
         Ok(())
     }

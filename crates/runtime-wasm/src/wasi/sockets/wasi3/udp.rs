@@ -6,7 +6,8 @@ use std::sync::PoisonError;
 
 use wasmtime::component::{Accessor, Resource};
 use wasmtime_wasi::p3::bindings::sockets::types::{
-    ErrorCode, HostUdpSocket, HostUdpSocketWithStore, IpAddressFamily, IpSocketAddress, UdpSocket as Handle,
+    ErrorCode, HostUdpSocket, HostUdpSocketWithStore, IpAddressFamily, IpSocketAddress,
+    UdpSocket as Handle,
 };
 use wasmtime_wasi::p3::sockets::SocketResult;
 
@@ -38,25 +39,43 @@ impl<T: Send> HostUdpSocketWithStore<T> for HasSockets {
         })
     }
 
-    async fn receive(store: &Accessor<T, Self>, socket: Resource<Handle>) -> SocketResult<(Vec<u8>, IpSocketAddress)> {
+    async fn receive(
+        store: &Accessor<T, Self>,
+        socket: Resource<Handle>,
+    ) -> SocketResult<(Vec<u8>, IpSocketAddress)> {
         let (inbox, only, kind) = store.with(|mut access| {
             let mut here = access.get();
             let socket = here.datagrams(&socket)?;
-            let only = socket.remote().map(|to| SocketAddr::new(to.ip(), to.port()));
+            let only = socket
+                .remote()
+                .map(|to| SocketAddr::new(to.ip(), to.port()));
             SocketResult::Ok((socket.inbox()?, only, socket.family))
         })?;
-        let (bytes, from) =
-            poll_fn(|cx| inbox.lock().unwrap_or_else(PoisonError::into_inner).poll_receive(cx, only)).await;
+        let (bytes, from) = poll_fn(|cx| {
+            inbox
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .poll_receive(cx, only)
+        })
+        .await;
         Ok((bytes.into(), kind.show(from).into()))
     }
 }
 
 impl HostUdpSocket for Sockets<'_> {
-    async fn bind(&mut self, socket: Resource<Handle>, local_address: IpSocketAddress) -> SocketResult<()> {
+    async fn bind(
+        &mut self,
+        socket: Resource<Handle>,
+        local_address: IpSocketAddress,
+    ) -> SocketResult<()> {
         Ok(self.datagrams(&socket)?.bind(local_address.into())?)
     }
 
-    async fn connect(&mut self, socket: Resource<Handle>, remote_address: IpSocketAddress) -> SocketResult<()> {
+    async fn connect(
+        &mut self,
+        socket: Resource<Handle>,
+        remote_address: IpSocketAddress,
+    ) -> SocketResult<()> {
         let socket = self.datagrams(&socket)?;
         socket.connect(Some(remote_address.into()))?;
         Ok(socket.bind_anywhere()?)
@@ -78,11 +97,20 @@ impl HostUdpSocket for Sockets<'_> {
     }
 
     fn get_remote_address(&mut self, socket: Resource<Handle>) -> SocketResult<IpSocketAddress> {
-        Ok(self.datagrams(&socket)?.remote().ok_or(Fault::InvalidState)?.into())
+        Ok(self
+            .datagrams(&socket)?
+            .remote()
+            .ok_or(Fault::InvalidState)?
+            .into())
     }
 
-    fn get_address_family(&mut self, socket: Resource<Handle>) -> wasmtime::Result<IpAddressFamily> {
-        Ok(family_of(self.table.get::<UdpSocket>(&own(&socket))?.family))
+    fn get_address_family(
+        &mut self,
+        socket: Resource<Handle>,
+    ) -> wasmtime::Result<IpAddressFamily> {
+        Ok(family_of(
+            self.table.get::<UdpSocket>(&own(&socket))?.family,
+        ))
     }
 
     fn get_unicast_hop_limit(&mut self, socket: Resource<Handle>) -> SocketResult<u8> {
@@ -101,7 +129,11 @@ impl HostUdpSocket for Sockets<'_> {
         Ok(self.datagrams(&socket)?.receive_buffer)
     }
 
-    fn set_receive_buffer_size(&mut self, socket: Resource<Handle>, value: u64) -> SocketResult<()> {
+    fn set_receive_buffer_size(
+        &mut self,
+        socket: Resource<Handle>,
+        value: u64,
+    ) -> SocketResult<()> {
         if value == 0 {
             return Err(ErrorCode::InvalidArgument.into());
         }
