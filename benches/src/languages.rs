@@ -169,9 +169,9 @@ impl Node {
         while enough - too_little > 64 << 10 {
             let limit = too_little.midpoint(enough);
             if self.starts(&format!("limit-{limit}"), limit).await? {
-                enough = limit
+                enough = limit;
             } else {
-                too_little = limit
+                too_little = limit;
             }
         }
         report.figure(

@@ -403,7 +403,7 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
     let mut machines = Machines::up();
     let here = json!({"nodeName": "host-2", "restartPolicy": "Never"});
     machines.on(2, |member| {
-        member.create_pod("here", "coracle.dev/examples/web:v1", here)
+        member.create_pod("here", "coracle.dev/examples/web:v1", here);
     });
     let has_log = |machines: &Machines| {
         eventually("the log of a pod of this machine is shown", || {

@@ -218,7 +218,7 @@ fn a_program_in_python_is_a_pod() {
     // The path of the interfaces names their version.
     let inputs = format!("{arguments:?}{PYTHON}");
     python_component("job", &inputs, &cluster.path("python.wasm"), || {
-        build(cluster.directory(), &arguments)
+        build(cluster.directory(), &arguments);
     });
     run(&cluster, "python", "Succeeded");
     assert_eq!(

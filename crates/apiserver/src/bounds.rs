@@ -110,7 +110,7 @@ pub(crate) fn admit(
         ("", "podtemplates") => check_pod("template.spec", check),
         ("batch", "cronjobs") => check_pod("spec.jobTemplate.spec.template.spec", check),
         ("apps" | "batch", _) | ("", "replicationcontrollers") => {
-            check_pod("spec.template.spec", check)
+            check_pod("spec.template.spec", check);
         }
         ("", "services") => {
             check(&["spec"], SERVICE);
@@ -122,13 +122,13 @@ pub(crate) fn admit(
             check(&["status"], &[("hard", 1_000), ("used", 1_000)]);
         }
         ("", "persistentvolumeclaims" | "persistentvolumes") => {
-            check(&["spec"], &[("accessModes", 64)])
+            check(&["spec"], &[("accessModes", 64)]);
         }
         ("autoscaling", _) => check(&["spec"], AUTOSCALER),
         ("networking.k8s.io", "ingresses") => check(&["spec"], INGRESS),
         ("resource.k8s.io", "resourceclaims") => check_claim("spec", object, old, &mut causes),
         ("resource.k8s.io", "resourceclaimtemplates") => {
-            check_claim("spec.spec", object, old, &mut causes)
+            check_claim("spec.spec", object, old, &mut causes);
         }
         _ => {}
     }

@@ -27,9 +27,9 @@ impl Change {
     /// Fills in the defaults of an object that this change has made.
     pub(crate) fn default(self, rules: &coracle_kinds::rules::Rules, object: &mut Value) {
         if matches!(self, Self::Apply) {
-            rules.default_applied(object)
+            rules.default_applied(object);
         } else {
-            rules.default(object)
+            rules.default(object);
         }
     }
 }

@@ -146,7 +146,7 @@ fn quoted(text: &str, prefix: usize) -> Result<(Class, usize), usize> {
             [b'\r', b'\n', ..] => {}
             [b'\r', ..] => value.push(b'\n'),
             [b'\\', ..] if !is_raw => {
-                at += escape(&text[at + 1..], is_bytes, &mut value).ok_or(at + 2)?
+                at += escape(&text[at + 1..], is_bytes, &mut value).ok_or(at + 2)?;
             }
             [byte, ..] => value.push(byte),
         }

@@ -270,7 +270,7 @@ impl Lock {
                     });
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-                    std::thread::sleep(LOCK_INTERVAL)
+                    std::thread::sleep(LOCK_INTERVAL);
                 }
                 Err(error) => return Err(error).with_context(what),
             }

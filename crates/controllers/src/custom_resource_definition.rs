@@ -157,7 +157,7 @@ fn accept<'a>(
     taken.extend(own);
     let mut conditions = items(&definition.status, "conditions").to_vec();
     let mut set = |name, status, reason, message: &str| {
-        set_condition(&mut conditions, name, status, reason, message, now)
+        set_condition(&mut conditions, name, status, reason, message, now);
     };
     if let Some((reason, message)) = conflict {
         set("NamesAccepted", "False", reason, &message);

@@ -187,7 +187,7 @@ impl Brain {
             Input::Heartbeat(node) => {
                 self.api
                     .heartbeats
-                    .note(self.plane.view(), node, self.clock.now().wall)
+                    .note(self.plane.view(), node, self.clock.now().wall);
             }
             Input::Peer(_, coracle_engine::PeerMessage::Heartbeat { nodes }) => {
                 for node in nodes {
@@ -372,7 +372,7 @@ impl Brain {
                 let brain = self.api.replica.brain.clone();
                 self.requests.spawn(async move {
                     let encoded = tokio::task::spawn_blocking(move || {
-                        disk.save(index, view.snapshot().into())
+                        disk.save(index, view.snapshot().into());
                     })
                     .await;
                     if encoded.is_ok() {

@@ -420,7 +420,7 @@ mod tests {
         let (brain, mut inbox) = inbox::Inbox::open();
         let (replica, _) = Replica::new(Clock::system(), brain, CancellationToken::new());
         let (proposed, ()) = tokio::join!(replica.propose(Transaction::default()), async {
-            drop(inbox.recv().await)
+            drop(inbox.recv().await);
         });
         let status = proposed.expect_err("the brain has ended");
         assert_eq!(status.code, 504);

@@ -79,7 +79,7 @@ mod tests {
     async fn a_task_that_a_defect_ends_is_reported_and_one_that_is_done_is_not() {
         let mut told = Vec::new();
         watched("the node", async { panic!("a defect") }, |why| {
-            told.push(why)
+            told.push(why);
         })
         .await;
         watched("the node", async {}, |why| told.push(why)).await;

@@ -280,7 +280,7 @@ impl Worker {
                     Ok(reply) => break reply,
                     Err(Unanswered::Lost(why)) => return Err(unknown(&why)),
                     Err(Unanswered::NotSent(why)) => {
-                        tracing::debug!(why, "a call waits for a full member")
+                        tracing::debug!(why, "a call waits for a full member");
                     }
                 }
             }

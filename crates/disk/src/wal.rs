@@ -167,10 +167,10 @@ impl Wal {
         let also_ended = told.clone();
         let also_timed = timed.clone();
         let writer = thread("coracle-wal", ended, move || {
-            run(&writer, &mut log, &to_write, &timed, &told)
+            run(&writer, &mut log, &to_write, &timed, &told);
         })?;
         let saver = thread("coracle-snapshots", also_ended, move || {
-            save(&saver, &to_save, &also_timed, &saved)
+            save(&saver, &to_save, &also_timed, &saved);
         })?;
         Ok(Self {
             directory,
@@ -553,10 +553,10 @@ impl Writer<'_> {
                 tracing::error!(%path, "the disk is full and the log's reserve is used up; make room on that disk");
             }
             (100, _) => {
-                tracing::warn!(%path, "the disk is full, so the member refuses most writes; deletions work")
+                tracing::warn!(%path, "the disk is full, so the member refuses most writes; deletions work");
             }
             (_, 100) => {
-                tracing::warn!(%path, "the disk has room again, and the member accepts all writes")
+                tracing::warn!(%path, "the disk has room again, and the member accepts all writes");
             }
             _ => {}
         }

@@ -369,7 +369,7 @@ impl ControlPlane {
             Input::Tick => self.step_raft(now, raft::Input::Tick, out),
             Input::Peer(from, message) => self.hear(now, from, message, out),
             Input::Unreachable(member) => {
-                self.step_raft(now, raft::Input::Unreachable(member), out)
+                self.step_raft(now, raft::Input::Unreachable(member), out);
             }
             Input::Gone(member) => self.step_raft(now, raft::Input::Gone(member), out),
             Input::LinksChanged => self.step_raft(now, raft::Input::LinksChanged, out),
@@ -384,7 +384,7 @@ impl ControlPlane {
                 self.coming = None;
             }
             Input::SnapshotSent(to, complete) => {
-                self.step_raft(now, raft::Input::SnapshotSent(to, complete), out)
+                self.step_raft(now, raft::Input::SnapshotSent(to, complete), out);
             }
             Input::Persisted(id) => self.step_raft(now, raft::Input::Persisted(id), out),
             Input::Reserve(percent) => self.note_reserve(now, Reserve(percent), out),
@@ -455,7 +455,7 @@ impl ControlPlane {
         }
         match message {
             PeerMessage::Raft(message) => {
-                self.step_raft(now, raft::Input::Message(from, message), out)
+                self.step_raft(now, raft::Input::Message(from, message), out);
             }
             PeerMessage::Forward {
                 term,
@@ -475,7 +475,7 @@ impl ControlPlane {
             PeerMessage::Declined { boot, numbers } => self.forwards.declined(boot, numbers),
             PeerMessage::Heartbeat { nodes } => self.heartbeats(now, &nodes),
             PeerMessage::TransferLead(to) => {
-                self.step_raft(now, raft::Input::TransferLead(to), out)
+                self.step_raft(now, raft::Input::TransferLead(to), out);
             }
             PeerMessage::Removed => out.push(Output::Removed),
         }
@@ -530,7 +530,7 @@ impl ControlPlane {
                 });
             }
             raft::Output::SendSnapshot { to, message, mark } => {
-                out.push(Output::SendSnapshot { to, message, mark })
+                out.push(Output::SendSnapshot { to, message, mark });
             }
             raft::Output::SnapshotWanted => self.snapshot_wanted = true,
             raft::Output::Install { mark, membership } => self.install(mark, membership, out),
@@ -766,7 +766,7 @@ impl ControlPlane {
         match step {
             None => {}
             Some(autopilot::Step::TransferLead(to)) => {
-                self.step_raft(now, raft::Input::TransferLead(to), out)
+                self.step_raft(now, raft::Input::TransferLead(to), out);
             }
             Some(autopilot::Step::Change(change)) => {
                 tracing::info!(?change, "the members change");

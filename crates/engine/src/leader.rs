@@ -533,7 +533,7 @@ impl Leader {
         match flight.origin {
             Origin::Controller(work) => self.manager.finished(now, work, results),
             Origin::Scheduler(scheduled) => {
-                self.land_decision(*scheduled, results, flight.begun, now)
+                self.land_decision(*scheduled, results, flight.begun, now);
             }
             Origin::Bootstrap(missing) => {
                 for status in results.into_iter().flatten().filter_map(Result::err) {

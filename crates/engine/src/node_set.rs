@@ -210,7 +210,7 @@ impl NodeSet {
                 }
             }
             NodeSetInput::Agent(node, input) if self.nodes.contains_key(&node) => {
-                self.step_agent(&node, input)
+                self.step_agent(&node, input);
             }
             NodeSetInput::Agent(node, input @ Input::Runtime(_))
                 if self.early.len() < EARLY_MAX =>
@@ -218,7 +218,7 @@ impl NodeSet {
                 self.early.push((node, input));
             }
             NodeSetInput::Agent(node, _) => {
-                tracing::debug!(%node, "an input for an unknown node is dropped")
+                tracing::debug!(%node, "an input for an unknown node is dropped");
             }
             NodeSetInput::Answer(node, NodeRequest(Requester::Agent(id)), response) => {
                 self.adoption.requests = self.adoption.requests.saturating_sub(1);

@@ -65,7 +65,7 @@ pub fn inspect(binary: &[u8]) -> Result<Inspection, String> {
     for payload in Parser::new(0).parse_all(binary) {
         match payload.map_err(failed)? {
             Payload::Version { encoding, .. } if depth == 0 => {
-                component = encoding == wasmparser::Encoding::Component
+                component = encoding == wasmparser::Encoding::Component;
             }
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,
             Payload::End(_) => depth = depth.saturating_sub(1),

@@ -680,7 +680,7 @@ mod tests {
         let store = ImageStore::open(None, None).unwrap();
         store
             .import_with("web", MODULE, |image| {
-                assert!(store.contents(&image.digest).unwrap().is_unique())
+                assert!(store.contents(&image.digest).unwrap().is_unique());
             })
             .unwrap();
     }

@@ -118,7 +118,7 @@ pub(crate) fn check_client_config(config: &Value, path: &FieldPath, causes: &mut
     match (config["url"].as_str(), &config["service"]) {
         (Some(url), Value::Null) => check_url(url, &path.child("url"), causes),
         (None, service @ Value::Object(_)) => {
-            check_service(service, &path.child("service"), causes)
+            check_service(service, &path.child("service"), causes);
         }
         _ => causes.required(path, "exactly one of url or service is required"),
     }

@@ -94,7 +94,7 @@ impl Conditions {
                 Ok(Ok(_)) => {}
                 Ok(Err(error @ coracle_cel::Error::OutOfBudget)) => return Err(error.to_string()),
                 Ok(Err(error)) => {
-                    errors.push(format!("expression '{source}' resulted in error: {error}"))
+                    errors.push(format!("expression '{source}' resulted in error: {error}"));
                 }
                 Err(why) => errors.push(format!("compilation error: {why}")),
             }

@@ -41,9 +41,9 @@ pub(crate) fn default_spec(spec: &mut Value) {
     for field in ["overhead", "resources"] {
         if let Some(list) = present_mut(spec, field) {
             if field == "overhead" {
-                round_list(list)
+                round_list(list);
             } else {
-                round_resources(list)
+                round_resources(list);
             }
         }
     }

@@ -259,18 +259,18 @@ impl NodeAgent {
                 self.node.runtime_health(runtime, result, &mut context);
             }
             Input::Runtime(RuntimeEvent::ImageImports(imports)) => {
-                self.node.image_imports(&imports, &mut context)
+                self.node.image_imports(&imports, &mut context);
             }
             Input::Runtime(event) => {
                 match &event {
                     RuntimeEvent::StorageMeasured { pod, used } => {
-                        self.eviction.storage_measured(pod, used)
+                        self.eviction.storage_measured(pod, used);
                     }
                     RuntimeEvent::ClaimsMeasured { pod, used } => {
-                        self.eviction.claims_measured(pod, used)
+                        self.eviction.claims_measured(pod, used);
                     }
                     RuntimeEvent::ImageReady { pull, result, .. } => {
-                        self.node.pulled(*pull, result, &mut context)
+                        self.node.pulled(*pull, result, &mut context);
                     }
                     _ => {}
                 }
@@ -345,7 +345,7 @@ impl NodeAgent {
                 self.something_happened(now);
             }
             Purpose::RegisterNode | Purpose::NodeStatus => {
-                self.node.answered(response, &mut context)
+                self.node.answered(response, &mut context);
             }
         }
     }

@@ -341,7 +341,7 @@ impl NodeReport {
             Registration::Found => self.update_labels(context),
             Registration::Done if was_silent => self.advance_return(ready, must_wait, context),
             Registration::Done if self.acknowledged != Some(ready) => {
-                self.send_status(ready, context)
+                self.send_status(ready, context);
             }
             Registration::Done => {}
         }
@@ -452,7 +452,7 @@ impl NodeReport {
                 context,
                 reason,
                 format!("Node {name} status is now: {reason}"),
-            )
+            );
         };
         let was = |kind: &str| self.observed.get(kind).map(|(status, _)| status.as_str());
         for (.., [.., reason]) in self

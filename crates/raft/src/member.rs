@@ -261,7 +261,7 @@ impl Member {
                 }
             }
             Input::SnapshotSaved { index, term } => {
-                self.snapshot_saved(SnapshotMark { index, term })
+                self.snapshot_saved(SnapshotMark { index, term });
             }
         }
         self.pin_election_timeout();

@@ -318,7 +318,7 @@ impl PodWorker {
             match self.remove_all(&docker).await {
                 Ok(()) => break docker,
                 Err(error) => {
-                    tracing::warn!(pod = %self.uid, error, "a pod's containers are not removed yet")
+                    tracing::warn!(pod = %self.uid, error, "a pod's containers are not removed yet");
                 }
             }
             pause().await;
@@ -562,7 +562,7 @@ impl PodWorker {
             self.shared.tell(RuntimeEvent::ContainerStarted {
                 id: id.clone(),
                 result,
-            })
+            });
         };
         let failed = |why: String| started(Err(ContainerError::Run(why)));
         let Some(tracked) = self
@@ -624,7 +624,7 @@ impl PodWorker {
                 watch::ended(&self.shared, &docker, id, None);
             }
             Err(error) => {
-                tracing::warn!(container = %id, error = sentence(&error), "a signal was not sent")
+                tracing::warn!(container = %id, error = sentence(&error), "a signal was not sent");
             }
         }
     }

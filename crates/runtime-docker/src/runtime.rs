@@ -496,7 +496,7 @@ async fn connect_for(
                 return dialed(address, std::future::ready(Err(error))).await;
             }
             Err(error) => {
-                tracing::debug!(%client, %to, %error, "a container does not see its client's address")
+                tracing::debug!(%client, %to, %error, "a container does not see its client's address");
             }
         }
     }
@@ -614,14 +614,14 @@ impl Runtime for DockerRuntime {
                 shared.tell(RuntimeEvent::Probed { id, result });
             }),
             RuntimeCommand::CreateSandbox(ref sandbox) => {
-                self.dispatch(sandbox.pod.clone(), command)
+                self.dispatch(sandbox.pod.clone(), command);
             }
             RuntimeCommand::RemoveSandbox(ref pod)
             | RuntimeCommand::WriteVolume { ref pod, .. } => {
                 self.dispatch(pod.clone(), command);
             }
             RuntimeCommand::CreateContainer(ref spec) => {
-                self.dispatch(spec.id.pod.clone(), command)
+                self.dispatch(spec.id.pod.clone(), command);
             }
             RuntimeCommand::StartContainer(ref id)
             | RuntimeCommand::ResizeContainer(ref id, _)

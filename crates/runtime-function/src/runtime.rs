@@ -243,7 +243,7 @@ impl FunctionRuntime {
                     host.event(RuntimeEvent::Probed {
                         id,
                         result: probing.await,
-                    })
+                    });
                 }));
             }
             (RuntimeCommand::CreateSandbox(Sandbox { pod, .. }), _) => {

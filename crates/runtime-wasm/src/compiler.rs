@@ -269,8 +269,8 @@ impl Compiler {
                     *delay = Some(Delay::Memory {
                         needed: step.memory,
                         free,
-                    })
-                })
+                    });
+                });
             };
             memory.wait_for(step.memory, on_wait).await?;
             delay.send_replace(step.delay);

@@ -73,7 +73,7 @@ impl PodWorker {
             RuntimeCommand::CreateSandbox(sandbox) => self.create_sandbox(sandbox).await,
             RuntimeCommand::RemoveSandbox(_) => self.remove_sandbox().await,
             RuntimeCommand::WriteVolume { volume, source, .. } => {
-                self.write_volume(volume, source).await
+                self.write_volume(volume, source).await;
             }
             RuntimeCommand::CreateContainer(spec) => {
                 let id = spec.id.clone();
@@ -412,7 +412,7 @@ impl PodWorker {
             self.tell(RuntimeEvent::ContainerStarted {
                 id: id.clone(),
                 result,
-            })
+            });
         };
         let failed = |message: String| started(Err(ContainerError::Run(message)));
         let Some(container) = self.containers.get(&id) else {

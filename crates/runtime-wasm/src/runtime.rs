@@ -469,14 +469,14 @@ impl Runtime for WasmRuntime {
                 });
             }
             RuntimeCommand::CreateSandbox(ref sandbox) => {
-                self.dispatch(sandbox.pod.clone(), command)
+                self.dispatch(sandbox.pod.clone(), command);
             }
             RuntimeCommand::RemoveSandbox(ref pod)
             | RuntimeCommand::WriteVolume { ref pod, .. } => {
                 self.dispatch(pod.clone(), command);
             }
             RuntimeCommand::CreateContainer(ref spec) => {
-                self.dispatch(spec.id.pod.clone(), command)
+                self.dispatch(spec.id.pod.clone(), command);
             }
             RuntimeCommand::StartContainer(ref id)
             | RuntimeCommand::ResizeContainer(ref id, _)

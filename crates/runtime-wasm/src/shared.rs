@@ -170,7 +170,7 @@ impl Shared {
     pub(crate) fn report_imports(self: &Arc<Self>) {
         let shared = Arc::clone(self);
         self.io.spawn_blocking(move || {
-            shared.image_imports(|all| shared.host.event(RuntimeEvent::ImageImports(all)))
+            shared.image_imports(|all| shared.host.event(RuntimeEvent::ImageImports(all)));
         });
     }
 

@@ -149,7 +149,7 @@ fn template(resource: &Resource, key: &ObjectKey) -> Value {
         }
         "Service" => {
             object["spec"] =
-                json!({"selector": {"app": name}, "ports": [{"port": 80, "targetPort": 8080}]})
+                json!({"selector": {"app": name}, "ports": [{"port": 80, "targetPort": 8080}]});
         }
         _ => {}
     }
@@ -180,7 +180,7 @@ fn set(object: &mut Value, resource: &Resource, field: &str, text: &str) {
             at(object, &format!("spec.{field}"), parsed);
         }
         "restartPolicy" | "terminationGracePeriodSeconds" | "nodeName" => {
-            at(object, &format!("{pod}.{field}"), parsed)
+            at(object, &format!("{pod}.{field}"), parsed);
         }
         "image" => container(object, pod, "image", parsed),
         "limits" => {

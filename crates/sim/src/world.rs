@@ -190,8 +190,8 @@ impl Event {
         match self {
             Self::Brain { member, .. }
             | Self::Persisted { member, .. }
-            | Self::Snapshot { member, .. } => Some(*member),
-            Self::Look { member }
+            | Self::Snapshot { member, .. }
+            | Self::Look { member }
             | Self::Leave { member, .. }
             | Self::Answer {
                 to:

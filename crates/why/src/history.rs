@@ -48,7 +48,7 @@ pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
     let mut moments = Vec::new();
     for object in objects {
         let mut add = |at: Option<Timestamp>, text: &str, warning| {
-            moments.extend(at.map(|at| moment(at, object, text, warning)))
+            moments.extend(at.map(|at| moment(at, object, text, warning)));
         };
         add(
             AnyObject(object).metadata().creation_timestamp(),

@@ -237,7 +237,7 @@ impl Hosts {
         let open = |path: &str| std::fs::File::open(path).expect("the namespace exists");
         let enter = |file| {
             nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET)
-                .expect("root may enter it")
+                .expect("root may enter it");
         };
         let outside = open("/proc/thread-self/ns/net");
         enter(open(&format!("/run/netns/{}", self.names[host])));

@@ -83,16 +83,16 @@ impl<'s> Checker<'s> {
             (Shape::Map(values), Value::Object(map)) => {
                 for (name, value) in map {
                     self.within(PathElement::Field(name.clone()), |this| {
-                        this.check(Spec::of_type(values), value)
+                        this.check(Spec::of_type(values), value);
                     });
                 }
             }
             (Shape::List(items), Value::Array(list)) => self.list(spec, items, list),
             (Shape::Object(_) | Shape::Map(_), other) => {
-                self.refuse(format!("expected map, got {}", go_value(other)))
+                self.refuse(format!("expected map, got {}", go_value(other)));
             }
             (Shape::List(_), other) => {
-                self.refuse(format!("expected list, got {}", go_value(other)))
+                self.refuse(format!("expected list, got {}", go_value(other)));
             }
             (shape, scalar) => self.scalar(shape, scalar),
         }

@@ -26,7 +26,7 @@ pub fn canonical_json(value: &Value) -> Vec<u8> {
 pub fn write_canonical_json(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Object(map) if map.contains_key("metadata") => {
-            write_object(map, Some("metadata"), out)
+            write_object(map, Some("metadata"), out);
         }
         other => write_value(other, out),
     }

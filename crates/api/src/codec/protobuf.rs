@@ -162,10 +162,10 @@ fn object(
     while let Some((number, payload)) = reader.next()? {
         match schema.proto_member(id, number) {
             Some(ProtoMember::Field(name)) => {
-                field(schema, id, name, &payload, &mut object, depth)?
+                field(schema, id, name, &payload, &mut object, depth)?;
             }
             Some(ProtoMember::Nested(members)) => {
-                nested(schema, id, members, &payload, &mut object, depth)?
+                nested(schema, id, members, &payload, &mut object, depth)?;
             }
             Some(ProtoMember::Embedded(inner)) => {
                 object.extend(self::object(

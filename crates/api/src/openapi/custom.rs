@@ -118,7 +118,7 @@ pub(super) fn children(schema: &mut Value) -> Vec<&mut Value> {
     for (keyword, value) in schema.as_object_mut().into_iter().flatten() {
         match keyword.as_str() {
             "properties" => {
-                children.extend(value.as_object_mut().into_iter().flat_map(Map::values_mut))
+                children.extend(value.as_object_mut().into_iter().flat_map(Map::values_mut));
             }
             "items" | "additionalProperties" if value.is_object() => children.push(value),
             _ => {}

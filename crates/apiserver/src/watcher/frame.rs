@@ -22,7 +22,7 @@ impl Watcher {
         match self.encoding.form {
             Form::Object => {
                 self.presenter(now)
-                    .write_whole(object, Some(&self.resource.gvk), &mut out)
+                    .write_whole(object, Some(&self.resource.gvk), &mut out);
             }
             Form::Partial => write_partial(object, &mut out),
             Form::Table => {

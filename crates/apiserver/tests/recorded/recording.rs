@@ -235,7 +235,7 @@ fn every_answer_is_that_of_a_real_api_server() {
         match (found == expected, different.get(name.as_str())) {
             (true, None) | (false, Some(_)) => {}
             (true, Some(reason)) => {
-                writeln!(report, "\n{name}: is equal, though: {reason}").unwrap()
+                writeln!(report, "\n{name}: is equal, though: {reason}").unwrap();
             }
             (false, None) => {
                 writeln!(

@@ -142,7 +142,7 @@ impl<'e> Checker<'e> {
                 match pattern {
                     Ok(pattern) => *literal = Literal::Pattern(Arc::new(pattern)),
                     Err(_) if name == "matches" => {
-                        drop(self.report(exprs[1].at, "invalid matches argument".into()))
+                        drop(self.report(exprs[1].at, "invalid matches argument".into()));
                     }
                     Err(message) => self.bad_constant = Some(message),
                 }

@@ -137,7 +137,7 @@ fn flatten<'a>(
     for item in list.iter(m) {
         match item? {
             List(inner) if levels > 0 => {
-                flat = flatten(m, inner, levels - 1, deeper(depth)?, flat)?
+                flat = flatten(m, inner, levels - 1, deeper(depth)?, flat)?;
             }
             item => flat.push(item),
         }

@@ -108,7 +108,7 @@ pub(crate) async fn run(kv: Kv) -> Result<()> {
             match output {
                 Some(output) => data(output, &[list]),
                 None if items.is_empty() => {
-                    note(&format!("No keys found in namespace {}.", owner.namespace))
+                    note(&format!("No keys found in namespace {}.", owner.namespace));
                 }
                 None => {
                     let text = |value: &Value| {

@@ -19,7 +19,7 @@ pub(crate) async fn run(logs: Logs) -> Result<()> {
     let pod = pod_of(&connection, &logs.namespace, &logs.pod).await?;
     let mut query = Vec::new();
     let mut add = |name: &str, value: Option<String>| {
-        query.extend(value.map(|value| format!("{name}={value}")))
+        query.extend(value.map(|value| format!("{name}={value}")));
     };
     add("container", logs.container);
     add("instance", logs.instance);

@@ -58,7 +58,7 @@ pub(crate) async fn run(service: Service) -> Result<()> {
             options,
         } => say(Unit::new(manager, &options, &installed)?.text.trim_end()),
         Service::Install { options, .. } => {
-            install(manager, &path, &Unit::new(manager, &options, &installed)?).await?
+            install(manager, &path, &Unit::new(manager, &options, &installed)?).await?;
         }
         Service::Uninstall if path.exists() => {
             manager.uninstall()?;

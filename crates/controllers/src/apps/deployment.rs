@@ -250,9 +250,9 @@ impl<'a> Rollout<'a> {
             return self.report();
         }
         if recreates(self.value) {
-            self.recreate()
+            self.recreate();
         } else {
-            self.roll()
+            self.roll();
         }
     }
 

@@ -371,7 +371,7 @@ impl<'a> Round<'a> {
                 }
                 // A full list pushes the new Job into the next reconcile.
                 "Replace" => {
-                    replaced.extend(self.active().filter(|job| job.stays()).take(ACTIONS_MAX))
+                    replaced.extend(self.active().filter(|job| job.stays()).take(ACTIONS_MAX));
                 }
                 _ => {}
             }

@@ -197,10 +197,10 @@ fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>)
         match owner {
             Owner::Solid | Owner::Namespaced => {}
             Owner::Unserved if !was_deleted(reference) => {
-                outcome.requeue_after = Some(DISCOVERY_PERIOD)
+                outcome.requeue_after = Some(DISCOVERY_PERIOD);
             }
             Owner::Unserved | Owner::Gone | Owner::Elsewhere | Owner::Waiting => {
-                lost.push(reference)
+                lost.push(reference);
             }
         }
         if matches!(owner, Owner::Elsewhere | Owner::Namespaced) {

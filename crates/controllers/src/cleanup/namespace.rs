@@ -191,7 +191,7 @@ impl Content {
                         _ = self
                             .errors
                             .entry(object.key().resource.clone())
-                            .or_insert_with(|| why.to_owned())
+                            .or_insert_with(|| why.to_owned());
                     }
                     None => self.untried += 1,
                 }

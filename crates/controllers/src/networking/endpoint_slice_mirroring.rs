@@ -68,7 +68,7 @@ impl Controller for EndpointSliceMirroringController {
                 });
                 match known.map(|index| existing.remove(index)) {
                     Some((slice, value)) => {
-                        actions.extend(update(&object, &slice, &value, &ports, &endpoints))
+                        actions.extend(update(&object, &slice, &value, &ports, &endpoints));
                     }
                     None => new.push((family, ports, endpoints)),
                 }

@@ -29,10 +29,10 @@ impl SlowLog {
     pub(super) fn note(&mut self, input: &Input) -> &'static str {
         match input {
             Input::Gone(member) if self.leader == Some(*member) => {
-                self.cause = Some("its process ended")
+                self.cause = Some("its process ended");
             }
             Input::HandOver | Input::TransferLead(_) => {
-                self.cause = Some("a transfer was requested")
+                self.cause = Some("a transfer was requested");
             }
             _ => {}
         }

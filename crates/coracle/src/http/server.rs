@@ -250,7 +250,7 @@ impl Interception {
             Some(Effect::ErrorAfterWrite) => {
                 let status = Status::failure(500, None, "etcdserver: request timed out");
                 outcome.code = Some(status.code);
-                outcome.message = status.message.clone();
+                outcome.message.clone_from(&status.message);
                 Some(Answer::Response(status.into()))
             }
             Some(Effect::LostAnswer | Effect::Crash) => {

@@ -111,7 +111,7 @@ impl<'a> Item<'a> {
         };
         match self.obstacle.take() {
             Some(Obstacle::Unserved) => {
-                self.warn("not checked, because its CRD is not installed yet")
+                self.warn("not checked, because its CRD is not installed yet");
             }
             _ => self.warn(&format!(
                 "not checked, because other objects may change this refusal: {}",

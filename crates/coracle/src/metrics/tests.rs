@@ -319,7 +319,7 @@ impl tracing::Subscriber for Spans {
         let mut lines = self.0.lock().unwrap();
         write!(lines, "\n{}", span.metadata().name()).unwrap();
         span.record(&mut |field: &Field, value: &dyn fmt::Debug| {
-            write!(lines, " {field}={value:?}").unwrap()
+            write!(lines, " {field}={value:?}").unwrap();
         });
         Id::from_u64(1)
     }

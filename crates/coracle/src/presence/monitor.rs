@@ -100,7 +100,7 @@ impl Presence {
         let names = names(&self.addresses, self.listening, self.service);
         match self.certificate.renew(&names) {
             Ok(()) => {
-                tracing::info!(addresses = ?self.addresses, "the certificate was signed anew")
+                tracing::info!(addresses = ?self.addresses, "the certificate was signed anew");
             }
             Err(error) => tracing::error!(%error, "the certificate cannot be signed anew"),
         }

@@ -61,7 +61,7 @@ pub(super) fn issue(
         w.next().write_der(asked.subject.as_raw());
         w.next().write_der(asked.subject_pki.raw);
         w.next().write_tagged(Tag::context(3), |w| {
-            w.write_sequence(|w| write_extensions(w, &issuer, request, usages))
+            w.write_sequence(|w| write_extensions(w, &issuer, request, usages));
         });
     });
     let signature = KeyPair::from_pem(&authority.key)

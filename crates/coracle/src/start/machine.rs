@@ -59,7 +59,7 @@ fn parse_resolver(text: &str) -> coracle_runtime::Resolver {
             Some("nameserver") => resolver.nameservers.extend(rest.take(1)),
             // systemd-resolved writes a single dot where there is no domain.
             Some("search" | "domain") => {
-                resolver.searches = rest.filter(|domain| domain != ".").collect()
+                resolver.searches = rest.filter(|domain| domain != ".").collect();
             }
             Some("options") => resolver.options.extend(rest),
             _ => {}

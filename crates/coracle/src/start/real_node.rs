@@ -127,9 +127,9 @@ pub(super) async fn join(
             }
         };
         if api.replica.is_current() {
-            withdrawal.await
+            withdrawal.await;
         } else {
-            drop(tokio::spawn(withdrawal))
+            drop(tokio::spawn(withdrawal));
         }
     }
     let host = Arc::new(Host {

@@ -206,7 +206,7 @@ impl Placeholders {
                 }
             }
             Value::String(text) => {
-                drop(flat.insert(path.to_owned(), format!("{:?}", self.replace(text))))
+                drop(flat.insert(path.to_owned(), format!("{:?}", self.replace(text))));
             }
             other => drop(flat.insert(path.to_owned(), other.to_string())),
         }

@@ -46,7 +46,7 @@ impl Burst {
             *self = Self::default();
         }
         self.last = Some(record.at);
-        self.total = self.total + 1;
+        self.total += 1;
         let count = self.counts.entry(request.subject.clone()).or_default();
         *count += 1;
         match (*count, self.total) {
@@ -108,7 +108,7 @@ pub(super) async fn wait(
             }
             match &record.what {
                 Recorded::Note(note) if !note.ends_with("starts again") => {
-                    ending = Some(note.clone())
+                    ending = Some(note.clone());
                 }
                 _ => {}
             }

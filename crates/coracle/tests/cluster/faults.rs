@@ -361,9 +361,9 @@ async fn a_leader_that_hears_nobody_is_replaced_and_catches_up_after_the_repair(
         cluster.member(3).lead().await.unwrap();
         for other in [1, 2] {
             if is_oneway {
-                cluster.partition_oneway(other, 3)
+                cluster.partition_oneway(other, 3);
             } else {
-                cluster.partition(other, 3)
+                cluster.partition(other, 3);
             }
         }
         sleep(10 * SECOND).await;

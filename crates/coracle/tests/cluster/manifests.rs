@@ -599,7 +599,7 @@ async fn apply_takes_typed_objects_values_lists_files_and_folders() {
             &path,
             format!("kind: List\nitems:\n- {}\n- {second}\n", map("b", "1")),
         )
-        .unwrap()
+        .unwrap();
     };
     write(&map("c, name: d", "1"));
     let applied = cluster.apply(folder.path()).await.unwrap();

@@ -257,7 +257,7 @@ impl Member {
         let saved = RefCell::new(None);
         save(directory, &queue, &drop, &|event| match event {
             Event::SnapshotSaved { index, term } => {
-                *saved.borrow_mut() = Some(SnapshotMark { index, term })
+                *saved.borrow_mut() = Some(SnapshotMark { index, term });
             }
             Event::SnapshotFailed => {}
             other => panic!("saving tells {other:?}"),

@@ -120,7 +120,7 @@ impl Group {
                     Output::Send { to, message, .. } => self.waiting.push((id, to, message)),
                     // This test ignores the bootstrap objects.
                     Output::Prepare { id, .. } => {
-                        inputs.push(Input::Answered(id, Response::text(500, "not here")))
+                        inputs.push(Input::Answered(id, Response::text(500, "not here")));
                     }
                     Output::Outdated { cluster, .. } => self.outdated.push((id, cluster)),
                     _ => {}

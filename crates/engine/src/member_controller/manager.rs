@@ -174,7 +174,7 @@ impl<C: MemberController> MemberManager<C> {
         match requeue {
             Requeue::OnChange => {}
             Requeue::After(after) | Requeue::Paced { after, .. } => {
-                self.queue.add_at(slot, now + after)
+                self.queue.add_at(slot, now + after);
             }
             Requeue::Retry => self.queue.add_after_failure(slot, BACKOFF, now),
         }

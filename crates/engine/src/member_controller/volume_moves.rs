@@ -194,7 +194,7 @@ impl VolumeMoves {
         // A restore checks its files before it stops a pod.
         if order.restores && !progress.is_staged {
             return work(volume, MoveCall::Unpack(order.id), |progress, _| {
-                progress.is_staged = true
+                progress.is_staged = true;
             });
         }
         let is_earlier = |pod: &Object| {
@@ -225,12 +225,12 @@ impl VolumeMoves {
         }
         if !progress.is_staged {
             return work(volume, MoveCall::Copy(from), |progress, _| {
-                progress.is_staged = true
+                progress.is_staged = true;
             });
         }
         let Some(folder) = progress.folder.clone() else {
             return work(volume, MoveCall::Install, |progress, folder| {
-                progress.folder = Some(folder)
+                progress.folder = Some(folder);
             });
         };
         // A pod that was bound to the old node meanwhile would wait there for good.

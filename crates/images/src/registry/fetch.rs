@@ -273,7 +273,7 @@ impl Fetcher {
                 }
                 // Keep the refusal of the pod's own login, which says more than the anonymous one.
                 Err(failure @ (Failure::Denied(_) | Failure::Missing(_))) => {
-                    _ = refused.get_or_insert(failure)
+                    _ = refused.get_or_insert(failure);
                 }
                 Err(failure) => return Err(failure),
             }

@@ -182,7 +182,7 @@ fn scaling_rules() -> Vec<FieldRule> {
         field(
             "tolerance",
             [Code(|amount, path, causes| {
-                crate::validation::resources::check_amount("", amount, path, causes)
+                crate::validation::resources::check_amount("", amount, path, causes);
             })],
         ),
     ]

@@ -209,10 +209,10 @@ fn check_spec(spec: &Value, old: &Value, causes: &mut Causes) {
         _ if group.is_empty() => causes.required(&at, ""),
         errors if !errors.is_empty() => causes.invalid(&at, group, errors.join(",")),
         _ if !group.contains('.') => {
-            causes.invalid(&at, group, "should be a domain with at least one dot")
+            causes.invalid(&at, group, "should be a domain with at least one dot");
         }
         _ if Registry::builtin().is_reserved(group) => {
-            causes.invalid(&at, group, "is a group of the server itself")
+            causes.invalid(&at, group, "is a group of the server itself");
         }
         _ => {}
     }

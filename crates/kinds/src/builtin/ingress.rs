@@ -340,7 +340,7 @@ fn check_backend(backend: &Value, path: &FieldPath, causes: &mut Causes) {
             match (text(port, "name"), port["number"].as_i64().unwrap_or(0)) {
                 ("", 0) => causes.required(path, "port name or number is required"),
                 ("", number) => {
-                    causes.invalid_each(&at.child("number"), number, port_number(number))
+                    causes.invalid_each(&at.child("number"), number, port_number(number));
                 }
                 (name, 0) => causes.invalid_each(&at.child("name"), name, port_name(name)),
                 _ => causes.invalid(path, "", "cannot set both port name & port number"),

@@ -115,7 +115,7 @@ fn check_order(item: &Value, name: &str, path: &FieldPath, causes: &mut Causes) 
     let amount = |list: &str| Quantity::of(&item[list][name]);
     let written = |list: &str| text(&item[list], name);
     let mut refuse = |at: &str, shown: &str, why: String| {
-        causes.invalid(&path.child(at).key(name), written(shown), why)
+        causes.invalid(&path.child(at).key(name), written(shown), why);
     };
     for [low, high, at, shown] in ORDER {
         let phrase = |list: &str| match list {

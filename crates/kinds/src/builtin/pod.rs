@@ -167,7 +167,7 @@ impl Strategy for PodStrategy {
                 match subresource {
                     "" => update::check_spec(&object["spec"], &old["spec"], &path, causes),
                     "ephemeralcontainers" => {
-                        update::check_ephemeral(&object["spec"], &old["spec"], &path, causes)
+                        update::check_ephemeral(&object["spec"], &old["spec"], &path, causes);
                     }
                     "resize" => resize::check(&object["spec"], &old["spec"], &path, causes),
                     _ => {}

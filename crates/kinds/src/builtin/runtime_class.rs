@@ -44,7 +44,7 @@ pub(super) fn rules() -> Rules {
             field(
                 "overhead",
                 [Code(|overhead, at, causes| {
-                    check_overhead(&overhead["podFixed"], at, causes)
+                    check_overhead(&overhead["podFixed"], at, causes);
                 })],
             ),
             field("scheduling.nodeSelector", [Code(check_labels)]),

@@ -63,7 +63,7 @@ pub(super) fn rules() -> Rules {
                     causes
                         .text(spec, path, "serviceName")
                         .unless_empty()
-                        .format(dns_label)
+                        .format(dns_label);
                 })],
             ),
             field("spec.selector", [Required]),

@@ -39,7 +39,7 @@ pub(super) fn validating() -> Rules {
         field(
             "matchConditions",
             [Code(|list, path, causes| {
-                Conditions::check(&Env::admission(), list, path, causes)
+                Conditions::check(&Env::admission(), list, path, causes);
             })],
         ),
         field(

@@ -182,7 +182,7 @@ impl Compiler {
             });
             compiled.inspect_err(|why| {
                 self.causes
-                    .invalid(&path.child(field), shown(declared), why)
+                    .invalid(&path.child(field), shown(declared), why);
             })
         };
         let program = compile(
@@ -355,7 +355,7 @@ impl Evaluation<'_> {
             }
         }
         node.each_child(value, old, at, &mut |child, value, old, at| {
-            self.walk(child, value, old, at, unchanged)
+            self.walk(child, value, old, at, unchanged);
         });
     }
 

@@ -128,7 +128,7 @@ impl Validator {
             return;
         }
         node.each_child(value, old, at, &mut |child, value, old, at| {
-            self.check(child, value, old, at)
+            self.check(child, value, old, at);
         });
         for keyword in &node.keywords {
             if let Keyword::MultipleOf(bound)
@@ -193,7 +193,7 @@ impl Validator {
                 self.invalid(at, value, &format!("should match '{source}'"));
             }
             (Keyword::Format(name, is_valid), Value::String(text)) if !is_valid(text) => {
-                self.mistyped(at, name, text)
+                self.mistyped(at, name, text);
             }
             (Keyword::Int32, _)
                 if value

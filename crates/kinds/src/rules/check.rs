@@ -175,10 +175,10 @@ fn check_field(
                 return causes.too_many(at, count, *most);
             }
             (Check::MaxBytes(most), Value::String(text), _) if text.len() > *most => {
-                causes.too_long(at, *most)
+                causes.too_long(at, *most);
             }
             (Check::Format(errors), Value::String(text), _) => {
-                causes.invalid_each(at, text.as_str(), errors(text))
+                causes.invalid_each(at, text.as_str(), errors(text));
             }
             (Check::Unique(key) | Check::UniqueField(key), Value::Array(list), _) => {
                 let mut seen = BTreeSet::new();

@@ -296,7 +296,7 @@ fn check_ports(ports: &[Value], path: &FieldPath, causes: &mut Causes) {
         match port["containerPort"].as_i64().unwrap_or(0) {
             0 => causes.required(&path.child("containerPort"), ""),
             number => {
-                causes.invalid_each(&path.child("containerPort"), number, port_number(number))
+                causes.invalid_each(&path.child("containerPort"), number, port_number(number));
             }
         }
         if let Some(number) = port["hostPort"].as_i64().filter(|number| *number != 0) {

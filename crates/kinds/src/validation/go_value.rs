@@ -100,7 +100,7 @@ fn ordered(of: &Type) -> Vec<&Field> {
     let mut fields: Vec<&Field> = of.fields.values().collect();
     match ORDERS.iter().find(|(name, _)| *name == of.name) {
         Some((_, order)) => {
-            fields.sort_by_key(|field| order.iter().position(|name| *name == field.name))
+            fields.sort_by_key(|field| order.iter().position(|name| *name == field.name));
         }
         None => fields.sort_by_key(|field| (field.proto_number == 0, field.proto_number)),
     }
@@ -123,7 +123,7 @@ fn write_value(schema: &Schema, shape: &Shape, value: &Value, pointer: bool, out
         }
         (Shape::String, Value::Null) if !pointer => out.push_str("\"\""),
         (Shape::Integer { .. } | Shape::IntOrString | Shape::Number, Value::Null) if !pointer => {
-            out.push('0')
+            out.push('0');
         }
         (Shape::Boolean, Value::Null) if !pointer => out.push_str("false"),
         _ => write!(out, "{value}").expect("a text is written to memory"),

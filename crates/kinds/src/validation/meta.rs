@@ -67,7 +67,7 @@ pub fn check_new(
         Scope::Namespaced if namespace.is_empty() => causes.required(&at, ""),
         Scope::Namespaced => causes.invalid_each(&at, namespace, dns_label(namespace)),
         Scope::Cluster if !namespace.is_empty() => {
-            causes.forbidden(&at, "not allowed on this type")
+            causes.forbidden(&at, "not allowed on this type");
         }
         Scope::Cluster => {}
     }

@@ -309,10 +309,10 @@ fn check_app_armor(profile: &Value, path: &FieldPath, causes: &mut Causes) {
             causes.invalid(&at, local, "must not be padded with whitespace");
         }
         ("Localhost", None | Some("")) => {
-            causes.required(&at, "must be set when AppArmor type is Localhost")
+            causes.required(&at, "must be set when AppArmor type is Localhost");
         }
         ("Localhost", Some(local)) if local.len() > PROFILE_MAX => {
-            causes.too_long(&at, PROFILE_MAX)
+            causes.too_long(&at, PROFILE_MAX);
         }
         ("Localhost", Some(_)) | ("RuntimeDefault" | "Unconfined", None) => {}
         ("RuntimeDefault" | "Unconfined", Some(local)) => {
@@ -359,7 +359,7 @@ fn check_seccomp(profile: &Value, path: &FieldPath, causes: &mut Causes) {
     let at = path.child("localhostProfile");
     match profile["localhostProfile"].as_str() {
         None if kind == "Localhost" => {
-            causes.required(&at, "must be set when seccomp type is Localhost")
+            causes.required(&at, "must be set when seccomp type is Localhost");
         }
         Some(local) if kind == "Localhost" => check_descending_path(local, &at, causes),
         Some(_) => {

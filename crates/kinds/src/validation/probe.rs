@@ -90,7 +90,7 @@ fn check_handler(handler: &Value, grace: Option<i64>, path: &FieldPath, causes: 
         causes.forbidden(
             &path.child(other),
             "may not specify more than 1 handler type",
-        )
+        );
     });
 }
 

@@ -88,7 +88,7 @@ pub(crate) fn check_os(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             };
             forbid(&spec["securityContext"], path, causes);
             each_container(spec, path, |container, path| {
-                forbid(&container["securityContext"], path, causes)
+                forbid(&container["securityContext"], path, causes);
             });
         }
         Some("windows") => check_windows(spec, path, causes),

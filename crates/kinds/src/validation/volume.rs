@@ -115,7 +115,7 @@ pub(crate) fn check_source(
         causes.forbidden(
             &path.child(other),
             "may not specify more than 1 volume type",
-        )
+        );
     });
 }
 

@@ -74,7 +74,7 @@ impl Callees<'_> {
                 }
                 None => {
                     self.attempts.last =
-                        OpenError(format!("endpoint {} is no pod", endpoint.address))
+                        OpenError(format!("endpoint {} is no pod", endpoint.address));
                 }
             }
         }

@@ -182,7 +182,7 @@ impl AsyncWrite for ServiceStream {
                 Ok(count) => {
                     match &mut self.kept {
                         Some(kept) if kept.len() + count <= KEPT_MAX => {
-                            kept.extend_from_slice(&bytes[..count])
+                            kept.extend_from_slice(&bytes[..count]);
                         }
                         kept => *kept = None,
                     }

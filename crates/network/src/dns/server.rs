@@ -136,7 +136,7 @@ async fn serve_connections(
         async move {
             _ = closed
                 .run_until_cancelled(serve_stream(&plane, stream))
-                .await
+                .await;
         }
     };
     accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;

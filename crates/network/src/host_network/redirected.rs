@@ -194,7 +194,7 @@ impl Sockets {
             async move {
                 _ = closed
                     .run_until_cancelled(join(&plane, &handshakes, stream, from))
-                    .await
+                    .await;
             }
         };
         let connections = accept::connections(&self.connections, CONNECTIONS_MAX, &closed, serve);

@@ -150,10 +150,10 @@ impl Options {
                 "kubernetes.io/ingress.allow-http" => options.needs_https |= is("false"),
                 "konghq.com/protocols" if is("https") => options.needs_https = true,
                 "ingress.cilium.io/force-https" if is("enabled") || is("true") => {
-                    options.needs_https = true
+                    options.needs_https = true;
                 }
                 "traefik.ingress.kubernetes.io/router.entrypoints" if is("websecure") => {
-                    options.needs_https = true
+                    options.needs_https = true;
                 }
                 "backend-protocol" if is("HTTP") || is("GRPC") => options.is_http2 |= is("GRPC"),
                 "backend-protocol" => {

@@ -50,7 +50,7 @@ fn decode_unreserved(segment: &str) -> Option<String> {
             .filter(|(digits, _)| !digits.starts_with('+'))?;
         match u8::from_str_radix(digits, 16).ok()? {
             byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => {
-                decoded.push(byte.into())
+                decoded.push(byte.into());
             }
             _ => decoded.extend(["%", digits]),
         }

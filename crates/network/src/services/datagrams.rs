@@ -75,7 +75,7 @@ impl Flows {
         let way = async move {
             let (stream, chosen) = dialer::dial_datagrams(&plane, &to, Some(ends.0)).await?;
             Ok((stream, async move {
-                taken_away(&plane, &to, chosen.as_ref()).await
+                taken_away(&plane, &to, chosen.as_ref()).await;
             }))
         };
         self.begin_by(way, ends, socket, first, closed);

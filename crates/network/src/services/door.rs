@@ -76,7 +76,7 @@ pub(crate) async fn join(plane: &Arc<DataPlane>, client: Connection, to: Service
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%service, %error, "a connection to a service broke"),
         Err(error) => {
-            tracing::debug!(%service, %error, "a connection to a service has no endpoint")
+            tracing::debug!(%service, %error, "a connection to a service has no endpoint");
         }
     }
 }

@@ -131,7 +131,7 @@ pub(super) fn wanted(
     for (_, door, behind) in wishes {
         match wanted.doors.get(&door) {
             None if reserved.has(door.port, door.protocol) => {
-                wanted.clashes.push((door, behind, None))
+                wanted.clashes.push((door, behind, None));
             }
             None if wanted.doors.len() >= room => drop(wanted.crowded_out.insert(behind.service)),
             None => drop(wanted.doors.insert(door, behind)),

@@ -244,7 +244,7 @@ impl Pods {
                 worker.removed_from_api(context);
             }
             (Some(worker), false) if worker.pod().revision <= pod.revision => {
-                worker.update(pod, context)
+                worker.update(pod, context);
             }
             (Some(_), false) => {}
             (None, true) => _ = self.arrived.remove(&uid),
@@ -458,7 +458,7 @@ impl Pods {
                 result,
             } => {
                 self.with(&pod, |worker| {
-                    worker.volume_written(&volume, result, context)
+                    worker.volume_written(&volume, result, context);
                 });
             }
             RuntimeEvent::Compiling { id, message } => {
@@ -466,17 +466,17 @@ impl Pods {
             }
             RuntimeEvent::MissingImports { id, message } => {
                 self.with(&id.pod, |worker| {
-                    worker.warn(&id, reasons::MISSING_IMPORTS, message, context)
+                    worker.warn(&id, reasons::MISSING_IMPORTS, message, context);
                 });
             }
             RuntimeEvent::SettingIgnored { id, message } => {
                 self.with(&id.pod, |worker| {
-                    worker.warn(&id, reasons::SETTING_IGNORED, message, context)
+                    worker.warn(&id, reasons::SETTING_IGNORED, message, context);
                 });
             }
             RuntimeEvent::HandlerFailed { id, message } => {
                 self.with(&id.pod, |worker| {
-                    worker.warn(&id, reasons::HANDLER_FAILED, message, context)
+                    worker.warn(&id, reasons::HANDLER_FAILED, message, context);
                 });
             }
             RuntimeEvent::ContainerCreated { id, result } => {
@@ -513,7 +513,7 @@ impl Pods {
             }
             RuntimeEvent::ClaimsMeasured { pod, used } => {
                 self.with(&pod, |worker| {
-                    worker.note_measurement(used.error.as_deref(), context)
+                    worker.note_measurement(used.error.as_deref(), context);
                 });
             }
             RuntimeEvent::ContainerRemoved { .. }
@@ -533,7 +533,7 @@ impl Pods {
         context: &mut Context<'_>,
     ) {
         self.with(&id.pod, |worker| {
-            worker.checkpoint_saved(id, result, context)
+            worker.checkpoint_saved(id, result, context);
         });
     }
 

@@ -335,7 +335,7 @@ fn a_member_alone_leads_at_once_and_applies_only_what_is_durable() {
             match output {
                 Output::Persist(id, _) => persists.push_back(id),
                 Output::Leading(term) => {
-                    assert_eq!(term, 2, "the first is that of the group's founding")
+                    assert_eq!(term, 2, "the first is that of the group's founding");
                 }
                 Output::Membership { index, .. } => assert_eq!(index, 1),
                 Output::Leader(leader) => assert_eq!(leader, Some(MemberId(1))),

@@ -105,7 +105,7 @@ async fn all_containers_of_an_image_give_up_their_wait_for_memory_together_and_m
     let started = tokio::time::Instant::now();
     let create = || {
         compiler.program(&small, Metering::Off, |delay| {
-            assert_ne!(delay, Delay::Compiling)
+            assert_ne!(delay, Delay::Compiling);
         })
     };
     for refusal in futures_util::future::join_all([create(), create(), create()]).await {

@@ -300,9 +300,9 @@ pub(crate) struct GuestOut {
 impl GuestOut {
     pub(crate) fn put(&self, bytes: &[u8]) {
         if self.terminal {
-            self.flow.put(&with_returns(bytes))
+            self.flow.put(&with_returns(bytes));
         } else {
-            self.flow.put(bytes)
+            self.flow.put(bytes);
         }
     }
 }

@@ -111,9 +111,9 @@ impl Log {
 
     pub(crate) fn put(&self, bytes: &[u8]) {
         if self.outputs.terminal {
-            self.put_as_it_is(&with_returns(bytes))
+            self.put_as_it_is(&with_returns(bytes));
         } else {
-            self.put_as_it_is(bytes)
+            self.put_as_it_is(bytes);
         }
     }
 

@@ -138,7 +138,7 @@ fn an_interface_that_the_host_links_but_does_not_name_is_out_of_reach() {
     let world = World::with(options);
     let call = |name, instance| {
         world.run(&command(&importing(name), "(call $f)"), |spec| {
-            spec.id.instance = instance
+            spec.id.instance = instance;
         })
     };
     for (name, instance) in [

@@ -94,7 +94,7 @@ fn a_module_may_have_two_memories_which_both_count() {
         0
     );
     let exit = world.run(module, |spec| {
-        (spec.limits.memory, spec.id.instance) = (Some(3 << 19), 1)
+        (spec.limits.memory, spec.id.instance) = (Some(3 << 19), 1);
     });
     assert_eq!(exit.reason.as_deref(), Some("OOMKilled"));
 }
@@ -193,7 +193,7 @@ fn a_compilation_waits_for_memory_and_says_so() {
 fn a_guest_whose_first_memory_is_too_much_is_oom_killed() {
     let world = World::new();
     let exit = world.run(r#"(module (memory 32) (func (export "_start")))"#, |spec| {
-        spec.limits.memory = Some(1 << 20)
+        spec.limits.memory = Some(1 << 20);
     });
     assert_eq!(
         (exit.code, exit.reason.as_deref()),
@@ -227,7 +227,7 @@ fn a_rate_of_fuel_slows_a_guest_and_does_not_end_it() {
             (br_if $again (i32.lt_u (local.get $i) (i32.const 20000000))))))"#;
     let start = Instant::now();
     let exit = world.run(counts, |spec| {
-        spec.limits.fuel_per_second = Some(500_000_000)
+        spec.limits.fuel_per_second = Some(500_000_000);
     });
     assert_eq!(exit.code, 0);
     assert!(start.elapsed().as_millis() > 100, "{:?}", start.elapsed());

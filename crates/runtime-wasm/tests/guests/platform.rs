@@ -16,7 +16,7 @@ fn pairs<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> {
 fn a_component_reads_its_containers_environment_as_its_configuration() {
     let world = World::new();
     let id = world.launch_component("settings", |spec| {
-        spec.env = pairs([("COLOR", "blue"), ("a.b-c", "1")])
+        spec.env = pairs([("COLOR", "blue"), ("a.b-c", "1")]);
     });
     assert_eq!(world.exit(&id).code, 0);
     let said = world.log(&id, "stdout");
@@ -107,7 +107,7 @@ fn a_component_says_whether_it_is_ready_and_a_repetition_is_not_told() {
 fn a_key_value_store_that_does_not_answer_is_an_error_of_the_guests_call() {
     let world = World::new();
     let id = world.launch_component("keys", |spec| {
-        spec.args = ["stock", "get", "a"].map(str::to_owned).into()
+        spec.args = ["stock", "get", "a"].map(str::to_owned).into();
     });
     assert_eq!(world.exit(&id).code, 0);
     let said = world.log(&id, "stdout");

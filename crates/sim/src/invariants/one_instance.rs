@@ -49,7 +49,7 @@ impl OneInstance {
                 self.running.remove(&(id.pod.clone(), id.container.clone()));
             }
             RuntimeEvent::SandboxRemoved { pod } => {
-                self.running.retain(|(owner, _), _| owner != pod)
+                self.running.retain(|(owner, _), _| owner != pod);
             }
             _ => {}
         }

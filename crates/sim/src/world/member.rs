@@ -446,7 +446,7 @@ impl World {
                 _ => self.transmit(m, to, &message),
             },
             Output::SendSnapshot { to, message, mark } => {
-                self.send_state(m, to, message, mark.index)
+                self.send_state(m, to, message, mark.index);
             }
             Output::Outcome(id, outcome) => {
                 if let Some(from) = self.members[m].proposals.remove(&id) {

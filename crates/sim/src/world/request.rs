@@ -352,7 +352,7 @@ impl World {
                 self.history.end(self.now.mono, ticket, outcome);
             }
             Origin::Follower { follower, attempt } => {
-                self.follower_answered(follower, attempt, &response)
+                self.follower_answered(follower, attempt, &response);
             }
             Origin::Brain(member, boot, id) => {
                 let input = Input::Answered(id, response);

@@ -366,7 +366,7 @@ fn a_configuration_that_does_not_fit_is_refused_in_kubernetes_words() {
         (
             config(&|c| {
                 c["metadata"] =
-                    json!({"name": "d1", "namespace": "n", "labels": {"a": 1, "b": true}})
+                    json!({"name": "d1", "namespace": "n", "labels": {"a": 1, "b": true}});
             }),
             "failed to create typed patch object (n/d1; apps/v1, Kind=Deployment): errors:\n  .metadata.labels.a: expected string, got &{1}\n  .metadata.labels.b: expected string, got &{true}",
         ),

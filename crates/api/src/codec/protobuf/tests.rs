@@ -40,7 +40,7 @@ fn write_object(schema: &Schema, id: TypeId, value: &Value) -> Vec<u8> {
             match member {
                 ProtoMember::Field(name) => write_field(schema, id, *number, name, value, w),
                 ProtoMember::Embedded(inner) => {
-                    w.bytes(*number, &write_object(schema, *inner, value))
+                    w.bytes(*number, &write_object(schema, *inner, value));
                 }
                 ProtoMember::Nested(members) => {
                     let inner = message(|w| {
@@ -104,10 +104,10 @@ fn write_value(schema: &Schema, number: u32, shape: &Shape, value: &Value, w: &m
             &message(|w| w.bytes(1, value.to_string().as_bytes())),
         ),
         (Shape::Quantity, Value::String(text)) => {
-            w.bytes(number, &message(|w| w.bytes(1, text.as_bytes())))
+            w.bytes(number, &message(|w| w.bytes(1, text.as_bytes())));
         }
         (Shape::Bytes, Value::String(text)) => {
-            w.bytes(number, &BASE64_STANDARD.decode(text).unwrap())
+            w.bytes(number, &BASE64_STANDARD.decode(text).unwrap());
         }
         (Shape::Time | Shape::MicroTime, Value::String(text)) => {
             let nanos = Timestamp::parse(text).unwrap().as_nanos();

@@ -51,8 +51,8 @@ impl Budget {
     }
 
     fn spend(&mut self, nodes: usize, bytes: usize, at: Position) -> Result<(), YamlError> {
-        self.nodes = self.nodes + nodes;
-        self.bytes = self.bytes + bytes;
+        self.nodes += nodes;
+        self.bytes += bytes;
         let excess = if self.nodes > self.nodes_max {
             format!("{} keys and values", self.nodes_max)
         } else if self.bytes > SCALAR_BYTES_MAX {

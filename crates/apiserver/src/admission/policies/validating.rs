@@ -119,7 +119,7 @@ pub(in crate::admission) fn validate(
                 denied = denied.or(Some((message, Reason::Invalid)));
             }
             Err(Misconfigured::Binding(why)) => {
-                denied = denied.or(act(context, binding, Failure::error(None, why)))
+                denied = denied.or(act(context, binding, Failure::error(None, why)));
             }
             Ok(params) => {
                 let versioned = attributes.versioned(context, resource)?;

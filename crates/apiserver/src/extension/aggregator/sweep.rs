@@ -300,8 +300,8 @@ impl Sweep {
     }
 
     fn read_page(&mut self, collection: Collection, response: &Response) {
-        self.pages = self.pages + 1;
-        self.bytes = self.bytes + response.bytes().len();
+        self.pages += 1;
+        self.bytes += response.bytes().len();
         if self.pages > PAGES_MAX || self.bytes > LISTED_BYTES_MAX {
             self.failure = Some("the aggregated API servers have too many objects".into());
             return self.tasks.clear();
@@ -456,7 +456,7 @@ impl Sweep {
                     .place_of(item, owner)
                     .is_none_or(|place| !self.gone.contains(&place)) =>
                 {
-                    kept.push(owner)
+                    kept.push(owner);
                 }
                 Some(_) if self.place_of(item, owner).is_none() => kept.push(owner),
                 _ => {}

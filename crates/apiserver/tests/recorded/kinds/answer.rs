@@ -236,7 +236,7 @@ fn show_object(object: &mut Value, case: &Case, masks: &Masks<'_>) {
         .and_then(Value::as_array_mut);
     match conditions.filter(|conditions| is_status && !conditions.is_empty()) {
         Some(conditions) => {
-            conditions.retain(|condition| masks.sent.contains(condition["type"].as_str().unwrap()))
+            conditions.retain(|condition| masks.sent.contains(condition["type"].as_str().unwrap()));
         }
         None if case.method != "POST" => {
             map.remove("status");

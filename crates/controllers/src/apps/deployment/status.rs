@@ -174,7 +174,7 @@ impl Rollout<'_> {
         match refusal {
             _ if self.deadline().is_none() => {}
             Some(failure) => {
-                self.set_condition(PROGRESSING, "False", CREATE_ERROR, &create_error(failure))
+                self.set_condition(PROGRESSING, "False", CREATE_ERROR, &create_error(failure));
             }
             None => {
                 let message = format!("Created new replica set {:?}", set.name);
@@ -233,7 +233,7 @@ impl Rollout<'_> {
             .map(|one| [one.status(), one.reason(), one.message()].map(str::to_owned))
         {
             Some([status, reason, message]) => {
-                self.set_condition("ReplicaFailure", &status, &reason, &message)
+                self.set_condition("ReplicaFailure", &status, &reason, &message);
             }
             None => remove_condition(&mut self.conditions, "ReplicaFailure"),
         }

@@ -26,7 +26,7 @@ pub(super) async fn search(network: &Network, cluster: &str, listening: SocketAd
                 while !network.missing().is_empty() {
                     match timeout(LOOK_EVERY, announcement.answers.recv_async()).await {
                         Ok(Ok(ServiceEvent::ServiceResolved(answer))) => {
-                            announcement.take(network, &answer)
+                            announcement.take(network, &answer);
                         }
                         Ok(Err(_)) => break,
                         Ok(Ok(_)) | Err(_) => {}

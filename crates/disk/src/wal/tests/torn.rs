@@ -244,7 +244,7 @@ fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
     let send = move |index| {
         sender
             .send((PersistId(index), batch(index, 10_000)))
-            .unwrap()
+            .unwrap();
     };
     send(2);
     let send = RefCell::new(Some(send));

@@ -80,7 +80,7 @@ impl Alone {
                     Output::Persist(id, _) => inputs.push(Input::Persisted(id)),
                     Output::Outcome(id, outcomes) => drop(self.outcomes.insert(id.0, outcomes)),
                     Output::Prepare { id, .. } => {
-                        inputs.push(Input::Answered(id, Response::text(500, "not here")))
+                        inputs.push(Input::Answered(id, Response::text(500, "not here")));
                     }
                     _ => {}
                 }

@@ -76,7 +76,7 @@ impl Alone {
                 match output {
                     Output::Persist(id, _) => inputs.push(Input::Persisted(id)),
                     Output::Prepare { id, .. } => {
-                        inputs.push(Input::Answered(id, Response::text(500, "not here")))
+                        inputs.push(Input::Answered(id, Response::text(500, "not here")));
                     }
                     _ => {}
                 }

@@ -130,7 +130,14 @@ pub(super) fn check_validating(policy: &Value, _: &FieldPath, causes: &mut Cause
                         causes.invalid(&path.child(field), given, "must be non-empty if specified");
                     }
                     _ if field != "message" => {
-                        check_expression(&of_messages, validation, field, &["string"], path, causes)
+                        check_expression(
+                            &of_messages,
+                            validation,
+                            field,
+                            &["string"],
+                            path,
+                            causes,
+                        );
                     }
                     given if given.trim().contains(['\n', '\r']) => {
                         causes.invalid(&path.child(field), given, "must not contain line breaks");

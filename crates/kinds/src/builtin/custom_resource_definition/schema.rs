@@ -81,7 +81,7 @@ pub(super) fn has_defaults(spec: &Value) -> bool {
     let mut found = false;
     for version in items(spec, "versions") {
         each_node(of(version), &LazyPath::Root, &mut |node, _| {
-            found |= node.get("default").is_some()
+            found |= node.get("default").is_some();
         });
     }
     found
@@ -123,7 +123,7 @@ impl Report<'_> {
 
     pub(super) fn forbidden(&mut self, at: &LazyPath<'_>, keyword: &str, why: &str) {
         self.add(&LazyPath::Field(at, keyword), &|causes, path, _| {
-            causes.forbidden(path, why)
+            causes.forbidden(path, why);
         });
     }
 
@@ -144,7 +144,7 @@ impl Report<'_> {
             .filter(|given| !known.contains(given))
         {
             self.add(&LazyPath::Field(at, keyword), &|causes, path, _| {
-                causes.not_supported(path, given, known)
+                causes.not_supported(path, given, known);
             });
         }
     }
@@ -265,7 +265,7 @@ fn check_keywords(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
                 );
             }
             PRESERVE if *value == false => {
-                report.wrong(schema, at, keyword, "must be true or undefined")
+                report.wrong(schema, at, keyword, "must be true or undefined");
             }
             MAP_TYPE => {
                 if schema["type"] != "object" {
@@ -321,7 +321,7 @@ fn check_list_type(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
             report.wrong(item, item_at, LIST_TYPE, ATOMIC);
         }
         ("set", "object") if item[MAP_TYPE] != "atomic" => {
-            report.wrong(item, item_at, MAP_TYPE, ATOMIC)
+            report.wrong(item, item_at, MAP_TYPE, ATOMIC);
         }
         ("map", "object") => check_list_keys(schema, at, report),
         ("map", _) => {

@@ -86,7 +86,7 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
     // that.
     if is_root {
         each_branch(schema, at, &mut |branch, place| {
-            check_declared(branch, place, schema, at, report)
+            check_declared(branch, place, schema, at, report);
         });
     }
 }
@@ -182,7 +182,7 @@ fn check_declared(
         });
     }
     each_branch(branch, place, &mut |inner, place| {
-        check_declared(inner, place, schema, at, report)
+        check_declared(inner, place, schema, at, report);
     });
     let properties = LazyPath::Field(at, "properties");
     each_child(branch, place, &mut |child, place| match place {

@@ -177,7 +177,7 @@ fn check_scale(scale: &Value, path: &FieldPath, causes: &mut Causes) {
             (given, at) if !given.starts_with('.') => causes.invalid(&at, given, NOT_A_PATH),
             (given, _) if prefixes.iter().any(|prefix| given.starts_with(prefix)) => {}
             (given, at) => {
-                causes.invalid(&at, given, format!("should be a json path under {place}"))
+                causes.invalid(&at, given, format!("should be a json path under {place}"));
             }
         }
     }
@@ -196,7 +196,7 @@ fn check_column(column: &Value, path: &FieldPath, causes: &mut Causes) {
     match text(column, "jsonPath") {
         "" => causes.required(&path.child("JSONPath"), ""),
         given if !given.starts_with('.') => {
-            causes.invalid(&path.child("JSONPath"), given, NOT_A_PATH)
+            causes.invalid(&path.child("JSONPath"), given, NOT_A_PATH);
         }
         _ => {}
     }

@@ -196,7 +196,7 @@ pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Cau
         ),
         (_, None) => causes.required(&at, ""),
         (one, Some(first)) if first != one => {
-            causes.invalid(&at, whole(), "first value must match `clusterIP`")
+            causes.invalid(&at, whole(), "first value must match `clusterIP`");
         }
         _ => {}
     }
@@ -367,7 +367,7 @@ fn check_traffic(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     match policy {
         Some(policy) => causes.supported(&at, policy, &["Cluster", "Local"]),
         None if needs_node_port(spec) || text(spec, "type") == "ClusterIP" => {
-            causes.required(&at, "")
+            causes.required(&at, "");
         }
         None => {}
     }

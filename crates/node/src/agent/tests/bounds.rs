@@ -57,7 +57,7 @@ fn a_path_of_too_many_levels_reaches_no_runtime() {
     let path = ["a"; 65].join("/");
     let items = json!([{"key": "k", "path": path}]);
     let h = node_with(|spec| {
-        spec["volumes"] = json!([{"name": "v", "configMap": {"name": "large", "items": items}}])
+        spec["volumes"] = json!([{"name": "v", "configMap": {"name": "large", "items": items}}]);
     });
     assert_eq!(h.starts(), 0);
     let h = node_with(|spec| {
@@ -85,7 +85,7 @@ fn an_idle_pod_keeps_no_decoded_spec() {
 #[test]
 fn a_pod_stays_decoded_between_its_probes() {
     let mut h = node_with(|spec| {
-        spec["containers"][0]["livenessProbe"] = json!({"tcpSocket": {"port": 80}})
+        spec["containers"][0]["livenessProbe"] = json!({"tcpSocket": {"port": 80}});
     });
     h.advance(secs(35));
     assert!(h.holds_decoded_spec());

@@ -608,13 +608,13 @@ impl Harness {
     fn command(&mut self, command: &RuntimeCommand) {
         match command {
             RuntimeCommand::StartContainer(id) => {
-                self.note(&format!("{}/{} starts", id.container, id.instance))
+                self.note(&format!("{}/{} starts", id.container, id.instance));
             }
             RuntimeCommand::StopContainer(id) => {
-                self.note(&format!("{}/{} is stopped", id.container, id.instance))
+                self.note(&format!("{}/{} is stopped", id.container, id.instance));
             }
             RuntimeCommand::KillContainer(id) => {
-                self.note(&format!("{}/{} is killed", id.container, id.instance))
+                self.note(&format!("{}/{} is killed", id.container, id.instance));
             }
             RuntimeCommand::PullImage { image, .. } => self.note(&format!("pull {image}")),
             RuntimeCommand::CreateContainer(spec) => {
@@ -622,7 +622,7 @@ impl Harness {
                     .insert(spec.id.container.clone(), (**spec).clone());
             }
             RuntimeCommand::ResizeContainer(id, limits) => {
-                self.specs.get_mut(&id.container).unwrap().limits = *limits
+                self.specs.get_mut(&id.container).unwrap().limits = *limits;
             }
             RuntimeCommand::CreateSandbox(sandbox) => {
                 self.sandboxes.push(sandbox.clone());

@@ -44,7 +44,7 @@ fn always_wrong(term: u64, last: u64) -> Vec<Forged> {
             |m| m.term = 0,
         ),
         forged("stands in no term", MessageType::MsgRequestVote, |m| {
-            m.term = 0
+            m.term = 0;
         }),
         forged(
             "stands behind all terms",
@@ -57,7 +57,7 @@ fn always_wrong(term: u64, last: u64) -> Vec<Forged> {
             |m| (m.term, m.priority) = (term, -1),
         ),
         forged("appends in no term", MessageType::MsgAppend, |m| {
-            m.commit = 1_000
+            m.commit = 1_000;
         }),
         forged(
             "appends behind a falling term",
@@ -207,7 +207,7 @@ fn what_another_says_in_a_members_name_is_ignored() {
     let term = group.members[&leader].term();
     for (from, to) in [(leader, one), (two, leader)] {
         let said = forged("stands", MessageType::MsgRequestVote, |m| {
-            (m.term, m.from, m.to) = (term + 1, from.0, to.0)
+            (m.term, m.from, m.to) = (term + 1, from.0, to.0);
         });
         let outputs = group
             .members

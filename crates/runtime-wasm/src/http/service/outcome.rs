@@ -120,7 +120,7 @@ impl Body for Watched {
             Some(Ok(frame)) => {
                 self.missing = self
                     .missing
-                    .saturating_sub(frame.data_ref().map_or(0, Bytes::len))
+                    .saturating_sub(frame.data_ref().map_or(0, Bytes::len));
             }
             None if self.missing == 0 => self.outcome.is_accounted_for = true,
             Some(Err(_)) | None => self

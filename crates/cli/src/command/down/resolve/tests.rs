@@ -81,7 +81,7 @@ fn make(home: &Path, cluster: Cluster) -> Option<ServerLock> {
                 .then(|| write(&entry(name, name), Some(name)));
             match cluster {
                 Switched(_) => {
-                    kubeconfig::update(&config, &context.unwrap(), &entry("remote", name)).unwrap()
+                    kubeconfig::update(&config, &context.unwrap(), &entry("remote", name)).unwrap();
                 }
                 Damaged(_) => fs::write(server_file::path(&directory), "").unwrap(),
                 _ => {}

@@ -82,8 +82,9 @@ impl RuntimeHost for Servers {
                 })
                 .await;
                 let server = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-                let _open = open;
-                server.serve_connection(TokioIo::new(far), answer).await
+                let served = server.serve_connection(TokioIo::new(far), answer).await;
+                drop(open);
+                served
             });
             Ok(HttpConnection {
                 stream: Box::pin(near.compat()),
